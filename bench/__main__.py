@@ -21,9 +21,9 @@ from bench.beside import BESIDE, measure_beside
 from bench.cluster import ACCOUNTS, loaded_cluster, place_of
 from bench.failover import measure_gaps
 from raftpay.client import Client
-from raftpay.drills.bench.loads import LOADS, Load, Payers, Transfers
-from raftpay.drills.bench.record import Record
-from raftpay.drills.load import Place, Schedule, run_load
+from raftpay.drills.bench.loads import LOADS, BenchPayers, Load, TransferSource
+from raftpay.drills.bench.record import CallRecorder
+from raftpay.drills.load import CallSchedule, LoadTarget, run_load
 from raftpay.drills.picture.timeline import percentile
 from raftpay.local.cluster import LocalCluster
 
@@ -40,10 +40,10 @@ WORKS = {
 }
 
 
-def pay_blocking(place: Place, seconds: float) -> Record:
+def pay_blocking(place: LoadTarget, seconds: float) -> CallRecorder:
     """As most programs will do it."""
-    made, schedule = Transfers(ACCOUNTS), Schedule(seconds)
-    record = Record(schedule)
+    made, schedule = TransferSource(ACCOUNTS), CallSchedule(seconds)
+    record = CallRecorder(schedule)
     with Client(place.addresses, deadline_s=place.deadline_s, certificate=place.certificate) as client:
         while not schedule.is_over():
             transfers = made.take(1)
@@ -80,7 +80,7 @@ def print_spread(title: str, values_ms: list[float]) -> None:
     print_row(title, None, *(percentile(values_ms, share) for share in (0.5, 0.99, 1.0)))
 
 
-def print_record(title: str, record: Record) -> dict[str, object]:
+def print_record(title: str, record: CallRecorder) -> dict[str, object]:
     """Returns the figures."""
     latency = record.latency_ms
     print_row(title, record.rate, latency.p50, latency.p99, latency.max)
@@ -104,7 +104,7 @@ def measure_work(name: str, clusters: dict[str, LocalCluster], seconds: float) -
         if name == "single-sync":
             record = pay_blocking(place, seconds)
         else:
-            record = run_load(Payers(place, load, ACCOUNTS, seconds=seconds, made_before=made_before).run())
+            record = run_load(BenchPayers(place, load, ACCOUNTS, seconds=seconds, made_before=made_before).run())
         if record.wrong_results:
             raise SystemExit(f"{name}: wrong results: {dict(record.wrong_results)}")
         plain = plain or record.rate

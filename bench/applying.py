@@ -20,14 +20,14 @@ from raftpay import native
 from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
 from raftpay.drills.bench.books import CURRENCY, account_id
-from raftpay.drills.bench.loads import Transfers
+from raftpay.drills.bench.loads import TransferSource
 from raftpay.ledger import Account, Ledger
 from raftpay.ledger.types import BATCH_EVENTS_MAX
-from raftpay.node.run import keep_memory
-from raftpay.replica.machine import Machine
+from raftpay.node.run import tune_allocator
+from raftpay.replica.machine import LedgerStateMachine
 from raftpay.service.requests import build_command, check_create_accounts, check_create_transfers
 from raftpay.storage.disk import RealDisk
-from raftpay.storage.files import finish
+from raftpay.storage.files import run_steps
 
 MILLION = 1_000_000
 ROWS_MAX = 10
@@ -47,14 +47,14 @@ class Meter:
         self.seconds[step] += time.process_time() - began
 
 
-class Books:
+class LedgerWorkload:
     """A ledger with its archive, and transfers for it."""
 
     def __init__(self, folder: Path, accounts: int) -> None:
         self._archive = Archive.open(RealDisk(folder), "bench")
         self._ledger = Ledger(SealedFiles(self._archive))
-        self._machine = Machine(self._ledger, self._archive)
-        self._made, self._index = Transfers(accounts), 1
+        self._machine = LedgerStateMachine(self._ledger, self._archive)
+        self._made, self._index = TransferSource(accounts), 1
         for first in range(0, accounts, BATCH_EVENTS_MAX):
             numbers = range(first, min(first + BATCH_EVENTS_MAX, accounts))
             events = msgspec.msgpack.encode([Account(account_id(number), CURRENCY) for number in numbers])
@@ -76,7 +76,7 @@ class Books:
             self._machine.apply(self._index, payload)
         for segment in self._ledger.segments():
             with meter.of("seal"):
-                finish(self._archive.seal(segment.rows()))
+                run_steps(self._archive.seal(segment.rows()))
                 self._ledger.drop_before(segment.number + 1)
 
 
@@ -87,16 +87,16 @@ def main() -> None:
     arguments = parser.parse_args()
     # As in a node.
     gc.disable()
-    keep_memory()
+    tune_allocator()
     step = max(MILLION, arguments.transfers // ROWS_MAX)
     batches = step // BATCH_EVENTS_MAX
     print(f"µs per transfer, ledger {'compiled' if native.IS_COMPILED else 'in Python'}")
     with tempfile.TemporaryDirectory(prefix="raftpay-bench-", dir=".") as folder:
-        books = Books(Path(folder), arguments.accounts)
+        workload = LedgerWorkload(Path(folder), arguments.accounts)
         for done in range(0, arguments.transfers, step):
             meter = Meter()
             for _ in range(batches):
-                books.pay(meter)
+                workload.pay(meter)
             seconds = {**meter.seconds, "together": sum(meter.seconds.values())}
             cells = (f"{name} {taken / batches / BATCH_EVENTS_MAX * 1e6:.2f}" for name, taken in seconds.items())
             print(f"up to {done + step:>11,}", *cells, sep="   ", flush=True)

@@ -5,9 +5,9 @@ from multiprocessing.connection import Connection
 from typing import Final
 
 from bench.cluster import ACCOUNTS
-from raftpay.drills.bench.loads import LOADS, PAYERS, Load, Payers
-from raftpay.drills.bench.record import Record
-from raftpay.drills.load import Place, run_load
+from raftpay.drills.bench.loads import LOADS, PAYERS, BenchPayers, Load
+from raftpay.drills.bench.record import CallRecorder
+from raftpay.drills.load import LoadTarget, run_load
 
 # The small ones, with their calls per second.
 BESIDE: Final = {
@@ -16,7 +16,9 @@ BESIDE: Final = {
 }
 
 
-def measure_beside(place: Place, name: str, bulk: Load, *, seconds: float, made_before: int) -> tuple[Record, Record]:
+def measure_beside(
+    place: LoadTarget, name: str, bulk: Load, *, seconds: float, made_before: int
+) -> tuple[CallRecorder, CallRecorder]:
     """What became of the small requests, and of the bulk."""
     context = get_context("spawn")
     pipe, other_end = context.Pipe()
@@ -24,17 +26,17 @@ def measure_beside(place: Place, name: str, bulk: Load, *, seconds: float, made_
     process.start()
     other_end.close()
     pipe.recv()
-    payers = Payers(place, bulk, ACCOUNTS, seconds=seconds, made_before=made_before)
+    payers = BenchPayers(place, bulk, ACCOUNTS, seconds=seconds, made_before=made_before)
     pipe.send("begin")
     large, small = run_load(payers.run()), pipe.recv()
     process.join()
     return small, large
 
 
-def _pay_when_told(place: Place, name: str, seconds: float, pipe: Connection) -> None:
+def _pay_when_told(place: LoadTarget, name: str, seconds: float, pipe: Connection) -> None:
     """In a process of its own: a client that encodes large batches would delay these calls."""
     load, calls_per_s = BESIDE[name]
     pipe.send("ready")
     pipe.recv()
-    payers = Payers(place, load, ACCOUNTS, seconds=seconds, calls_per_s=calls_per_s)
+    payers = BenchPayers(place, load, ACCOUNTS, seconds=seconds, calls_per_s=calls_per_s)
     pipe.send(run_load(payers.run(), is_paced=calls_per_s is not None))

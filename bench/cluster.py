@@ -5,15 +5,15 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from raftpay.drills.bench.books import SHAPE_ACCOUNTS, open_accounts, open_missing
-from raftpay.drills.load import Place, run_load
+from raftpay.drills.load import LoadTarget, run_load
 from raftpay.local.cluster import READY_TIMEOUT_S, LocalCluster
 from raftpay.ops.certificates import make_authorities, make_client_certificate, make_node_certificate
 
 ACCOUNTS = 10_000
 
 
-def place_of(cluster: LocalCluster) -> Place:
-    return Place(cluster.addresses, cluster.config.certificate)
+def place_of(cluster: LocalCluster) -> LoadTarget:
+    return LoadTarget(cluster.addresses, cluster.config.certificate)
 
 
 def processor_s(cluster: LocalCluster, name: str) -> float:
@@ -42,7 +42,7 @@ def loaded_cluster(
         yield cluster
 
 
-async def _open(place: Place, accounts: int) -> None:
+async def _open(place: LoadTarget, accounts: int) -> None:
     async with place.client() as client:
         await open_accounts(client, accounts)
         await open_missing(client, SHAPE_ACCOUNTS)

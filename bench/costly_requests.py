@@ -23,7 +23,7 @@ from raftpay.local.cluster import LocalCluster
 from raftpay.operations import Role
 from raftpay.service.echoes import ROWS_MAX
 from raftpay.wire.rpc import RpcDecoder, RpcResponse, encode_request
-from raftpay.wire.tls import call_any_node
+from raftpay.wire.tls import client_tls
 
 # The most metadata that a row can have, and the most with which a full batch fits into a message.
 MOST: Final = {f"{key:x}": "é" * 250 for key in range(16)}
@@ -213,7 +213,7 @@ def costly_cluster(folder: Path, settings: str = "") -> Iterator[tuple[LocalClus
 @contextmanager
 def sender(address: str, certificate: Path, token: str) -> Iterator[Callable[[str, Sequence[object]], RpcResponse]]:
     """A connection that neither splits nor repeats a request, and does not decode the reply."""
-    call, decoder = call_any_node(certificate, token), RpcDecoder(128 << 20)
+    call, decoder = client_tls(certificate, token), RpcDecoder(128 << 20)
     with call.context.wrap_socket(
         socket.create_connection(split_address(address), 120), server_hostname=call.name
     ) as line:

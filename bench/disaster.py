@@ -20,8 +20,8 @@ from bench.cluster import ACCOUNTS, loaded_cluster, place_of
 from bench.large_books import CLUSTER, LargeBooks
 from raftpay.client import Client
 from raftpay.config import load, render_local
-from raftpay.drills.bench.loads import Load, Payers
-from raftpay.drills.bench.record import Record
+from raftpay.drills.bench.loads import BenchPayers, Load
+from raftpay.drills.bench.record import CallRecorder
 from raftpay.drills.load import run_load
 from raftpay.ledger import Account, Transfer
 from raftpay.ledger.logged import read_command
@@ -30,16 +30,16 @@ from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
 from raftpay.raft.entries import REGULAR
-from raftpay.recovery.backups import Backups, SavedState
+from raftpay.recovery.backups import BackupRepository, SavedState
 from raftpay.recovery.restoring import restore
 from raftpay.recovery.stores.store import FolderStore
 from raftpay.recovery.taking import put_snapshot
-from raftpay.replica.machine import Machine
+from raftpay.replica.machine import LedgerStateMachine
 from raftpay.service.requests import build_command, check_create_transfers
-from raftpay.storage.files import finish
+from raftpay.storage.files import run_steps
 from raftpay.storage.journal import Entry
 from raftpay.storage.records import cluster_hash
-from raftpay.storage.snapshots import SnapshotHeader, SnapshotStore, Written
+from raftpay.storage.snapshots import SnapshotHeader, SnapshotResult, SnapshotStore
 
 LOAD: Final = Load("shops", "batches of 100", payers=8, batch=100)
 RATE: Final = 20_000
@@ -50,14 +50,14 @@ MANY_ACCOUNTS: Final = 100_000
 LOG_TRANSFERS: Final = 500_000
 
 
-def pay(cluster: LocalCluster, seconds: float, calls_per_s: float | None) -> Record:
-    payers = Payers(place_of(cluster), LOAD, ACCOUNTS, seconds=seconds, calls_per_s=calls_per_s)
+def pay(cluster: LocalCluster, seconds: float, calls_per_s: float | None) -> CallRecorder:
+    payers = BenchPayers(place_of(cluster), LOAD, ACCOUNTS, seconds=seconds, calls_per_s=calls_per_s)
     return run_load(payers.run(), is_paced=calls_per_s is not None)
 
 
-def in_turns(*clusters: LocalCluster, calls_per_s: float | None) -> list[list[Record]]:
+def in_turns(*clusters: LocalCluster, calls_per_s: float | None) -> list[list[CallRecorder]]:
     """For each cluster, what it did in each turn. Short turns, because machines drift."""
-    records: dict[LocalCluster, list[Record]] = {cluster: [] for cluster in clusters}
+    records: dict[LocalCluster, list[CallRecorder]] = {cluster: [] for cluster in clusters}
     for turn in range(TURNS):
         for cluster in reversed(clusters) if turn % 2 else clusters:
             records[cluster].append(pay(cluster, TURN_S, calls_per_s))
@@ -74,7 +74,7 @@ def print_cost(what: str, without: list[float], with_backup: list[float]) -> Non
 
 def exposures_s(target: Path, cluster_id: str, since_ns: int) -> list[float]:
     """For each later command, the time from its proposal until it was in the backup: it could have been lost."""
-    backups, found = Backups(FolderStore(target)), dict[int, float]()
+    backups, found = BackupRepository(FolderStore(target)), dict[int, float]()
     for block in sorted(backups.history(cluster_id).blocks, key=lambda block: block.time_ns):
         stored_ns = (target / block.name).stat().st_ctime_ns
         for entry in backups.read(block)[0]:
@@ -89,7 +89,7 @@ def first_payment(folder: Path, cluster_id: str, target: Path) -> None:
     restored = folder / "restored"
     restored.mkdir()
     (restored / "cluster.toml").write_text(render_local(cluster_id=cluster_id, ports=free_pairs(3)))
-    backups = Backups(FolderStore(target))
+    backups = BackupRepository(FolderStore(target))
     history = backups.history(cluster_id)
     config = load(restored / "cluster.toml")
     restore(backups, history.recipe(history.end), config, time.time_ns(), sizes=WindowSizes())
@@ -104,11 +104,11 @@ def first_payment(folder: Path, cluster_id: str, target: Path) -> None:
 
 def back_up_large(folder: Path, target: Path, transfers: int) -> None:
     """A backup of large books, as a node would have shipped it."""
-    books = LargeBooks(folder, MANY_ACCOUNTS, transfers - LOG_TRANSFERS)
-    backups, disk, written = Backups(FolderStore(target)), books.archive.disk, Written()
-    image = Machine(books.ledger, books.archive).image()
-    header = SnapshotHeader(cluster_hash(CLUSTER), 1, 1, b"", list(image.files))
-    finish(SnapshotStore.open(disk, CLUSTER).write(header, image.chunks(), written))
+    large_ledger = LargeBooks(folder, MANY_ACCOUNTS, transfers - LOG_TRANSFERS)
+    backups, disk, written = BackupRepository(FolderStore(target)), large_ledger.archive.disk, SnapshotResult()
+    snapshot = LedgerStateMachine(large_ledger.ledger, large_ledger.archive).snapshot()
+    header = SnapshotHeader(cluster_hash(CLUSTER), 1, 1, b"", list(snapshot.files))
+    run_steps(SnapshotStore.open(disk, CLUSTER).write(header, snapshot.chunks(), written))
     assert written.info is not None
     state = SavedState(
         cluster_id=CLUSTER,
@@ -116,14 +116,14 @@ def back_up_large(folder: Path, target: Path, transfers: int) -> None:
         node="n1",
         taken_ns=time.time_ns(),
         index=1,
-        digest=books.ledger.state_digest(),
+        digest=large_ledger.ledger.state_digest(),
         snapshot=put_snapshot(disk, backups, CLUSTER, 1, written.info),
     )
     backups.add(state)
     for index, first in enumerate(range(transfers - LOG_TRANSFERS, transfers, BATCH_EVENTS_MAX), 2):
-        batch = [books.transfer(number) for number in range(first, first + BATCH_EVENTS_MAX)]
+        batch = [large_ledger.transfer(number) for number in range(first, first + BATCH_EVENTS_MAX)]
         request = check_create_transfers(msgspec.msgpack.encode(batch))
-        payload = REGULAR + build_command(books.ledger.time + index * 10**7, [request])
+        payload = REGULAR + build_command(large_ledger.ledger.time + index * 10**7, [request])
         backups.put_entries(CLUSTER, 1, [Entry(index, 1, payload)])
 
 

@@ -18,11 +18,11 @@ from raftpay.config import CommitConfig, ScrubConfig
 from raftpay.ledger import Transfer
 from raftpay.raft.determinism import clock_replaced
 from raftpay.replica.replica import ReplicaOptions
-from raftpay.sim.clients import Program
-from raftpay.sim.run import Plan, Simulation, undisturbed
-from raftpay.sim.settings import CLUSTER, Settings, client_address
-from raftpay.sim.told import Told
-from raftpay.sim.wires import Wire
+from raftpay.sim.clients import ClientProcess
+from raftpay.sim.run import SimPlan, Simulation, without_logs_and_gc
+from raftpay.sim.settings import CLUSTER, SimSettings, client_address
+from raftpay.sim.told import ClientHistory
+from raftpay.sim.wires import LinkProfile
 from raftpay.storage.journal import JournalOptions
 
 NODES: Final = (3, 5)
@@ -57,24 +57,24 @@ class Far:
     def __init__(self, nodes: int, round_trip_ms: float, mbit_s: float) -> None:
         names = [f"n{number}" for number in range(1, nodes + 1)]
         bytes_s = mbit_s * 1e6 / 8
-        wire = Wire(round_trip_ms / 1000, bytes_s, bytes_s, is_deep=False)
+        wire = LinkProfile(round_trip_ms / 1000, bytes_s, bytes_s, is_deep=False)
         replica = ReplicaOptions(JournalOptions(cluster_id=CLUSTER), scrub=ScrubConfig(rate_bytes_max=0))
         self.simulation = Simulation(
-            Plan(1, nodes=nodes, requests=0, kinds=()),
+            SimPlan(1, nodes=nodes, requests=0, kinds=()),
             links={(one, other): wire for one in names for other in names if one != other},
-            settings=Settings(0.05, replica, CommitConfig()),
+            settings=SimSettings(0.05, replica, CommitConfig()),
         )
         self.simulation.sockets.delays_s = TO_CLIENT_S
         for member in self.simulation.members:
             member.sync_s = SYNC_S
         trace, self._busy = self.simulation.trace, 0
         self.programs = [
-            Program(
+            ClientProcess(
                 f"127.0.0.3:{number}",
                 [client_address(name) for name in names],
                 random.Random(number),
                 sockets=self.simulation.sockets,
-                told=Told(trace),
+                client_history=ClientHistory(trace),
                 trace=trace,
             )
             for number in range(1, PROGRAMS + 1)
@@ -84,7 +84,7 @@ class Far:
         simulation, figures = self.simulation, Figures()
         schedule = simulation.schedule
 
-        async def singles(program: Program) -> None:
+        async def singles(program: ClientProcess) -> None:
             client = program.client
             await client.create_transfer(Transfer("first", "a0", "a1", 1))  # connects
             for number in range(SINGLES):
@@ -92,13 +92,13 @@ class Far:
                 assert (await client.create_transfer(Transfer(f"s{number}", "a0", "a1", 1))).is_ok
                 figures.singles_ms.append((schedule.now_s - begun_s) * 1000)
 
-        async def bulk(program: Program) -> None:
+        async def bulk(program: ClientProcess) -> None:
             name = program.rng.getrandbits(64)
             for batch in range(BATCHES):
                 transfers = [Transfer(f"{name}-{batch}-{number}", "a0", "a1", 1) for number in range(BATCH)]
                 assert (await program.client.create_transfers(transfers)).are_ok
 
-        with clock_replaced(schedule.engine_clock), undisturbed():
+        with clock_replaced(schedule.engine_clock), without_logs_and_gc():
             simulation.begin()
             leaders = len(simulation.invariants.leaders)
             self._run(singles, self.programs[:1])
@@ -108,16 +108,16 @@ class Far:
         figures.elections = len(simulation.invariants.leaders) - leaders
         return figures
 
-    def _run(self, work: Callable[[Program], Awaitable[None]], programs: list[Program]) -> None:
+    def _run(self, work: Callable[[ClientProcess], Awaitable[None]], programs: list[ClientProcess]) -> None:
         """Until all are done."""
         self._busy = len(programs)
 
-        async def see_through(program: Program) -> None:
+        async def run_to_completion(program: ClientProcess) -> None:
             await work(program)
             self._busy -= 1
 
         for program in programs:
-            program.begin(partial(see_through, program))
+            program.begin(partial(run_to_completion, program))
         self.simulation._pass_time(END_S, lambda: self._busy == 0)
         assert self._busy == 0
 

@@ -5,10 +5,10 @@ import time
 from dataclasses import dataclass
 
 from raftpay.drills.payers import Payers
-from raftpay.drills.picture.timeline import Span, gap_around
+from raftpay.drills.picture.timeline import TimeSpan, gap_around
 from raftpay.drills.recovering import nodes_of
 from raftpay.local.cluster import LocalCluster
-from raftpay.ops.check import check_books
+from raftpay.ops.check import check_ledgers
 
 LOAD_BEFORE_S = 1.0
 LOAD_AFTER_S = 2.0
@@ -31,7 +31,7 @@ def _measure_one(cluster: LocalCluster) -> Gap:
     certificate = cluster.config.certificate
     cluster.wait_ready()
     # The books are equal: the node that was killed last has caught up, and any may take over.
-    check_books(nodes_of(cluster), deadline_s=60, certificate=certificate)
+    check_ledgers(nodes_of(cluster), deadline_s=60, certificate=certificate)
     leader = cluster.wait_leader()
     with Payers(cluster.addresses, batch=1, certificate=certificate) as payers:
         # The kill must not fall into step with heartbeats.
@@ -41,6 +41,6 @@ def _measure_one(cluster: LocalCluster) -> Gap:
         time.sleep(LOAD_AFTER_S)
         payers.finish()
     cluster.start_node(leader)
-    gap = gap_around(payers.acks, Span(killed_at - LOAD_BEFORE_S / 2, time.monotonic()))
+    gap = gap_around(payers.acks, TimeSpan(killed_at - LOAD_BEFORE_S / 2, time.monotonic()))
     assert gap is not None
     return Gap(leader, round(gap.length_s * 1000, 1))

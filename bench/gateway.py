@@ -25,7 +25,7 @@ from raftpay.drills.load import run_load
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import LOOPBACK, free_ports
-from raftpay.wire.file_limit import allow_files
+from raftpay.wire.file_limit import raise_file_limit
 
 ROUNDS, TURN_S = 5, 1.0
 # Of the rates. Many short turns, because machines drift within seconds.
@@ -157,7 +157,7 @@ async def compare(cluster: LocalCluster, port: int) -> None:
 
 
 def main() -> None:
-    allow_files()
+    raise_file_limit()
     with tempfile.TemporaryDirectory() as folder, loaded_cluster(Path(folder)) as cluster:
         (port,) = free_ports(1)
         options = ["--config", str(cluster.config_path), "--listen", f"{LOOPBACK}:{port}"]

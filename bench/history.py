@@ -27,7 +27,7 @@ from raftpay.drills.load import run_load
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay.local.cluster import LocalCluster
-from raftpay.ops.check import check_books
+from raftpay.ops.check import check_ledgers
 from raftpay.ops.rebuild import put_aside
 
 MILLION = 1_000_000
@@ -298,7 +298,7 @@ def go_on_under_limit(old: Ledger, kinds: Sequence[str], limit_bytes: int) -> No
                 say(f"  {kind} ids: {1 / seconds:,.0f} a second")
             run_load(send_again(old))
             assert cluster.wait_leader(timeout_s=DEADLINE_S) == name
-            check_books(dict(zip(cluster.names, cluster.addresses, strict=True)), deadline_s=DEADLINE_S)
+            check_ledgers(dict(zip(cluster.names, cluster.addresses, strict=True)), deadline_s=DEADLINE_S)
             say("books balanced, digests equal")
         finally:
             if cluster.pid(name):

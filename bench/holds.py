@@ -20,7 +20,7 @@ import msgspec
 from bench.large_books import DORMANT, EPOCH_NS, LargeBooks, account_id, transfer_id
 from raftpay.ledger import Account, AccountQuery, AccountsQuery, Transfer, TransferFlag, TransferQuery
 from raftpay.ledger.types import BATCH_EVENTS_MAX, TIME_MAX
-from raftpay.replica.machine import Machine
+from raftpay.replica.machine import LedgerStateMachine
 from raftpay.service.requests import CheckedRequest, build_command, check_create_accounts, check_create_transfers
 from raftpay.wire.rpc import encode_response
 
@@ -32,8 +32,8 @@ class Holds:
     """The operations, each as the slices in which a node does it."""
 
     def __init__(self, books: LargeBooks) -> None:
-        self._books, self._dice = books, random.Random(1)
-        self._machine, self._index, self._made = Machine(books.ledger), 0, books.transfers
+        self._large_ledger, self._dice = books, random.Random(1)
+        self._machine, self._index, self._made = LedgerStateMachine(books.ledger), 0, books.transfers
         self.operations: dict[str, Callable[[], Iterator[None]]] = {
             "create_transfers: 8,190 new": lambda: self._write(self._new()),
             "create_transfers: 8,190 new holds": lambda: self._write(self._new(TransferFlag.PENDING)),
@@ -45,15 +45,15 @@ class Holds:
         }
 
     def _questions(self) -> dict[str, Callable[[], Iterator[None]]]:
-        ledger, queries, dice = self._books.ledger, self._books.ledger.queries, self._dice
+        ledger, queries, dice = self._large_ledger.ledger, self._large_ledger.ledger.queries, self._dice
 
         def dormant() -> str:
             return account_id(dice.randrange(DORMANT))
 
         def active() -> str:
-            return account_id(dice.randrange(DORMANT, self._books.accounts))
+            return account_id(dice.randrange(DORMANT, self._large_ledger.accounts))
 
-        middle = EPOCH_NS + self._books.transfers // 2
+        middle = EPOCH_NS + self._large_ledger.transfers // 2
         asked: dict[str, Callable[[], object]] = {
             "lookup_accounts: 8,190": lambda: queries.lookup_accounts([active() for _ in range(BATCH_EVENTS_MAX)]),
             "lookup_transfers: 8,190 old": lambda: queries.lookup_transfers([*map(transfer_id, self._old())]),
@@ -79,11 +79,11 @@ class Holds:
 
     def _old(self) -> list[int]:
         """Numbers of transfers from all over the sealed history."""
-        return self._dice.sample(range(self._books.transfers * 9 // 10), BATCH_EVENTS_MAX)
+        return self._dice.sample(range(self._large_ledger.transfers * 9 // 10), BATCH_EVENTS_MAX)
 
     def _new(self, flags: int = 0) -> Iterable[Transfer]:
         self._made += BATCH_EVENTS_MAX
-        made = map(self._books.transfer, range(self._made - BATCH_EVENTS_MAX, self._made))
+        made = map(self._large_ledger.transfer, range(self._made - BATCH_EVENTS_MAX, self._made))
         return (msgspec.structs.replace(transfer, flags=flags) for transfer in made)
 
     def _reversals(self) -> Iterable[Transfer]:
@@ -109,7 +109,7 @@ class Holds:
         checked = check(events)
         yield
         self._index += 1
-        payload = build_command(self._books.ledger.time + 1, [checked])
+        payload = build_command(self._large_ledger.ledger.time + 1, [checked])
         while not self._machine.prepare(self._index, payload):
             yield
         self._machine.apply(self._index, payload)

@@ -39,14 +39,14 @@ class LargeBooks:
         self.accounts, self.transfers = accounts, transfers
         folder = folder / f"{accounts}-{transfers}"
         folder.mkdir(parents=True, exist_ok=True)
-        image = folder / "ledger.image"
+        snapshot = folder / "ledger.image"
         self.archive = Archive.open(RealDisk(folder), CLUSTER)
         self.ledger = Ledger(SealedFiles(self.archive))
-        if image.exists():
-            self.ledger.load(_read(image))()
+        if snapshot.exists():
+            self.ledger.load(_read(snapshot))()
         else:
             self._make()
-            _write(image, self.ledger)
+            _write(snapshot, self.ledger)
 
     def transfer(self, number: int) -> Transfer:
         """The one of that number: always the same."""
@@ -80,12 +80,12 @@ class LargeBooks:
 
 
 def _write(path: Path, ledger: Ledger) -> None:
-    image = ledger.image()
+    snapshot = ledger.snapshot()
     temporary = path.with_suffix(".tmp")
     with temporary.open("wb") as file:
-        for chunk in image.chunks():
+        for chunk in snapshot.chunks():
             file.write(len(chunk).to_bytes(_LENGTH_BYTES, "big") + chunk)
-    image.release()
+    snapshot.release()
     temporary.rename(path)
 
 

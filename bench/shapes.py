@@ -32,8 +32,8 @@ import uvloop
 from bench.cluster import ACCOUNTS, loaded_cluster, processor_s
 from raftpay import AsyncClient, Transaction, Transfer, TransferFlag
 from raftpay.drills.bench import shapes
-from raftpay.drills.bench.loads import PAYERS, Transfers
-from raftpay.drills.bench.shapes import Batch, Orders, Shape
+from raftpay.drills.bench.loads import PAYERS, TransferSource
+from raftpay.drills.bench.shapes import OrderSource, Shape, ShapedBatch
 from raftpay.drills.judge import wrong_results
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.local.cluster import LocalCluster
@@ -117,7 +117,7 @@ class Load:
 
     name: str
     cluster: LocalCluster
-    source: Iterator[Batch]
+    source: Iterator[ShapedBatch]
     calls: int
     tasks: int = 1
     untimed: int = 1
@@ -164,23 +164,23 @@ class Load:
         return (self.nodes_s + self.client_s) / self.sent
 
 
-def headline(size: int) -> Iterator[Batch]:
-    made = Transfers(ACCOUNTS)
+def headline(size: int) -> Iterator[ShapedBatch]:
+    made = TransferSource(ACCOUNTS)
     while True:
-        yield Batch(made.take(size), bytes(size))
+        yield ShapedBatch(made.take(size), bytes(size))
 
 
-def with_metadata(batches: Iterator[Batch]) -> Iterator[Batch]:
+def with_metadata(batches: Iterator[ShapedBatch]) -> Iterator[ShapedBatch]:
     """An order number, a customer and a channel on each transfer."""
     for batch in batches:
         pairs = (
             {"order": one.reference[6:], "customer": one.debit_account, "channel": "web"} for one in batch.transfers
         )
         tagged = [msgspec.structs.replace(one, metadata=own) for one, own in zip(batch.transfers, pairs, strict=True)]
-        yield Batch(tagged, batch.expected)
+        yield ShapedBatch(tagged, batch.expected)
 
 
-def stays(size: int, orders: Orders) -> Iterator[Batch]:
+def stays(size: int, orders: OrderSource) -> Iterator[ShapedBatch]:
     """Each hold takes a step in each of the next three batches. All steps are mixed."""
     post, dice = TransferFlag.POST_PENDING, random.Random(1)
     steps = ((TransferFlag.ADJUST, 20_000), (post | TransferFlag.KEEP_REST, 5_000), (post, None))
@@ -194,22 +194,22 @@ def stays(size: int, orders: Orders) -> Iterator[Batch]:
         ]
         dice.shuffle(transfers)
         earlier.appendleft(holds)
-        yield Batch(transfers, bytes(len(transfers)))
+        yield ShapedBatch(transfers, bytes(len(transfers)))
 
 
-def small_calls(case: shapes.Case, orders: Orders) -> Iterator[Batch]:
+def small_calls(case: shapes.PaymentCase, orders: OrderSource) -> Iterator[ShapedBatch]:
     """One case in each."""
     while True:
         made = case.make(orders, 1000)
         for start in range(0, len(made), case.size):
-            yield Batch(made[start : start + case.size], bytes(case.results))
+            yield ShapedBatch(made[start : start + case.size], bytes(case.results))
 
 
 class Comparison:
     """rounds: how many turns each load gets. scale: of the length of a turn, and of the number of open holds."""
 
     def __init__(self, rounds: int, scale: float) -> None:
-        self._rounds, self._scale, self._orders = rounds, scale, Orders(ACCOUNTS)
+        self._rounds, self._scale, self._orders = rounds, scale, OrderSource(ACCOUNTS)
         self.ratios: list[str] = []
 
     def batches(self) -> None:

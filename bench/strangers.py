@@ -25,16 +25,16 @@ from statistics import median
 from bench.cluster import ACCOUNTS, loaded_cluster, place_of, processor_s
 from bench.history import memory_mb
 from raftpay.addresses import split_address
-from raftpay.drills.bench.loads import LOADS, Payers
+from raftpay.drills.bench.loads import LOADS, BenchPayers
 from raftpay.drills.load import run_load
 from raftpay.local.cluster import LocalCluster
 from raftpay.wire.sockets import connect
-from raftpay.wire.tls import Call, call_any_node
+from raftpay.wire.tls import OutgoingTls, client_tls
 
 PAUSE_S = 1.0
 
 
-def first_words(call: Call) -> bytes:
+def first_words(call: OutgoingTls) -> bytes:
     said = ssl.MemoryBIO()
     with contextlib.suppress(ssl.SSLWantReadError):
         call.context.wrap_bio(ssl.MemoryBIO(), said, server_hostname=call.name).do_handshake()
@@ -68,7 +68,7 @@ def strangers(address: str, certificate: Path, count: int) -> Iterator[None]:
     """In a process of their own."""
     spawn = multiprocessing.get_context("spawn")
     are_there = spawn.Event()
-    arguments = (address, first_words(call_any_node(certificate)), count, are_there)
+    arguments = (address, first_words(client_tls(certificate)), count, are_there)
     process = spawn.Process(target=be_strangers, args=arguments, daemon=True)
     process.start()
     try:
@@ -80,7 +80,7 @@ def strangers(address: str, certificate: Path, count: int) -> Iterator[None]:
         time.sleep(PAUSE_S)  # The node closes their connections, which is not part of the next round.
 
 
-def shake_hands(address: str, call: Call, count: int) -> None:
+def shake_hands(address: str, call: OutgoingTls, count: int) -> None:
     for _ in range(count):
         connect(address, timeout_s=10.0, tls=call).close()
 
@@ -92,7 +92,7 @@ def memory_after(cluster: LocalCluster, certificate: Path, handshakes: int) -> N
     print(f"{'handshakes':>12}{'memory of the node, MB':>26}")
     for tenth in range(11):
         if tenth > 0:
-            shake_hands(cluster.address(node), call_any_node(certificate), handshakes // 10)
+            shake_hands(cluster.address(node), client_tls(certificate), handshakes // 10)
         print(f"{tenth * handshakes // 10:>12,}{memory_mb(cluster, 'VmRSS')[number]:>26}", flush=True)
 
 
@@ -123,7 +123,7 @@ def main() -> int:
                 time.sleep(arguments.seconds)
                 busy_s = processor_s(cluster, leader) - before_s
                 shares[are_there].append(busy_s / (time.monotonic() - began_s))
-                payers = Payers(place, LOADS["single"], ACCOUNTS, seconds=arguments.seconds)
+                payers = BenchPayers(place, LOADS["single"], ACCOUNTS, seconds=arguments.seconds)
                 rates[are_there].append(run_load(payers.run()).rate)
     print(f"{'':<12}{'payments/s':>12}{'leader busy without payments':>32}")
     for are_there, title in ((False, "alone"), (True, "strangers")):

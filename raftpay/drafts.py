@@ -8,7 +8,7 @@ from typing import BinaryIO
 
 
 @contextmanager
-def replacing(path: Path, *, mode: int = 0o666) -> Iterator[BinaryIO]:
+def replace_atomically(path: Path, *, mode: int = 0o666) -> Iterator[BinaryIO]:
     """Yields a draft, which takes the path if the body succeeds. Several may write at once. Raises OSError."""
     draft = path.with_name(f".raftpay-{os.urandom(8).hex()}.part")
     try:

@@ -3,13 +3,13 @@
 RaftpayError
 ├── ConfigError              an unusable TOML file, option or environment variable
 ├── QueryError               an SQL query that cannot be answered
-├── ClosedBooksError         the ledger is read-only until somebody opens it
+├── LedgerClosedError         the ledger is read-only until somebody opens it
 ├── LocalClusterError        the local cluster: a node process died, none runs, or another supervisor has it
 ├── StorageError             the disk, or the data on it
 │   ├── DataDirectoryError   the directory belongs to another node or cluster, or is in use
 │   ├── CorruptionError      the data read back differs from what was written
 │   │   ├── UnreadableError  the disk cannot read it
-│   │   └── WrongBooksError  a node's ledger has diverged from the majority
+│   │   └── DivergedLedgerError  a node's ledger has diverged from the majority
 │   ├── FormatVersionError   written in a format version that this release does not know
 │   └── DiskFullError        no space; the write did not happen
 ├── WireError                bytes from the network that violate the protocol
@@ -49,7 +49,7 @@ class LocalClusterError(RaftpayError):
     """A node process of the local cluster died or did not start, no cluster runs there, or one runs already."""
 
 
-class ClosedBooksError(RaftpayError):
+class LedgerClosedError(RaftpayError):
     """The ledger was restored, and nobody has opened it yet. Nothing was written."""
 
 
@@ -77,7 +77,7 @@ class DamagedFileError(CorruptionError):
         self.name = name
 
 
-class WrongBooksError(CorruptionError):
+class DivergedLedgerError(CorruptionError):
     """This node's ledger has diverged from the majority. It stops, and its data directory is no longer trusted."""
 
 

@@ -11,7 +11,7 @@ from msgspec import Struct
 SAMPLES_MAX: Final = 15 * 60
 
 
-class About(NamedTuple):
+class IndicatorInfo(NamedTuple):
     """unit: "seconds", "bytes", "ratio", "flag", "number" (a level), or "count" (events within the sample's span)."""
 
     unit: str
@@ -21,14 +21,18 @@ class About(NamedTuple):
 class PeerSample(Struct, array_like=True, frozen=True, kw_only=True, gc=False):
     """The link to another member. Times are None if nothing was measured."""
 
-    is_connected: Annotated[bool, About("flag", "Whether the connection to the peer is open")] = False
-    replies: Annotated[int, About("count", "Round trips measured")] = 0
-    round_trip_min_s: Annotated[float | None, About("seconds", "Shortest round trip")] = None
-    round_trip_s: Annotated[float | None, About("seconds", "Median round trip")] = None
-    round_trip_max_s: Annotated[float | None, About("seconds", "Longest round trip")] = None
-    round_trip_usual_s: Annotated[float | None, About("seconds", "Shortest round trip of the last hours")] = None
-    retransmits: Annotated[int, About("count", "TCP segments sent to the peer again")] = 0
-    lag: Annotated[int | None, About("number", "Committed entries that the peer lacks; only a leader knows")] = None
+    is_connected: Annotated[bool, IndicatorInfo("flag", "Whether the connection to the peer is open")] = False
+    replies: Annotated[int, IndicatorInfo("count", "Round trips measured")] = 0
+    round_trip_min_s: Annotated[float | None, IndicatorInfo("seconds", "Shortest round trip")] = None
+    round_trip_s: Annotated[float | None, IndicatorInfo("seconds", "Median round trip")] = None
+    round_trip_max_s: Annotated[float | None, IndicatorInfo("seconds", "Longest round trip")] = None
+    round_trip_usual_s: Annotated[float | None, IndicatorInfo("seconds", "Shortest round trip of the last hours")] = (
+        None
+    )
+    retransmits: Annotated[int, IndicatorInfo("count", "TCP segments sent to the peer again")] = 0
+    lag: Annotated[
+        int | None, IndicatorInfo("number", "Committed entries that the peer lacks; only a leader knows")
+    ] = None
 
 
 class Sample(Struct, array_like=True, frozen=True, kw_only=True, gc=False):
@@ -40,38 +44,54 @@ class Sample(Struct, array_like=True, frozen=True, kw_only=True, gc=False):
 
     time_s: float
     span_s: float = 1.0
-    uptime_s: Annotated[float, About("seconds", "Time since the node started")] = 0.0
-    is_leader: Annotated[bool, About("flag", "Whether this node leads")] = False
-    has_leader: Annotated[bool, About("flag", "Whether this node knows a leader")] = False
-    term: Annotated[int, About("number", "Raft term")] = 0
-    commit_index: Annotated[int, About("number", "Last log entry known to be committed")] = 0
-    applied_index: Annotated[int, About("number", "Last log entry applied")] = 0
-    commits: Annotated[int, About("count", "Commands with client requests committed as leader")] = 0
-    commit_s: Annotated[float | None, About("seconds", "Typical time from reading a write to its reply")] = None
-    commit_max_s: Annotated[float | None, About("seconds", "Longest time from reading a write to its reply")] = None
-    events: Annotated[int, About("count", "Transfers, accounts and operator actions answered")] = 0
-    declined: Annotated[dict[str, int], About("count", "Transfers that the ledger declined, by result")] = {}
-    refused: Annotated[dict[str, int], About("count", "Requests refused, by error code")] = {}
-    fsyncs: Annotated[int, About("count", "Fsyncs of the journal, and probes of an idle disk")] = 0
-    fsync_s: Annotated[float | None, About("seconds", "Median fsync")] = None
-    fsync_mean_s: Annotated[float | None, About("seconds", "Mean fsync")] = None
-    fsync_max_s: Annotated[float | None, About("seconds", "Longest fsync, finished or not")] = None
-    written_bytes: Annotated[int, About("count", "Bytes written to files")] = 0
-    cpu: Annotated[float, About("ratio", "Processor time used, in cores")] = 0.0
-    cpu_wait: Annotated[float | None, About("ratio", "Share of time that the event loop waited for a core")] = None
-    stalled: Annotated[float, About("ratio", "Share of time that timers were overdue and the node did not run")] = 0.0
-    loop_delay_s: Annotated[float, About("seconds", "Median delay of the event loop's timers")] = 0.0
-    loop_delay_max_s: Annotated[float, About("seconds", "Longest delay of the event loop's timers")] = 0.0
-    cpu_pressure: Annotated[float | None, About("ratio", "Share of time that any process waited for a core")] = None
-    memory_bytes: Annotated[int | None, About("bytes", "Resident memory of the node")] = None
-    memory_free_bytes: Annotated[int | None, About("bytes", "Memory left on the machine, or in its cgroup")] = None
-    disk_bytes: Annotated[int | None, About("bytes", "Size of the data volume")] = None
-    disk_free_bytes: Annotated[int | None, About("bytes", "Free space on the data volume")] = None
-    clock_offset_s: Annotated[float | None, About("seconds", "How far the clock is ahead of the cluster's")] = None
-    backup_behind_s: Annotated[float | None, About("seconds", "Age of the backup, on the node that ships it")] = None
-    damage_found: Annotated[int, About("count", "Damaged files found")] = 0
-    damaged: Annotated[int, About("number", "Damaged files that are not repaired yet")] = 0
-    certificate_left_s: Annotated[float | None, About("seconds", "Time until the certificate or CA expires")] = None
+    uptime_s: Annotated[float, IndicatorInfo("seconds", "Time since the node started")] = 0.0
+    is_leader: Annotated[bool, IndicatorInfo("flag", "Whether this node leads")] = False
+    has_leader: Annotated[bool, IndicatorInfo("flag", "Whether this node knows a leader")] = False
+    term: Annotated[int, IndicatorInfo("number", "Raft term")] = 0
+    commit_index: Annotated[int, IndicatorInfo("number", "Last log entry known to be committed")] = 0
+    applied_index: Annotated[int, IndicatorInfo("number", "Last log entry applied")] = 0
+    commits: Annotated[int, IndicatorInfo("count", "Commands with client requests committed as leader")] = 0
+    commit_s: Annotated[float | None, IndicatorInfo("seconds", "Typical time from reading a write to its reply")] = None
+    commit_max_s: Annotated[
+        float | None, IndicatorInfo("seconds", "Longest time from reading a write to its reply")
+    ] = None
+    events: Annotated[int, IndicatorInfo("count", "Transfers, accounts and operator actions answered")] = 0
+    declined: Annotated[dict[str, int], IndicatorInfo("count", "Transfers that the ledger declined, by result")] = {}
+    refused: Annotated[dict[str, int], IndicatorInfo("count", "Requests refused, by error code")] = {}
+    fsyncs: Annotated[int, IndicatorInfo("count", "Fsyncs of the journal, and probes of an idle disk")] = 0
+    fsync_s: Annotated[float | None, IndicatorInfo("seconds", "Median fsync")] = None
+    fsync_mean_s: Annotated[float | None, IndicatorInfo("seconds", "Mean fsync")] = None
+    fsync_max_s: Annotated[float | None, IndicatorInfo("seconds", "Longest fsync, finished or not")] = None
+    written_bytes: Annotated[int, IndicatorInfo("count", "Bytes written to files")] = 0
+    cpu: Annotated[float, IndicatorInfo("ratio", "Processor time used, in cores")] = 0.0
+    cpu_wait: Annotated[float | None, IndicatorInfo("ratio", "Share of time that the event loop waited for a core")] = (
+        None
+    )
+    stalled: Annotated[
+        float, IndicatorInfo("ratio", "Share of time that timers were overdue and the node did not run")
+    ] = 0.0
+    loop_delay_s: Annotated[float, IndicatorInfo("seconds", "Median delay of the event loop's timers")] = 0.0
+    loop_delay_max_s: Annotated[float, IndicatorInfo("seconds", "Longest delay of the event loop's timers")] = 0.0
+    cpu_pressure: Annotated[
+        float | None, IndicatorInfo("ratio", "Share of time that any process waited for a core")
+    ] = None
+    memory_bytes: Annotated[int | None, IndicatorInfo("bytes", "Resident memory of the node")] = None
+    memory_free_bytes: Annotated[int | None, IndicatorInfo("bytes", "Memory left on the machine, or in its cgroup")] = (
+        None
+    )
+    disk_bytes: Annotated[int | None, IndicatorInfo("bytes", "Size of the data volume")] = None
+    disk_free_bytes: Annotated[int | None, IndicatorInfo("bytes", "Free space on the data volume")] = None
+    clock_offset_s: Annotated[float | None, IndicatorInfo("seconds", "How far the clock is ahead of the cluster's")] = (
+        None
+    )
+    backup_behind_s: Annotated[
+        float | None, IndicatorInfo("seconds", "Age of the backup, on the node that ships it")
+    ] = None
+    damage_found: Annotated[int, IndicatorInfo("count", "Damaged files found")] = 0
+    damaged: Annotated[int, IndicatorInfo("number", "Damaged files that are not repaired yet")] = 0
+    certificate_left_s: Annotated[
+        float | None, IndicatorInfo("seconds", "Time until the certificate or CA expires")
+    ] = None
     peers: dict[str, PeerSample] = {}
 
 
@@ -86,9 +106,9 @@ class Samples(Struct, frozen=True):
     samples: list[Sample]
 
 
-def _table(kind: type[Struct]) -> dict[str, About]:
+def _table(kind: type[Struct]) -> dict[str, IndicatorInfo]:
     hints = get_type_hints(kind, include_extras=True)
-    return {name: note for name, hint in hints.items() for note in get_args(hint) if isinstance(note, About)}
+    return {name: note for name, hint in hints.items() for note in get_args(hint) if isinstance(note, IndicatorInfo)}
 
 
 INDICATORS: Final = _table(Sample)

@@ -33,7 +33,7 @@ _DATES: Final = tuple(
 _EXAMPLES: Final = "2026-01-31, 2026-01-31T12:00:00 (UTC), 2026-01-31T12:00:00+01:00 or '2026-01-31 12:00 Europe/Paris'"
 
 
-class Time(NamedTuple):
+class TimeRange(NamedTuple):
     """Nanoseconds since the epoch. A date lasts from `start` to before `end`; an instant has both equal."""
 
     start: int
@@ -57,7 +57,7 @@ def _day(number: int) -> str:
     return f"{_EPOCH + timedelta(number):%Y-%m-%d}"
 
 
-def parse_time(text: str) -> Time:
+def parse_time(text: str) -> TimeRange:
     """Reads a date, as in ISO 8601 or like 31.01.2026, with or without a time of day and a zone. The default is UTC.
 
     Raises ValueError, with a message for the person who typed it.
@@ -71,9 +71,9 @@ def parse_time(text: str) -> Time:
         if found["clock"]:
             start = _instant(datetime.combine(day, time.fromisoformat(found["clock"]), zone))
             start += int((found["fraction"] or "").ljust(9, "0"))
-            return Time(start, start)
+            return TimeRange(start, start)
         days = min(7 if found["week"] and not found["weekday"] else 1, (date.max - day).days)
-        return Time(_midnight(day, zone), _midnight(day + timedelta(days), zone))
+        return TimeRange(_midnight(day, zone), _midnight(day + timedelta(days), zone))
     except ValueError as error:
         raise ValueError(f"{text!r} is not a valid time: {error}") from error
 

@@ -17,8 +17,8 @@ from raftpay.client import Client
 from raftpay.config import load
 from raftpay.ledger import Account, Transfer
 from raftpay.local.ports import free_ports
-from raftpay.ops.found import found
-from raftpay.ops.members import ClusterView, view_cluster
+from raftpay.ops.found import bootstrap_cluster
+from raftpay.ops.members import ClusterSurvey, survey_cluster
 from raftpay.ops.new_cluster import CLIENT_PORT, PEER_PORT, make_cluster
 from tests.hosts import Hosts
 
@@ -76,15 +76,15 @@ def run(folder: Path, nodes: Nodes, hosts: Hosts | None) -> None:
     config = load(folder / "pay" / "cluster.toml")
     addresses = {node.name: node.client for node in config.nodes.values()}
 
-    def view() -> ClusterView:
-        return view_cluster(addresses, cluster_id="pay", certificate=config.certificate)
+    def view() -> ClusterSurvey:
+        return survey_cluster(addresses, cluster_id="pay", certificate=config.certificate)
 
     def are_together() -> bool:
         """All are up, and each has a connection to the others."""
         nodes = [node.status for node in view().nodes]
         return len(nodes) == 3 and all(one is not None and all(peer.connected for peer in one.peers) for one in nodes)
 
-    assert found(config, deadline_s=DEADLINE_S, settled_s=0.0).is_new
+    assert bootstrap_cluster(config, deadline_s=DEADLINE_S, settled_s=0.0).is_new
     with Client(config.client_addresses, certificate=config.certificate) as client:
         client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
         pay = payments(client)

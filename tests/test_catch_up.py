@@ -12,7 +12,7 @@ import pytest
 from raftpay.client import Client
 from raftpay.ledger.types import Account, Transfer
 from raftpay.local.cluster import LocalCluster
-from raftpay.ops.check import check_books
+from raftpay.ops.check import check_ledgers
 
 DEADLINE_S = 60.0
 BATCH = 2000
@@ -84,5 +84,5 @@ def test_a_node_killed_within_a_fetch_goes_on_with_it_and_then_restarts_from_its
         cluster.start_node(victim)
         assert cluster.wait_answer(victim).applied_index > applied
         wait_level(cluster, victim)
-        books = check_books(dict(zip(cluster.names, cluster.addresses, strict=True)), deadline_s=30)
-        assert (books.unreachable, books.is_balanced, books.has_equal_digests) == ([], True, True)
+        ledger_check = check_ledgers(dict(zip(cluster.names, cluster.addresses, strict=True)), deadline_s=30)
+        assert (ledger_check.unreachable, ledger_check.is_balanced, ledger_check.has_equal_digests) == ([], True, True)

@@ -21,10 +21,10 @@ import click
 import pytest
 
 from raftpay import Client, OutcomeUnknown, Transfer, config
-from raftpay.ledger.types import ACTS
+from raftpay.ledger.types import AUDIT_ACCOUNT
 from raftpay.local.cluster import LocalCluster
 from raftpay.relay import endpoints
-from raftpay_cli.command import ShortGroup
+from raftpay_cli.command import DefaultCommandGroup
 from raftpay_cli.root import root
 from tests.conftest import own_cluster
 from tests.payments.scripted_node import Fate, ScriptedNode
@@ -163,7 +163,7 @@ def check_call(line: str, *, is_whole: bool) -> None:
     context = click.Context(root)
     while True:
         command = context.command
-        if isinstance(command, ShortGroup) and words and words[0] not in command.commands:
+        if isinstance(command, DefaultCommandGroup) and words and words[0] not in command.commands:
             words.insert(0, command.usual)
         try:
             given, words, _ = command.make_parser(context).parse_args(words)
@@ -189,7 +189,7 @@ def check_call(line: str, *, is_whole: bool) -> None:
 @each_page
 def test_the_command_lines_of_a_page_parse(page: Path) -> None:
     in_blocks = CALL.findall("\n".join(blocks(page, "sh", "bash", "console", "")).replace("\\\n", " "))
-    inline = CALL.findall("\n".join(code for code in inline_code(page) if code != ACTS))
+    inline = CALL.findall("\n".join(code for code in inline_code(page) if code != AUDIT_ACCOUNT))
     wrong = []
 
     for line in [*in_blocks, *inline]:

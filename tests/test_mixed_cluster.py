@@ -9,7 +9,7 @@ from raftpay import native
 from raftpay.client import Client
 from raftpay.ledger.types import Account, Transfer
 from raftpay.local.cluster import LocalCluster
-from raftpay.ops.check import check_books
+from raftpay.ops.check import check_ledgers
 
 DEADLINE_S = 60.0
 BATCH = 8000
@@ -39,8 +39,8 @@ def test_a_compiled_and_a_pure_node_agree_in_every_digest(tmp_path: Path, monkey
         # The pure node is still at work on these, and may take seconds to answer.
         compiled = {name: cluster.wait_answer(name, timeout_s=DEADLINE_S).is_compiled for name in cluster.names}
         assert compiled == {name: native.IS_COMPILED and name != pure for name in cluster.names}
-        books = check_books(dict(zip(cluster.names, cluster.addresses, strict=True)), deadline_s=DEADLINE_S)
-        assert (books.unreachable, books.is_balanced, books.has_equal_digests) == ([], True, True)
+        ledger_check = check_ledgers(dict(zip(cluster.names, cluster.addresses, strict=True)), deadline_s=DEADLINE_S)
+        assert (ledger_check.unreachable, ledger_check.is_balanced, ledger_check.has_equal_digests) == ([], True, True)
         end_s = time.monotonic() + DEADLINE_S
         while not (files := sealed(cluster, pure)) or files != sealed(cluster, leader):
             assert time.monotonic() < end_s, "they seal different files"

@@ -25,14 +25,14 @@ from raftpay import Account, Client, Transfer
 from raftpay.config import load
 from raftpay.drills import faults, restore
 from raftpay.drills.bench.books import CURRENCY, account_id
-from raftpay.drills.judge import judge
+from raftpay.drills.judge import verify_ledger
 from raftpay.drills.payers import Payers
-from raftpay.drills.recovering import fill, wait_backed_up
+from raftpay.drills.recovering import restore_into, wait_backed_up
 from raftpay.errors import CorruptionError
-from raftpay.gateway.gateway import Options
+from raftpay.gateway.gateway import GatewayOptions
 from raftpay.ledger import Ledger
 from raftpay.local.ports import free_ports
-from raftpay.ops.members import ClusterView
+from raftpay.ops.members import ClusterSurvey
 from raftpay.recovery.backups import open_backups
 from raftpay_cli.root import root
 from tests.conftest import own_cluster
@@ -68,7 +68,7 @@ def with_money_from_nowhere(folder, look):
             while len({node.raft.applied_index for node in nodes}) > 1:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
             for node in nodes:
-                node.replica.ledger._books.accounts.credits_posted[0] += 1_000_000
+                node.replica.ledger._tables.accounts.credits_posted[0] += 1_000_000
             await asyncio.to_thread(look, cluster.config)
 
     run_scenario(scenario)
@@ -80,7 +80,7 @@ def test_money_from_nowhere_fails_every_check_of_the_balances(tmp_path):
         code, checked = raftpay("check", "--config", tmp_path / "cluster.toml")
         assert (code, checked["is_balanced"], checked["has_equal_digests"]) == (1, False, True)
 
-        with in_thread(Options(addresses)) as web:
+        with in_thread(GatewayOptions(addresses)) as web:
             (line,) = web.get("/v1/trial-balance")["items"]
         assert (line["debits_posted"], line["credits_posted"], line["is_balanced"]) == ("0", "1000000", False)
 
@@ -88,7 +88,7 @@ def test_money_from_nowhere_fails_every_check_of_the_balances(tmp_path):
         with Client(addresses) as client:
             client.create_accounts([Account(name, "EUR") for name in payers.accounts])
             status = client.status()
-        verdict = judge(dict(zip(config.nodes, addresses, strict=True)), payers)
+        verdict = verify_ledger(dict(zip(config.nodes, addresses, strict=True)), payers)
         assert [one.claim for one in verdict.findings if not one.is_good] == ["debits equal credits"]
         assert not verdict.summary("payments made after the recovery are in the ledger", "").is_good
 
@@ -105,7 +105,7 @@ def test_money_from_nowhere_fails_every_check_of_the_balances(tmp_path):
 
 
 def test_history_that_was_not_read_is_not_called_intact(cluster, monkeypatch, tmp_path):
-    monkeypatch.setattr(ClusterView, "data_directories", lambda *_: {"n1": tmp_path / "on another machine"})
+    monkeypatch.setattr(ClusterSurvey, "data_directories", lambda *_: {"n1": tmp_path / "on another machine"})
     words = ["check", "--deep", "--config", str(cluster.config_path)]
 
     (code, checked), shown = raftpay(*words), CliRunner().invoke(root, words).stdout
@@ -121,7 +121,7 @@ def test_a_refused_payment_fails_a_drill(cluster):
         payers.wait_for_more(1)
         payers.finish()
 
-    verdict = judge(dict(zip(cluster.names, cluster.addresses, strict=True)), payers)
+    verdict = verify_ledger(dict(zip(cluster.names, cluster.addresses, strict=True)), payers)
 
     assert [one.claim for one in verdict.findings if not one.is_good] == ["no payment was refused"]
 
@@ -150,10 +150,10 @@ def test_a_restore_that_leaves_out_what_was_backed_up_fails_its_drill(tmp_path, 
         __enter__ = start
 
     def fill_early(backups, recipe, config):
-        return fill(backups, backups.history(recipe.cluster_id).recipe(early[0]), config)
+        return restore_into(backups, backups.history(recipe.cluster_id).recipe(early[0]), config)
 
     monkeypatch.setattr(restore, "Payers", NotingPayers)
-    monkeypatch.setattr(restore, "fill", fill_early)
+    monkeypatch.setattr(restore, "restore_into", fill_early)
 
     code, report = raftpay("drill", "restore", "--payments", 100, "--out", tmp_path)
 
@@ -167,7 +167,7 @@ def test_a_payment_that_is_lost_under_faults_is_counted_in_the_report(tmp_path, 
             self._answers.append(1)
 
     monkeypatch.setattr(faults, "Payers", MisledPayers)
-    monkeypatch.setattr(faults.Strikes, "strike", lambda *_: "nobody")
+    monkeypatch.setattr(faults.LocalFaultInjector, "strike", lambda *_: "nobody")
 
     code, report = raftpay("drill", "faults", "--kinds", "kill", "--minutes", 0, "--out", tmp_path)
 

@@ -17,7 +17,7 @@ from raftpay.health.conditions import CONDITIONS
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_ports
 from raftpay.local.sickness import Sickness
-from raftpay.node.metrics import of_status
+from raftpay.node.metrics import status_metrics
 from tests.conftest import QUICK
 from tests.health.story import Story
 from tests.health.test_judge import REPORTED
@@ -114,7 +114,7 @@ def series_of(story):
     """What its nodes export of their statuses."""
     series = {}
     for node in story.nodes:
-        for sample in (sample for family in of_status(node.status, is_ready=True) for sample in family.samples):
+        for sample in (sample for family in status_metrics(node.status, is_ready=True) for sample in family.samples):
             labels = "".join(f", {name}={value!r}" for name, value in sample.labels.items())
             series[f"{sample.name}{{job='raftpay', instance='{node.name}'{labels}}}"] = f"{sample.value:.0f}x20"
     return series

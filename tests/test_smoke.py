@@ -4,10 +4,10 @@ import pytest
 
 from raftpay import Client
 from raftpay.config import render_local
-from raftpay.gateway.gateway import Options
+from raftpay.gateway.gateway import GatewayOptions
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
-from raftpay.recovery.backups import Backups
+from raftpay.recovery.backups import BackupRepository
 from raftpay.recovery.stores.store import FolderStore
 from tests.cli.test_ledger_commands import answer
 from tests.conftest import QUICK
@@ -21,7 +21,7 @@ def test_payments_survive_a_killed_leader_and_the_loss_of_all_disks(processes, t
     with LocalCluster(tmp_path / "lost", settings=QUICK + backup_to(target)) as lost:
         lost.wait_ready()
         monkeypatch.setenv("RAFTPAY_CONFIG", str(lost.config_path))
-        with in_thread(Options(lost.addresses)) as web:
+        with in_thread(GatewayOptions(lost.addresses)) as web:
             answer("account", "create", "bank", "EUR")
             web.make("/v1/accounts/ann", currency="EUR", overdraft_limit="0")
             assert web.pay("wage", "bank", "ann", 500).status == 201
@@ -35,7 +35,7 @@ def test_payments_survive_a_killed_leader_and_the_loss_of_all_disks(processes, t
             answer("transfer", "ann", "bank", "1.20", "--id", "bread")
             assert web.get("/v1/accounts/ann")["balance"] == "380"
         applied = lost.wait_answer(leader).applied_index
-        backups = Backups(FolderStore(target))
+        backups = BackupRepository(FolderStore(target))
         lost.wait(lambda: backups.history(lost.config.cluster_id).end >= applied or None, 30, "the backup is behind")
         lost.kill_all()
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftpay import AccountQuery, Client, Rejected, Transfer, TransferFlag
 from raftpay.times import parse_time, timestamp_of
-from raftpay_cli.periods import nanoseconds, period
+from raftpay_cli.periods import parse_period, parse_time_ns
 from raftpay_cli.root import root
 
 HOUR = 3600 * 10**9
@@ -34,7 +34,7 @@ NOON = MIDNIGHT + 12 * HOUR
 )
 def test_an_instant_keeps_its_zone_and_its_nanoseconds(text: str, instant: int) -> None:
     assert parse_time(text) == (instant, instant)
-    assert nanoseconds(text) == period(text, None).first == period(None, text).last + 1 == instant
+    assert parse_time_ns(text) == parse_period(text, None).first == parse_period(None, text).last + 1 == instant
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_an_instant_keeps_its_zone_and_its_nanoseconds(text: str, instant: int) 
     ],
 )
 def test_a_date_is_the_whole_day_in_its_zone(text: str, start: int, hours: int) -> None:
-    found = period(text, text)
+    found = parse_period(text, text)
 
     assert (found.first, found.last + 1) == (start, start + hours * HOUR)
 
@@ -76,13 +76,13 @@ def test_a_date_is_the_whole_day_in_its_zone(text: str, start: int, hours: int) 
 )
 def test_a_text_without_one_clear_meaning_is_refused(text: str) -> None:
     with pytest.raises(click.BadParameter, match="is not a"):
-        nanoseconds(text)
+        parse_time_ns(text)
 
 
 def test_a_period_may_reach_beyond_the_ledgers_time_but_not_lie_before_it() -> None:
-    assert period("0001-01-01+08:00", "9999-12-31") == period(None, None)
+    assert parse_period("0001-01-01+08:00", "9999-12-31") == parse_period(None, None)
     with pytest.raises(click.BadParameter, match="empty period"):
-        period(None, "1969-12-31")
+        parse_period(None, "1969-12-31")
 
 
 def options_of(command: click.Command) -> Iterator[click.Parameter]:

@@ -21,7 +21,7 @@ from bench.doctor.ways import HELD_OUT, STRENGTHS, TRAINING, Way
 from raftpay import AsyncClient
 from raftpay.health.doctor import Doctor
 from raftpay.health.findings import Cause, Finding
-from raftpay.health.observed import Observed
+from raftpay.health.observed import ObservedNode
 from raftpay.indicators import Sample
 
 # Nodes, requests a second, transfers in each.
@@ -58,8 +58,8 @@ class Run(Struct):
     examinations: int = 0
 
     @property
-    def nodes(self) -> list[Observed]:
-        return [Observed(name=name, samples=samples, machine="one") for name, samples in self.samples.items()]
+    def nodes(self) -> list[ObservedNode]:
+        return [ObservedNode(name=name, samples=samples, machine="one") for name, samples in self.samples.items()]
 
     @property
     def seconds(self) -> range:

@@ -11,8 +11,8 @@ from typing import Final
 
 from bench.doctor.runs import FADING_S, Event, Run
 from raftpay.health.findings import Finding
-from raftpay.health.judge import judge
-from raftpay.health.model import Tree
+from raftpay.health.judge import diagnose_cluster
+from raftpay.health.model import DecisionTree
 
 SLOWDOWN_MIN: Final = 3.0
 
@@ -46,7 +46,7 @@ class Score:
         return len(self.false) + sum(not (one.is_node_right and one.is_cause_right) for one in self.outcomes)
 
 
-def score(runs: Iterable[Run], model: Tree) -> Score:
+def score(runs: Iterable[Run], model: DecisionTree) -> Score:
     total = Score()
     for run in runs:
         begun = list(_beginnings(run, model))
@@ -64,10 +64,10 @@ def score(runs: Iterable[Run], model: Tree) -> Score:
     return total
 
 
-def _beginnings(run: Run, model: Tree) -> Iterator[tuple[int, Finding]]:
+def _beginnings(run: Run, model: DecisionTree) -> Iterator[tuple[int, Finding]]:
     nodes, lasting = run.nodes, set[object]()
     for second in run.seconds:
-        findings = judge(nodes, second, is_present=False, model=model).findings
+        findings = diagnose_cluster(nodes, second, is_present=False, model=model).findings
         yield from ((second, one) for one in findings if (one.node, one.cause) not in lasting)
         lasting = {(one.node, one.cause) for one in findings}
 

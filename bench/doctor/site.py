@@ -17,7 +17,7 @@ from typing import Final
 
 from bench.doctor import wires
 from raftpay import Account, AsyncClient, ClientError, Transfer
-from raftpay.drills.network import move_in
+from raftpay.drills.network import enter_namespaces
 from raftpay.local.cluster import LocalCluster
 
 _ACCOUNTS: Final = [f"account-{number}" for number in range(200)]
@@ -75,7 +75,7 @@ class Site:
 @contextmanager
 def opened_site(nodes: int, *, has_proxy: bool) -> Iterator[Site]:
     """Moves this process into a network of its own for good. Needs root."""
-    move_in()
+    enter_namespaces()
     hosts = {f"n{number}": f"127.0.0.1{number}" for number in range(1, nodes + 1)}
     orders, far_end = multiprocessing.Pipe()
     serve = partial(wires.run, far_end, list(hosts.values()), is_proxy=has_proxy)

@@ -1,4 +1,4 @@
-"""Fits three kinds of model to the training runs. Each comes out as a `Tree`, so any of them can be shipped."""
+"""Fits three kinds of model to the training runs. Each comes out as a `DecisionTree`, so any of them can be shipped."""
 
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -7,9 +7,9 @@ import numpy as np
 
 from bench.doctor.runs import Run
 from raftpay.health.findings import Cause
-from raftpay.health.model import Tree
-from raftpay.health.observed import Moment
-from raftpay.health.signals import SIGNALS, WINDOW_S, Signals, Window
+from raftpay.health.model import DecisionTree
+from raftpay.health.observed import ClusterMoment
+from raftpay.health.signals import SIGNALS, WINDOW_S, Signals, SignalWindow
 
 Row = tuple[Signals, Cause | None]
 
@@ -34,7 +34,7 @@ def rows_of(run: Run) -> Iterator[Row]:
     """Each node in each second, and each link between healthy nodes; but no sick node whose window is partly so."""
     nodes = run.nodes
     for second in run.seconds:
-        window = Window(Moment(nodes, second))
+        window = SignalWindow(ClusterMoment(nodes, second))
         faults = {one.node: one for one in run.events if one.cause and one.began_s < second < one.ended_s + WINDOW_S}
         for name in window.own:
             if (fault := faults.get(name)) is None:
@@ -44,21 +44,21 @@ def rows_of(run: Run) -> Iterator[Row]:
         yield from ((window.of_links([ends]), None) for ends in window.links if faults.keys().isdisjoint(ends))
 
 
-def candidates(rows: Sequence[Row]) -> dict[str, Tree]:
+def candidates(rows: Sequence[Row]) -> dict[str, DecisionTree]:
     return {**limit_models(rows), "decision tree": _tree(rows)}
 
 
-def limit_models(rows: Sequence[Row]) -> dict[str, Tree]:
+def limit_models(rows: Sequence[Row]) -> dict[str, DecisionTree]:
     return {
         "tuned thresholds": _limits(rows, list(_THRESHOLDS.items())),
         "scores against peers": _limits(rows, list(_SCORES.items())),
     }
 
 
-def _limits(rows: Sequence[Row], questions: Sequence[tuple[str, Cause]]) -> Tree:
+def _limits(rows: Sequence[Row], questions: Sequence[tuple[str, Cause]]) -> DecisionTree:
     """One limit for each signal, in the middle of those with the least cost on the rows that are left."""
     if not questions:
-        return Tree()
+        return DecisionTree()
     signal, cause = questions[0]
     values, is_sick = np.array([row[signal] for row, _ in rows]), np.array([label is cause for _, label in rows])
     limits = np.geomspace(0.01, 100, 400)
@@ -67,10 +67,10 @@ def _limits(rows: Sequence[Row], questions: Sequence[tuple[str, Cause]]) -> Tree
     )
     limit = _rounded(float(np.median(limits[costs == costs.min()])))
     rest = [(row, label) for row, label in rows if row[signal] <= limit]
-    return Tree(signal, limit, above=Tree(cause=cause), below=_limits(rest, questions[1:]))
+    return DecisionTree(signal, limit, above=DecisionTree(cause=cause), below=_limits(rest, questions[1:]))
 
 
-def _tree(rows: Sequence[Row]) -> Tree:
+def _tree(rows: Sequence[Row]) -> DecisionTree:
     from sklearn.tree import DecisionTreeClassifier  # noqa: PLC0415 - only `make doctor` installs it
 
     learner = DecisionTreeClassifier(
@@ -87,13 +87,13 @@ def _tree(rows: Sequence[Row]) -> Tree:
     )
     learned = learner.tree_
 
-    def branch(number: int) -> Tree:
+    def branch(number: int) -> DecisionTree:
         if learned.children_left[number] < 0:
             label = learner.classes_[learned.value[number].argmax()]
-            return Tree(cause=Cause(label) if label else None)
+            return DecisionTree(cause=Cause(label) if label else None)
         above, below = branch(learned.children_right[number]), branch(learned.children_left[number])
         limit = _rounded(float(np.exp(learned.threshold[number])) - 0.01)
-        return above if above == below else Tree(_TREE_SIGNALS[learned.feature[number]], limit, above, below)
+        return above if above == below else DecisionTree(_TREE_SIGNALS[learned.feature[number]], limit, above, below)
 
     return branch(0)
 

@@ -17,15 +17,15 @@ from raftpay.ledger.rules.forms import is_id
 from raftpay.ledger.types import ExtraRight, Right
 from raftpay.operations import AccessInfo, Role
 from raftpay.storage.owners import inherit_owner
-from raftpay_cli.command import Group, pass_settings
+from raftpay_cli.command import CliGroup, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import open_client
 from raftpay_cli.output import emit, say, table
-from raftpay_cli.settings import Settings
-from raftpay_cli.streams import problem_with, reason
+from raftpay_cli.settings import CliSettings
+from raftpay_cli.streams import error_text, write_error_of
 
 
-@click.group(cls=Group)
+@click.group(cls=CliGroup)
 def access() -> None:
     """Give people and programs a role in a cluster with TLS, and revoke it. Requires the role admin.
 
@@ -35,11 +35,11 @@ def access() -> None:
 
 @access.command("list")
 @pass_settings
-def list_access(settings: Settings) -> int:
+def list_access(settings: CliSettings) -> int:
     """Show the access list. Certificates are not in it unless revoked: see `raftpay cert show`."""
     with open_client(settings) as client:
         found = client.list_access()
-    emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [_table(found)])
+    emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [_access_table(found)])
     return ExitCode.OK
 
 
@@ -70,7 +70,7 @@ def list_access(settings: Settings) -> int:
 )
 @pass_settings
 def add(
-    settings: Settings,
+    settings: CliSettings,
     name: str,
     role: str,
     accounts: str | None,
@@ -106,9 +106,9 @@ def add(
     token = new_token(name)
     value = {"name": name, "role": role, "token": token}
     if output is not None:
-        _store(output, token)
-    elif (problem := _problem_ahead()) is not None:
-        raise ConfigError(f"the token could not be written ({reason(problem)}). Nobody was given access: try again")
+        _write_token_file(output, token)
+    elif (problem := _probe_stdout()) is not None:
+        raise ConfigError(f"the token could not be written ({error_text(problem)}). Nobody was given access: try again")
     try:
         with open_client(settings) as client:
             client.add_access(
@@ -124,20 +124,20 @@ def add(
             emit(value, is_json=settings.is_json, table=lambda: [token])
         raise
     if output is not None:
-        settings.settle(told := f"{name} has the role {role}. Its token is in {output}.")
+        settings.mark_done(told := f"{name} has the role {role}. Its token is in {output}.")
         emit({"name": name, "role": role, "file": str(output)}, is_json=settings.is_json, table=lambda: [told])
         return ExitCode.OK
     emit(value, is_json=settings.is_json, table=lambda: [token])
-    if (problem := problem_with(sys.stdout)) is not None:
+    if (problem := write_error_of(sys.stdout)) is not None:
         raise Rejected(
-            f"{name} was added, but its token could not be written ({reason(problem)}) and is lost. Run "
+            f"{name} was added, but its token could not be written ({error_text(problem)}) and is lost. Run "
             f"`raftpay access remove {name}`, then add another name"
         )
-    settings.settle(f"{name} has the role {role}.")
+    settings.mark_done(f"{name} has the role {role}.")
     return ExitCode.OK
 
 
-def _problem_ahead() -> OSError | None:
+def _probe_stdout() -> OSError | None:
     """Why stdout will not take the token, as far as that can be known without printing anything."""
     try:
         os.write(sys.stdout.fileno(), b"")
@@ -148,7 +148,7 @@ def _problem_ahead() -> OSError | None:
     return None
 
 
-def _store(path: Path, token: str) -> None:
+def _write_token_file(path: Path, token: str) -> None:
     """Before the cluster knows the token, so that it cannot get lost."""
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -162,19 +162,19 @@ def _store(path: Path, token: str) -> None:
 @access.command()
 @click.argument("name")
 @pass_settings
-def remove(settings: Settings, name: str) -> int:
+def remove(settings: CliSettings, name: str) -> int:
     """Revoke the token and all certificates of NAME, at once and for good. The name cannot be used again."""
     with open_client(settings) as client:
         is_listed = any(entry.name == name for entry in client.list_access())
         client.remove_access(name)
-        settings.settle(f"{name} has no access any more.")
+        settings.mark_done(f"{name} has no access any more.")
     if not is_listed:
         say(f"{name} was not in the list, so it had no token. Check the spelling unless it had a certificate.")
     say(f"{name} has no access any more.")
     return ExitCode.OK
 
 
-def _table(found: list[AccessInfo]) -> Table:
+def _access_table(found: list[AccessInfo]) -> Table:
     shown = table("name", "role", "accounts", whole=["name"])
     for entry in found:
         role = ", without ".join((entry.role or "none (revoked)", *entry.without))

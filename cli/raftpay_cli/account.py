@@ -15,14 +15,14 @@ from raftpay.ledger import OperatorResult
 from raftpay.ledger.records import AccountRecord, AccountsQuery
 from raftpay.ledger.types import AccountFlag, OperatorAction
 from raftpay.money.units import FIXED, check_agree
-from raftpay_cli.amounts import MINOR_HELP, figure, parse_for, show, typed_currency
-from raftpay_cli.command import Group, pass_settings
+from raftpay_cli.amounts import MINOR_HELP, format_amount, format_money, parse_account_amount, typed_currency
+from raftpay_cli.command import CliGroup, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.ledger import collect, not_found, open_client, record_value, result_value, tell_refusal
-from raftpay_cli.metadata import TO_SEARCH, metadata_option, words_of
-from raftpay_cli.output import emit, facts, moment, say, table, word
+from raftpay_cli.ledger import fetch_up_to, open_client, record_json, report_not_found, report_refusal, result_json
+from raftpay_cli.metadata import SEARCH_HELP, format_metadata, metadata_option
+from raftpay_cli.output import emit, format_time, key_value_table, say, styled_word, table
 from raftpay_cli.pay import load
-from raftpay_cli.settings import Settings
+from raftpay_cli.settings import CliSettings
 from raftpay_cli.transaction import close
 
 LIST_LIMIT: Final = 100
@@ -32,7 +32,7 @@ _OWN_UNIT: Final = (
 _FLAGS: Final = {"no_overdraft": "debits_must_not_exceed_credits", "no_surplus": "credits_must_not_exceed_debits"}
 
 
-@click.group(cls=Group)
+@click.group(cls=CliGroup)
 def account() -> None:
     """Open accounts, look at them, freeze or close them, change their overdraft limit or metadata."""
 
@@ -56,7 +56,9 @@ account.add_command(close)
 )
 @pass_settings
 # Any: what click hands over.
-def create(settings: Settings, /, account_id: str, currency: str, minor: bool, own_currency: bool, **given: Any) -> int:
+def create(
+    settings: CliSettings, /, account_id: str, currency: str, minor: bool, own_currency: bool, **given: Any
+) -> int:
     """Open the account ID in CURRENCY. Repeating it is harmless: the answer is then "exists".
 
     \b
@@ -73,29 +75,31 @@ def create(settings: Settings, /, account_id: str, currency: str, minor: bool, o
         elif currency not in recorded:
             money.check_listed(currency, otherwise=_OWN_UNIT)
         if given["overdraft_limit"] is not None:
-            given["overdraft_limit"] = parse_for(account_id, currency, given["overdraft_limit"], is_minor=minor)
+            given["overdraft_limit"] = parse_account_amount(
+                account_id, currency, given["overdraft_limit"], is_minor=minor
+            )
         event = account_of({**given, "id": account_id, "currency": currency, "flags": flags})
         outcome = client.create_accounts([event])[0]
         if outcome.is_ok:
-            settings.settle(f"The account {account_id} is open.")
-    text = Text.assemble(word(outcome.result.wire_name), f"  {account_id} ({currency})")
-    value = result_value(account_id, outcome.result, outcome.timestamp)
+            settings.mark_done(f"The account {account_id} is open.")
+    text = Text.assemble(styled_word(outcome.result.wire_name), f"  {account_id} ({currency})")
+    value = result_json(account_id, outcome.result, outcome.timestamp)
     if outcome.is_ok or settings.is_json:
         emit(value, is_json=settings.is_json, table=lambda: [text])
-    return ExitCode.OK if outcome.is_ok else tell_refusal(account_id, outcome.result)
+    return ExitCode.OK if outcome.is_ok else report_refusal(account_id, outcome.result)
 
 
 @account.command("show")
 @click.argument("account_id", metavar="ID")
 @pass_settings
-def show_account(settings: Settings, account_id: str) -> int:
+def show_account(settings: CliSettings, account_id: str) -> int:
     """Show the account ID: status, limits, balances."""
     with open_client(settings, follows_switch=True) as client:
         record = client.lookup_accounts([account_id])[0]
     if record is None:
-        return not_found("account", account_id, settings)
+        return report_not_found("account", account_id, settings)
     found = record
-    emit(record_value(found), is_json=settings.is_json, table=lambda: [facts(_facts(found))])
+    emit(record_json(found), is_json=settings.is_json, table=lambda: [key_value_table(_facts(found))])
     return ExitCode.OK
 
 
@@ -104,15 +108,17 @@ def show_account(settings: Settings, account_id: str) -> int:
 @click.option("--currency", callback=typed_currency, help="Only accounts in this currency.")
 @click.option("--status", type=click.Choice(["open", "frozen", "closed"]), help="Only accounts with this status.")
 @click.option("--reference", metavar="TEXT", help="Only accounts with exactly this reference.")
-@metadata_option(TO_SEARCH)
+@metadata_option(SEARCH_HELP)
 @click.option("--limit", type=click.IntRange(1), default=LIST_LIMIT, show_default=True, help="Show at most this many.")
 @pass_settings
 # Any: what click hands over.
-def list_accounts(settings: Settings, /, metadata: dict[str, str], limit: int, **filters: Any) -> int:
+def list_accounts(settings: CliSettings, /, metadata: dict[str, str], limit: int, **filters: Any) -> int:
     """List accounts in order of creation."""
     with open_client(settings, follows_switch=True) as client:
-        records, has_more = collect(client.iter_accounts, AccountsQuery(metadata=metadata or None, **filters), limit)
-    value = {"accounts": [record_value(record) for record in records], "has_more": has_more}
+        records, has_more = fetch_up_to(
+            client.iter_accounts, AccountsQuery(metadata=metadata or None, **filters), limit
+        )
+    value = {"accounts": [record_json(record) for record in records], "has_more": has_more}
     emit(value, is_json=settings.is_json, table=lambda: [_table(records)])
     if has_more:
         say(f"There are more than {limit}: narrow it down with --prefix, --currency, --status, or raise --limit.")
@@ -122,7 +128,7 @@ def list_accounts(settings: Settings, /, metadata: dict[str, str], limit: int, *
 @account.command()
 @click.argument("account_id", metavar="ID")
 @pass_settings
-def freeze(settings: Settings, account_id: str) -> int:
+def freeze(settings: CliSettings, account_id: str) -> int:
     """Freeze the account ID: nothing moves on it, but pending transfers can still be voided or expire."""
     return _operate(settings, OperatorAction.FREEZE, account_id, done="frozen")
 
@@ -130,7 +136,7 @@ def freeze(settings: Settings, account_id: str) -> int:
 @account.command()
 @click.argument("account_id", metavar="ID")
 @pass_settings
-def unfreeze(settings: Settings, account_id: str) -> int:
+def unfreeze(settings: CliSettings, account_id: str) -> int:
     """Allow transfers on the account ID again."""
     return _operate(settings, OperatorAction.UNFREEZE, account_id, done="no longer frozen")
 
@@ -141,14 +147,14 @@ def unfreeze(settings: Settings, account_id: str) -> int:
 @click.option("--minor", is_flag=True, help=MINOR_HELP)
 @click.option("--force", is_flag=True, help="Even below what it has drawn. New debits are then declined.")
 @pass_settings
-def limit(settings: Settings, account_id: str, amount: str, minor: bool, force: bool) -> int:
+def limit(settings: CliSettings, account_id: str, amount: str, minor: bool, force: bool) -> int:
     """Set how far below zero the account ID may go, such as 500.00."""
     with open_client(settings, follows_switch=True) as client:
         record = client.lookup_accounts([account_id])[0]
     if record is None:
-        return not_found("account", account_id, settings)
-    limit_minor = parse_for(account_id, record.currency, amount, is_minor=minor)
-    done = f"allowed to go {show(limit_minor, record.currency)} below zero"
+        return report_not_found("account", account_id, settings)
+    limit_minor = parse_account_amount(account_id, record.currency, amount, is_minor=minor)
+    done = f"allowed to go {format_money(limit_minor, record.currency)} below zero"
     action = OperatorAction.FORCE_OVERDRAFT_LIMIT if force else OperatorAction.SET_OVERDRAFT_LIMIT
     return _operate(settings, action, account_id, overdraft_limit=limit_minor, done=done)
 
@@ -158,7 +164,7 @@ def limit(settings: Settings, account_id: str, amount: str, minor: bool, force: 
 @metadata_option("Set this pair. Repeatable.")
 @click.option("--remove", "removed", multiple=True, metavar="KEY", help="Remove this key. Repeatable.")
 @pass_settings
-def update(settings: Settings, account_id: str, metadata: dict[str, str], removed: tuple[str, ...]) -> int:
+def update(settings: CliSettings, account_id: str, metadata: dict[str, str], removed: tuple[str, ...]) -> int:
     """Change the metadata of the account ID. Other keys stay as they are."""
     if not metadata and not removed:
         raise click.UsageError("expected --metadata KEY=VALUE or --remove KEY")
@@ -170,28 +176,28 @@ def update(settings: Settings, account_id: str, metadata: dict[str, str], remove
 
 
 def _operate(
-    settings: Settings, action: OperatorAction, account_id: str, *, done: str, overdraft_limit: int = 0
+    settings: CliSettings, action: OperatorAction, account_id: str, *, done: str, overdraft_limit: int = 0
 ) -> int:
     with open_client(settings, follows_switch=True) as client:
         outcome = client.operate(action, account_id, overdraft_limit=overdraft_limit)
         return _tell(settings, outcome, account_id, action=action.name.lower(), done=done)
 
 
-def _tell(settings: Settings, outcome: Outcome[OperatorResult], account_id: str, *, action: str, done: str) -> int:
+def _tell(settings: CliSettings, outcome: Outcome[OperatorResult], account_id: str, *, action: str, done: str) -> int:
     if outcome.is_ok:
-        settings.settle(f"{account_id} is {done}.")
-    value = {**result_value(account_id, outcome.result, outcome.timestamp), "action": action}
+        settings.mark_done(f"{account_id} is {done}.")
+    value = {**result_json(account_id, outcome.result, outcome.timestamp), "action": action}
     if outcome.is_ok or settings.is_json:
         emit(value, is_json=settings.is_json, table=lambda: [f"{account_id} is {done}"])
-    return ExitCode.OK if outcome.is_ok else tell_refusal(account_id, outcome.result)
+    return ExitCode.OK if outcome.is_ok else report_refusal(account_id, outcome.result)
 
 
 def _facts(record: AccountRecord) -> Iterator[tuple[str, str | Text]]:
     def amount(minor: int) -> str:
-        return show(minor, record.currency)
+        return format_money(minor, record.currency)
 
     yield "account", record.id
-    yield "status", word(record.status)
+    yield "status", styled_word(record.status)
     yield "balance", Text(amount(record.balance), style="bold")
     yield "posted", f"{amount(record.credits_posted)} credited, {amount(record.debits_posted)} debited"
     yield "pending", f"{amount(record.credits_pending)} to come in, {amount(record.debits_pending)} to go out"
@@ -207,12 +213,12 @@ def _facts(record: AccountRecord) -> Iterator[tuple[str, str | Text]]:
     if record.reference:
         yield "reference", record.reference
     if record.metadata:
-        yield "metadata", words_of(record.metadata)
-    yield "created", moment(record.created_at) + (f" by {record.by}" if record.by else "")
+        yield "metadata", format_metadata(record.metadata)
+    yield "created", format_time(record.created_at) + (f" by {record.by}" if record.by else "")
 
 
 def _table(records: list[AccountRecord]) -> Table:
-    # More does not fit into 80 columns; `show` and the JSON have the rest.
+    # More does not fit into 80 columns; `format_money` and the JSON have the rest.
     numbers = ["balance", "pending in", "pending out", "overdraft"]
     shown = table("account", "currency", "status", *numbers, right=numbers, whole=["currency", "status"])
     for record in records:
@@ -220,10 +226,10 @@ def _table(records: list[AccountRecord]) -> Table:
         shown.add_row(
             record.id,
             record.currency,
-            word(record.status),
-            figure(record.balance, record.currency),
-            figure(record.credits_pending, record.currency),
-            figure(record.debits_pending, record.currency),
-            figure(record.overdraft_limit, record.currency) if has_limit else "free",
+            styled_word(record.status),
+            format_amount(record.balance, record.currency),
+            format_amount(record.credits_pending, record.currency),
+            format_amount(record.debits_pending, record.currency),
+            format_amount(record.overdraft_limit, record.currency) if has_limit else "free",
         )
     return shown

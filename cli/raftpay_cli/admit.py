@@ -3,17 +3,17 @@
 import click
 
 from raftpay.errors import Rejected
-from raftpay_cli.command import Command, pass_settings
+from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import open_client
-from raftpay_cli.output import emit, is_wanted, moment, say
-from raftpay_cli.settings import Settings
+from raftpay_cli.output import emit, format_time, is_confirmed, say
+from raftpay_cli.settings import CliSettings
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.option("--yes", is_flag=True, help="Admit writes without asking.")
 @pass_settings
-def admit(settings: Settings, yes: bool) -> int:
+def admit(settings: CliSettings, yes: bool) -> int:
     """Let all gateways take writes again after a loss, without a restart.
 
     After a recovery that may have lost payments, gateways refuse writes as `restored`, unless they were started with
@@ -29,14 +29,14 @@ def admit(settings: Settings, yes: bool) -> int:
             say(
                 "This is a test copy: gateways that are connected to it will accept payments that are not real."
                 if epoch.is_copy
-                else f"Payments made after {moment(epoch.time)} may be missing, unless `raftpay reconcile --apply` "
+                else f"Payments made after {format_time(epoch.time)} may be missing, unless `raftpay reconcile --apply` "
                 "has brought them back. Once writes are admitted, their money can be spent again."
             )
-            if not yes and not is_wanted("Admit writes?"):
+            if not yes and not is_confirmed("Admit writes?"):
                 say("Nothing was changed.")
                 return ExitCode.NOT_COMMITTED
             client.admit_writes()
             told = "All gateways take writes now. Restart the programs that use the Python client."
-            settings.settle(told)
+            settings.mark_done(told)
     emit({"is_admitted": True, "lineage": str(epoch.lineage)}, is_json=settings.is_json, table=lambda: [told])
     return ExitCode.DONE_BEFORE if epoch.is_admitted else ExitCode.OK

@@ -41,7 +41,7 @@ def parse_amount(text: str, currency: str, *, is_minor: bool) -> int:
             )
         return int(text)
     if decimals(currency) > 0 and text != "0" and re.fullmatch(r"[0-9]+", text, re.ASCII):
-        as_minor = figure(int(text), currency)
+        as_minor = format_amount(int(text), currency)
         zeros = "0" * decimals(currency)
         raise money.AmountError(
             f"{text} could mean {text}.{zeros} {currency} or {as_minor} {currency}: "
@@ -50,7 +50,7 @@ def parse_amount(text: str, currency: str, *, is_minor: bool) -> int:
     return money.parse(_plain(text, currency), currency, exponent=decimals(currency))
 
 
-def parse_for(account_id: str, currency: str, text: str, *, is_minor: bool) -> int:
+def parse_account_amount(account_id: str, currency: str, text: str, *, is_minor: bool) -> int:
     """The same for an amount that may name the account's currency. Zero means the same in every unit."""
     amount, named = split_currency(text)
     if named not in ("", currency):
@@ -59,7 +59,7 @@ def parse_for(account_id: str, currency: str, text: str, *, is_minor: bool) -> i
 
 
 def _plain(text: str, currency: str) -> str:
-    found, places = written.split(text), decimals(currency)
+    found, places = written.split_amount(text), decimals(currency)
     # A shell makes .50 of $1.50, and 12 345 may be two arguments.
     if found is None or re.fullmatch(r"[.,].*|[0-9 ]+", text):
         return text
@@ -67,10 +67,10 @@ def _plain(text: str, currency: str) -> str:
         return text
     if found.is_ambiguous and not written.is_grouped(text, currency):
         raise money.AmountError(
-            f"{written.both_ways(text, found)} {currency}: write it without thousands separators, and with "
+            f"{written.describe_ambiguity(text, found)} {currency}: write it without thousands separators, and with "
             + (f"a point and {places} decimals" if places else "no decimals")
         )
-    return written.plain(found, next(iter(found.readings)), currency, places)
+    return written.plain_number(found, next(iter(found.readings)), currency, places)
 
 
 def split_currency(text: str) -> tuple[str, str]:
@@ -78,7 +78,7 @@ def split_currency(text: str) -> tuple[str, str]:
     words = text.split()
     if len(words) > 1 and words[0].upper() in money.EXPONENTS:
         return " ".join(words[1:]), words[0].upper()
-    if len(words) < 2 or (written.split(text) and words[-1].upper() not in money.EXPONENTS):
+    if len(words) < 2 or (written.split_amount(text) and words[-1].upper() not in money.EXPONENTS):
         return text.strip(), ""
     return " ".join(words[:-1]), written.currency_code(words[-1])
 
@@ -88,11 +88,11 @@ def typed_currency(_context: object, _parameter: object, text: str | None) -> st
     return text and written.currency_code(text)
 
 
-def figure(amount: int, currency: str) -> str:
+def format_amount(amount: int, currency: str) -> str:
     """12.34."""
     return money.format(amount, currency, exponent=decimals(currency))
 
 
-def show(amount: int, currency: str) -> str:
+def format_money(amount: int, currency: str) -> str:
     """12.34 EUR."""
-    return f"{figure(amount, currency)} {currency}"
+    return f"{format_amount(amount, currency)} {currency}"

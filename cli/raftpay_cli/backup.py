@@ -14,14 +14,14 @@ from raftpay.errors import ConfigError, DiskFullError, Rejected, StorageError
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ops.backups import back_up
 from raftpay.ops.probe import TIMEOUT_S
-from raftpay.recovery.backups import Backups, History, SavedState, open_backups, open_to_write
+from raftpay.recovery.backups import BackupHistory, BackupRepository, SavedState, open_backups, open_to_write
 from raftpay.recovery.expiring import expire as expire_backups
 from raftpay.recovery.keys import make_key_files
-from raftpay.recovery.rebuilding import rebuilt
-from raftpay_cli.command import Group, pass_settings
+from raftpay.recovery.rebuilding import rebuild_ledger
+from raftpay_cli.command import CliGroup, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.output import duration, emit, say, second, table, word
-from raftpay_cli.settings import Settings
+from raftpay_cli.output import emit, format_duration, format_time_s, say, styled_word, table
+from raftpay_cli.settings import CliSettings
 
 source_option = click.option("--from", "url", required=True, metavar="URL", help="Where the backups are.")
 identity_option = click.option(
@@ -33,7 +33,7 @@ identity_option = click.option(
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Condition:
+class BackupHealth:
     """How the backup of one founding of a cluster is doing.
 
     end: the last entry that can be restored. behind_s: None if no node says so. oldest_ns, newest_ns: the points in
@@ -51,14 +51,14 @@ class Condition:
     gaps: Sequence[tuple[int, int]]
 
 
-@click.group(cls=Group)
+@click.group(cls=CliGroup)
 def backup() -> None:
     """Take a backup of the running cluster, list backups, and verify them."""
 
 
 @backup.command()
 @pass_settings
-def key(settings: Settings) -> int:
+def key(settings: CliSettings) -> int:
     """Make the two key files of this cluster's backups, beside the cluster.toml.
 
     With backup.key nodes encrypt and sign backups, but cannot read them. With backup.identity you read them, and know
@@ -67,7 +67,7 @@ def key(settings: Settings) -> int:
     config = settings.cluster()
     writes, reads = (config.path.with_name(name) for name in ("backup.key", "backup.identity"))
     make_key_files(config.cluster_id, writes, reads)
-    settings.settle(f"{writes} and {reads} are made.")
+    settings.mark_done(f"{writes} and {reads} are made.")
     emit(
         {"key": str(writes), "identity": str(reads)}, is_json=settings.is_json, table=lambda: [str(writes), str(reads)]
     )
@@ -84,7 +84,7 @@ def key(settings: Settings) -> int:
 )
 @click.option("--node", metavar="NAME", help="The node whose files to read. [default: a follower on this machine]")
 @pass_settings
-def now(settings: Settings, url: str, node: str | None) -> int:
+def now(settings: CliSettings, url: str, node: str | None) -> int:
     """Back up everything that was acknowledged before this command.
 
     Run it on a machine where a node runs. Only what the URL does not have yet is written, and nothing there is ever
@@ -102,7 +102,7 @@ def now(settings: Settings, url: str, node: str | None) -> int:
         deadline_s=settings.deadline_s,
         certificate=settings.certificate(),
     )
-    settings.settle(f"The ledger is backed up to entry {taken.index:,}.")
+    settings.mark_done(f"The ledger is backed up to entry {taken.index:,}.")
     emit(msgspec.to_builtins(taken), is_json=settings.is_json, table=lambda: [_table([taken])])
     identity = "" if key_file is None else " --identity FILE"
     say(f"Backed up from {taken.node}. Prove that it can be restored: raftpay backup verify --from {url}{identity}")
@@ -113,7 +113,7 @@ def now(settings: Settings, url: str, node: str | None) -> int:
 @source_option
 @identity_option
 @pass_settings
-def list_backups(settings: Settings, url: str, identity: Path | None) -> int:
+def list_backups(settings: CliSettings, url: str, identity: Path | None) -> int:
     """Show the backups of all clusters there, oldest first, and how far the log reaches that continues them."""
     histories = _histories(open_backups(url, identity), url)
     emit(
@@ -129,7 +129,7 @@ def list_backups(settings: Settings, url: str, identity: Path | None) -> int:
 @identity_option
 @click.option("--all", "is_all", is_flag=True, help="Also read what only earlier points in time need.")
 @pass_settings
-def verify(settings: Settings, url: str, identity: Path | None, is_all: bool) -> int:
+def verify(settings: CliSettings, url: str, identity: Path | None, is_all: bool) -> int:
     """Rebuild each cluster's ledger from the backup alone, and compare it with what the running nodes had.
 
     Needs room for the ledger in the temporary folder ($TMPDIR). Exits with 1 if a cluster could not be restored, or a
@@ -149,27 +149,27 @@ def verify(settings: Settings, url: str, identity: Path | None, is_all: bool) ->
 @source_option
 @identity_option
 @pass_settings
-def status(settings: Settings, url: str, identity: Path | None) -> int:
+def status(settings: CliSettings, url: str, identity: Path | None) -> int:
     """Show how far behind each backup is, to which points in time it can restore, its size, and when it was verified.
 
     Exits with 1 if there is none, or if a part of the log is missing.
     """
     backups, behind_s = open_backups(url, identity), _behind_s(settings)
     found = [
-        Condition(
+        BackupHealth(
             cluster_id=history.cluster_id,
-            founding_id=history.founding_id,
+            founding_id=history.bootstrap_id,
             end=history.end,
-            behind_s=behind_s.get(history.founding_id),
+            behind_s=behind_s.get(history.bootstrap_id),
             oldest_ns=history.first_ns,
             newest_ns=history.last_ns,
-            verified_ns=backups.verified_ns(history.cluster_id, history.founding_id),
+            verified_ns=backups.verified_ns(history.cluster_id, history.bootstrap_id),
             size_bytes=sum(backups.sizes(history).values()),
             gaps=history.gaps,
         )
         for history in _histories(backups, url)
     ]
-    emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: _conditions(found))
+    emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: _health_tables(found))
     return ExitCode.OK if found and not any(one.gaps for one in found) else ExitCode.REFUSED
 
 
@@ -178,7 +178,7 @@ def status(settings: Settings, url: str, identity: Path | None) -> int:
 @click.option("--keep", required=True, metavar="DAYS", help=f"How long to keep every point in time: {DAYS_FORM}.")
 @click.option("--dry-run", is_flag=True, help="Remove nothing, but say how much it would be.")
 @pass_settings
-def expire(settings: Settings, url: str, keep: str, dry_run: bool) -> int:
+def expire(settings: CliSettings, url: str, keep: str, dry_run: bool) -> int:
     """Remove what only older points in time need, from the backups of the cluster in the cluster.toml.
 
     Days are counted back from its newest backup, so the last one always stays. Sealed history stays too. It may run
@@ -192,7 +192,7 @@ def expire(settings: Settings, url: str, keep: str, dry_run: bool) -> int:
         backups, config.cluster_id, keep_days=int(keep[:-1]), now_ns=time.time_ns(), is_dry_run=dry_run
     )
     if not dry_run:
-        settings.settle(f"{len(found):,} objects are removed.")
+        settings.mark_done(f"{len(found):,} objects are removed.")
     value = {"objects": len(found), "size_bytes": sum(found.values()), "is_removed": not dry_run}
     what = "would be removed" if dry_run else "removed"
     emit(
@@ -201,7 +201,7 @@ def expire(settings: Settings, url: str, keep: str, dry_run: bool) -> int:
     return ExitCode.OK
 
 
-def _behind_s(settings: Settings) -> dict[int, float]:
+def _behind_s(settings: CliSettings) -> dict[int, float]:
     """By founding, how far behind the continuous backup is, as far as a cluster is given and its nodes answer."""
     try:
         nodes = [node.status for node in settings.view(timeout_s=TIMEOUT_S).nodes if node.status is not None]
@@ -210,25 +210,25 @@ def _behind_s(settings: Settings) -> dict[int, float]:
     return {node.founding_id: node.shipping.behind_s for node in nodes if node.shipping and node.shipping.is_shipping}
 
 
-def tell_damage(backups: Backups) -> None:
+def report_damage(backups: BackupRepository) -> None:
     for _, damage in sorted(backups.damage.items()):
         say(f"Skipped: {damage}")
 
 
-def _histories(backups: Backups, url: str, *, is_whole: bool = True) -> Sequence[History]:
+def _histories(backups: BackupRepository, url: str, *, is_whole: bool = True) -> Sequence[BackupHistory]:
     found = backups.histories(is_whole=is_whole)
-    tell_damage(backups)
+    report_damage(backups)
     if not found:
         say(f"There is no backup in {url}: another folder, or a volume that is not mounted?")
     return found
 
 
-def _problem(backups: Backups, history: History, *, is_all: bool) -> str:
+def _problem(backups: BackupRepository, history: BackupHistory, *, is_all: bool) -> str:
     """Why the books cannot be restored; "" if they can."""
     if history.cut_off and history.states:
         return f"{history.cut_off}. Take a backup now: raftpay backup now"
     try:
-        with rebuilt(backups, history.recipe(history.end), None, WindowSizes()):
+        with rebuild_ledger(backups, history.recipe(history.end), None, WindowSizes()):
             pass
         if is_all:
             backups.read_all(history)
@@ -243,11 +243,11 @@ def _problem(backups: Backups, history: History, *, is_all: bool) -> str:
     return ""
 
 
-def _value(history: History) -> dict[str, str | int]:
-    return {"cluster_id": history.cluster_id, "founding_id": history.founding_id, "end": history.end}
+def _value(history: BackupHistory) -> dict[str, str | int]:
+    return {"cluster_id": history.cluster_id, "founding_id": history.bootstrap_id, "end": history.end}
 
 
-def _conditions(found: Sequence[Condition]) -> Iterator[Table | str]:
+def _health_tables(found: Sequence[BackupHealth]) -> Iterator[Table | str]:
     numbers = ["up to entry", "behind", "size"]
     names = ["cluster", "bootstrap id", "from (UTC)", "to (UTC)", *numbers, "verified"]
     shown = table(*names, right=numbers, whole=["cluster"])
@@ -255,12 +255,12 @@ def _conditions(found: Sequence[Condition]) -> Iterator[Table | str]:
         shown.add_row(
             one.cluster_id,
             f"{one.founding_id:x}",
-            second(one.oldest_ns),
-            second(one.newest_ns),
+            format_time_s(one.oldest_ns),
+            format_time_s(one.newest_ns),
             f"{one.end:,}",
-            "unknown" if one.behind_s is None else duration(one.behind_s),
+            "unknown" if one.behind_s is None else format_duration(one.behind_s),
             _mib(one.size_bytes),
-            second(one.verified_ns) if one.verified_ns else "never",
+            format_time_s(one.verified_ns) if one.verified_ns else "never",
         )
     yield shown
     for one in found:
@@ -286,19 +286,21 @@ def _table(states: Sequence[SavedState]) -> Table:
         whole=["cluster", "bootstrap id"],
     )
     for one in states:
-        shown.add_row(one.cluster_id, f"{one.founding_id:x}", second(one.taken_ns), f"{one.index:,}", one.node)
+        shown.add_row(one.cluster_id, f"{one.founding_id:x}", format_time_s(one.taken_ns), f"{one.index:,}", one.node)
     return shown
 
 
-def _reach(history: History) -> str:
-    return f"{history.cluster_id}, bootstrap id {history.founding_id:x}: can be restored up to entry {history.end:,}"
+def _reach(history: BackupHistory) -> str:
+    return f"{history.cluster_id}, bootstrap id {history.bootstrap_id:x}: can be restored up to entry {history.end:,}"
 
 
-def _verdicts(verdicts: Sequence[tuple[History, str]]) -> Iterator[Table | str]:
+def _verdicts(verdicts: Sequence[tuple[BackupHistory, str]]) -> Iterator[Table | str]:
     shown = table(
         "cluster", "bootstrap id", "up to entry", "", right=["up to entry"], whole=["cluster", "bootstrap id"]
     )
     for one, problem in verdicts:
-        shown.add_row(one.cluster_id, f"{one.founding_id:x}", f"{one.end:,}", word("differs" if problem else "ok"))
+        shown.add_row(
+            one.cluster_id, f"{one.bootstrap_id:x}", f"{one.end:,}", styled_word("differs" if problem else "ok")
+        )
     yield shown
     yield from (problem for _, problem in verdicts if problem)

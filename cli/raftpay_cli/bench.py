@@ -16,17 +16,17 @@ from raftpay.drills.bench.bench import Bench
 from raftpay.drills.bench.books import CURRENCY, PREFIX, SHAPE_ACCOUNTS
 from raftpay.drills.bench.compare import differences, other_settings
 from raftpay.drills.bench.loads import LOADS, PAYERS, WALLET, Load
-from raftpay.drills.bench.result import FORMAT_VERSION, Result
-from raftpay.drills.load import Place, run_load
-from raftpay.drills.picture.latency import Row, render_latencies
+from raftpay.drills.bench.result import FORMAT_VERSION, BenchResult
+from raftpay.drills.load import LoadTarget, run_load
+from raftpay.drills.picture.latency import LatencyRow, render_latencies
 from raftpay.errors import ConfigError
 from raftpay.ledger.types import BATCH_EVENTS_MAX
-from raftpay_cli.bench_tables import comparison_tables, result_tables
-from raftpay_cli.command import Duration, ShortGroup, pass_settings
+from raftpay_cli.bench_tables import _comparison_tables, _result_tables
+from raftpay_cli.command import DefaultCommandGroup, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.interrupts import stopping
-from raftpay_cli.output import emit, is_wanted, say
-from raftpay_cli.settings import Settings
+from raftpay_cli.interrupts import stop_on_interrupt
+from raftpay_cli.output import emit, is_confirmed, say
+from raftpay_cli.settings import CliSettings
 
 # Connections of one process, with room for other files: the exact timers of a bench with a rate allow 1,024 in all.
 _PAYERS_MAX: Final = 500
@@ -34,11 +34,11 @@ _PAYERS_MAX: Final = 500
 _TRANSFER_BYTES: Final = 100
 
 
-class BenchGroup(ShortGroup):
-    usual = "run"
+class BenchGroup(DefaultCommandGroup):
+    default_command = "run"
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        return super().parse_args(ctx, args or [self.usual])
+        return super().parse_args(ctx, args or [self.default_command])
 
 
 @click.group(cls=BenchGroup, subcommand_metavar="[LOAD…] | run … | compare A B")
@@ -88,7 +88,7 @@ def bench() -> None:
 @click.option("--yes", is_flag=True, help="Begin without asking.")
 @pass_settings
 def run(
-    settings: Settings,
+    settings: CliSettings,
     /,
     loads: tuple[str, ...],
     seconds: float,
@@ -131,11 +131,11 @@ def run(
             raise click.UsageError(f"--rate {rate:g}: {load.name} sends {load.batch:,} transfers a call; lower --batch")
     if out is not None:
         _check_out(out)
-    place = Place(settings.addresses(), settings.certificate(), settings.deadline_s)
+    place = LoadTarget(settings.addresses(), settings.certificate(), settings.deadline_s)
     paying_s = seconds * sum(not load.is_reading for load in chosen)
     extra = len(SHAPE_ACCOUNTS) if any(load.has_merchants for load in chosen) else 0
     say(_warning(run_load(_status(place)), accounts + extra, paying_s, rate))
-    if not yes and not is_wanted("Load this cluster?"):
+    if not yes and not is_confirmed("Load this cluster?"):
         say("Nothing was sent.")
         return ExitCode.NOT_COMMITTED
     made = Bench(
@@ -149,8 +149,8 @@ def run(
     )
     result = run_load(_run(made), is_paced=rate is not None)
     verdict = ExitCode.REFUSED if any(one.wrong_results for one in result.runs) else ExitCode.OK
-    code = settings.settle(_left(result), ExitCode.INTERRUPTED if result.is_stopped else verdict)
-    emit(msgspec.to_builtins(result, str_keys=True), is_json=settings.is_json, table=lambda: result_tables(result))
+    code = settings.mark_done(_left(result), ExitCode.INTERRUPTED if result.is_stopped else verdict)
+    emit(msgspec.to_builtins(result, str_keys=True), is_json=settings.is_json, table=lambda: _result_tables(result))
     if out is not None:
         _write(out, result)
     say(_left(result))
@@ -161,7 +161,7 @@ def run(
 @click.argument("before", type=click.Path(path_type=Path, dir_okay=False, exists=True))
 @click.argument("after", type=click.Path(path_type=Path, dir_okay=False, exists=True))
 @pass_settings
-def compare(settings: Settings, before: Path, after: Path) -> int:
+def compare(settings: CliSettings, before: Path, after: Path) -> int:
     """Compare two files of `raftpay bench --out`, and show which differences are noise.
 
     Noise is what the scatter within both runs explains. Machines also change between two runs: repeat the first one,
@@ -173,7 +173,7 @@ def compare(settings: Settings, before: Path, after: Path) -> int:
         "differences": [{**msgspec.to_builtins(one), "is_real": one.is_real} for one in found],
         "other_settings": others,
     }
-    emit(value, is_json=settings.is_json, table=lambda: comparison_tables(found, others))
+    emit(value, is_json=settings.is_json, table=lambda: _comparison_tables(found, others))
     return ExitCode.OK
 
 
@@ -184,7 +184,7 @@ def _fitted(load: Load, batch: int | None, payers: int | None) -> Load:
     return replace(load, batch=(batch or load.batch) if load.batch > 1 else 1, payers=payers or load.payers)
 
 
-def _over_http(settings: Settings, load: Load, given: str | None) -> list[Load]:
+def _over_http(settings: CliSettings, load: Load, given: str | None) -> list[Load]:
     """The same load at a gateway, if there is one that this caller can use."""
     url, certificate = given or "", settings.certificate()
     if given is None and settings.cluster_id() is not None:
@@ -212,7 +212,7 @@ def _check_out(out: Path) -> None:
         raise ConfigError(f"{out.parent} is not a writable folder: name another with --out")
 
 
-async def _status(place: Place) -> NodeStatus:
+async def _status(place: LoadTarget) -> NodeStatus:
     async with place.client() as client:
         return await client.status()
 
@@ -231,23 +231,25 @@ def _warning(found: NodeStatus, accounts: int, paying_s: float, rate: float | No
     )
 
 
-async def _run(made: Bench) -> Result:
+async def _run(made: Bench) -> BenchResult:
     task = asyncio.ensure_future(made.run())
-    with stopping(task, made.stop, say):
+    with stop_on_interrupt(task, made.stop, say):
         try:
             return await task
         except asyncio.CancelledError:
             raise click.Abort from None
 
 
-def _left(result: Result) -> str:
+def _left(result: BenchResult) -> str:
     balances = "their balances are zero" if result.is_settled else "not all are at zero, and the next bench tries again"
     return f"The bench has left {result.left:,} transfers between its accounts {PREFIX}… in the ledger; {balances}."
 
 
-def _write(out: Path, result: Result) -> None:
+def _write(out: Path, result: BenchResult) -> None:
     rows = [
-        Row(f"{run.title}: {run.done_per_s:,.0f}/s", run.slice_s, [part.latencies for part in run.slices], run.leaders)
+        LatencyRow(
+            f"{run.title}: {run.done_per_s:,.0f}/s", run.slice_s, [part.latencies for part in run.slices], run.leaders
+        )
         for run in result.runs
     ]
     title = f"raftpay bench: {result.cluster_id}, {result.members} nodes"
@@ -258,9 +260,9 @@ def _write(out: Path, result: Result) -> None:
         raise ConfigError(f"{error.filename or out} could not be written: {error.strerror}") from error
 
 
-def _read(path: Path) -> Result:
+def _read(path: Path) -> BenchResult:
     try:
-        found = msgspec.json.decode(path.read_bytes(), type=Result)
+        found = msgspec.json.decode(path.read_bytes(), type=BenchResult)
     except (OSError, msgspec.MsgspecError) as error:
         raise ConfigError(f"{path} has no result of `raftpay bench --out`: {error}") from error
     if found.format_version != FORMAT_VERSION:

@@ -6,8 +6,8 @@ from typing import Final
 from rich.table import Table
 from rich.text import Text
 
-from raftpay.drills.bench.compare import Difference
-from raftpay.drills.bench.result import NodeUse, Result, Run
+from raftpay.drills.bench.compare import RunDifference
+from raftpay.drills.bench.result import BenchResult, LoadResult, NodeUse
 from raftpay_cli.output import table
 
 # The bench was busy for so much of the time that it may have measured itself.
@@ -16,7 +16,7 @@ _BUSY_SHARE: Final = 0.9
 _KEPT_SHARE: Final = 0.98
 
 
-def result_tables(result: Result) -> Iterator[Table | Text | str]:
+def _result_tables(result: BenchResult) -> Iterator[Table | Text | str]:
     yield _latencies(result)
     yield ""
     yield _costs(result)
@@ -25,7 +25,7 @@ def result_tables(result: Result) -> Iterator[Table | Text | str]:
             yield Text(f"{run.title}: {remark}", style="yellow")
 
 
-def _latencies(result: Result) -> Table:
+def _latencies(result: BenchResult) -> Table:
     columns = ["per second", "p50 ms", "p90 ms", "p99 ms", "p99.9 ms", "max ms"]
     shown = table("load", *columns, right=columns)
     for run in result.runs:
@@ -35,7 +35,7 @@ def _latencies(result: Result) -> Table:
     return shown
 
 
-def _costs(result: Result) -> Table:
+def _costs(result: BenchResult) -> Table:
     """Of each transfer or account read, the warm-up included."""
     columns = ["leader\nCPU µs", "followers\nCPU µs", "bench\nCPU µs", "sent\nbytes", "written\nbytes"]
     shown = table("for each transfer or read", *columns, right=columns)
@@ -53,12 +53,12 @@ def _costs(result: Result) -> Table:
     return shown
 
 
-def _mean(run: Run, nodes: Sequence[NodeUse], used: Callable[[NodeUse], float]) -> float | None:
+def _mean(run: LoadResult, nodes: Sequence[NodeUse], used: Callable[[NodeUse], float]) -> float | None:
     """What each of these nodes used for a transfer; None if there is no such node."""
     return sum(map(used, nodes)) / len(nodes) / run.done_in_all if nodes and run.done_in_all else None
 
 
-def _remarks(run: Run) -> Iterator[str]:
+def _remarks(run: LoadResult) -> Iterator[str]:
     if run.errors:
         counts = ", ".join(f"{count:,} {name}" for name, count in sorted(run.errors.items()))
         yield f"{counts}. Calls were retried where that is safe; latency counts from the first attempt."
@@ -78,7 +78,7 @@ def _remarks(run: Run) -> Iterator[str]:
         yield f"{mark.label} after {mark.at_s:.1f} s"
 
 
-def comparison_tables(found: Sequence[Difference], others: Sequence[str]) -> Iterator[Table | Text | str]:
+def _comparison_tables(found: Sequence[RunDifference], others: Sequence[str]) -> Iterator[Table | Text | str]:
     numbers = ["before", "after", "change", "chance"]
     shown = table("load", "figure", *numbers, "", right=numbers, whole=["load", "figure"])
     for one in found:

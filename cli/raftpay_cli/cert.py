@@ -16,10 +16,10 @@ from raftpay.operations import Role
 from raftpay.ops import certificates
 from raftpay.ops.certificates import ALL_ROLES, CertificateFile
 from raftpay.wire.tls import CLIENTS_CA, NODES_CA
-from raftpay_cli.command import Group, pass_settings
+from raftpay_cli.command import CliGroup, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, say, table
-from raftpay_cli.settings import Settings
+from raftpay_cli.settings import CliSettings
 
 days_option = click.option(
     "--days",
@@ -30,7 +30,7 @@ days_option = click.option(
 )
 
 
-@click.group(cls=Group)
+@click.group(cls=CliGroup)
 def cert() -> None:
     """Create the certificates of a cluster, and show when they expire. They are in the folder named by [tls]."""
 
@@ -39,7 +39,7 @@ def cert() -> None:
 @click.option("--replace", is_flag=True, help="Create new CAs; certificates of the old ones are accepted too.")
 @click.option("--drop-old", is_flag=True, help="Accept only certificates of the newest CAs.")
 @pass_settings
-def ca(settings: Settings, replace: bool, drop_old: bool) -> int:
+def ca(settings: CliSettings, replace: bool, drop_old: bool) -> int:
     """Create the two CAs of the cluster: one signs for nodes, one for clients.
 
     \b
@@ -65,7 +65,7 @@ def ca(settings: Settings, replace: bool, drop_old: bool) -> int:
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @days_option
 @pass_settings
-def node(settings: Settings, names: Sequence[str], days: int) -> int:
+def node(settings: CliSettings, names: Sequence[str], days: int) -> int:
     """Create the certificate of each node NAME of the cluster.toml. It is tied to the name, not the address."""
     config, folder = settings.cluster(), _tls(settings).folder
     for name in names:
@@ -89,7 +89,7 @@ def node(settings: Settings, names: Sequence[str], days: int) -> int:
 )
 @days_option
 @pass_settings
-def client(settings: Settings, name: str, role: str | None, days: int) -> int:
+def client(settings: CliSettings, name: str, role: str | None, days: int) -> int:
     """Create or renew the certificate of the client NAME: a person or a program.
 
     A renewal keeps the role. Earlier certificates stay valid until they expire, or until `raftpay access remove NAME`.
@@ -116,7 +116,7 @@ def client(settings: Settings, name: str, role: str | None, days: int) -> int:
 
 @cert.command()
 @pass_settings
-def show(settings: Settings) -> int:
+def show(settings: CliSettings) -> int:
     """Show all certificates in the folder: their owners and roles, who signed them, when they expire."""
     found = certificates.read_certificates(_tls(settings).folder)
     rows = [
@@ -156,7 +156,7 @@ def _days_left(one: CertificateFile) -> int:
     return math.floor((one.expires - datetime.now(UTC)).total_seconds() / 86_400)
 
 
-def _refresh_hosts(settings: Settings) -> None:
+def _refresh_hosts(settings: CliSettings) -> None:
     """Outdated copies in the folders that `raftpay init` made would give a new host the old CAs."""
     config, folder = settings.cluster(), _tls(settings).folder
     hosts = {name: config.path.parent / name / "tls" for name in config.nodes}
@@ -173,16 +173,16 @@ def _warn_if_cut_short(folder: Path, authority: str, days: int) -> None:
         )
 
 
-def _tls(settings: Settings) -> TlsConfig:
+def _tls(settings: CliSettings) -> TlsConfig:
     config = settings.cluster()
     if config.tls is None:
         raise ConfigError(f"{config.path} has no section [tls], which names the folder of the certificates: add one")
     return config.tls
 
 
-def _tell(settings: Settings, written: Sequence[Path], advice: str) -> int:
+def _tell(settings: CliSettings, written: Sequence[Path], advice: str) -> int:
     told = f"written: {', '.join(path.name for path in written)}"
-    settings.settle(f"{told}.")
+    settings.mark_done(f"{told}.")
     emit([str(path) for path in written], is_json=settings.is_json, table=lambda: [Text(told)])
     say(advice)
     return ExitCode.OK

@@ -13,13 +13,13 @@ from rich.text import Text
 
 from raftpay.client import Client
 from raftpay.errors import CorruptionError, FormatVersionError
-from raftpay.ops.check import ANSWER_TIMEOUT_S, Check, NodeBooks, check_books
-from raftpay_cli.amounts import figure, use_units
-from raftpay_cli.check_history import history_tables, history_value
-from raftpay_cli.command import Command, pass_settings
+from raftpay.ops.check import ANSWER_TIMEOUT_S, ClusterCheck, NodeCheck, check_ledgers
+from raftpay_cli.amounts import format_amount, use_units
+from raftpay_cli.check_history import _history_json, _history_tables
+from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.output import emit, say, table, word
-from raftpay_cli.settings import Settings
+from raftpay_cli.output import emit, say, styled_word, table
+from raftpay_cli.settings import CliSettings
 
 if TYPE_CHECKING:
     from raftpay.ops.deep_check import DeepCheck
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 DIGEST_SHOWN: int = 16
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.option("--deep", is_flag=True, help="Also read every row of the sealed history of the nodes on this machine.")
 @click.option(
     "--data",
@@ -37,7 +37,7 @@ DIGEST_SHOWN: int = 16
     help="With --deep: check only these data directories or copies of them, and ask no node; repeatable.",
 )
 @pass_settings
-def check(settings: Settings, deep: bool, data: tuple[Path, ...]) -> int:
+def check(settings: CliSettings, deep: bool, data: tuple[Path, ...]) -> int:
     """Check that the ledger balances on every node, and is the same on all of them.
 
     Every node sums its own accounts; then the digests of their whole states are compared at the same applied index,
@@ -60,13 +60,15 @@ def check(settings: Settings, deep: bool, data: tuple[Path, ...]) -> int:
     outcome, directories = None, {str(path): path for path in data}
     if not data:
         view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
-        outcome = check_books(view.member_addresses, deadline_s=settings.deadline_s, certificate=settings.certificate())
+        outcome = check_ledgers(
+            view.member_addresses, deadline_s=settings.deadline_s, certificate=settings.certificate()
+        )
         use_units(partial(_units, settings, outcome))
         directories = view.data_directories(settings.data_directories()) if deep else {}
     history = _check_history(directories, outcome) if deep else None
     value = {} if outcome is None else _value(outcome)
     if history is not None:
-        value["history"] = history_value(history)
+        value["history"] = _history_json(history)
         value["is_good"] = value.get("is_good", True) and history.is_good
     emit(value, is_json=settings.is_json, table=lambda: _all_tables(outcome, history))
     is_unread = history is not None and not history.archives
@@ -77,13 +79,13 @@ def check(settings: Settings, deep: bool, data: tuple[Path, ...]) -> int:
     return ExitCode.NOT_COMMITTED if is_alone or is_unread else ExitCode.OK
 
 
-def _units(settings: Settings, outcome: Check) -> dict[str, int]:
+def _units(settings: CliSettings, outcome: ClusterCheck) -> dict[str, int]:
     """Like the sums, they come from a node's own copy, and need no leader."""
     with Client([node.address for node in outcome.nodes], certificate=settings.certificate(), read="local") as client:
         return client.units()
 
 
-def _check_history(directories: dict[str, Path], outcome: Check | None) -> "DeepCheck":
+def _check_history(directories: dict[str, Path], outcome: ClusterCheck | None) -> "DeepCheck":
     # Only --deep needs a server's packages, which take half a second to load.
     from raftpay.ops import deep_check  # noqa: PLC0415
     from raftpay.storage.directory import read_identity  # noqa: PLC0415
@@ -93,19 +95,19 @@ def _check_history(directories: dict[str, Path], outcome: Check | None) -> "Deep
             # A path that is no data directory at all is a usage error; a damaged one is a finding.
             with suppress(CorruptionError, FormatVersionError):
                 read_identity(path)
-    running = None if outcome is None else deep_check.SeenBooks(outcome.index, outcome.digests)
+    running = None if outcome is None else deep_check.StateDigests(outcome.index, outcome.digests)
     checked: DeepCheck = deep_check.check_deeply(directories, told=say, running=running)
     return checked
 
 
-def _all_tables(outcome: Check | None, history: "DeepCheck | None") -> Iterator[Table | Text | str]:
+def _all_tables(outcome: ClusterCheck | None, history: "DeepCheck | None") -> Iterator[Table | Text | str]:
     if outcome is not None:
         yield from _tables(outcome)
     if history is not None:
-        yield from history_tables(history)
+        yield from _history_tables(history)
 
 
-def _value(outcome: Check) -> dict[str, Any]:  # Any: what json carries
+def _value(outcome: ClusterCheck) -> dict[str, Any]:  # Any: what json carries
     return {
         "is_good": outcome.is_good,
         "is_balanced": outcome.is_balanced,
@@ -116,7 +118,7 @@ def _value(outcome: Check) -> dict[str, Any]:  # Any: what json carries
     }
 
 
-def _node_value(node: NodeBooks, outcome: Check) -> dict[str, Any]:  # Any: what json carries
+def _node_value(node: NodeCheck, outcome: ClusterCheck) -> dict[str, Any]:  # Any: what json carries
     if node.problem is not None:
         return {"name": node.name, "address": node.address, "is_up": False, "problem": node.problem}
     assert node.totals is not None
@@ -131,7 +133,7 @@ def _node_value(node: NodeBooks, outcome: Check) -> dict[str, Any]:  # Any: what
     }
 
 
-def _tables(outcome: Check) -> Iterator[Table | Text | str]:
+def _tables(outcome: ClusterCheck) -> Iterator[Table | Text | str]:
     yield "Trial balance, as each node sums its own accounts"
     yield (
         _totals_table(outcome)
@@ -145,32 +147,32 @@ def _tables(outcome: Check) -> Iterator[Table | Text | str]:
     yield from _verdict(outcome)
 
 
-def _totals_table(outcome: Check) -> Table:
+def _totals_table(outcome: ClusterCheck) -> Table:
     numbers = ["accounts", "debits\nposted", "credits\nposted", "debits\npending", "credits\npending"]
     shown = table("node", "currency", *numbers, "", right=numbers, whole=["node", "currency", ""])
     for node in outcome.nodes:
         for line in node.totals.totals if node.problem is None and node.totals is not None else ():
             sums = (line.debits_posted, line.credits_posted, line.debits_pending, line.credits_pending)
-            amounts = [figure(amount, line.currency) for amount in sums]
-            verdict = word("ok" if line.is_balanced else "differs")
+            amounts = [format_amount(amount, line.currency) for amount in sums]
+            verdict = styled_word("ok" if line.is_balanced else "differs")
             shown.add_row(node.name, line.currency, f"{line.accounts:,}", *amounts, verdict)
     return shown
 
 
-def _digest_table(outcome: Check) -> Table:
+def _digest_table(outcome: ClusterCheck) -> Table:
     shown = table("node", "digest", "")
     # The digest that most nodes have. If there are two, no digest can tell which is right.
     usual = max(outcome.digests.values(), key=list(outcome.digests.values()).count)
     for node in outcome.nodes:
         if node.problem is not None:
-            shown.add_row(node.name, Text(node.problem, style="dim"), word("down"))
+            shown.add_row(node.name, Text(node.problem, style="dim"), styled_word("down"))
             continue
         digest = outcome.digests[node.name]
-        shown.add_row(node.name, digest[:DIGEST_SHOWN], word("ok" if digest == usual else "differs"))
+        shown.add_row(node.name, digest[:DIGEST_SHOWN], styled_word("ok" if digest == usual else "differs"))
     return shown
 
 
-def _verdict(outcome: Check) -> Iterator[Text]:
+def _verdict(outcome: ClusterCheck) -> Iterator[Text]:
     if not outcome.is_balanced:
         yield Text(
             "The ledger does not balance: stop payments, and keep the data directories as they are.", style="bold red"

@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING, Any
 from rich.table import Table
 from rich.text import Text
 
-from raftpay_cli.output import table, word
+from raftpay_cli.output import styled_word, table
 
 if TYPE_CHECKING:
     from raftpay.ops.deep_check import DeepCheck
-    from raftpay.replica.replay import Replay
+    from raftpay.replica.replay import ReplayResult
 
 
-def history_value(checked: "DeepCheck") -> dict[str, Any]:  # Any: what json carries
+def _history_json(checked: "DeepCheck") -> dict[str, Any]:  # Any: what json carries
     return {
         "is_good": checked.is_good,
         "differences": checked.differences,
@@ -34,7 +34,7 @@ def history_value(checked: "DeepCheck") -> dict[str, Any]:  # Any: what json car
     }
 
 
-def _replay_value(made: "Replay | None") -> dict[str, int | bool] | None:
+def _replay_value(made: "ReplayResult | None") -> dict[str, int | bool] | None:
     if made is None:
         return None
     return {
@@ -46,7 +46,7 @@ def _replay_value(made: "Replay | None") -> dict[str, int | bool] | None:
     }
 
 
-def history_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
+def _history_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
     yield ""
     if not checked.archives:
         yield Text("No history was checked: no node has its data on this machine. Run this on a node's host.", "yellow")
@@ -55,7 +55,7 @@ def history_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
     shown = table("node", "segments", "rows", "digest", "", right=["segments", "rows"])
     for archive in checked.archives:
         digest = archive.findings[-1].manifest.digest.hex()[:16] if archive.findings else "-"
-        verdict = word("differs" if archive.problems else "ok")
+        verdict = styled_word("differs" if archive.problems else "ok")
         shown.add_row(archive.node, f"{len(archive.findings):,}", f"{archive.rows:,}", digest, verdict)
     yield shown
     yield ""
@@ -89,6 +89,8 @@ def _replay_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
     for node, made in replays:
         cells = (made.snapshot_index + 1, made.last_index, made.committed_index, made.compared)
         books_at = "-" if made.common is None else f"{checked.common.index:,}"
-        shown.add_row(node, *(f"{cell:,}" for cell in cells), books_at, word("differs" if made.problems else "ok"))
+        shown.add_row(
+            node, *(f"{cell:,}" for cell in cells), books_at, styled_word("differs" if made.problems else "ok")
+        )
     yield shown
     yield ""

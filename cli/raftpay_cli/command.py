@@ -1,6 +1,6 @@
 """Click classes for every command: the global options, accepted before and after a command's name.
 
-`raftpay --json status` and `raftpay status --json` are the same. The values are collected in `Settings`, which a
+`raftpay --json status` and `raftpay status --json` are the same. The values are collected in `CliSettings`, which a
 command receives with `@pass_settings`. No command lives here.
 """
 
@@ -13,9 +13,9 @@ from typing import Any
 import click
 
 from raftpay_cli.repeats import check_repeats
-from raftpay_cli.settings import DEADLINE_DEFAULT_S, DEADLINE_MAX_S, Settings
+from raftpay_cli.settings import DEADLINE_DEFAULT_S, DEADLINE_MAX_S, CliSettings
 
-pass_settings = click.make_pass_decorator(Settings, ensure=True)
+pass_settings = click.make_pass_decorator(CliSettings, ensure=True)
 
 
 class Duration(click.FloatRange):
@@ -40,7 +40,7 @@ def _setter(field: str) -> Callable[[click.Context, click.Parameter, Any], None]
 
     # Any: the value has the option's own type.
     def keep(context: click.Context, _parameter: click.Parameter, value: Any) -> None:
-        settings = context.ensure_object(Settings)
+        settings = context.ensure_object(CliSettings)
         if value is not None and value != ():
             setattr(settings, field, value)
 
@@ -101,7 +101,7 @@ def global_options() -> list[click.Parameter]:
     ]
 
 
-class Command(click.Command):
+class CliCommand(click.Command):
     """A command that also takes the global options."""
 
     # Any: click's own constructor, passed through.
@@ -122,10 +122,10 @@ class Command(click.Command):
         return rest
 
 
-class Group(click.Group):
+class CliGroup(click.Group):
     """A group whose commands take the global options, and which suggests a name for a mistyped command."""
 
-    command_class = Command
+    command_class = CliCommand
     group_class = type
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -148,19 +148,19 @@ class Group(click.Group):
         return super().resolve_command(ctx, args)
 
 
-class ShortGroup(Group):
+class DefaultCommandGroup(CliGroup):
     """A group with a command that need not be named: `raftpay transfer bank alice 12.34` creates a transfer."""
 
-    usual: str
+    default_command: str
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if args and args[0] not in self.commands and args[0] != "--help":
-            args = [self.usual, *args]
+            args = [self.default_command, *args]
         return super().parse_args(ctx, args)
 
 
 def data_option(function: Callable[..., int]) -> Callable[..., int]:
-    """--data DIR of the commands for a local cluster; `Settings.directory` makes a directory of it."""
+    """--data DIR of the commands for a local cluster; `CliSettings.directory` makes a directory of it."""
     return click.option(
         "--data",
         type=click.Path(path_type=Path, file_okay=False),

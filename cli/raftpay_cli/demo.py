@@ -16,15 +16,15 @@ from rich.table import Table
 from rich.text import Text
 
 from raftpay import money
-from raftpay.drills.demo.drill import PAYMENTS_MAX, PAYMENTS_MIN, Audience, DemoOptions, run_demo
+from raftpay.drills.demo.drill import PAYMENTS_MAX, PAYMENTS_MIN, DemoListener, DemoOptions, run_demo
 from raftpay.drills.demo.folder import CLUSTER_NAME, PICTURE_NAME, RESULT_NAME
-from raftpay.drills.demo.result import Result
+from raftpay.drills.demo.result import DemoResult
 from raftpay.drills.picture.plot import Ink, columns_of, draw
 from raftpay.drills.picture.timeline import merged
-from raftpay_cli.command import Command, pass_settings
+from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import console, emit, say, table
-from raftpay_cli.settings import Settings
+from raftpay_cli.settings import CliSettings
 
 OUT_DEFAULT: Final = "demo-out"
 # If there is no terminal to measure.
@@ -44,7 +44,7 @@ _INK_STYLES: Final = {
 }
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
@@ -63,7 +63,7 @@ _INK_STYLES: Final = {
 @click.option("--seed", type=int, default=1, metavar="S", help="Determines the accounts and payments.  [default: 1]")
 @click.option("--keep", is_flag=True, help="Keep the nodes' data too, not only their logs.")
 @pass_settings
-def demo(settings: Settings, out: Path, payments: int, nodes: str, seed: int, keep: bool) -> int:
+def demo(settings: CliSettings, out: Path, payments: int, nodes: str, seed: int, keep: bool) -> int:
     """Kill the leader under load, and prove that no payment is lost or doubled.
 
     Starts a local cluster, pays a file of payments through it, kills the leader with SIGKILL at a third, restarts it at
@@ -81,8 +81,8 @@ def demo(settings: Settings, out: Path, payments: int, nodes: str, seed: int, ke
     with interrupted_by_signals(), _audience() as audience:
         result = run_demo(options, audience)
     code = ExitCode.OK if result.is_good else ExitCode.REFUSED
-    settings.settle(f"The demo's results are in {out / RESULT_NAME}.", code)
-    emit(msgspec.to_builtins(result), is_json=settings.is_json, table=lambda: shown(result, out))
+    settings.mark_done(f"The demo's results are in {out / RESULT_NAME}.", code)
+    emit(msgspec.to_builtins(result), is_json=settings.is_json, table=lambda: report_parts(result, out))
     return code
 
 
@@ -106,11 +106,11 @@ def interrupted_by_signals() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _audience() -> Iterator[Audience]:
+def _audience() -> Iterator[DemoListener]:
     """Progress messages on stderr, with a progress bar if that is a terminal."""
     screen = console(is_error=True)
     if not screen.is_terminal:
-        yield Audience(say=say, paid=lambda _done, _total: None)
+        yield DemoListener(say=say, paid=lambda _done, _total: None)
         return
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
     with Progress(*columns, console=screen, transient=True) as progress:
@@ -120,13 +120,13 @@ def _audience() -> Iterator[Audience]:
             progress.start_task(bar)
             progress.update(bar, completed=done, total=total, visible=done < total)
 
-        yield Audience(say=lambda message: progress.console.print(Text(message)), paid=paid)
+        yield DemoListener(say=lambda message: progress.console.print(Text(message)), paid=paid)
 
 
 # --- what a person sees
 
 
-def shown(result: Result, out: Path) -> Iterator[Table | Text | str]:
+def report_parts(result: DemoResult, out: Path) -> Iterator[Table | Text | str]:
     """The whole report, part by part. out: the demo's folder, as the user named it."""
     setting = result.setting
     yield Text(
@@ -135,13 +135,13 @@ def shown(result: Result, out: Path) -> Iterator[Table | Text | str]:
     yield ""
     yield from _plot(result)
     yield ""
-    for part in (_time_line, _figures, _proof, _books):
+    for part in (_time_line, _figures, _proof, _ledger_table):
         yield part(result)
         yield ""
     yield from _verdict(result, out)
 
 
-def _plot(result: Result) -> Iterator[Text]:
+def _plot(result: DemoResult) -> Iterator[Text]:
     screen = console()
     width = min(screen.width, _PLOT_WIDTH_MAX) if screen.is_terminal else _PLOT_WIDTH
     is_unicode = screen.is_terminal and (sys.stdout.encoding or "").lower().replace("-", "") == "utf8"
@@ -150,7 +150,7 @@ def _plot(result: Result) -> Iterator[Text]:
         yield Text.assemble(*((piece.text, _INK_STYLES[piece.ink]) for piece in line))
 
 
-def _time_line(result: Result) -> Table:
+def _time_line(result: DemoResult) -> Table:
     happened = result.failover
     events = [
         (0.0, "first acknowledgement", ""),
@@ -176,7 +176,7 @@ def _time_line(result: Result) -> Table:
     return made
 
 
-def _figures(result: Result) -> Table:
+def _figures(result: DemoResult) -> Table:
     rates, latency = result.payments_per_s, result.batch_latency
     made = table("figure", "value", right=["value"], title="Figures, as the payer saw them")
     gap, silence = result.longest_gap, result.failover.silence
@@ -194,7 +194,7 @@ def _figures(result: Result) -> Table:
     return made
 
 
-def _proof(result: Result) -> Table:
+def _proof(result: DemoResult) -> Table:
     made = table("proof", "", "found", title="Proof, from the file and the nodes alone")
     for name, count in (("lost", result.lost), ("doubled", result.doubled)):
         made.add_row(name, _mark(is_good=count == 0), Text(f"{count:,}", style="bold"))
@@ -203,7 +203,7 @@ def _proof(result: Result) -> Table:
     return made
 
 
-def _books(result: Result) -> Table:
+def _ledger_table(result: DemoResult) -> Table:
     numbers = ["accounts", "debits", "credits"]
     title = f"Ledger, the same on {len(result.digests)} nodes" if result.is_good else "Books"
     made = table("currency", *numbers, "", right=numbers, title=title)
@@ -213,7 +213,7 @@ def _books(result: Result) -> Table:
     return made
 
 
-def _verdict(result: Result, out: Path) -> Iterator[Text]:
+def _verdict(result: DemoResult, out: Path) -> Iterator[Text]:
     failed = [finding for finding in result.findings if not finding.is_good]
     for finding in failed:
         yield Text(f"FAILED: {finding.claim}: {finding.found}", style="bold red")

@@ -6,7 +6,7 @@ from raftpay.recovery.stores.store import open_store
 from raftpay_cli.output import say
 
 
-def disarm_for(command: str, url: str, cluster_id: str, founding_id: int, *, override: str) -> None:
+def disarm_for(command: str, url: str, cluster_id: str, bootstrap_id: int, *, override: str) -> None:
     """Call this before a recovery of that founding writes anything. Raises Rejected, ConfigError.
 
     override: the option with which to go on although a standby may take over; "" if it was given.
@@ -16,10 +16,10 @@ def disarm_for(command: str, url: str, cluster_id: str, founding_id: int, *, ove
     except StorageError as error:
         why = f"a standby may be armed, and cannot be disarmed in {url}: {error}. Run `raftpay standby disarm` there"
     else:
-        if not before.evidence or before.origin != founding_id:
+        if not before.evidence or before.origin != bootstrap_id:
             if before.standby and not before.evidence:
                 say("The standby was armed, and is now disarmed. If this is a test, run `raftpay standby arm` there.")
-            elif before.standby == founding_id:
+            elif before.standby == bootstrap_id:
                 say(f"This ledger's cluster had promoted itself. For a point before that: --founding {before.origin:x}")
             return
         why = f"{before.decision}. Use that cluster"

@@ -17,23 +17,23 @@ from rich.text import Text
 
 from raftpay.errors import ConfigError
 from raftpay.health.findings import Diagnosis, Finding, figure, span
-from raftpay.health.judge import episodes, in_hindsight, judge, known_since
-from raftpay.health.observed import FRESH_S, Moment, Observed
-from raftpay.health.signals import SIGNALS, Window
+from raftpay.health.judge import diagnose_cluster, diagnose_past, known_since, past_findings
+from raftpay.health.observed import FRESH_S, ClusterMoment, ObservedNode
+from raftpay.health.signals import SIGNALS, SignalWindow
 from raftpay.operations.status import AutomaticStep
 from raftpay.ops.doctor import ANSWER_TIMEOUT_S, automatic_steps, bundle, observe
-from raftpay.ops.members import view_cluster
+from raftpay.ops.members import survey_cluster
 from raftpay.ops.routes import live_addresses
-from raftpay_cli.command import Command, Duration, pass_settings
+from raftpay_cli.command import CliCommand, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.output import console, emit, facts, json_text, say, second, table
-from raftpay_cli.settings import Settings
-from raftpay_cli.streams import problem_with
+from raftpay_cli.output import console, emit, format_time_s, json_text, key_value_table, say, table
+from raftpay_cli.settings import CliSettings
+from raftpay_cli.streams import write_error_of
 
 INTERVAL_S: Final = 1.0
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.option("--watch", is_flag=True, help="Examine every second until Ctrl-C. Piped, or with --json: each change.")
 @click.option("--explain", is_flag=True, help="Also show the comparisons behind each finding, and each node's signals.")
 @click.option("--history", is_flag=True, help="List the findings of the last 15 minutes, and the last automatic steps.")
@@ -48,7 +48,7 @@ INTERVAL_S: Final = 1.0
 )
 @pass_settings
 def doctor(
-    settings: Settings, watch: bool, explain: bool, history: bool, ago: float | None, bundle_path: str | None
+    settings: CliSettings, watch: bool, explain: bool, history: bool, ago: float | None, bundle_path: str | None
 ) -> int:
     """Find out which node is sick, why, and what to do.
 
@@ -65,7 +65,7 @@ def doctor(
     if ago:
         diagnosis = _earlier(nodes, present.time_s - ago)
     elif history:
-        found = episodes(nodes, present.time_s)
+        found = past_findings(nodes, present.time_s)
         oldest_s = known_since(nodes) or present.time_s
         summary = f"Findings in the last {span(present.time_s - oldest_s)}: {len(found) or 'none'}."
         diagnosis = msgspec.structs.replace(present, summary=summary, findings=found)
@@ -82,11 +82,11 @@ def doctor(
     return ExitCode.REFUSED if diagnosis.findings else ExitCode.OK
 
 
-def _examinations(settings: Settings) -> Iterator[tuple[list[Observed], Diagnosis]]:
+def _examinations(settings: CliSettings) -> Iterator[tuple[list[ObservedNode], Diagnosis]]:
     """One at once, then one each second."""
     addresses, cluster_id, certificate = settings.named_addresses(), settings.cluster_id(), settings.certificate()
     timeout_s = min(ANSWER_TIMEOUT_S, settings.deadline_s)
-    nodes: list[Observed] = []
+    nodes: list[ObservedNode] = []
     findings: list[Finding] = []
     given = list(addresses.values()) if len(settings.given_addresses) > 1 else []
     while True:
@@ -94,9 +94,9 @@ def _examinations(settings: Settings) -> Iterator[tuple[list[Observed], Diagnosi
             if all(node.address not in live for node in nodes):
                 nodes, findings = [], []
             addresses = {address: address for address in live}
-        view = view_cluster(addresses, cluster_id=cluster_id, timeout_s=timeout_s, certificate=certificate)
+        view = survey_cluster(addresses, cluster_id=cluster_id, timeout_s=timeout_s, certificate=certificate)
         nodes = observe(view, certificate, nodes)
-        diagnosis = judge(nodes, time.time(), lasting=findings)
+        diagnosis = diagnose_cluster(nodes, time.time(), lasting=findings)
         yield nodes, diagnosis
         # The node that has told who the members are may go down.
         addresses, findings = (
@@ -106,7 +106,7 @@ def _examinations(settings: Settings) -> Iterator[tuple[list[Observed], Diagnosi
         time.sleep(INTERVAL_S)
 
 
-def _settled(settings: Settings) -> tuple[list[Observed], Diagnosis]:
+def _settled(settings: CliSettings) -> tuple[list[ObservedNode], Diagnosis]:
     """A cluster with a node missing is never called healthy: the node comes back in time, or it is a finding."""
     deadline_s = time.monotonic() + settings.deadline_s
     examinations = _examinations(settings)
@@ -115,10 +115,10 @@ def _settled(settings: Settings) -> tuple[list[Observed], Diagnosis]:
         say(f"Waiting a few seconds: {diagnosis.pending[0].title}, which may be a restart or an election.")
     while diagnosis.pending and time.monotonic() + INTERVAL_S < deadline_s:
         nodes, diagnosis = next(examinations)
-    return nodes, judge(nodes, time.time(), patience_s=0) if diagnosis.pending else diagnosis
+    return nodes, diagnose_cluster(nodes, time.time(), grace_s=0) if diagnosis.pending else diagnosis
 
 
-def _earlier(nodes: Sequence[Observed], time_s: float) -> Diagnosis:
+def _earlier(nodes: Sequence[ObservedNode], time_s: float) -> Diagnosis:
     oldest_s = known_since(nodes)
     if oldest_s is None:
         raise ConfigError("--ago: no node has sent indicators. Start the nodes; older releases keep none")
@@ -126,11 +126,11 @@ def _earlier(nodes: Sequence[Observed], time_s: float) -> Diagnosis:
         raise ConfigError(
             f"--ago: the indicators reach back {max(0, time.time() - oldest_s - FRESH_S):.0f} seconds, no further"
         )
-    diagnosis = in_hindsight(nodes, time_s, time.time())
+    diagnosis = diagnose_past(nodes, time_s, time.time())
     return msgspec.structs.replace(diagnosis, summary=f"At {_clock(time_s)}: {diagnosis.summary}")
 
 
-def _watch(settings: Settings, *, is_explained: bool) -> int:
+def _watch(settings: CliSettings, *, is_explained: bool) -> int:
     screen = console()
     is_redrawn = screen.is_terminal and not settings.is_json
     findings: list[Finding] = []
@@ -147,12 +147,12 @@ def _watch(settings: Settings, *, is_explained: bool) -> int:
                 emit(None, is_json=False, table=lambda: parts)  # noqa: B023 - called at once
             sys.stdout.flush()
             shown = state
-            if problem_with(sys.stdout) is not None:
+            if write_error_of(sys.stdout) is not None:
                 break
     return ExitCode.REFUSED if findings else ExitCode.OK
 
 
-def _write_bundle(name: str, nodes: Sequence[Observed], diagnosis: Diagnosis) -> Path:
+def _write_bundle(name: str, nodes: Sequence[ObservedNode], diagnosis: Diagnosis) -> Path:
     path = Path(name or time.strftime("raftpay-doctor-%Y%m%dT%H%M%SZ.json", time.gmtime()))
     data = json.dumps(bundle(nodes, diagnosis), separators=(",", ":")).encode()
     try:
@@ -163,7 +163,7 @@ def _write_bundle(name: str, nodes: Sequence[Observed], diagnosis: Diagnosis) ->
     return path
 
 
-def _shown(diagnosis: Diagnosis, nodes: Sequence[Observed], *, is_explained: bool) -> Iterator[Table | Text]:
+def _shown(diagnosis: Diagnosis, nodes: Sequence[ObservedNode], *, is_explained: bool) -> Iterator[Table | Text]:
     yield Text(
         diagnosis.summary, style="bold red" if diagnosis.findings else "yellow" if diagnosis.pending else "green"
     )
@@ -173,11 +173,11 @@ def _shown(diagnosis: Diagnosis, nodes: Sequence[Observed], *, is_explained: boo
         rows += [("evidence", finding.evidence), ("effect", finding.effect), ("what to do", finding.advice)]
         if is_explained:
             rows += [("" if number else "why", step) for number, step in enumerate(finding.explanation)]
-        yield facts((f"  {name}", text) for name, text in rows)
+        yield key_value_table((f"  {name}", text) for name, text in rows)
     for note in diagnosis.notes:
         yield Text(note, style="dim")
     if is_explained:
-        window = Window(Moment(nodes, diagnosis.time_s))
+        window = SignalWindow(ClusterMoment(nodes, diagnosis.time_s))
         signals = {name: window.of_node(name) for name in window.own}
         shown = table("signal", *signals, right=signals)
         for name, meaning in SIGNALS.items():
@@ -188,7 +188,7 @@ def _shown(diagnosis: Diagnosis, nodes: Sequence[Observed], *, is_explained: boo
 def _steps(steps: Sequence[AutomaticStep]) -> Iterator[Table | Text]:
     shown = table("time (UTC)", "automatic step", "evidence", whole=["time (UTC)"])
     for step in steps:
-        shown.add_row(second(step.time_ns), step.step, step.evidence)
+        shown.add_row(format_time_s(step.time_ns), step.step, step.evidence)
     yield from (Text(), shown) if steps else ()
 
 

@@ -18,14 +18,14 @@ from raftpay.config import ClusterConfig, load
 from raftpay.drills.faults import FaultsOptions, drill_faults
 from raftpay.drills.folder import PAGE_NAME
 from raftpay.drills.gray import ROLES, SICKNESSES, GrayOptions, drill_gray
-from raftpay.drills.history import FOLDER_NAME, PastDrill, history
+from raftpay.drills.history import FOLDER_NAME, PastDrill, read_drill_history
 from raftpay.drills.machines import NewMachines, live_machines
-from raftpay.drills.network import move_in
+from raftpay.drills.network import enter_namespaces
 from raftpay.drills.node import drill_node
 from raftpay.drills.page import CASE_HEADS, amounts, case_row, lost_count, lost_words, outage, phases, subject
 from raftpay.drills.payers import Payers
 from raftpay.drills.quorum import drill_quorum
-from raftpay.drills.report import Course, Report
+from raftpay.drills.report import DrillLog, DrillReport
 from raftpay.drills.restore import LiveNode, drill_restore, drill_restore_live
 from raftpay.drills.run import run_drill
 from raftpay.drills.site import drill_site
@@ -36,30 +36,30 @@ from raftpay.drills.system import CUTOFF, DISASTERS
 from raftpay.drills.system.cutoff import drill_cutoff
 from raftpay.drills.system.disasters import drill_system
 from raftpay.drills.system.harmless import drill_harmless
-from raftpay.drills.system.sites import Automation
+from raftpay.drills.system.sites import AutomationTimes
 from raftpay.drills.system.unattended import drill_unattended
 from raftpay.errors import ConfigError
 from raftpay.local.cluster import LocalCluster
 from raftpay.operations.recovery import SILENCE_S_MIN
-from raftpay.ops.members import ClusterView, view_cluster
+from raftpay.ops.members import ClusterSurvey, survey_cluster
 from raftpay.ops.probe import TIMEOUT_S
 from raftpay.recovery.backups import open_backups
 from raftpay_cli.backup import identity_option
-from raftpay_cli.command import Duration, Group, pass_settings
+from raftpay_cli.command import CliGroup, Duration, pass_settings
 from raftpay_cli.demo import interrupted_by_signals
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.output import emit, facts, say, table, word
-from raftpay_cli.settings import Settings
+from raftpay_cli.output import emit, key_value_table, say, styled_word, table
+from raftpay_cli.settings import CliSettings
 
 # Payments a second on a cluster in use.
 _LIVE_PER_S: Final = 200
-_QUICK: Final = Automation(silence_s=SILENCE_S_MIN, lease_s=8, replace_after_s=8)
+_QUICK: Final = AutomationTimes(silence_s=SILENCE_S_MIN, lease_s=8, replace_after_s=8)
 # On a busy machine, a node may take half a minute to restart.
-_PATIENT: Final = Automation(silence_s=30, lease_s=15, replace_after_s=60)
+_PATIENT: Final = AutomationTimes(silence_s=30, lease_s=15, replace_after_s=60)
 _OPERATOR: Final = "raftpay.drill.operator"
 
 
-@click.group(cls=Group)
+@click.group(cls=CliGroup)
 def drill() -> None:
     """Break things on purpose, and report what it costs.
 
@@ -67,7 +67,7 @@ def drill() -> None:
     """
 
 
-def _time_options(usual: Automation) -> Callable[[Callable[..., int]], Callable[..., int]]:
+def _time_options(usual: AutomationTimes) -> Callable[[Callable[..., int]], Callable[..., int]]:
     def add(function: Callable[..., int]) -> Callable[..., int]:
         for flag, name, least, meaning in (
             ("--replace-after", "replace_after_s", 2, "Until the spare replaces a voter."),
@@ -81,8 +81,8 @@ def _time_options(usual: Automation) -> Callable[[Callable[..., int]], Callable[
     return add
 
 
-def _times(given: Mapping[str, float]) -> Automation:
-    times = Automation(**given)
+def _times(given: Mapping[str, float]) -> AutomationTimes:
+    times = AutomationTimes(**given)
     if times.silence_s < 2 * times.lease_s:
         raise click.UsageError(f"--silence: found {times.silence_s:g}, expected two leases: {2 * times.lease_s:g}")
     return times
@@ -158,7 +158,7 @@ def _kinds(
 @operator_option
 @pass_settings
 def faults(
-    settings: Settings, minutes: float, kinds: list[str] | None, nodes: str, seed: int | None, out: Path | None
+    settings: CliSettings, minutes: float, kinds: list[str] | None, nodes: str, seed: int | None, out: Path | None
 ) -> int:
     """Inject faults into a test cluster under load.
 
@@ -169,8 +169,8 @@ def faults(
     kinds = _isolated(kinds)
     seed = random.randrange(10**6) if seed is None else seed
     options = FaultsOptions(kinds, minutes, int(nodes), seed)
-    course = Course("faults", f"Faults strike: {', '.join(kinds)} (seed {seed})", nodes=int(nodes))
-    return _run(settings, course, out, lambda folder: drill_faults(options, folder, course, say))
+    drill_log = DrillLog("faults", f"Faults strike: {', '.join(kinds)} (seed {seed})", nodes=int(nodes))
+    return _run(settings, drill_log, out, lambda folder: drill_faults(options, folder, drill_log, say))
 
 
 @drill.command(
@@ -192,7 +192,7 @@ def faults(
 @operator_option
 @pass_settings
 def gray(
-    settings: Settings,
+    settings: CliSettings,
     /,
     kinds: list[str] | None,
     role: str | None,
@@ -209,8 +209,8 @@ def gray(
     """
     options = GrayOptions(kinds or list(SICKNESSES), [role] if role else ROLES, int(nodes), calm, sick_s)
     scope = f"The {' or a '.join(options.roles)} falls sick: {', '.join(options.kinds)}"
-    course = Course("gray", scope, cluster_id="one for each case", nodes=options.nodes)
-    return _run(settings, course, out, lambda folder: drill_gray(options, folder, course, say))
+    drill_log = DrillLog("gray", scope, cluster_id="one for each case", nodes=options.nodes)
+    return _run(settings, drill_log, out, lambda folder: drill_gray(options, folder, drill_log, say))
 
 
 @drill.command()
@@ -219,7 +219,7 @@ def gray(
 @out_option
 @operator_option
 @pass_settings
-def node(settings: Settings, payments: int, live: bool, out: Path | None) -> int:
+def node(settings: CliSettings, payments: int, live: bool, out: Path | None) -> int:
     """Lose the leader's machine, and replace it.
 
     Its disk is lost, too, and clients pay meanwhile.
@@ -228,20 +228,20 @@ def node(settings: Settings, payments: int, live: bool, out: Path | None) -> int
     drill pays there in XTS, the currency for tests, between accounts of its own. The processes of `raftpay up` are
     killed and started by the drill. On machines of your own it asks you to take the leader's away, and measures.
     """
-    course = Course("node", "The leader's machine is lost with its disk, and replaced", is_live=live)
+    drill_log = DrillLog("node", "The leader's machine is lost with its disk, and replaced", is_live=live)
     if not live:
-        course.step = payments
-        return _run(settings, course, out, lambda folder: _new_node(folder, course))
+        drill_log.step = payments
+        return _run(settings, drill_log, out, lambda folder: _new_node(folder, drill_log))
     config, view = settings.cluster(), settings.view(timeout_s=TIMEOUT_S)
     machines = live_machines(config, view, settings.certificate(), say)
-    course.cluster_id, course.nodes = config.cluster_id, len(machines.addresses)
+    drill_log.cluster_id, drill_log.nodes = config.cluster_id, len(machines.addresses)
 
     def body(_folder: Path) -> None:
         addresses = machines.addresses.values()
         with Payers(addresses, currency="XTS", per_s=_LIVE_PER_S, certificate=machines.certificate) as payers:
-            drill_node(machines, payers, course, say)
+            drill_node(machines, payers, drill_log, say)
 
-    return _run(settings, course, out, body)
+    return _run(settings, drill_log, out, body)
 
 
 @drill.command()
@@ -249,21 +249,21 @@ def node(settings: Settings, payments: int, live: bool, out: Path | None) -> int
 @out_option
 @operator_option
 @pass_settings
-def site(settings: Settings, payments: int, out: Path | None) -> int:
+def site(settings: CliSettings, payments: int, out: Path | None) -> int:
     """Lose a whole zone, and no payment.
 
     A test cluster has five nodes in three zones. Under load the leader's zone, with two nodes, falls silent and loses
     its disks. The other zones must go on with every acknowledged payment; then the two nodes are replaced.
     """
     scope = "Of five nodes in three zones, the leader's zone is lost with its two nodes and their disks"
-    course = Course("site", scope, step=payments)
-    return _run(settings, course, out, lambda folder: drill_site(folder, course, say))
+    drill_log = DrillLog("site", scope, step=payments)
+    return _run(settings, drill_log, out, lambda folder: drill_site(folder, drill_log, say))
 
 
-def _new_node(folder: Path, course: Course) -> None:
+def _new_node(folder: Path, drill_log: DrillLog) -> None:
     with LocalCluster(folder) as cluster, Payers(cluster.addresses) as payers:
-        course.cluster_id = cluster.config.cluster_id
-        drill_node(NewMachines(cluster), payers, course, say)
+        drill_log.cluster_id = cluster.config.cluster_id
+        drill_node(NewMachines(cluster), payers, drill_log, say)
         cluster.kill_all()
 
 
@@ -276,7 +276,7 @@ def _new_node(folder: Path, course: Course) -> None:
 @operator_option
 @pass_settings
 def restore(
-    settings: Settings, payments: int, live: bool, url: str | None, identity: Path | None, out: Path | None
+    settings: CliSettings, payments: int, live: bool, url: str | None, identity: Path | None, out: Path | None
 ) -> int:
     """Lose all disks, and restore the ledger.
 
@@ -289,21 +289,21 @@ def restore(
         if url is not None or identity is not None:
             raise click.UsageError("--from and --identity are about the backup of a cluster in use: add --live")
         scope = "All disks of a cluster are lost at once, and its ledger is restored from the backup"
-        course = Course("restore", scope, step=payments)
-        return _run(settings, course, out, lambda folder: drill_restore(folder, course, say))
+        drill_log = DrillLog("restore", scope, step=payments)
+        return _run(settings, drill_log, out, lambda folder: drill_restore(folder, drill_log, say))
     config, view = settings.cluster(), settings.view(timeout_s=TIMEOUT_S)
     if url is None and config.backup is None:
         raise ConfigError(f"{config.path} has no section [backup]: name the backup target with --from")
     source = url or (config.backup.target if config.backup else "")
     backups, live_node = open_backups(source, identity), _live_node(view, settings.certificate())
-    course = Course(
+    drill_log = DrillLog(
         "restore",
         "The backup is restored beside the running cluster, as if that had been lost",
         cluster_id=config.cluster_id,
         is_live=True,
         target=source,
     )
-    return _run(settings, course, out, lambda folder: drill_restore_live(live_node, backups, folder, course))
+    return _run(settings, drill_log, out, lambda folder: drill_restore_live(live_node, backups, folder, drill_log))
 
 
 @drill.command()
@@ -311,15 +311,15 @@ def restore(
 @out_option
 @operator_option
 @pass_settings
-def quorum(settings: Settings, payments: int, out: Path | None) -> int:
+def quorum(settings: CliSettings, payments: int, out: Path | None) -> int:
     """Lose most disks, and go on with the last.
 
     Of three nodes made for the drill two lose their disks under load. `raftpay recover` then starts a new cluster from
     the third.
     """
     scope = "The majority of the disks is lost, and a new cluster starts from the last one"
-    course = Course("quorum", scope, step=payments)
-    return _run(settings, course, out, lambda folder: drill_quorum(folder, course, say))
+    drill_log = DrillLog("quorum", scope, step=payments)
+    return _run(settings, drill_log, out, lambda folder: drill_quorum(folder, drill_log, say))
 
 
 @drill.command()
@@ -334,7 +334,7 @@ def quorum(settings: Settings, payments: int, out: Path | None) -> int:
 @out_option
 @operator_option
 @pass_settings
-def switch(settings: Settings, payments: int, live: bool, first: Path | None, out: Path | None) -> int:
+def switch(settings: CliSettings, payments: int, live: bool, first: Path | None, out: Path | None) -> int:
     """Move payments to a standby cluster.
 
     Nothing may be lost, and clients that know both clusters go on by themselves.
@@ -343,26 +343,28 @@ def switch(settings: Settings, payments: int, live: bool, first: Path | None, ou
     as with `raftpay standby switch`, while the drill pays in XTS, the currency for tests. The cluster named by --first
     stays read-only for ever.
     """
-    course = Course("switch", "A standby takes over from the cluster that it follows, while clients pay", is_live=live)
+    drill_log = DrillLog(
+        "switch", "A standby takes over from the cluster that it follows, while clients pay", is_live=live
+    )
     if not live:
-        course.step = payments
-        return _run(settings, course, out, lambda folder: drill_new_switch(folder, course, say))
+        drill_log.step = payments
+        return _run(settings, drill_log, out, lambda folder: drill_new_switch(folder, drill_log, say))
     if first is None:
         raise click.UsageError("name both clusters: the standby with --config, the other with --first")
     config, primary, view = settings.cluster(), load(first), settings.view(timeout_s=TIMEOUT_S)
     certificate, standby = settings.certificate(), view.member_addresses
     if config.standby is None:
         raise ConfigError(f"{config.path} has no section [standby]: name the standby with --config")
-    founding_id = _followed_by(view, primary, certificate)
-    say(f"This ends cluster {primary.cluster_id} ({founding_id:x}) at {', '.join(primary.client_addresses)} for good.")
-    course.cluster_id, course.nodes, course.target = config.cluster_id, len(standby), config.standby.source
+    bootstrap_id = _followed_by(view, primary, certificate)
+    say(f"This ends cluster {primary.cluster_id} ({bootstrap_id:x}) at {', '.join(primary.client_addresses)} for good.")
+    drill_log.cluster_id, drill_log.nodes, drill_log.target = config.cluster_id, len(standby), config.standby.source
     addresses = [*primary.client_addresses, *standby.values()]
 
     def body(_folder: Path) -> None:
         with Payers(addresses, currency="XTS", per_s=_LIVE_PER_S, certificate=certificate) as payers:
-            drill_switch(payers, standby, course, say, certificate)
+            drill_switch(payers, standby, drill_log, say, certificate)
 
-    return _run(settings, course, out, body)
+    return _run(settings, drill_log, out, body)
 
 
 @drill.command()
@@ -370,14 +372,14 @@ def switch(settings: Settings, payments: int, live: bool, first: Path | None, ou
 @out_option
 @operator_option
 @pass_settings
-def promote(settings: Settings, payments: int, out: Path | None) -> int:
+def promote(settings: CliSettings, payments: int, out: Path | None) -> int:
     """Lose a cluster that has a standby.
 
     Both are made for the drill. The first one is lost under load, and the standby promoted; what had not reached the
     backup is missing there, and sent again.
     """
-    course = Course("promote", "A cluster is lost, and the standby that follows it is promoted", step=payments)
-    return _run(settings, course, out, lambda folder: drill_promote(folder, course, say))
+    drill_log = DrillLog("promote", "A cluster is lost, and the standby that follows it is promoted", step=payments)
+    return _run(settings, drill_log, out, lambda folder: drill_promote(folder, drill_log, say))
 
 
 @drill.command(epilog="\b\nDisasters:\n" + "\n".join(f"{kind:<8} {meaning}" for kind, meaning in DISASTERS.items()))
@@ -395,7 +397,7 @@ def promote(settings: Settings, payments: int, out: Path | None) -> int:
 @operator_option
 @pass_settings
 def system(
-    settings: Settings,
+    settings: CliSettings,
     /,
     disasters: tuple[str, ...],
     seed: int | None,
@@ -422,18 +424,22 @@ def system(
     if CUTOFF in disasters:
         if unattended or len(disasters) > 1:
             raise click.UsageError(f"{CUTOFF} runs alone: name no other disaster, and leave out --unattended")
-        course = Course("system", f"The primary is cut off and keeps running ({times}; seed {number})")
-        return _run(settings, course, out, lambda folder: drill_cutoff(times, number, folder, course, say))
+        drill_log = DrillLog("system", f"The primary is cut off and keeps running ({times}; seed {number})")
+        return _run(settings, drill_log, out, lambda folder: drill_cutoff(times, number, folder, drill_log, say))
     if disasters if unattended else times != _QUICK:
         raise click.UsageError(
             f"--unattended takes no disasters, and --silence, --lease and --replace-after need it or {CUTOFF}"
         )
     if unattended:
-        course = Course("system", f"Two voters are lost, then their site, with nobody on call ({times}; seed {number})")
-        return _run(settings, course, out, lambda folder: drill_unattended(times, number, folder, course, say))
+        drill_log = DrillLog(
+            "system", f"Two voters are lost, then their site, with nobody on call ({times}; seed {number})"
+        )
+        return _run(settings, drill_log, out, lambda folder: drill_unattended(times, number, folder, drill_log, say))
     kinds = disasters or random.Random(number).sample([kind for kind in DISASTERS if kind != CUTOFF], k=3)
-    course = Course("system", f"Disasters strike two sites and their application: {', '.join(kinds)} (seed {number})")
-    return _run(settings, course, out, lambda folder: drill_system(kinds, number, folder, course, say))
+    drill_log = DrillLog(
+        "system", f"Disasters strike two sites and their application: {', '.join(kinds)} (seed {number})"
+    )
+    return _run(settings, drill_log, out, lambda folder: drill_system(kinds, number, folder, drill_log, say))
 
 
 @drill.command()
@@ -445,21 +451,23 @@ def system(
 @out_option
 @operator_option
 @pass_settings
-def harmless(settings: Settings, /, minutes: float, seed: int | None, out: Path | None, **given: float) -> int:
+def harmless(settings: CliSettings, /, minutes: float, seed: int | None, out: Path | None, **given: float) -> int:
     """Check that everyday events cause no automatic recovery.
 
     The system of `drill system`, with a spare and an armed standby, goes through rolling restarts, bulk, short
     partitions, outages of the backup target and maintenance. The drill fails on any replacement or promotion.
     """
     number, times = random.randrange(10**6) if seed is None else seed, _times(given)
-    course = Course("harmless", f"{minutes:g} min of harmless events at two sites ({times}; seed {number})")
-    return _run(settings, course, out, partial(drill_harmless, times, number, course=course, say=say, minutes=minutes))
+    drill_log = DrillLog("harmless", f"{minutes:g} min of harmless events at two sites ({times}; seed {number})")
+    return _run(
+        settings, drill_log, out, partial(drill_harmless, times, number, drill_log=drill_log, say=say, minutes=minutes)
+    )
 
 
-def _followed_by(standby: ClusterView, primary: ClusterConfig, certificate: Path | None) -> int:
+def _followed_by(standby: ClusterSurvey, primary: ClusterConfig, certificate: Path | None) -> int:
     """The founding id of the primary. Raises ConfigError unless it is the cluster that the standby would end."""
     addresses = {node.name: node.client for node in primary.nodes.values()}
-    leader = view_cluster(addresses, cluster_id=primary.cluster_id, certificate=certificate).leader
+    leader = survey_cluster(addresses, cluster_id=primary.cluster_id, certificate=certificate).leader
     if leader is None or standby.leader is None:
         raise ConfigError("both clusters need a leader, so the drill did not begin: see `raftpay status` of each")
     if (origin_id := standby.leader.epoch.origin_id) != leader.founding_id:
@@ -470,7 +478,7 @@ def _followed_by(standby: ClusterView, primary: ClusterConfig, certificate: Path
     return origin_id
 
 
-def _live_node(view: ClusterView, certificate: Path | None) -> LiveNode:
+def _live_node(view: ClusterSurvey, certificate: Path | None) -> LiveNode:
     """A follower if there is one: the leader has most to do."""
     found = [(node.status.role == "leader", node.name, node.status, node.address) for node in view.nodes if node.status]
     if view.leader is None or not found:
@@ -484,7 +492,7 @@ def _isolated(kinds: list[str] | None) -> list[str]:
     if kinds is not None and {*kinds}.isdisjoint(ISOLATED_KINDS):
         return kinds
     try:
-        move_in()
+        enter_namespaces()
     except ConfigError as error:
         if kinds is not None:
             raise ConfigError(f"the faults {' and '.join(ISOLATED_KINDS)} are not possible here: {error}") from error
@@ -496,10 +504,10 @@ def _isolated(kinds: list[str] | None) -> list[str]:
 @drill.command("list")
 @out_option
 @pass_settings
-def list_drills(settings: Settings, out: Path | None) -> int:
+def list_drills(settings: CliSettings, out: Path | None) -> int:
     """Show all drills so far, oldest first."""
     folder = _folder(settings, out)
-    found = history(folder)
+    found = read_drill_history(folder)
     value = [{"report": str(path), **msgspec.to_builtins(one)} for path, one in found.items()]
     emit(value, is_json=settings.is_json, table=lambda: [_past(found)])
     if not found:
@@ -511,13 +519,13 @@ def _past(drills: Mapping[Path, PastDrill]) -> Table:
     numbers = ["without payments", "lost"]
     shown = table("began (UTC)", "drill", "cluster", "", *numbers, "report", right=numbers, whole=["began (UTC)"])
     for path, one in drills.items():
-        verdict = word("ok") if one.is_good else Text("FAILED", style="bold red")
+        verdict = styled_word("ok") if one.is_good else Text("FAILED", style="bold red")
         began, cluster = one.began_at[:19].replace("T", " "), one.cluster_id if one.is_live else "made for it"
         shown.add_row(began, one.drill, cluster, verdict, outage(one), lost_count(one), str(path.parent))
     return shown
 
 
-def _folder(settings: Settings, out: Path | None) -> Path:
+def _folder(settings: CliSettings, out: Path | None) -> Path:
     if out is not None:
         return out
     try:
@@ -526,22 +534,24 @@ def _folder(settings: Settings, out: Path | None) -> Path:
         return Path(FOLDER_NAME)
 
 
-def _run(settings: Settings, course: Course, out: Path | None, body: Callable[[Path], None]) -> int:
+def _run(settings: CliSettings, drill_log: DrillLog, out: Path | None, body: Callable[[Path], None]) -> int:
     where = (
-        f"uses your cluster {course.cluster_id}" if course.is_live else "makes its own clusters and touches no other"
+        f"uses your cluster {drill_log.cluster_id}"
+        if drill_log.is_live
+        else "makes its own clusters and touches no other"
     )
-    course.operator, course.host = click.get_current_context().meta[_OPERATOR], socket.gethostname()
-    say(f"{course.scope}. This drill {where}.")
+    drill_log.operator, drill_log.host = click.get_current_context().meta[_OPERATOR], socket.gethostname()
+    say(f"{drill_log.scope}. This drill {where}.")
     with interrupted_by_signals():
-        report, folder = run_drill(course, _folder(settings, out), body)
+        report, folder = run_drill(drill_log, _folder(settings, out), body)
     code = ExitCode.OK if report.is_good else ExitCode.REFUSED
-    settings.settle(f"The report of the drill is {folder / PAGE_NAME}.", code)
+    settings.mark_done(f"The report of the drill is {folder / PAGE_NAME}.", code)
     emit(msgspec.to_builtins(report), is_json=settings.is_json, table=lambda: _shown(report, folder))
     return code
 
 
-def _shown(report: Report, folder: Path) -> Iterator[Table | Text]:
-    yield facts(_figures(report))
+def _shown(report: DrillReport, folder: Path) -> Iterator[Table | Text]:
+    yield key_value_table(_figures(report))
     if report.cases:
         cases = table(*CASE_HEADS, right=CASE_HEADS[2:])
         for case in report.cases:
@@ -549,7 +559,7 @@ def _shown(report: Report, folder: Path) -> Iterator[Table | Text]:
         yield cases
     checks = table("checked", "", "found")
     for finding in report.findings:
-        checks.add_row(finding.claim, word("ok" if finding.is_good else "differs"), finding.found)
+        checks.add_row(finding.claim, styled_word("ok" if finding.is_good else "differs"), finding.found)
     yield checks
     if report.is_good:
         yield Text("The drill passed.", style="bold green")
@@ -558,7 +568,7 @@ def _shown(report: Report, folder: Path) -> Iterator[Table | Text]:
     yield Text(f"Report: {folder / PAGE_NAME}")
 
 
-def _figures(report: Report) -> Iterator[tuple[str, str]]:
+def _figures(report: DrillReport) -> Iterator[tuple[str, str]]:
     yield from ((name.lower(), value) for name, value in subject(report))
     yield "longest time without payments", outage(report)
     for name, after, _ in phases(report):

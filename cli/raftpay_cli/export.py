@@ -13,21 +13,21 @@ from raftpay.errors import ConfigError, Rejected
 from raftpay.ledger.types import TIME_MAX
 from raftpay.ops import export as exporting
 from raftpay.ops.archives import data_directory
-from raftpay.ops.export_sources import Source, backup_source, node_source
-from raftpay.ops.probe import PATIENCE_S
+from raftpay.ops.export_sources import ExportSource, backup_source, node_source
+from raftpay.ops.probe import LONG_TIMEOUT_S
 from raftpay.recovery.backups import open_backups
-from raftpay_cli.backup import identity_option, tell_damage
-from raftpay_cli.command import Command, pass_settings
+from raftpay_cli.backup import identity_option, report_damage
+from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.foundings import founding_number
-from raftpay_cli.output import emit, facts, moment, say
-from raftpay_cli.periods import period_end
-from raftpay_cli.settings import Settings
+from raftpay_cli.foundings import parse_bootstrap_id
+from raftpay_cli.output import emit, format_time, key_value_table, say
+from raftpay_cli.periods import parse_period_end
+from raftpay_cli.settings import CliSettings
 
 _PROGRESS_EVERY_S: Final = 5.0
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.option("--to", "target", required=True, metavar="FOLDER", help="A folder, or s3://BUCKET/PREFIX.")
 @click.option(
     "--until",
@@ -52,7 +52,7 @@ _PROGRESS_EVERY_S: Final = 5.0
 @click.option("--refuse-copy", is_flag=True, help="Exit with 2 if the source is a test copy. For scheduled runs.")
 @pass_settings
 def export(
-    settings: Settings,
+    settings: CliSettings,
     target: str,
     until: str | None,
     node: str | None,
@@ -80,14 +80,14 @@ def export(
         raise click.UsageError("--node, --data and --from exclude each other")
     if url is None and (identity is not None or founding is not None):
         raise click.UsageError("--identity and --founding are for a backup: add --from")
-    until_ns = TIME_MAX + 1 if until is None else period_end(until, "'--until'")
+    until_ns = TIME_MAX + 1 if until is None else parse_period_end(until, "'--until'")
     doubts, is_current = list[str](), False
     if url is not None:
         opening = _backup(settings, url, identity, founding)
     elif data is not None:
         opening = node_source(data, None)
     else:
-        view = settings.view(timeout_s=PATIENCE_S)
+        view = settings.view(timeout_s=LONG_TIMEOUT_S)
         opening = node_source(data_directory(view, settings.data_directories(), node), view.leader)
         is_current = view.leader is not None
         if not is_current:
@@ -105,13 +105,15 @@ def export(
         notes.append("The target was already exported beyond that point. Rows are never removed from it.")
     if until is not None and is_short:
         # If a leader has confirmed the end, the ledger was merely idle.
-        (notes if is_current else doubts).append(f"The history here ends at {moment(done.until_ns)}, before --until.")
+        (notes if is_current else doubts).append(
+            f"The history here ends at {format_time(done.until_ns)}, before --until."
+        )
     code = ExitCode.OK
     if is_short and any(doubts):
         code = ExitCode.INCOMPLETE
         notes.append(" ".join((*filter(None, doubts), "A later run on the live ledger adds what is missing.")))
     if done.files:
-        settings.settle(f"The history is exported up to {moment(done.until_ns)}.", code)
+        settings.mark_done(f"The history is exported up to {format_time(done.until_ns)}.", code)
     _show(done, is_json=settings.is_json)
     for note in notes:
         say(note)
@@ -119,39 +121,39 @@ def export(
 
 
 def _backup(
-    settings: Settings, url: str, identity: Path | None, founding: str | None
-) -> AbstractContextManager[Source]:
+    settings: CliSettings, url: str, identity: Path | None, founding: str | None
+) -> AbstractContextManager[ExportSource]:
     """It needs no cluster file, unless there are backups of several clusters."""
-    backups, founding_id = open_backups(url, identity), None if founding is None else founding_number(founding)
+    backups, bootstrap_id = open_backups(url, identity), None if founding is None else parse_bootstrap_id(founding)
     histories = backups.histories(is_whole=False)
-    ids = sorted({history.cluster_id for history in histories if founding_id in (None, history.founding_id)})
+    ids = sorted({history.cluster_id for history in histories if bootstrap_id in (None, history.bootstrap_id)})
     if not ids:
         raise Rejected(f"there is no such backup at {url}. `raftpay backup list` shows what is there")
     if len(ids) > 1 and settings.config is None:
         raise ConfigError(f"there are backups of {', '.join(ids)}. Choose one with --config or --founding")
     cluster_id = ids[0] if settings.config is None else settings.cluster().cluster_id
-    history = backups.history(cluster_id, founding_id, is_whole=False)
-    tell_damage(backups)
+    history = backups.history(cluster_id, bootstrap_id, is_whole=False)
+    report_damage(backups)
     say(f"Rebuilding the ledger of {cluster_id} up to entry {history.end:,}")
     return backup_source(backups, history, say)
 
 
-def _progress() -> Callable[[exporting.Exported], None]:
+def _progress() -> Callable[[exporting.ExportResult], None]:
     told_s = time.monotonic()
 
-    def tell(done: exporting.Exported) -> None:
+    def tell(done: exporting.ExportResult) -> None:
         nonlocal told_s
         if time.monotonic() - told_s >= _PROGRESS_EVERY_S:
             told_s = time.monotonic()
-            say(f"{done.rows['transfers']:,} transfers written, up to {moment(done.until_ns)}")
+            say(f"{done.rows['transfers']:,} transfers written, up to {format_time(done.until_ns)}")
 
     return tell
 
 
-def _show(done: exporting.Exported, *, is_json: bool) -> None:
+def _show(done: exporting.ExportResult, *, is_json: bool) -> None:
     lines = [
-        ("complete up to", moment(done.until_ns)),
+        ("complete up to", format_time(done.until_ns)),
         *((f"new {table.replace('_', ' ')}", f"{count:,}") for table, count in done.rows.items()),
         ("new files", f"{done.files:,}"),
     ]
-    emit(asdict(done), is_json=is_json, table=lambda: [facts(lines)])
+    emit(asdict(done), is_json=is_json, table=lambda: [key_value_table(lines)])

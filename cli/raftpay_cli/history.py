@@ -15,13 +15,13 @@ from raftpay.client.paging import items_of
 from raftpay.ledger import QUERY_LIMIT_MAX
 from raftpay.ledger.records import AccountQuery, AccountRecord, BalanceRecord, Page, TransferRecord
 from raftpay.ledger.types import TransferFlag
-from raftpay_cli.amounts import figure
-from raftpay_cli.command import Command, pass_settings
+from raftpay_cli.amounts import format_amount
+from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.ledger import collect, not_found, open_client, record_value
-from raftpay_cli.output import emit, emit_csv, format_option, moment, say, second, table
-from raftpay_cli.periods import in_zone, period, period_options
-from raftpay_cli.settings import Settings
+from raftpay_cli.ledger import fetch_up_to, open_client, record_json, report_not_found
+from raftpay_cli.output import emit, emit_csv, format_option, format_time, format_time_s, say, table
+from raftpay_cli.periods import in_zone, parse_period, period_options
+from raftpay_cli.settings import CliSettings
 
 HISTORY_LIMIT: Final = 50
 _CSV_COLUMNS: Final = ("time", "transfer", "with", "kind", "out", "in", "balance", "reference", "currency")
@@ -29,10 +29,10 @@ _MORE: Final = "There are more than {}: narrow it down with --from, --to, --code
 
 # A change of an account: the balances after it, and its transfer. That is None if a pending one expired; or, with
 # --local, if the node restarted between two answers and does not have it again yet.
-Line = tuple[BalanceRecord, TransferRecord | None]
+HistoryLine = tuple[BalanceRecord, TransferRecord | None]
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.argument("account_id", metavar="ACCOUNT")
 @period_options
 @click.option("--code", type=click.IntRange(0, 65535), help="Only transfers with this code.")
@@ -44,7 +44,7 @@ Line = tuple[BalanceRecord, TransferRecord | None]
 @format_option
 @pass_settings
 def history(
-    settings: Settings,
+    settings: CliSettings,
     account_id: str,
     begin: str | None,
     end: str | None,
@@ -58,11 +58,11 @@ def history(
     """Show the transfers of ACCOUNT, each with the balance after it."""
     if is_csv and settings.is_json:
         raise click.UsageError("--json and --format csv cannot be combined")
-    asked = period(*in_zone(settings, zone, begin, end))
+    time_range = parse_period(*in_zone(settings, zone, begin, end))
     query = AccountQuery(
         account_id,
-        time_from=asked.first,
-        time_to=asked.last,
+        time_from=time_range.first,
+        time_to=time_range.last,
         code=code,
         direction=direction or "",  # type: ignore[arg-type]  # a Choice of these
         newest_first=not oldest_first,
@@ -70,65 +70,67 @@ def history(
     with open_client(settings) as client:
         record = client.lookup_accounts([account_id])[0]
         if record is None:
-            return not_found("account", account_id, settings)
+            return report_not_found("account", account_id, settings)
         if is_csv:
             rest = _lines(client, msgspec.structs.replace(query, limit=QUERY_LIMIT_MAX))
-            rows = ([moment(line[0].timestamp), *_cells(record, line), record.currency] for line in islice(rest, limit))
+            rows = (
+                [format_time(line[0].timestamp), *_cells(record, line), record.currency] for line in islice(rest, limit)
+            )
             emit_csv(_CSV_COLUMNS, rows)
             if next(rest, None):
                 say(_MORE.format(limit))
             return ExitCode.OK
         limit = limit or HISTORY_LIMIT
-        lines, has_more = collect(partial(_lines, client), query, limit)
+        lines, has_more = fetch_up_to(partial(_lines, client), query, limit)
     account = record
     value = {"account": account_id, "lines": [_line_value(line) for line in lines], "has_more": has_more}
-    emit(value, is_json=settings.is_json, table=lambda: [_table(account, lines)])
+    emit(value, is_json=settings.is_json, table=lambda: [_history_table(account, lines)])
     if has_more:
         say(_MORE.format(limit))
     return ExitCode.OK
 
 
-def _lines(client: Client, query: AccountQuery) -> Iterator[Line]:
+def _lines(client: Client, query: AccountQuery) -> Iterator[HistoryLine]:
     return items_of(partial(_page, client), query, {})
 
 
-def _page(client: Client, query: AccountQuery) -> Page[Line]:
+def _page(client: Client, query: AccountQuery) -> Page[HistoryLine]:
     page = client.account_balances(query)
     ids = [change.transfer_id for change in page.items if change.transfer_id]
     found = dict(zip(ids, client.lookup_transfers(ids), strict=True)) if ids else {}
     return Page([(change, found.get(change.transfer_id)) for change in page.items], page.cursor)
 
 
-def _line_value(line: Line) -> dict[str, Any]:  # Any: what json carries
+def _line_value(line: HistoryLine) -> dict[str, Any]:  # Any: what json carries
     change, transfer = line
     return {
         "balances": msgspec.structs.asdict(change),
-        "transfer": None if transfer is None else record_value(transfer),
+        "transfer": None if transfer is None else record_json(transfer),
     }
 
 
-def _table(account: AccountRecord, lines: list[Line]) -> Table:
+def _history_table(account: AccountRecord, lines: list[HistoryLine]) -> Table:
     numbers = ["out", "in", "balance"]
     shown = table("time (UTC)", "transfer", "with", "kind", *numbers, "reference", right=numbers, whole=["time (UTC)"])
     for line in lines:
-        shown.add_row(second(line[0].timestamp), *_cells(account, line, nothing="-"))
+        shown.add_row(format_time_s(line[0].timestamp), *_cells(account, line, nothing="-"))
     return shown
 
 
-def _cells(account: AccountRecord, line: Line, *, nothing: str = "") -> list[str]:
+def _cells(account: AccountRecord, line: HistoryLine, *, nothing: str = "") -> list[str]:
     """Those from the transfer to its reference."""
     change, transfer = line
-    after = figure(change.balance, account.currency)
+    after = format_amount(change.balance, account.currency)
     if transfer is None:
         kind = "not known" if change.transfer_id else "expired"
         return [change.transfer_id or nothing, nothing, kind, "", "", after, ""]
-    amount = figure(transfer.amount, account.currency)
+    amount = format_amount(transfer.amount, account.currency)
     if transfer.debit_account == account.id:
-        return [transfer.id, transfer.credit_account, _kind(transfer), amount, "", after, transfer.reference]
-    return [transfer.id, transfer.debit_account, _kind(transfer), "", amount, after, transfer.reference]
+        return [transfer.id, transfer.credit_account, _history_kind(transfer), amount, "", after, transfer.reference]
+    return [transfer.id, transfer.debit_account, _history_kind(transfer), "", amount, after, transfer.reference]
 
 
-def _kind(transfer: TransferRecord) -> str:
+def _history_kind(transfer: TransferRecord) -> str:
     """The kind of movement. A mere reservation must not read as money moved."""
     if transfer.is_successor:
         return "pending, continued"

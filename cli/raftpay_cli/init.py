@@ -8,16 +8,23 @@ import click
 from rich.text import Text
 
 from raftpay.config import BackupConfig, load
-from raftpay.ops.new_cluster import CLIENT_PORT, IDENTITY_NAME, METRICS_PORT, PEER_PORT, inherit, make_cluster
-from raftpay_cli.command import Command, pass_settings
+from raftpay.ops.new_cluster import (
+    CLIENT_PORT,
+    IDENTITY_NAME,
+    METRICS_PORT,
+    PEER_PORT,
+    make_cluster,
+    read_primary_settings,
+)
+from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, say
-from raftpay_cli.settings import Settings
+from raftpay_cli.settings import CliSettings
 
 _FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.option("--cluster", "cluster_id", metavar="ID", help="The permanent name of the cluster.")
 @click.option("--standby-of", type=_FILE, help="In place of --cluster: make a standby for the cluster of this file.")
 @click.option("--identity", type=_FILE, help="With --standby-of: the key file that reads an encrypted backup.")
@@ -39,7 +46,7 @@ _FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
 )
 @pass_settings
 def init(
-    settings: Settings,
+    settings: CliSettings,
     *,
     cluster_id: str | None,
     standby_of: Path | None,
@@ -81,9 +88,9 @@ def init(
         client_port=client_port,
         metrics_port=metrics_port,
         spares=list(hosts)[len(nodes) :],
-        standby_of=None if first is None else inherit(first, identity),
+        standby_of=None if first is None else read_primary_settings(first, identity),
     )
-    settings.settle(f"made {directory}.")
+    settings.mark_done(f"made {directory}.")
     emit(
         {"folder": str(directory), "hosts": {name: str(path) for name, path in made.items()}},
         is_json=settings.is_json,

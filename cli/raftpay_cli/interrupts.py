@@ -9,7 +9,9 @@ from typing import Any
 
 @contextlib.contextmanager
 # Any: whatever the task returns.
-def stopping(task: "asyncio.Future[Any]", stop: Callable[[], None], say: Callable[[str], None]) -> Iterator[None]:
+def stop_on_interrupt(
+    task: "asyncio.Future[Any]", stop: Callable[[], None], say: Callable[[str], None]
+) -> Iterator[None]:
     """While the block waits for the task: the first Ctrl-C (or SIGTERM) calls `stop`, the second cancels the task."""
     interrupts = 0
 

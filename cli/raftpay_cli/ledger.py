@@ -22,8 +22,8 @@ from raftpay.ops.routes import ledger_addresses, try_status
 from raftpay_cli.amounts import use_units
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import say
-from raftpay_cli.root import complain
-from raftpay_cli.settings import Settings
+from raftpay_cli.root import print_error
+from raftpay_cli.settings import CliSettings
 
 Record = AccountRecord | TransferRecord | TransactionRecord
 T = TypeVar("T")
@@ -31,7 +31,7 @@ Query = TypeVar("Query", bound=msgspec.Struct)
 
 
 @contextlib.contextmanager
-def open_client(settings: Settings, *, follows_switch: bool = False) -> Iterator[Client]:
+def open_client(settings: CliSettings, *, follows_switch: bool = False) -> Iterator[Client]:
     """A client for the cluster selected by the global options.
 
     With --local it knows one node only: answers from several would not fit together, as they are not equally old.
@@ -56,7 +56,7 @@ def open_client(settings: Settings, *, follows_switch: bool = False) -> Iterator
         yield client
 
 
-def payment_addresses(settings: Settings) -> list[str]:
+def payment_addresses(settings: CliSettings) -> list[str]:
     """Where payments go: with --address also to a standby, once it takes over. Warns if that is a test copy."""
     certificate = settings.certificate()
     if len(settings.given_addresses) > 1:
@@ -69,18 +69,18 @@ def payment_addresses(settings: Settings) -> list[str]:
     return addresses
 
 
-def collect(ask: Callable[[Query], Iterable[T]], query: Query, limit: int) -> tuple[list[T], bool]:
+def fetch_up_to(ask: Callable[[Query], Iterable[T]], query: Query, limit: int) -> tuple[list[T], bool]:
     """Up to `limit` of the items that `ask` yields, and whether there are more."""
     items = ask(msgspec.structs.replace(query, limit=min(limit + 1, QUERY_LIMIT_MAX)))
     found = [*islice(items, min(limit + 1, sys.maxsize))]
     return found[:limit], len(found) > limit
 
 
-def record_value(record: Record) -> dict[str, Any]:  # Any: what json carries
+def record_json(record: Record) -> dict[str, Any]:  # Any: what json carries
     """A record as JSON: its fields, amounts in minor units, flags by name."""
     if isinstance(record, TransactionRecord):
         conditions = [msgspec.structs.asdict(condition) for condition in record.conditions]
-        return {**msgspec.to_builtins(record), "legs": [*map(record_value, record.legs)], "conditions": conditions}
+        return {**msgspec.to_builtins(record), "legs": [*map(record_json, record.legs)], "conditions": conditions}
     if isinstance(record, AccountRecord):
         return {**msgspec.structs.asdict(record), "flags": names_of(AccountFlag, record.flags)}
     written = {
@@ -90,7 +90,7 @@ def record_value(record: Record) -> dict[str, Any]:  # Any: what json carries
     return {**msgspec.structs.asdict(record), **written, "hold_id": record.hold_id}
 
 
-def result_value(event_id: str, result: Result, timestamp: int) -> dict[str, Any]:  # Any: what json carries
+def result_json(event_id: str, result: Result, timestamp: int) -> dict[str, Any]:  # Any: what json carries
     """The result of one event as JSON."""
     return {
         "id": event_id,
@@ -104,40 +104,40 @@ def result_value(event_id: str, result: Result, timestamp: int) -> dict[str, Any
     }
 
 
-def outcome_value(event_id: str, outcome: Outcome[Result]) -> dict[str, Any]:  # Any: what json carries
+def outcome_json(event_id: str, outcome: Outcome[Result]) -> dict[str, Any]:  # Any: what json carries
     """The same, with the reason of an earlier refusal, and the part of a transaction that it is about."""
     reason = None if outcome.reason is None else outcome.reason.wire_name
-    value = {**result_value(event_id, outcome.result, outcome.timestamp), "reason": reason}
+    value = {**result_json(event_id, outcome.result, outcome.timestamp), "reason": reason}
     if isinstance(outcome, TransactionOutcome):
         value |= {"leg": outcome.leg, "condition": outcome.condition}
     return value
 
 
-def tell_outcome(event_id: str, outcome: Outcome[Result]) -> int:
-    """Like `tell_refusal`, with the same additions."""
+def report_outcome(event_id: str, outcome: Outcome[Result]) -> int:
+    """Like `report_refusal`, with the same additions."""
     if isinstance(outcome, TransactionOutcome):
         parts = {"leg": outcome.leg, "condition": outcome.condition}
         event_id += "".join(f", {name} {index} (from 0)" for name, index in parts.items() if index is not None)
-    code = tell_refusal(event_id, outcome.result)
+    code = report_refusal(event_id, outcome.result)
     if outcome.reason is not None:
         cause = outcome.reason.sentence.partition(":")[0]
         say(f"The first attempt was refused with {outcome.reason.wire_name}. {cause}.")
     return code
 
 
-def tell_refusal(event_id: str, result: Result) -> int:
+def report_refusal(event_id: str, result: Result) -> int:
     """Say on stderr why the ledger refused. Returns the exit code."""
     reason = f" ({result.iso_reason})" if result.iso_reason else ""
-    complain(f"{event_id}: {result.wire_name}{reason}. {result.sentence}")
+    print_error(f"{event_id}: {result.wire_name}{reason}. {result.sentence}")
     return ExitCode.REFUSED
 
 
-def not_found(noun: str, event_id: str, settings: Settings) -> int:
+def report_not_found(noun: str, event_id: str, settings: CliSettings) -> int:
     """Say on stderr that the ledger does not have it; the JSON is null."""
     if settings.is_json:
         click.echo("null")
     if settings.is_local:
-        complain(f"the node that answered has no {noun} {event_id!r}, but its copy of the ledger may be stale")
+        print_error(f"the node that answered has no {noun} {event_id!r}, but its copy of the ledger may be stale")
         return ExitCode.INCOMPLETE
-    complain(f"there is no {noun} {event_id!r}")
+    print_error(f"there is no {noun} {event_id!r}")
     return ExitCode.REFUSED

@@ -7,15 +7,15 @@ from pathlib import Path
 import click
 import msgspec
 
-from raftpay.local.control import Action, Answer, Order, send
+from raftpay.local.control import Action, ControlReply, ControlRequest, send
 from raftpay.local.sickness import USUAL, Sickness
-from raftpay_cli.command import Group, data_option, pass_settings
+from raftpay_cli.command import CliGroup, data_option, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.output import emit, table, word
-from raftpay_cli.settings import Settings
+from raftpay_cli.output import emit, styled_word, table
+from raftpay_cli.settings import CliSettings
 
 
-@click.group(cls=Group)
+@click.group(cls=CliGroup)
 def local() -> None:
     """Kill, stop, start, pause or slow a node of a local cluster started with `raftpay up`.
 
@@ -23,11 +23,11 @@ def local() -> None:
     """
 
 
-def _show_list(settings: Settings, answer: Answer) -> None:
+def _show_list(settings: CliSettings, answer: ControlReply) -> None:
     shown = table("node", "state", "process", "clients", "log", right=["process"], whole=["node", "clients"])
     for node in answer.nodes:
         pid = "-" if node.pid is None else str(node.pid)
-        shown.add_row(node.name, word(node.state), pid, node.client, os.path.relpath(node.log))
+        shown.add_row(node.name, styled_word(node.state), pid, node.client, os.path.relpath(node.log))
     sick = [f"{node.name} is sick: {node.sickness}" for node in answer.nodes if str(node.sickness)]
     emit(msgspec.to_builtins(answer.nodes), is_json=settings.is_json, table=lambda: [shown, *sick])
 
@@ -35,15 +35,15 @@ def _show_list(settings: Settings, answer: Answer) -> None:
 @local.command("list")
 @data_option
 @pass_settings
-def list_nodes(settings: Settings, data: Path | None) -> int:
+def list_nodes(settings: CliSettings, data: Path | None) -> int:
     """List the node processes: state, process id, address, log, and how they are slowed."""
-    _show_list(settings, send(settings.directory(data), Order("list")))
+    _show_list(settings, send(settings.directory(data), ControlRequest("list")))
     return ExitCode.OK
 
 
-def _order(settings: Settings, data: Path | None, order: Order) -> int:
+def _order(settings: CliSettings, data: Path | None, order: ControlRequest) -> int:
     answer = send(settings.directory(data), order)
-    settings.settle(f"{answer.message}.")
+    settings.mark_done(f"{answer.message}.")
     value = {"action": order.action, "node": answer.node, "message": answer.message}
     emit(value, is_json=settings.is_json, table=lambda: [answer.message])
     return ExitCode.OK
@@ -65,7 +65,9 @@ def _strength(flag: str, field: str, help_line: str) -> Callable[[Callable[..., 
 @click.option("--to", "peers", multiple=True, metavar="NODE", help="Only the link to this node is slow or lossy.")
 @data_option
 @pass_settings
-def slow(settings: Settings, /, node: str, peers: tuple[str, ...], data: Path | None, **strengths: float | None) -> int:
+def slow(
+    settings: CliSettings, /, node: str, peers: tuple[str, ...], data: Path | None, **strengths: float | None
+) -> int:
     """Make NODE sick while it runs: a slow disk, too little CPU, or slow or lossy links.
 
     The options may be combined, and replace an earlier sickness of NODE. It lasts, also if NODE is restarted, until
@@ -77,7 +79,7 @@ def slow(settings: Settings, /, node: str, peers: tuple[str, ...], data: Path | 
         raise click.UsageError("say what is to be slow: --disk, --cpu, --link or --loss")
     if peers and not given.keys() & {"link_ms", "loss_percent"}:
         raise click.UsageError("--to names a link: add --link or --loss")
-    return _order(settings, data, Order("slow", node, Sickness(peers=peers, **given)))
+    return _order(settings, data, ControlRequest("slow", node, Sickness(peers=peers, **given)))
 
 
 def _add(action: Action, help_line: str) -> None:
@@ -87,8 +89,8 @@ def _add(action: Action, help_line: str) -> None:
     @click.argument("node")
     @data_option
     @pass_settings
-    def act(settings: Settings, node: str, data: Path | None) -> int:
-        return _order(settings, data, Order(action, node))
+    def act(settings: CliSettings, node: str, data: Path | None) -> int:
+        return _order(settings, data, ControlRequest(action, node))
 
 
 _add("kill", "Kill NODE at once with SIGKILL, as if its machine had lost power.")

@@ -9,23 +9,23 @@ import click
 from raftpay.client import Client
 from raftpay.errors import ClientError, ConfigError, NotCommitted, StorageError
 from raftpay.operations import PAUSE_REASON_LENGTH_MAX, PAUSE_S_MAX
-from raftpay_cli.command import Command, pass_settings
+from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import open_client
-from raftpay_cli.output import emit, say, second
-from raftpay_cli.settings import Settings
+from raftpay_cli.output import emit, format_time_s, say
+from raftpay_cli.settings import CliSettings
 
 _UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 # The wait is short, because a standby may be about to take over from nodes that are stopped already.
 _CLOCK_WAIT_S: Final = 1.0
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.option("--for", "length", metavar="TIME", help="From now, such as 30m, 2h or 1d; at most 7d.")
 @click.option("--reason", default="", metavar="TEXT", help="Shown by `raftpay status`, and logged.")
 @click.option("--end", is_flag=True, help="End the pause now.")
 @pass_settings
-def maintenance(settings: Settings, length: str | None, reason: str, end: bool) -> int:
+def maintenance(settings: CliSettings, length: str | None, reason: str, end: bool) -> int:
     """Let no spare replace a voter, and no standby promote itself, for a time. Payments go on.
 
     The pause ends by itself, and a new one replaces it. Begin it before you stop nodes, with the file of the cluster
@@ -48,8 +48,8 @@ def maintenance(settings: Settings, length: str | None, reason: str, end: bool) 
         raise NotCommitted(f"the cluster has recorded it, but a standby may not know: {problem}")
     what = "Automatic steps are" if in_cluster else "A standby's self-promotion is"
     ended = f"{what} no longer paused." if in_cluster else "The backup target has no pause any more."
-    told = f"{what} paused until {second(until_ns)} UTC." if seconds else ended
-    settings.settle(told)
+    told = f"{what} paused until {format_time_s(until_ns)} UTC." if seconds else ended
+    settings.mark_done(told)
     value = {"until": until_ns or None, "in_cluster": in_cluster, "in_target": in_target}
     emit(value, is_json=settings.is_json, table=lambda: [told])
     return ExitCode.OK
@@ -62,7 +62,7 @@ def _seconds(text: str) -> int:
     return seconds
 
 
-def _now_ns(settings: Settings) -> int:
+def _now_ns(settings: CliSettings) -> int:
     """Return the ledger's time, or this machine's if the cluster does not answer promptly."""
     addresses = list(settings.named_addresses().values())
     try:
@@ -73,7 +73,7 @@ def _now_ns(settings: Settings) -> int:
         return time.time_ns()
 
 
-def _tell_target(settings: Settings, until_ns: int) -> tuple[bool, str]:
+def _tell_target(settings: CliSettings, until_ns: int) -> tuple[bool, str]:
     """Whether the backup target has recorded it, and what went wrong."""
     if settings.given_addresses and settings.config is None:
         say("Without --config the backup target is not told: a standby learns of this only through the log.")
@@ -91,7 +91,7 @@ def _tell_target(settings: Settings, until_ns: int) -> tuple[bool, str]:
     return True, ""
 
 
-def _tell_cluster(settings: Settings, seconds: int, reason: str, *, in_target: bool) -> bool:
+def _tell_cluster(settings: CliSettings, seconds: int, reason: str, *, in_target: bool) -> bool:
     """Whether the cluster has recorded it. One that runs must, or its spares would not be held back."""
     if in_target:
         say("The backup target has recorded it.")

@@ -15,27 +15,27 @@ from raftpay.client import MemberInfo, MemberList
 from raftpay.errors import ConfigError, NotCommitted, Rejected
 from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay.ops.check import ANSWER_TIMEOUT_S
-from raftpay_cli.command import Group, pass_settings
+from raftpay_cli.command import CliGroup, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import open_client
-from raftpay_cli.output import emit, say, table, word
-from raftpay_cli.settings import Settings
+from raftpay_cli.output import emit, say, styled_word, table
+from raftpay_cli.settings import CliSettings
 
 # Only `replace` needs the server's packages.
 if TYPE_CHECKING:
-    from raftpay.ops.new_host import NewHost, Successor
+    from raftpay.ops.new_host import NewHost, ReplacementNode
 
 _PORT = click.IntRange(1, 65_535)
 
 
-@click.group(cls=Group)
+@click.group(cls=CliGroup)
 def member() -> None:
     """List the members of the cluster, add, replace or remove one, or choose the leader, while it serves."""
 
 
 @member.command("list")
 @pass_settings
-def list_members(settings: Settings) -> int:
+def list_members(settings: CliSettings) -> int:
     """Show the members: voters count for majorities, learners are catching up, spares wait for a voter to fail."""
     _show(settings)
     return ExitCode.OK
@@ -48,7 +48,7 @@ def list_members(settings: Settings) -> int:
 @click.option("--spare", is_flag=True, help="It votes only in place of a voter that is gone.")
 @click.option("--zone", default="", metavar="ZONE", help="Where it stands, for nodes whose file lacks its section.")
 @pass_settings
-def add(settings: Settings, *, name: str, peer: str, client_address: str, spare: bool, zone: str) -> int:
+def add(settings: CliSettings, *, name: str, peer: str, client_address: str, spare: bool, zone: str) -> int:
     """Add the node NAME. It receives the log, and votes once it has caught up.
 
     Start it before or after this, with a cluster.toml that has a section for it with `joins = true`. If your file
@@ -65,7 +65,7 @@ def add(settings: Settings, *, name: str, peer: str, client_address: str, spare:
         if in_file is not None and in_file.zone and client.status().command_version >= SETTINGS_VERSION:
             zone = zone or in_file.zone
         client.add_member(name, peer=peer, client=client_address, is_spare=spare, zone=zone)
-        settings.settle(f"{name} is a member.")
+        settings.mark_done(f"{name} is a member.")
     _show(settings)
     then = "waits as a spare" if spare else "votes by itself"
     say(f"Once {name} runs, it catches up and then {then}: watch it with `raftpay member list`.")
@@ -80,7 +80,7 @@ def add(settings: Settings, *, name: str, peer: str, client_address: str, spare:
 @click.option("--client-port", type=_PORT, help="[default: that of OLD]")
 @click.option("--metrics-port", type=click.IntRange(0, 65_535), help="0 for none.  [default: that of OLD]")
 @pass_settings
-def replace(settings: Settings, /, *, old: str, new: str | None, zone: str | None, **given: int | None) -> int:
+def replace(settings: CliSettings, /, *, old: str, new: str | None, zone: str | None, **given: int | None) -> int:
     """Replace the machine of the node OLD, alive or dead, by a new one.
 
     Run it in the folder that `raftpay init` made. It makes a folder with all that the new host needs, secret keys
@@ -91,19 +91,19 @@ def replace(settings: Settings, /, *, old: str, new: str | None, zone: str | Non
     raftpay member replace n2 --with n4=host4
     raftpay node run --config n4/cluster.toml --name n4    # on host4
     """
-    from raftpay.ops.new_host import Successor  # noqa: PLC0415
+    from raftpay.ops.new_host import ReplacementNode  # noqa: PLC0415
     from raftpay_cli.init import named_hosts  # noqa: PLC0415
 
     ports, successor = tuple(given[f"{kind}_port"] for kind in ("peer", "client", "metrics")), None
     if new is not None:
-        successor = Successor(*named_hosts({"--with": (new,)}).popitem(), zone, ports)
+        successor = ReplacementNode(*named_hosts({"--with": (new,)}).popitem(), zone, ports)
     elif any(value is not None for value in (zone, *ports)):
         raise click.UsageError("another zone or port needs a new name: add --with NAME=HOST")
     host = _make_host(settings, old, successor)
     name, folder = host.node.name, os.path.relpath(host.folder)
     told = f"Made the folder {folder}. It holds secret keys: copy it only over a safe channel."
     before = None if successor is None else host.update_own_file()
-    settings.settle(told)
+    settings.mark_done(told)
     value = {"name": name, "replaces": old, "folder": str(host.folder), "client": host.node.client}
     emit(value, is_json=settings.is_json, table=lambda: [told])
     say(f"Start the node on its host: raftpay node run --config {name}/cluster.toml --name {name}")
@@ -115,7 +115,7 @@ def replace(settings: Settings, /, *, old: str, new: str | None, zone: str | Non
     return ExitCode.OK
 
 
-def _make_host(settings: Settings, old: str, successor: "Successor | None") -> "NewHost":
+def _make_host(settings: CliSettings, old: str, successor: "ReplacementNode | None") -> "NewHost":
     from raftpay.ops.new_host import NewHost  # noqa: PLC0415
 
     config, view = settings.cluster(), settings.view(timeout_s=ANSWER_TIMEOUT_S)
@@ -144,14 +144,14 @@ def _make_host(settings: Settings, old: str, successor: "Successor | None") -> "
 @member.command()
 @click.argument("name")
 @pass_settings
-def remove(settings: Settings, name: str) -> int:
+def remove(settings: CliSettings, name: str) -> int:
     """Remove the node NAME, alive or dead. Its data may be deleted afterwards.
 
     Add its replacement first: with fewer members, fewer may fail. A leader hands over first.
     """
     with open_client(settings) as client:
         client.remove_member(name)
-        settings.settle(f"{name} is no longer a member.")
+        settings.mark_done(f"{name} is no longer a member.")
     _show(settings)
     say(f"{name} is no longer a member: stop it, and remove its section from the cluster files.")
     return ExitCode.OK
@@ -160,7 +160,7 @@ def remove(settings: Settings, name: str) -> int:
 @member.command()
 @click.argument("name")
 @pass_settings
-def lead(settings: Settings, name: str) -> int:
+def lead(settings: CliSettings, name: str) -> int:
     """Make the node NAME the leader, for example before work on the present leader's machine.
 
     Payments wait for a moment, and none is lost. Leadership moves on by itself if NAME is sick, or outside the
@@ -168,13 +168,13 @@ def lead(settings: Settings, name: str) -> int:
     """
     with open_client(settings) as client:
         term = client.hand_over(name)
-        settings.settle(f"{name} leads.")
+        settings.mark_done(f"{name} leads.")
     _show(settings)
     say(f"{name} leads, in term {term}.")
     return ExitCode.OK
 
 
-def _show(settings: Settings) -> None:
+def _show(settings: CliSettings) -> None:
     """The members according to the leader if there is one: only it knows how far the others are."""
     view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
     if view.members is None:
@@ -191,7 +191,7 @@ def _tables(found: MemberList) -> Iterator[Table | Text]:
         "member", "peer", "client", "counts as", "reached", "log up to", right=["log up to"], whole=["member"]
     )
     for one in found.members:
-        reached = word("yes" if one.connected else "no")
+        reached = styled_word("yes" if one.connected else "no")
         # A leader assumes entry 1 until the member has answered it.
         is_unknown = one.match_index is None or (one.match_index <= 1 and not one.connected)
         log_up_to = "" if is_unknown else f"{one.match_index:,}"

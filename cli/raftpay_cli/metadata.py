@@ -8,18 +8,22 @@ import click
 
 _Function = TypeVar("_Function", bound=Callable[..., object])
 
-TO_STORE: Final = "A pair of your own, to search by later. Repeatable."
-TO_SEARCH: Final = "Only those with this pair. Repeatable."
+STORE_HELP: Final = "A pair of your own, to search by later. Repeatable."
+SEARCH_HELP: Final = "Only those with this pair. Repeatable."
 
 
-def metadata_option(help_text: str = TO_STORE) -> Callable[[_Function], _Function]:
+def metadata_option(help_text: str = STORE_HELP) -> Callable[[_Function], _Function]:
     """The command gets `metadata`, a dict."""
     return click.option(
-        "--metadata", multiple=True, metavar="KEY=VALUE", callback=lambda _, __, words: pairs_in(words), help=help_text
+        "--metadata",
+        multiple=True,
+        metavar="KEY=VALUE",
+        callback=lambda _, __, words: parse_metadata(words),
+        help=help_text,
     )
 
 
-def pairs_in(words: Sequence[str]) -> dict[str, str]:
+def parse_metadata(words: Sequence[str]) -> dict[str, str]:
     pairs: dict[str, str] = {}
     for word in words:
         key, equals, value = word.partition("=")
@@ -30,6 +34,6 @@ def pairs_in(words: Sequence[str]) -> dict[str, str]:
     return pairs
 
 
-def words_of(metadata: Mapping[str, str]) -> str:
+def format_metadata(metadata: Mapping[str, str]) -> str:
     """As they would be typed."""
     return " ".join(f"{key}={shlex.quote(value)}" for key, value in metadata.items())

@@ -8,16 +8,16 @@ from pathlib import Path
 import click
 
 from raftpay.errors import ConfigError
-from raftpay.ops.probe import silence_of, unreadiness_of, wait_for
-from raftpay_cli.command import Group, pass_settings
+from raftpay.ops.probe import liveness_problem, readiness_problem, wait_for
+from raftpay_cli.command import CliGroup, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.root import complain
-from raftpay_cli.settings import Settings
+from raftpay_cli.root import print_error
+from raftpay_cli.settings import CliSettings
 
 # Supervisors call `ready` and `live` all day, so the other commands import for themselves what these do not need.
 
 
-@click.group(cls=Group)
+@click.group(cls=CliGroup)
 def node() -> None:
     """Run one node of a cluster, ask whether it is ready, or rebuild it. `raftpay up` runs a whole cluster here."""
 
@@ -36,7 +36,7 @@ def node() -> None:
 @click.option("--die-with-parent", type=int, nargs=2, hidden=True)
 @pass_settings
 def run(
-    settings: Settings, name: str, *, metrics: str | None, log_format: str, die_with_parent: tuple[int, int] | None
+    settings: CliSettings, name: str, *, metrics: str | None, log_format: str, die_with_parent: tuple[int, int] | None
 ) -> int:
     """Run a node until SIGTERM or Ctrl-C, logging to stderr.
 
@@ -54,9 +54,9 @@ def run(
     on_start = None
     if die_with_parent is not None:
         tie_to_parent(*die_with_parent)
-        from raftpay.local.slowing import take_orders  # noqa: PLC0415
+        from raftpay.local.slowing import listen_for_faults  # noqa: PLC0415
 
-        on_start = take_orders
+        on_start = listen_for_faults
     run_node_process(settings.cluster(), name, on_start=on_start, metrics=metrics or "", logs_json=log_format == "json")
     return ExitCode.OK
 
@@ -64,20 +64,20 @@ def run(
 @node.command()
 @click.option("--name", required=True, metavar="NAME", help="Which node of the cluster.toml to ask, such as n1.")
 @pass_settings
-def ready(settings: Settings, name: str) -> int:
+def ready(settings: CliSettings, name: str) -> int:
     """Wait until a node is ready: it votes or is a spare, has caught up with the leader, and the leader takes payments.
 
     A read-only ledger, such as a standby's, need not take payments. Exits with 0 once the node is ready, or with 3
     after --deadline, saying what is missing. Before you stop a node, wait until the others are ready. Never restart a
     node because it is not ready.
     """
-    return _wait(settings, name, unreadiness_of, *_target(settings, name))
+    return _wait(settings, name, readiness_problem, *_target(settings, name))
 
 
 @node.command()
 @click.option("--name", required=True, metavar="NAME", help="Which node of the cluster.toml to ask, such as n1.")
 @pass_settings
-def live(settings: Settings, name: str) -> int:
+def live(settings: CliSettings, name: str) -> int:
     """Wait until a node answers at all, with or without a leader: if it does not, a restart may help.
 
     Exits with 0 once it does, or with 3 after --deadline. It needs no valid certificate, and with --address no valid
@@ -89,10 +89,10 @@ def live(settings: Settings, name: str) -> int:
         if not settings.given_addresses:
             raise
         address, certificate = next(iter(settings.named_addresses())), settings.given_certificate
-    return _wait(settings, name, silence_of, address, certificate)
+    return _wait(settings, name, liveness_problem, address, certificate)
 
 
-def _target(settings: Settings, name: str) -> tuple[str, Path | None]:
+def _target(settings: CliSettings, name: str) -> tuple[str, Path | None]:
     """The node's address, and the certificate to ask with: never another node's if this one's is here."""
     config = settings.cluster()
     address = config.node(name).client
@@ -106,11 +106,11 @@ def _target(settings: Settings, name: str) -> tuple[str, Path | None]:
 
 
 def _wait(
-    settings: Settings, name: str, problem_of: Callable[..., str], address: str, certificate: Path | None
+    settings: CliSettings, name: str, problem_of: Callable[..., str], address: str, certificate: Path | None
 ) -> ExitCode:
     problem = wait_for(problem_of, address, deadline_s=settings.deadline_s, certificate=certificate)
     if problem:
-        complain(f"{name}, {address}: {problem}")
+        print_error(f"{name}, {address}: {problem}")
     return ExitCode.NODE_FAILED if problem else ExitCode.OK
 
 
@@ -118,7 +118,7 @@ def _wait(
 @click.option("--name", required=True, metavar="NAME", help="Which node of the cluster.toml it is, such as n1.")
 @click.option("--force", is_flag=True, help="Do it even if the other nodes have no leader.")
 @pass_settings
-def rebuild(settings: Settings, name: str, force: bool) -> int:
+def rebuild(settings: CliSettings, name: str, force: bool) -> int:
     """Rebuild a stopped node from its peers: for a damaged disk or data directory.
 
     Its data is moved aside, not deleted: next to the data directory, or into a folder inside it if that is a mount
@@ -135,7 +135,7 @@ def rebuild(settings: Settings, name: str, force: bool) -> int:
     aside = put_aside(config, name, leader_within_s=None if force else settings.deadline_s)
     value = {"node": name, "aside": None if aside is None else str(aside)}
     told = f"{name} has no data: start it, and it fetches everything" if aside is None else f"{name}: moved to {aside}"
-    settings.settle(f"{told}.")
+    settings.mark_done(f"{told}.")
     emit(value, is_json=settings.is_json, table=lambda: [Text(told)])
     start = f"node run --config {config.path} --name {name}"
     if (config.path.parent / SOCKET_NAME).exists():

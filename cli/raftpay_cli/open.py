@@ -7,18 +7,18 @@ import click
 import msgspec
 
 from raftpay.operations import Opening
-from raftpay_cli.command import Command, pass_settings
+from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.foundings import founding_number
+from raftpay_cli.foundings import parse_bootstrap_id
 from raftpay_cli.ledger import open_client
-from raftpay_cli.output import duration, emit, facts, is_wanted, moment, say
-from raftpay_cli.settings import Settings
+from raftpay_cli.output import emit, format_duration, format_time, is_confirmed, key_value_table, say
+from raftpay_cli.settings import CliSettings
 from raftpay_cli.standby import DEADLINE_S_MIN
 
 _DUE_SHOWN = 20
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.option("--yes", is_flag=True, help="Open it without asking.")
 @click.option(
     "--replace",
@@ -27,7 +27,7 @@ _DUE_SHOWN = 20
     help="The bootstrap id of the cluster to close for good, if it cannot be seen to be down.",
 )
 @pass_settings
-def open(settings: Settings, yes: bool, replaces: str | None) -> int:
+def open(settings: CliSettings, yes: bool, replaces: str | None) -> int:
     """Open a restored ledger for payments, after showing what that will do.
 
     Until then the cluster answers queries but takes no payments, and no hold expires. Unless it is a test copy, opening
@@ -35,19 +35,19 @@ def open(settings: Settings, yes: bool, replaces: str | None) -> int:
     its hosts must report its nodes as down, or you must name it with --replace. Requires the role admin, and is
     recorded in the ledger.
     """
-    named = None if replaces is None else founding_number(replaces)
+    named = None if replaces is None else parse_bootstrap_id(replaces)
     with open_client(settings) as client:
         found = client.opening()
-        emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [facts(_facts(found))])
+        emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [key_value_table(_facts(found))])
         if found.epoch.is_open:
             say("The ledger is open already; nothing was changed.")
             return ExitCode.DONE_BEFORE
         say(_consequence(found))
-        if not yes and not is_wanted("Open the ledger?"):
+        if not yes and not is_confirmed("Open the ledger?"):
             say("Nothing was changed.")
             return ExitCode.NOT_COMMITTED
         client.open_books(replaces=named, deadline_s=max(settings.deadline_s, DEADLINE_S_MIN))
-        settings.settle("The ledger is open.")
+        settings.mark_done("The ledger is open.")
     say("The ledger is open.")
     if not found.epoch.is_admitted:
         first = "" if found.epoch.is_copy else " First bring back what was lost: `raftpay reconcile --old DIR --apply`."
@@ -64,12 +64,12 @@ def _consequence(found: Opening) -> str:
         "Stop its nodes for good, and those of any cluster that has taken over from it, or there will be two ledgers."
     )
     if other is None or not (other.time or other.is_fenced):
-        founding_id = found.epoch.origin_id if other is None else other.founding_id
+        bootstrap_id = found.epoch.origin_id if other is None else other.founding_id
         why = "this cluster has no [backup] target" if other is None else "it does not back up to this target"
-        which = f"the cluster that had this ledger (bootstrap id {founding_id:x})"
+        which = f"the cluster that had this ledger (bootstrap id {bootstrap_id:x})"
         return f"Warning: opening cannot stop {which}: {why}. {by_hand}"
     nodes = "".join(f", {name} at {address}" for name, address in other.nodes.items())
-    last = f"Its last backup was {duration(max(0, time.time() - other.time / 1e9))} ago. " if other.time else ""
+    last = f"Its last backup was {format_duration(max(0, time.time() - other.time / 1e9))} ago. " if other.time else ""
     return (
         f"Opening closes the other cluster for good: bootstrap id {other.founding_id:x}{nodes}. {last}"
         "For a test, use `raftpay restore --copy` instead."
@@ -82,7 +82,7 @@ def _facts(found: Opening) -> Iterator[tuple[str, str]]:
     yield "epoch", f"{epoch.number}"
     if epoch.time:
         age_s = time.time() - epoch.time / 1e9
-        yield "ledger time", f"{moment(epoch.time)}, {duration(age_s)} ago"
+        yield "ledger time", f"{format_time(epoch.time)}, {format_duration(age_s)} ago"
         yield "", "payments acknowledged after it are missing, unless they were sent again"
     if not epoch.is_open:
         yield "holds that expire at once", f"{found.due_count:,}"

@@ -95,7 +95,7 @@ def say(message: str) -> None:
     console(is_error=True).print(_safe(Text(message)), soft_wrap=True)
 
 
-def is_wanted(question: str) -> bool:
+def is_confirmed(question: str) -> bool:
     """Ask the person at the terminal before something that cannot be undone. For commands with --yes."""
     if not sys.stdin.isatty():
         raise click.UsageError(
@@ -149,7 +149,7 @@ def emit_csv(columns: Iterable[str], rows: Iterable[Iterable[object]]) -> None:
     """Print a result on stdout as CSV in UTF-8, row by row."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(encoding="utf-8")
-    writer = csv_out.Writer(sys.stdout)
+    writer = csv_out.CsvWriter(sys.stdout)
     writer.writerow(columns)
     writer.writerows(rows)
 
@@ -176,7 +176,7 @@ def table(*columns: str, right: Iterable[str] = (), whole: Iterable[str] = (), t
     return made
 
 
-def facts(pairs: Iterable[tuple[str, str | Text]]) -> SafeTable:
+def key_value_table(pairs: Iterable[tuple[str, str | Text]]) -> SafeTable:
     """A list of facts about one thing: a name and a value on each line."""
     made = SafeTable(box=None, show_header=False, pad_edge=False, padding=(0, 2, 0, 0))
     made.add_column(style="bold", no_wrap=True)
@@ -186,22 +186,22 @@ def facts(pairs: Iterable[tuple[str, str | Text]]) -> SafeTable:
     return made
 
 
-def word(text: str) -> Text:
+def styled_word(text: str) -> Text:
     """A word, coloured by its meaning."""
     return Text(text, style=STYLES.get(text, ""))
 
 
-def moment(time_ns: int) -> str:
+def format_time(time_ns: int) -> str:
     """Ledger time as UTC to the microsecond: 2026-11-23 20:41:07.123456Z. Zero is never."""
     return f"{utc_text(time_ns, digits=6)}Z" if time_ns else "-"
 
 
-def second(time_ns: int) -> str:
+def format_time_s(time_ns: int) -> str:
     """Ledger time as UTC to the second, for narrow tables: 2026-11-23 20:41:07."""
     return utc_text(time_ns)
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """A span of time in its largest unit: 42 s, 3 min, 2 h, 5 d."""
     for size, unit in ((86400, "d"), (3600, "h"), (60, "min")):
         if seconds >= size:

@@ -20,15 +20,15 @@ from raftpay.payments import Layout, Noun, PayOptions, PayRun, Summary, check_fi
 from raftpay.payments.crew import WORKERS_MAX
 from raftpay.payments.options import BATCH_DEFAULT, PATIENCE_DEFAULT_S
 from raftpay.payments.run import try_units_and_clock
-from raftpay_cli.command import Command, Duration, pass_settings
+from raftpay_cli.command import CliCommand, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.interrupts import stopping
+from raftpay_cli.interrupts import stop_on_interrupt
 from raftpay_cli.ledger import payment_addresses
 from raftpay_cli.output import emit, say
 from raftpay_cli.pay_progress import progress
-from raftpay_cli.pay_summary import check_tables, early_ending, tables, value
+from raftpay_cli.pay_summary import check_tables, early_stop_message, summary_json, summary_tables
 from raftpay_cli.repeats import warn
-from raftpay_cli.settings import Settings
+from raftpay_cli.settings import CliSettings
 
 _LAYOUT_OPTIONS: Final = (
     click.option(
@@ -114,7 +114,7 @@ def file_options(function: Callable[..., int]) -> Callable[..., int]:
     return function
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @file_options
 @click.option(
     "--run",
@@ -131,7 +131,7 @@ def file_options(function: Callable[..., int]) -> Callable[..., int]:
 @click.option("--retry-refused", is_flag=True, help="Retry payments that the ledger has refused.")
 @pass_settings
 # Any: what click hands over for the options that both commands take.
-def pay(settings: Settings, /, file: Path, **given: Any) -> int:
+def pay(settings: CliSettings, /, file: Path, **given: Any) -> int:
     """Pay every line of FILE exactly once. If interrupted, run the same command again.
 
     FILE is CSV in any usual dialect, a workbook, an ISO 20022 message (pain.001, pacs.008, pacs.004), or - for a pipe.
@@ -146,14 +146,14 @@ def pay(settings: Settings, /, file: Path, **given: Any) -> int:
 
     To follow a switch to a standby, give --address for the nodes of both clusters.
     """
-    return _bring_in(settings, _options(settings, file, Noun.PAYMENTS, given), given)
+    return _process_file(settings, _options(settings, file, Noun.PAYMENTS, given), given)
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @file_options
 @pass_settings
 # Any: what click hands over for the options that both commands take.
-def load(settings: Settings, /, file: Path, **given: Any) -> int:
+def load(settings: CliSettings, /, file: Path, **given: Any) -> int:
     """Open the accounts of FILE: CSV, a workbook, or - for a pipe. If interrupted, run the same command again.
 
     \b
@@ -163,10 +163,10 @@ def load(settings: Settings, /, file: Path, **given: Any) -> int:
       overdraft_limit (like 500.00; 0 allows no overdraft, empty sets no limit),
       flags (debits_must_not_exceed_credits, credits_must_not_exceed_debits, closed; separated by |)
     """
-    return _bring_in(settings, _options(settings, file, Noun.ACCOUNTS, given), given)
+    return _process_file(settings, _options(settings, file, Noun.ACCOUNTS, given), given)
 
 
-def _options(settings: Settings, file: Path, noun: Noun, given: dict[str, Any]) -> PayOptions:
+def _options(settings: CliSettings, file: Path, noun: Noun, given: dict[str, Any]) -> PayOptions:
     if given["strict"] and given["skip_malformed"]:
         raise click.UsageError("--strict and --skip-malformed cannot be combined")
     is_run_given = click.get_current_context().get_parameter_source("run") is ParameterSource.COMMANDLINE
@@ -223,12 +223,12 @@ def _exponent(text: str) -> tuple[str, int]:
     return found[1], int(found[2])
 
 
-def _bring_in(settings: Settings, options: PayOptions, given: dict[str, Any]) -> int:
+def _process_file(settings: CliSettings, options: PayOptions, given: dict[str, Any]) -> int:
     if given["check"]:
         options = _with_units_and_clock(settings, options)
         summary = check_file(options)
         emit(
-            value(options, summary, is_check=True),
+            summary_json(options, summary, is_check=True),
             is_json=settings.is_json,
             table=lambda: check_tables(options, summary),
         )
@@ -239,16 +239,16 @@ def _bring_in(settings: Settings, options: PayOptions, given: dict[str, Any]) ->
     told = f"{options.path}: {in_ledger} lines are known to be in the ledger, {summary.rejected} were rejected."
     if summary.ending == "done_before":
         told = f"{options.path}: already done; nothing changed."
-    code = settings.settle(told, _exit_code(summary))
-    emit(value(options, summary), is_json=settings.is_json, table=lambda: tables(options, summary))
+    code = settings.mark_done(told, _exit_code(summary))
+    emit(summary_json(options, summary), is_json=settings.is_json, table=lambda: summary_tables(options, summary))
     if summary.ending not in ("done", "done_before"):
-        say(early_ending(options, summary))
+        say(early_stop_message(options, summary))
     elif summary.ending == "done" and not in_ledger + summary.rejected:
         warn(f"{options.path} has a header, but no {options.noun}.")
     return code
 
 
-def _with_units_and_clock(settings: Settings, options: PayOptions) -> PayOptions:
+def _with_units_and_clock(settings: CliSettings, options: PayOptions) -> PayOptions:
     """--check needs no cluster, but reads amounts and dates as a run would if one answers."""
     found = None
     with suppress(ConfigError):
@@ -263,7 +263,7 @@ async def _run(options: PayOptions) -> PayRun:
     with progress(options.path.name) as shown:
         run = PayRun(options, on_acknowledged=shown.acknowledged, on_notice=shown.notice)
         task = asyncio.ensure_future(run.pay())
-        with stopping(task, run.stop, shown.notice), suppress(asyncio.CancelledError):
+        with stop_on_interrupt(task, run.stop, shown.notice), suppress(asyncio.CancelledError):
             await task
         return run
 

@@ -18,10 +18,10 @@ LINE_EVERY_S: Final = 5.0
 
 
 @contextlib.contextmanager
-def progress(name: str) -> Iterator["Shown"]:
+def progress(name: str) -> Iterator["ProgressDisplay"]:
     """Show the progress of one file while the block runs."""
     if not sys.stderr.isatty():
-        yield Shown(name, None)
+        yield ProgressDisplay(name, None)
         return
     bar = Progress(
         TextColumn("{task.description}", markup=False),
@@ -32,10 +32,10 @@ def progress(name: str) -> Iterator["Shown"]:
         console=console(is_error=True),
     )
     with bar:
-        yield Shown(name, bar)
+        yield ProgressDisplay(name, bar)
 
 
-class Shown:
+class ProgressDisplay:
     """Shows what a run reports."""
 
     def __init__(self, name: str, bar: Progress | None) -> None:

@@ -13,12 +13,12 @@ from rich.text import Text
 from raftpay import money
 from raftpay.ledger import Account, AccountFlag, Transfer, TransferFlag
 from raftpay.payments import CurrencyTotal, Noun, PayOptions, Summary, moment
-from raftpay_cli.output import facts, table
+from raftpay_cli.output import key_value_table, table
 
 SHOWN_REJECTIONS_MAX: Final = 10
 
 
-def early_ending(options: PayOptions, summary: Summary) -> str:
+def early_stop_message(options: PayOptions, summary: Summary) -> str:
     """Why it stopped, what is certain, and how to continue."""
     if summary.ending == "stopped":
         why = "Stopped before the end of the file."
@@ -34,7 +34,9 @@ def early_ending(options: PayOptions, summary: Summary) -> str:
     )
 
 
-def value(options: PayOptions, summary: Summary, *, is_check: bool = False) -> dict[str, Any]:  # Any: what json carries
+def summary_json(
+    options: PayOptions, summary: Summary, *, is_check: bool = False
+) -> dict[str, Any]:  # Any: what json carries
     fields: dict[str, Any] = {
         "file": str(options.path),
         "kind": options.noun.value,
@@ -78,7 +80,7 @@ def _totals(options: PayOptions, totals: dict[str, CurrencyTotal]) -> dict[str, 
     }
 
 
-def tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text | str]:
+def summary_tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text | str]:
     """The summary of a run, for people."""
     is_payments = options.noun is Noun.PAYMENTS
     done = "opened" if not is_payments else "paid or reserved" if summary.has_pending else "paid"
@@ -99,7 +101,7 @@ def tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text | str
     ]
     if summary.workers_replaced:
         pairs.append(("workers replaced", str(summary.workers_replaced)))
-    yield facts(pairs)
+    yield key_value_table(pairs)
     yield from _total_tables(options, summary.totals, f"{done}, now and before")
     yield from _rejection_tables(summary)
     if summary.is_repeat:
@@ -131,7 +133,7 @@ def check_tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text
             first.add_row(*(row[name] for name in names))
         yield first
     malformed = summary.rejected - sum(total.lines for total in summary.not_due.values())
-    yield facts([("could be sent", f"{summary.created:,}"), ("malformed", f"{malformed:,}")])
+    yield key_value_table([("could be sent", f"{summary.created:,}"), ("malformed", f"{malformed:,}")])
     yield from _total_tables(options, summary.totals, "could be sent")
     yield from _total_tables(options, summary.not_due, "not due yet")
     yield from _rejection_tables(summary)

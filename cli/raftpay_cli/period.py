@@ -10,26 +10,26 @@ import msgspec
 from raftpay.app.periods import day_of
 from raftpay.errors import ConfigError
 from raftpay.ledger import PeriodLock
-from raftpay_cli.command import Group, pass_settings
+from raftpay_cli.command import CliGroup, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import open_client
 from raftpay_cli.output import emit
-from raftpay_cli.periods import as_options
+from raftpay_cli.periods import as_usage_errors
 from raftpay_cli.repeats import warn
-from raftpay_cli.settings import Settings
+from raftpay_cli.settings import CliSettings
 
 
-@click.group(cls=Group)
+@click.group(cls=CliGroup)
 def period() -> None:
     """Close past days, so that their figures never change."""
 
 
 @period.command("show")
 @pass_settings
-def show(settings: Settings) -> int:
+def show_period(settings: CliSettings) -> int:
     """Show the last closed day."""
     with open_client(settings, follows_switch=True) as client:
-        return _tell(settings, client.period())
+        return _print_lock(settings, client.period())
 
 
 @period.command("close")
@@ -37,7 +37,7 @@ def show(settings: Settings) -> int:
 @click.option("--confirm", metavar="DAY", help="The same day again. Without it nothing is closed.")
 @click.option("--mid-month", is_flag=True, help="Needed unless DAY is the last of its month.")
 @pass_settings
-def close(settings: Settings, day: str, confirm: str | None, mid_month: bool) -> int:
+def close(settings: CliSettings, day: str, confirm: str | None, mid_month: bool) -> int:
     """Close all days up to and including DAY, which must be over. This cannot be undone.
 
     \b
@@ -46,12 +46,12 @@ def close(settings: Settings, day: str, confirm: str | None, mid_month: bool) ->
     From then on the ledger refuses transfers with such a value date, and imports of such days. Needs the role
     controller.
     """
-    with as_options(day="DAY"):
+    with as_usage_errors(day="DAY"):
         through, again = day_of(day, "day"), None if confirm is None else day_of(confirm, "confirm")
     with open_client(settings, follows_switch=True) as client:
         lock = client.period()
         if (closed := lock.closed_through) and through <= closed:
-            return _tell(settings, lock)
+            return _print_lock(settings, lock)
         if again is None and through >= client.clock().now.date():
             raise ConfigError(f"nothing was closed. {through} is not over yet in {_zone(lock)}: name an earlier day")
         if again is None:
@@ -62,15 +62,15 @@ def close(settings: Settings, day: str, confirm: str | None, mid_month: bool) ->
                 f"good. If that is right, add --confirm {through}{more}"
             )
         client.close_period(through, confirm=again, mid_month=mid_month)
-        settings.settle(_sentence(lock := PeriodLock(through, lock.offset_minutes)))
-    return _tell(settings, lock)
+        settings.mark_done(_sentence(lock := PeriodLock(through, lock.offset_minutes)))
+    return _print_lock(settings, lock)
 
 
 # Otherwise -05:00 would be taken for an option.
 @period.command("offset", context_settings={"ignore_unknown_options": True})
 @click.argument("offset")
 @pass_settings
-def set_offset(settings: Settings, offset: str) -> int:
+def set_offset(settings: CliSettings, offset: str) -> int:
     """Let the ledger's days end at midnight of a fixed OFFSET from UTC, such as +01:00.
 
     It decides the value date of transfers that have none, past ones too. Given value dates stay, so a past refund
@@ -82,17 +82,17 @@ def set_offset(settings: Settings, offset: str) -> int:
         minutes = int(f"{found[1]}1") * (60 * int(found[2]) + int(found[3]))
         before = client.period()
         client.set_day_offset(minutes)
-        settings.settle(f"Days end at midnight UTC{offset}.")
+        settings.mark_done(f"Days end at midnight UTC{offset}.")
         if minutes != before.offset_minutes:
             warn(
                 "any past transfer without a value date may now count on another day. Given value dates stay, so a "
                 "refund may count a day before its payment. Until a period is closed, you can go back to "
                 f"{_zone(before)}."
             )
-        return _tell(settings, client.period())
+        return _print_lock(settings, client.period())
 
 
-def _tell(settings: Settings, lock: PeriodLock) -> int:
+def _print_lock(settings: CliSettings, lock: PeriodLock) -> int:
     emit(msgspec.to_builtins(lock), is_json=settings.is_json, table=lambda: [_sentence(lock)])
     return ExitCode.OK
 

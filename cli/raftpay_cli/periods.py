@@ -11,16 +11,16 @@ from raftpay.app.periods import Period, in_range
 from raftpay.errors import Rejected
 from raftpay.ledger import PeriodLock
 from raftpay.ledger.types import TIME_MAX
-from raftpay.times import Time, parse_time, with_offset
+from raftpay.times import TimeRange, parse_time, with_offset
 from raftpay_cli.ledger import open_client
-from raftpay_cli.settings import Settings
+from raftpay_cli.settings import CliSettings
 
 _FROM_HELP: Final = "The first day or instant, inclusive: 2026-01-01, 2026-01-01T09:00+01:00. UTC if no zone is given."
 _TO_HELP: Final = "The last day, inclusive; or an instant, exclusive. Written like --from."
 
 
 def period_options(function: Callable[..., int]) -> Callable[..., int]:
-    """--from and --to, which `period` reads, and --zone."""
+    """--from and --to, which `parse_period` reads, and --zone."""
     function = zone_option(function)
     function = click.option("--to", "end", metavar="DATE", help=_TO_HELP)(function)
     return click.option("--from", "begin", metavar="DATE", help=_FROM_HELP)(function)
@@ -32,7 +32,7 @@ def zone_option(function: Callable[..., int]) -> Callable[..., int]:
     return click.option("--zone", type=choice, default="utc", show_default=True, help=told)(function)
 
 
-def in_zone(settings: Settings, zone: str, *texts: str | None) -> list[str | None]:
+def in_zone(settings: CliSettings, zone: str, *texts: str | None) -> list[str | None]:
     """Return these dates and times as --zone means them. For the ledger's zone, this asks the cluster."""
     if zone == "utc" or not any(texts):
         return list(texts)
@@ -53,7 +53,7 @@ def by_option(function: Callable[..., int]) -> Callable[..., int]:
 
 
 @contextmanager
-def as_options(**arguments: str) -> Iterator[None]:
+def as_usage_errors(**arguments: str) -> Iterator[None]:
     """Turns the rejection of a field into BadParameter. arguments: the names of those fields that are not options."""
     try:
         yield
@@ -62,14 +62,14 @@ def as_options(**arguments: str) -> Iterator[None]:
         raise click.BadParameter(error.args[0].removeprefix(f"{error.field}: "), param_hint=hint) from error
 
 
-def nanoseconds(text: str) -> int:
+def parse_time_ns(text: str) -> int:
     """The instant as ledger time; for a date, its start. Raises BadParameter."""
     return in_range(_read(text, None).start)
 
 
-def period(begin: str | None, end: str | None) -> Period:
+def parse_period(begin: str | None, end: str | None) -> Period:
     """From `begin` to before `end`; if `end` is a date, that whole day is included. Raises BadParameter."""
-    with as_options():
+    with as_usage_errors():
         found = Period.between(begin, end)
     if found.last < max(found.first, 1):
         raise click.BadParameter(
@@ -80,12 +80,12 @@ def period(begin: str | None, end: str | None) -> Period:
     return found
 
 
-def period_end(text: str, option: str) -> int:
+def parse_period_end(text: str, option: str) -> int:
     """The instant as ledger time; for a date, the start of the next day. Raises BadParameter."""
     return min(_read(text, option).end, TIME_MAX + 1)
 
 
-def _read(text: str, option: str | None) -> Time:
+def _read(text: str, option: str | None) -> TimeRange:
     try:
         return parse_time(text)
     except ValueError as error:

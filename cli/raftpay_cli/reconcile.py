@@ -21,25 +21,25 @@ from raftpay.ledger.types import SETTINGS_VERSION, TIME_MAX
 from raftpay.money.units import units_in
 from raftpay.ops.probe import TIMEOUT_S
 from raftpay.recovery.backups import open_backups
-from raftpay.recovery.rebuilding import Rebuilt, rebuilt
-from raftpay.recovery.reconcile.comparing import Fate
-from raftpay.recovery.reconcile.missing import Choices, lost_refusals
-from raftpay.recovery.reconcile.reconciling import LostFiles, Summary
+from raftpay.recovery.rebuilding import RebuiltLedger, rebuild_ledger
+from raftpay.recovery.reconcile.comparing import TransferFate
+from raftpay.recovery.reconcile.missing import PlanOptions, lost_refusals
+from raftpay.recovery.reconcile.reconciling import ReconcileSummary, ReportFiles
 from raftpay.recovery.reconcile.reconciling import reconcile as compare
 from raftpay.recovery.reconcile.sources import Ancestry, check_old_ledger, old_ledger_in, unchecked
-from raftpay.recovery.reconcile.undoing import Undoing
-from raftpay.recovery.survivors import survey, surviving_books
+from raftpay.recovery.reconcile.undoing import MistakeFilter
+from raftpay.recovery.survivors import survey_disks, surviving_ledger
 from raftpay.replica.failed_entries import events_in
 from raftpay.storage.restore_point import read_restore_point
-from raftpay_cli.amounts import show, use_units
+from raftpay_cli.amounts import format_money, use_units
 from raftpay_cli.backup import identity_option
-from raftpay_cli.command import Command, pass_settings
+from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.foundings import founding_number
+from raftpay_cli.foundings import parse_bootstrap_id
 from raftpay_cli.ledger import open_client
-from raftpay_cli.output import emit, moment, say, table
-from raftpay_cli.reconcile_apply import Mode, apply, conclusion
-from raftpay_cli.settings import Settings
+from raftpay_cli.output import emit, format_time, say, table
+from raftpay_cli.reconcile_apply import ApplyMode, apply, conclusion
+from raftpay_cli.settings import CliSettings
 from raftpay_cli.unapplied import to_index_option, unapplied_tables
 
 _SIZES: Final = WindowSizes()
@@ -47,7 +47,7 @@ _SIZES: Final = WindowSizes()
 _NAMED: Final = 3
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.option(
     "--old",
     "olds",
@@ -103,7 +103,7 @@ _NAMED: Final = 3
 )
 @click.option("--skip", multiple=True, metavar="ID", help="With --apply: leave this out. Repeatable; 'PREFIX*' too.")
 @pass_settings
-def reconcile(settings: Settings, /, **options: Any) -> int:  # Any: the fields of _Asked
+def reconcile(settings: CliSettings, /, **options: Any) -> int:  # Any: the fields of _ReconcileArgs
     """List what a recovery has lost, and bring it back.
 
     Compares the ledger before and after the recovery. Exits with 1 if anything is still missing or differs.
@@ -119,39 +119,46 @@ def reconcile(settings: Settings, /, **options: Any) -> int:  # Any: the fields 
     raftpay reconcile --old /mnt/n2-old --old /mnt/n3-old --apply
     raftpay reconcile --old file:///mnt/backup/raftpay --mistake wire-17 --apply
     """
-    asked = _Asked(**options)
+    args = _ReconcileArgs(**options)
     with ExitStack() as opened:
-        files = None if asked.file is None else opened.enter_context(LostFiles(asked.file))
-        now = _running(settings, opened) if asked.new is None else _stopped(asked.new, opened)
-        read = opened.enter_context(_books(asked, now.ancestry))
+        files = None if args.file is None else opened.enter_context(ReportFiles(args.file))
+        now = _running(settings, opened) if args.new is None else _stopped(args.new, opened)
+        read = opened.enter_context(_open_old_ledger(args, now.ancestry))
         old = read.replica.ledger
         use_units(units_in(old.settings).copy)
-        is_backup = "://" in asked.olds[0]
+        is_backup = "://" in args.olds[0]
         suspicion = _suspicion(now, read, is_backup=is_backup)
         gaps = [*unchecked(read, now.ancestry, is_backup=is_backup)]
         undo = partial(
-            _undoing, now, asked.mistakes, asked.unaffected, is_suspect=bool(suspicion) and not asked.no_mistake
+            _mistake_filter, now, args.mistakes, args.unaffected, is_suspect=bool(suspicion) and not args.no_mistake
         )
-        undoing, now_ns = undo(), _present_ns(now.books)
-        is_unnamed = undoing is not None and not undoing.is_named
-        if asked.apply and is_unnamed:
+        mistake_filter, now_ns = undo(), _present_ns(now.ledger)
+        is_unnamed = mistake_filter is not None and not mistake_filter.is_named
+        if args.apply and is_unnamed:
             raise ConfigError(f"nothing was changed. {' '.join(_name_the_mistakes(suspicion, None))}")
-        say(f"Comparing the ledgers up to {moment(old.time)}")
-        if asked.apply and isinstance(now.books, Client):
+        say(f"Comparing the ledgers up to {format_time(old.time)}")
+        if args.apply and isinstance(now.ledger, Client):
             until = TIME_MAX if read.is_of_majority else read.complete_until
-            include, skip = set(asked.include), set(asked.skip)
-            choices = Choices(certain_until=until, now_ns=now_ns, undoing=undo, include=include, skip=skip)
+            include, skip = set(args.include), set(args.skip)
+            choices = PlanOptions(certain_until=until, now_ns=now_ns, mistake_filter=undo, include=include, skip=skip)
             return apply(
-                settings, read, now.books, choices, Mode(asked.yes, asked.dry_run, asked.keep_going), gaps=gaps
+                settings, read, now.ledger, choices, ApplyMode(args.yes, args.dry_run, args.keep_going), gaps=gaps
             )
-        found = compare(old, now.books, certain_until=read.complete_until, now_ns=now_ns, files=files, undoing=undoing)
-        if isinstance(now.books, Ledger) or now.books.status().command_version >= SETTINGS_VERSION:
-            for refusal in lost_refusals(old, read.replica.archive, now.books):
+        found = compare(
+            old,
+            now.ledger,
+            certain_until=read.complete_until,
+            now_ns=now_ns,
+            files=files,
+            mistake_filter=mistake_filter,
+        )
+        if isinstance(now.ledger, Ledger) or now.ledger.status().command_version >= SETTINGS_VERSION:
+            for refusal in lost_refusals(old, read.replica.archive, now.ledger):
                 found.missing_refusals.add(refusal.ids[0])
-    refusals = [] if is_unnamed else [*_about_refusals(asked, found.missing_refusals.count, _cluster_options(settings))]
+    refusals = [] if is_unnamed else [*_about_refusals(args, found.missing_refusals.count, _cluster_options(settings))]
     code = ExitCode.OK if found.is_good else ExitCode.REFUSED
     if files is not None:
-        settings.settle("The ledgers were compared, and the files are written.", code)
+        settings.mark_done("The ledgers were compared, and the files are written.", code)
     value = {**_value(found), "unapplied": msgspec.to_builtins(read.unapplied), "unchecked": gaps}
     emit(value, is_json=settings.is_json, table=lambda: [*_tables(found, gaps), *unapplied_tables(read.unapplied)])
     advice = _name_the_mistakes(suspicion, files) if is_unnamed else _advice(files, _cluster_options(settings))
@@ -161,7 +168,7 @@ def reconcile(settings: Settings, /, **options: Any) -> int:  # Any: the fields 
 
 
 @dataclass(frozen=True, slots=True)
-class _Asked:
+class _ReconcileArgs:
     """The options. Raises UsageError if they do not go together."""
 
     olds: tuple[str, ...]
@@ -193,14 +200,14 @@ class _Asked:
             raise click.UsageError("--yes, --dry-run, --keep-going, --include and --skip need --apply")
 
 
-def _about_refusals(asked: _Asked, count: int, options: Sequence[str]) -> Iterator[str]:
+def _about_refusals(args: _ReconcileArgs, count: int, options: Sequence[str]) -> Iterator[str]:
     """No file can bring them back."""
     if count:
         yield f"Refused ids are missing ({count:,}): a repeat would be paid after all. --apply brings them back."
-        named = [("--identity", asked.identity), ("--founding", asked.founding), ("--to-index", asked.to_index)]
-        named += [*(("--old", one) for one in asked.olds), *(("--mistake", one) for one in asked.mistakes)]
-        words = [f"{option}={value}" for option, value in named if value] + ["--no-mistake"] * asked.no_mistake
-        if asked.file is not None:
+        named = [("--identity", args.identity), ("--founding", args.founding), ("--to-index", args.to_index)]
+        named += [*(("--old", one) for one in args.olds), *(("--mistake", one) for one in args.mistakes)]
+        words = [f"{option}={value}" for option, value in named if value] + ["--no-mistake"] * args.no_mistake
+        if args.file is not None:
             yield "For these alone, as soon as the ledger is open:"
             yield f"  {shlex.join(['raftpay', 'reconcile', *words, '--apply', '--yes', '--skip=*', *options])}"
 
@@ -208,12 +215,12 @@ def _about_refusals(asked: _Asked, count: int, options: Sequence[str]) -> Iterat
 class _Recovered(NamedTuple):
     """The new ledger. restored_to: see storage/restore_point.py."""
 
-    books: Client | Ledger
+    ledger: Client | Ledger
     ancestry: Ancestry
     restored_to: str
 
 
-def _running(settings: Settings, opened: ExitStack) -> _Recovered:
+def _running(settings: CliSettings, opened: ExitStack) -> _Recovered:
     client = opened.enter_context(open_client(settings))
     status = client.status()
     # A node that was rebuilt since does not know the point.
@@ -223,9 +230,9 @@ def _running(settings: Settings, opened: ExitStack) -> _Recovered:
 
 
 def _stopped(path: Path, opened: ExitStack) -> _Recovered:
-    found = opened.enter_context(surviving_books(survey([path]), _SIZES))
+    found = opened.enter_context(surviving_ledger(survey_disks([path]), _SIZES))
     replica, epoch = found.replica, found.replica.machine.epoch
-    ancestry = Ancestry(found.cluster_id, found.founding_id, [one.origin_id for one in epoch.line[1:]], epoch)
+    ancestry = Ancestry(found.cluster_id, found.bootstrap_id, [one.origin_id for one in epoch.line[1:]], epoch)
     return _Recovered(replica.ledger, ancestry, read_restore_point(replica.disk))
 
 
@@ -236,33 +243,33 @@ def _present_ns(new: Client | Ledger) -> int:
     return new.clock().time if new.status().command_version >= SETTINGS_VERSION else time.time_ns()
 
 
-def _suspicion(now: _Recovered, old: Rebuilt, *, is_backup: bool) -> str:
+def _suspicion(now: _Recovered, old: RebuiltLedger, *, is_backup: bool) -> str:
     """Why missing payments may have been left out on purpose; "" if nothing suggests that."""
     if now.restored_to:
         return f"This ledger was restored with {now.restored_to}"
     if is_backup:
         return "The recovery stopped before the end of this backup"
-    if now.ancestry.epoch.origin_id not in (0, old.founding_id):
+    if now.ancestry.epoch.origin_id not in (0, old.bootstrap_id):
         return "These directories are not those of the cluster that was last recovered"
     return ""
 
 
-def _undoing(
+def _mistake_filter(
     now: _Recovered, mistakes: Sequence[str], unaffected: Sequence[str], *, is_suspect: bool
-) -> Undoing | None:
+) -> MistakeFilter | None:
     """Raises ConfigError if the options would bring back the transfer that `restore --before` named."""
     option, _, before = now.restored_to.partition(" ")
     if option != "--before":
-        return Undoing(mistakes, unaffected) if mistakes or is_suspect else None
+        return MistakeFilter(mistakes, unaffected) if mistakes or is_suspect else None
     if not is_suspect:
         raise ConfigError(
             f"this ledger was restored with --before {before}, so --no-mistake would pay {before} again. Use "
             f"--mistake {before} instead"
         )
-    return Undoing(mistakes, unaffected, known=[before])
+    return MistakeFilter(mistakes, unaffected, known=[before])
 
 
-def _name_the_mistakes(suspicion: str, files: LostFiles | None) -> Iterator[str]:
+def _name_the_mistakes(suspicion: str, files: ReportFiles | None) -> Iterator[str]:
     yield f"{suspicion}, so what is missing may include mistakes that must not be paid again."
     if files is not None and files.decisions.count:
         yield f"{files.decisions.path} lists it. No payment file was written."
@@ -273,27 +280,27 @@ def _name_the_mistakes(suspicion: str, files: LostFiles | None) -> Iterator[str]
 
 
 @contextmanager
-def _books(asked: _Asked, now: Ancestry) -> Iterator[Rebuilt]:
+def _open_old_ledger(args: _ReconcileArgs, now: Ancestry) -> Iterator[RebuiltLedger]:
     """The old ones. A backup target may have the new books too."""
-    olds, founding_id = asked.olds, now.epoch.origin_id if asked.founding is None else founding_number(asked.founding)
+    olds, bootstrap_id = args.olds, now.epoch.origin_id if args.founding is None else parse_bootstrap_id(args.founding)
     if not any("://" in old for old in olds):
-        with old_ledger_in([Path(old) for old in olds], now, to_index=asked.to_index, say=say) as books:
-            yield books
+        with old_ledger_in([Path(old) for old in olds], now, to_index=args.to_index, say=say) as ledger:
+            yield ledger
         return
     if len(olds) > 1:
         raise ConfigError(f"--old takes data directories, or one backup target: found {', '.join(olds)}")
-    backups = open_backups(olds[0], asked.identity)
-    history = backups.history(now.cluster_id, founding_id or None)
+    backups = open_backups(olds[0], args.identity)
+    history = backups.history(now.cluster_id, bootstrap_id or None)
     if history.cut_off:
         say(f"Payments may be lost that are not listed here: {history.cut_off}")
-    recipe = history.recipe(asked.to_index or history.end)
-    with rebuilt(backups, recipe, None, _SIZES) as books:
-        check_old_ledger(books, now)
-        entries = () if asked.to_index is None else backups.entries(history.reach(recipe.snapshot))
-        yield replace(books, unapplied=tuple(events_in(entry for entry in entries if entry.index > books.index)))
+    recipe = history.recipe(args.to_index or history.end)
+    with rebuild_ledger(backups, recipe, None, _SIZES) as ledger:
+        check_old_ledger(ledger, now)
+        entries = () if args.to_index is None else backups.entries(history.reach(recipe.snapshot))
+        yield replace(ledger, unapplied=tuple(events_in(entry for entry in entries if entry.index > ledger.index)))
 
 
-def _value(found: Summary) -> dict[str, Any]:  # Any: what json carries
+def _value(found: ReconcileSummary) -> dict[str, Any]:  # Any: what json carries
     return {
         "is_good": found.is_good,
         "transfers": {fate.name.lower(): asdict(tally) for fate, tally in found.transfers.items()},
@@ -304,7 +311,7 @@ def _value(found: Summary) -> dict[str, Any]:  # Any: what json carries
     }
 
 
-def _tables(found: Summary, gaps: Sequence[str]) -> Iterator[Table | str]:
+def _tables(found: ReconcileSummary, gaps: Sequence[str]) -> Iterator[Table | str]:
     shown = table("", "number", "amount", "first", right=["number", "amount"])
     kinds = {fate.value: tally for fate, tally in found.transfers.items()}
     kinds["holds left open"] = found.open_holds
@@ -312,22 +319,22 @@ def _tables(found: Summary, gaps: Sequence[str]) -> Iterator[Table | str]:
     kinds["accounts altered"] = found.altered_accounts
     kinds["refused ids missing"] = found.missing_refusals
     for kind, tally in kinds.items():
-        amounts = "\n".join(show(amount, currency) for currency, amount in tally.amounts.items() if amount)
+        amounts = "\n".join(format_money(amount, currency) for currency, amount in tally.amounts.items() if amount)
         shown.add_row(kind, f"{tally.count:,}", amounts, ", ".join(tally.first[:_NAMED]))
     yield shown
     if found.is_good:
-        but = ", except the mistakes" if found.transfers[Fate.UNDONE].count else ""
+        but = ", except the mistakes" if found.transfers[TransferFate.UNDONE].count else ""
         yield conclusion(but, gaps)
 
 
-def _cluster_options(settings: Settings) -> list[str]:
+def _cluster_options(settings: CliSettings) -> list[str]:
     """Without them a printed command would pay in whichever cluster the working directory has."""
     given = [("--config", settings.config), ("--certificate", settings.given_certificate)]
     addresses = [word for address in settings.given_addresses for word in ("--address", address)]
     return [*(word for option, path in given if path is not None for word in (option, str(path))), *addresses]
 
 
-def _advice(files: LostFiles | None, options: Sequence[str]) -> Iterator[str]:
+def _advice(files: ReportFiles | None, options: Sequence[str]) -> Iterator[str]:
     if files is None:
         yield "To bring back what is missing, run this again with --apply, or with --csv FILE for files."
         return

@@ -11,13 +11,20 @@ from rich.table import Table
 
 from raftpay.client import Client
 from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
-from raftpay.recovery.rebuilding import Rebuilt
-from raftpay.recovery.reconcile.missing import REDATED, Choices, Item, all_missing
-from raftpay.recovery.reconcile.replaying import Plan, bring_back, dropped_since, kept_in, read_from, summed_up
-from raftpay_cli.amounts import show
+from raftpay.recovery.rebuilding import RebuiltLedger
+from raftpay.recovery.reconcile.missing import REDATED, PlanItem, PlanOptions, all_missing
+from raftpay.recovery.reconcile.replaying import (
+    PlanSummary,
+    dropped_since,
+    read_spooled_plan,
+    replay_plan,
+    spool_plan,
+    summarize_plan,
+)
+from raftpay_cli.amounts import format_money
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.output import emit, is_wanted, say, table
-from raftpay_cli.settings import Settings
+from raftpay_cli.output import emit, is_confirmed, say, table
+from raftpay_cli.settings import CliSettings
 from raftpay_cli.unapplied import unapplied_tables
 
 # JSON has all of them.
@@ -27,14 +34,20 @@ _TOLD_EVERY: Final = 50_000
 _AGAIN: Final = "Some of it may have come back. Run the same command again: it brings back the rest"
 
 
-class Mode(NamedTuple):
+class ApplyMode(NamedTuple):
     yes: bool
     dry_run: bool
     keep_going: bool
 
 
 def apply(
-    settings: Settings, old: Rebuilt, client: Client, choices: Choices, mode: Mode, *, gaps: Sequence[str]
+    settings: CliSettings,
+    old: RebuiltLedger,
+    client: Client,
+    choices: PlanOptions,
+    mode: ApplyMode,
+    *,
+    gaps: Sequence[str],
 ) -> int:
     """Return the exit code. `gaps` are sentences about what the old data cannot show."""
     with tempfile.TemporaryFile() as kept:
@@ -49,51 +62,51 @@ def conclusion(exception: str, gaps: Sequence[str]) -> str:
 
 
 def _apply(
-    settings: Settings,
-    old: Rebuilt,
+    settings: CliSettings,
+    old: RebuiltLedger,
     client: Client,
-    choices: Choices,
-    mode: Mode,
+    choices: PlanOptions,
+    mode: ApplyMode,
     *,
     gaps: Sequence[str],
     kept: IO[bytes],
 ) -> int:
     status, make = client.status(), partial(all_missing, old.replica.ledger, old.replica.archive, client, choices)
     end = client.changes_page("end").cursor if status.epoch.is_open else ""
-    plan = rest = summed_up(_counted("Planned", kept_in(kept, make())), with_ids=settings.is_json)
+    plan = rest = summarize_plan(_counted("Planned", spool_plan(kept, make())), with_ids=settings.is_json)
     if unknown := set(choices.skip) - choices.matched - {"*"}:
         raise ConfigError(f"--skip {', '.join(sorted(unknown))} matches nothing that is missing. Nothing was changed")
     if not settings.is_json:
         emit(None, is_json=False, table=lambda: [*_tables(plan), *unapplied_tables(old.unapplied)])
-    refused: list[Item] = []
+    refused: list[PlanItem] = []
     if plan.count and not mode.dry_run:
         if not status.epoch.is_open and not client.opening().epoch.is_open:
             raise Rejected("the ledger is not open: run `raftpay open`, and then this again. Nothing was changed")
         if settings.is_json and not mode.yes:
             raise ConfigError("--json asks nothing: read the plan with --dry-run, then add --yes. Nothing was changed")
-        if not mode.yes and not is_wanted(f"Bring back these {plan.count:,}?"):
+        if not mode.yes and not is_confirmed(f"Bring back these {plan.count:,}?"):
             say("Nothing was changed.")
             return ExitCode.NOT_COMMITTED
         try:
             # The plan that was shown holds while the ledger has no new event.
-            ready = [read_from(kept)] if client.changes_page("end").cursor == end else []
-            refused = bring_back(
+            ready = [read_spooled_plan(kept)] if client.changes_page("end").cursor == end else []
+            refused = replay_plan(
                 lambda: _counted("Sent", ready.pop() if ready else make()),
                 client,
                 planned_at=status.ledger_time,
                 keeps_going=mode.keep_going,
             )
-            rest = summed_up(make(), with_ids=settings.is_json)
+            rest = summarize_plan(make(), with_ids=settings.is_json)
         except (NotCommitted, OutcomeUnknown) as error:
             raise OutcomeUnknown(error.args[0], _AGAIN) from error
         except KeyboardInterrupt:
             say(f"{_AGAIN}.")
             raise
     code = ExitCode.REFUSED if rest.count or rest.left else ExitCode.OK
-    dropped = dropped_since(plan, rest, read_from(kept))
+    dropped = dropped_since(plan, rest, read_spooled_plan(kept))
     count = plan.count - rest.count - dropped.count
     told = "Nothing was changed." if rest is plan else f"Brought back {count:,} of {plan.count:,}."
-    settings.settle(told, code)
+    settings.mark_done(told, code)
     value = {**_value(plan, rest, dropped, refused), "unapplied": msgspec.to_builtins(old.unapplied), "unchecked": gaps}
     lists = [*_listed("refused", refused)]
     for title, before, after in (("stays out", plan.omitted, rest.omitted), ("left to you", plan.left, rest.left)):
@@ -105,14 +118,16 @@ def _apply(
     return code
 
 
-def _counted(verb: str, items: Iterator[Item]) -> Iterator[Item]:
+def _counted(verb: str, items: Iterator[PlanItem]) -> Iterator[PlanItem]:
     for count, item in enumerate(items, 1):
         yield item
         if not count % _TOLD_EVERY:
             say(f"{verb} {count:,}")
 
 
-def _value(plan: Plan, rest: Plan, dropped: Plan, refused: Sequence[Item]) -> dict[str, Any]:  # Any: what json carries
+def _value(
+    plan: PlanSummary, rest: PlanSummary, dropped: PlanSummary, refused: Sequence[PlanItem]
+) -> dict[str, Any]:  # Any: what json carries
     missing = {*rest.ids, *dropped.ids}
     return {
         "is_good": not (rest.count or rest.left),
@@ -126,10 +141,10 @@ def _value(plan: Plan, rest: Plan, dropped: Plan, refused: Sequence[Item]) -> di
     }
 
 
-def _tables(plan: Plan) -> Iterator[Table | str]:
+def _tables(plan: PlanSummary) -> Iterator[Table | str]:
     shown = table("to bring back", "number", "amount", "first", right=["number", "amount"])
     for kind, tally in plan.kinds.items():
-        amounts = "\n".join(show(amount, currency) for currency, amount in tally.amounts.items() if amount)
+        amounts = "\n".join(format_money(amount, currency) for currency, amount in tally.amounts.items() if amount)
         first = ", ".join(tally.first[:3])
         shown.add_row(kind, f"{tally.count:,}", amounts, first if len(first) <= _FIRST_LENGTH_MAX else tally.first[0])
     yield shown if plan.count else "There is nothing to bring back."
@@ -139,7 +154,7 @@ def _tables(plan: Plan) -> Iterator[Table | str]:
     yield from _listed("left to you", plan.left)
 
 
-def _listed(title: str, items: Sequence[Item]) -> Iterator[Table | str]:
+def _listed(title: str, items: Sequence[PlanItem]) -> Iterator[Table | str]:
     if items:
         shown = table(title, "what", "why", whole=[title])
         for item in items[:_SHOWN]:
@@ -149,15 +164,15 @@ def _listed(title: str, items: Sequence[Item]) -> Iterator[Table | str]:
         yield f"and {len(items) - _SHOWN:,} more: see --json"
 
 
-def _about(item: Item) -> str:
+def _about(item: PlanItem) -> str:
     if not item.records:
         return item.what or "a new account"
     first, more = item.records[0], f", and {len(item.records) - 1:,} more" if item.records[1:] else ""
-    return f"{show(first.amount, first.currency)} from {first.debit_account} to {first.credit_account}{more}"
+    return f"{format_money(first.amount, first.currency)} from {first.debit_account} to {first.credit_account}{more}"
 
 
 def _advice(
-    rest: Plan, refused: Sequence[Item], mode: Mode, gaps: Sequence[str], *, is_admitted: bool
+    rest: PlanSummary, refused: Sequence[PlanItem], mode: ApplyMode, gaps: Sequence[str], *, is_admitted: bool
 ) -> Iterator[str]:
     if refused:
         yield "No id was spent. Remove the cause and run this again, or leave it out with --skip ID."

@@ -15,15 +15,24 @@ from rich.table import Table
 from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError, Rejected
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.recovery.planning import BackupCheck, Plan, Reach, carry_out, check_backup, make_plan, obstacles, read_plan
-from raftpay_cli.amounts import show, use_units
+from raftpay.recovery.planning import (
+    BackupCheck,
+    BackupReach,
+    RecoveryPlan,
+    check_backup,
+    execute_plan,
+    make_plan,
+    obstacles,
+    read_plan,
+)
+from raftpay_cli.amounts import format_money, use_units
 from raftpay_cli.backup import identity_option
-from raftpay_cli.command import Group, pass_settings
+from raftpay_cli.command import CliGroup, pass_settings
 from raftpay_cli.disarming import disarm_for
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.output import emit, facts, moment, say, table, word
-from raftpay_cli.restore import advice, check_none_runs, described, where_restored
-from raftpay_cli.settings import Settings
+from raftpay_cli.output import emit, format_time, key_value_table, say, styled_word, table
+from raftpay_cli.restore import advice, check_none_runs, restored_facts, where_restored
+from raftpay_cli.settings import CliSettings
 from raftpay_cli.unapplied import to_index_option, unapplied_tables
 
 _SIZES: Final = WindowSizes()
@@ -31,7 +40,7 @@ _SIZES: Final = WindowSizes()
 _SHOWN: Final = 20
 
 
-@click.group(cls=Group)
+@click.group(cls=CliGroup)
 def recover() -> None:
     """Recover from quorum loss with the surviving disks.
 
@@ -69,7 +78,7 @@ def _backup_options(function: Callable[..., int]) -> Callable[..., int]:
 @_backup_options
 @pass_settings
 def plan(
-    settings: Settings,
+    settings: CliSettings,
     directories: tuple[Path, ...],
     out: Path,
     url: str | None,
@@ -87,7 +96,7 @@ def plan(
             file.write(msgspec.json.format(msgspec.json.encode(made)))
     except OSError as error:
         raise ConfigError(f"{out} cannot be written: {error.strerror}. Name another file with --out") from error
-    settings.settle(f"The plan is written to {out}.")
+    settings.mark_done(f"The plan is written to {out}.")
     emit(msgspec.to_builtins(made), is_json=settings.is_json, table=lambda: _tables(made))
     for line in _next_steps(made, out, identity):
         say(line)
@@ -101,7 +110,7 @@ def plan(
     "--ignore-backup", is_flag=True, help="Go on although the backup reaches further than the disks, or cannot be read."
 )
 @pass_settings
-def apply(settings: Settings, file: Path, url: str | None, identity: Path | None, ignore_backup: bool) -> int:
+def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | None, ignore_backup: bool) -> int:
     """Carry out a plan: fill the empty data directories of all nodes in the cluster.toml.
 
     They get the ledger of the best disk, read-only until `raftpay open`. Refused while any node of the old cluster
@@ -113,24 +122,28 @@ def apply(settings: Settings, file: Path, url: str | None, identity: Path | None
     # The old cluster may have backed up more since the plan was made.
     checks = _checks(planned, [url, *(one.target for one in planned.backups), _configured(settings)], identity)
     for check in obstacles(checks):
-        if check.reach is Reach.REPLACED or not ignore_backup:
+        if check.reach is BackupReach.REPLACED or not ignore_backup:
             raise Rejected(f"nothing was written. {_about(check, planned)}")
     found, override = planned.found, "" if ignore_backup else "--ignore-backup"
     for check in checks:
         # Only a target that was ignored above cannot be opened.
         with suppress(ConfigError):
-            if check.reach is not Reach.ABSENT:
+            if check.reach is not BackupReach.ABSENT:
                 disarm_for("raftpay recover", check.target, config.cluster_id, found.founding_id, override=override)
-    books = carry_out(planned, config, time.time_ns(), sizes=_SIZES)
-    settings.settle(f"The ledger as of log entry {books.index:,} is in the new directories.")
-    emit(msgspec.to_builtins(books), is_json=settings.is_json, table=lambda: [facts(described(books))])
+    restored = execute_plan(planned, config, time.time_ns(), sizes=_SIZES)
+    settings.mark_done(f"The ledger as of log entry {restored.index:,} is in the new directories.")
+    emit(
+        msgspec.to_builtins(restored),
+        is_json=settings.is_json,
+        table=lambda: [key_value_table(restored_facts(restored))],
+    )
     for line in filter(None, [planned.caution, *_after(checks, config), where_restored(config)]):
         say(line)
-    say(advice(books, is_restored=True))
+    say(advice(restored, is_restored=True))
     return ExitCode.OK
 
 
-def _configured(settings: Settings) -> str | None:
+def _configured(settings: CliSettings) -> str | None:
     """The backup target of the cluster file. A plan needs no such file."""
     try:
         backup = settings.cluster().backup
@@ -139,7 +152,7 @@ def _configured(settings: Settings) -> str | None:
     return None if backup is None else backup.target
 
 
-def _checks(made: Plan, targets: Sequence[str | None], identity: Path | None) -> list[BackupCheck]:
+def _checks(made: RecoveryPlan, targets: Sequence[str | None], identity: Path | None) -> list[BackupCheck]:
     return [
         check_backup(made.found, target, identity, to_index=made.to_index)
         for target in dict.fromkeys(targets)
@@ -147,23 +160,23 @@ def _checks(made: Plan, targets: Sequence[str | None], identity: Path | None) ->
     ]
 
 
-def _about(check: BackupCheck, made: Plan) -> str:
+def _about(check: BackupCheck, made: RecoveryPlan) -> str:
     """What was found at a target, and what to do."""
     restore = shlex.join(["raftpay", "restore", "--from", check.target])
     match check.reach:
-        case Reach.FURTHER:
+        case BackupReach.FURTHER:
             return (
                 f"The backup at {check.target} may have payments that these disks lack: {check.found}. Stop all old "
                 f"nodes, and restore it instead: `{restore}`, with --identity if it is encrypted. Only if that fails, "
                 "apply the plan with --ignore-backup."
             )
-        case Reach.REPLACED:
+        case BackupReach.REPLACED:
             return (
                 f"The backup at {check.target} says that {check.found}. Recovering these disks would make a second "
                 "ledger. Use that cluster, or restore its backup. `raftpay reconcile --old "
                 f"{shlex.quote(made.found.best.path)}` lists what it lacks."
             )
-        case Reach.UNKNOWN:
+        case BackupReach.UNKNOWN:
             return (
                 f"The backup at {check.target} may have payments that these disks lack, and cannot be compared with "
                 f"them: {check.found}. Put that right and try again. If the backup is lost for good, apply the plan "
@@ -175,7 +188,7 @@ def _about(check: BackupCheck, made: Plan) -> str:
     )
 
 
-def _next_steps(made: Plan, out: Path, identity: Path | None) -> Iterator[str]:
+def _next_steps(made: RecoveryPlan, out: Path, identity: Path | None) -> Iterator[str]:
     if made.caution:
         yield made.caution
     if found := obstacles(made.backups):
@@ -203,22 +216,22 @@ def _after(checks: Sequence[BackupCheck], config: ClusterConfig) -> Iterator[str
     if not checks:
         yield "No backup was compared with the old disks. If there is one, it may have more payments."
     for check in obstacles(checks):
-        if check.reach is not Reach.ABSENT:
+        if check.reach is not BackupReach.ABSENT:
             command = shlex.join(["raftpay", "reconcile", "--old", check.target, "--no-mistake", "--csv", "lost.csv"])
             yield f"The backup at {check.target} was ignored. Once the nodes run, `{command}` lists what only it has."
-    if not any(check.target == own and check.reach is not Reach.ABSENT for check in checks):
+    if not any(check.target == own and check.reach is not BackupReach.ABSENT for check in checks):
         yield (
             f"{config.path} does not name a backup target of the old cluster, so `raftpay open` cannot fence it. Never "
             "start the old nodes again, and never restore their backup: that would make a second ledger."
         )
 
 
-def _tables(made: Plan) -> Iterator[Table | str]:
+def _tables(made: RecoveryPlan) -> Iterator[Table | str]:
     numbers = ["last entry", "of term", "committed up to"]
     disks = table("node", "directory", *numbers, "", right=numbers, whole=["node"])
     for one in made.found.survivors:
         cells = (one.last_index, one.last_term, one.committed_index)
-        verdict = word("ok") if one == made.found.best else ""
+        verdict = styled_word("ok") if one == made.found.best else ""
         disks.add_row(one.node, one.path, *(f"{cell:,}" for cell in cells), verdict)
     yield disks
     yield from unapplied_tables(made.unapplied)
@@ -227,16 +240,16 @@ def _tables(made: Plan) -> Iterator[Table | str]:
         shown = table("id", "from", "to", "amount", "time", right=["amount"])
         use_units(made.units.copy)
         for record in made.doubtful[:_SHOWN]:
-            amount = show(record.amount, record.currency)
-            shown.add_row(record.id, record.debit_account, record.credit_account, amount, moment(record.timestamp))
+            amount = format_money(record.amount, record.currency)
+            shown.add_row(record.id, record.debit_account, record.credit_account, amount, format_time(record.timestamp))
         yield shown
 
 
-def _meaning(made: Plan) -> str:
+def _meaning(made: RecoveryPlan) -> str:
     """What the plan means for those who hold an answer of the old cluster."""
     if made.complete_until:
         lost = (
-            f"The recovered ledger will have every payment acknowledged up to {moment(made.complete_until)}. Later "
+            f"The recovered ledger will have every payment acknowledged up to {format_time(made.complete_until)}. Later "
             "ones may be missing: their senders must send them again, under the same ids."
         )
     else:

@@ -13,24 +13,24 @@ from rich.table import Table
 from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError, NotCommitted
 from raftpay.log import BackgroundHandler, log_through
-from raftpay.operations import Operations, RelayAct
+from raftpay.operations import Operations, SteerRelayRequest
 from raftpay.operations.relays import EndpointInfo
 from raftpay.relay import endpoints
 from raftpay.relay.metrics import serving_metrics
 from raftpay.relay.relay import Relay, send_test, sender_of
-from raftpay_cli.command import ShortGroup, global_options, pass_settings
+from raftpay_cli.command import DefaultCommandGroup, global_options, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import open_client
-from raftpay_cli.output import duration, emit, say, second, table
-from raftpay_cli.periods import nanoseconds
-from raftpay_cli.settings import Settings
+from raftpay_cli.output import emit, format_duration, format_time_s, say, table
+from raftpay_cli.periods import parse_time_ns
+from raftpay_cli.settings import CliSettings
 
 _file = click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 _endpoint = click.argument("endpoint")
 
 
-class RelayGroup(ShortGroup):
-    usual = "run"
+class RelayGroup(DefaultCommandGroup):
+    default_command = "run"
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Global options may come first, and a relay's file may be called like a command."""
@@ -42,7 +42,7 @@ class RelayGroup(ShortGroup):
         if args and args[0] in self.commands and args[0] not in args[1:]:
             with contextlib.suppress(ConfigError):
                 endpoints.load(Path(args[0]))
-                args = [self.usual, *args]
+                args = [self.default_command, *args]
         return super().parse_args(ctx, args)
 
 
@@ -62,7 +62,7 @@ def relay() -> None:
     """
 
 
-def _client(settings: Settings) -> AsyncClient:
+def _client(settings: CliSettings) -> AsyncClient:
     addresses = list(settings.named_addresses().values())
     return AsyncClient(addresses, deadline_s=settings.deadline_s, certificate=settings.certificate())
 
@@ -72,7 +72,7 @@ def _client(settings: Settings) -> AsyncClient:
 @click.option("--metrics", metavar="HOST:PORT", help="Serve /metrics and /healthz here, without TLS or a token.")
 @click.option("--allow-copy", is_flag=True, help="Also send from a test copy. Receivers cannot tell the difference.")
 @pass_settings
-def run(settings: Settings, file: Path, metrics: str | None, allow_copy: bool) -> int:
+def run(settings: CliSettings, file: Path, metrics: str | None, allow_copy: bool) -> int:
     """Run a relay for the endpoints in FILE.
 
     It needs the role `reader`, and retries for ever. If its token was added `--with relay`, the cluster keeps its
@@ -105,7 +105,7 @@ def run(settings: Settings, file: Path, metrics: str | None, allow_copy: bool) -
 
 @relay.command()
 @pass_settings
-def status(settings: Settings) -> int:
+def status(settings: CliSettings) -> int:
     """Show each endpoint's lag and last error.
 
     Exits with 1 if one is failing, stopped or without a relay.
@@ -131,22 +131,22 @@ def _shown(found: list[EndpointInfo]) -> Iterator[Table | str]:
     numbers = "events behind", "lag", "reported"
     shown = table("endpoint", "state", *numbers, "host", "token", right=numbers, whole=["endpoint"])
     for one in found:
-        lags = f"{one.lag_events:,}", duration(one.lag_s), f"{duration(one.silent_s)} ago"
+        lags = f"{one.lag_events:,}", format_duration(one.lag_s), f"{format_duration(one.silent_s)} ago"
         shown.add_row(names[one.id], one.state, *lags, one.host, one.owner)
     yield shown
     for one in found:
         if one.error:
             what = f"event {one.event}" if one.event else "last error"
-            yield f"{names[one.id]}: {what} at {second(one.error_time)} UTC: {one.error}"
+            yield f"{names[one.id]}: {what} at {format_time_s(one.error_time)} UTC: {one.error}"
 
 
-def _steer(settings: Settings, act: RelayAct, result: str) -> int:
+def _steer(settings: CliSettings, act: SteerRelayRequest, result: str) -> int:
     async def ask() -> str:
         async with _client(settings) as client:
             return await client._ask(Operations.steer_relay, act)
 
     id_ = asyncio.run(ask())
-    settings.settle(done := f"{id_.partition('@')[0]} {result}.")
+    settings.mark_done(done := f"{id_.partition('@')[0]} {result}.")
     emit({"endpoint": id_, "action": act.action}, is_json=settings.is_json, table=lambda: [done])
     return ExitCode.OK
 
@@ -155,53 +155,53 @@ def _steer(settings: Settings, act: RelayAct, result: str) -> int:
 @_endpoint
 @click.argument("event")
 @pass_settings
-def skip(settings: Settings, endpoint: str, event: str) -> int:
+def skip(settings: CliSettings, endpoint: str, event: str) -> int:
     """Leave out one event, and go on with the next.
 
     EVENT is its cursor, as `raftpay relay status` shows it. ENDPOINT will not get it, unless you replay it.
     """
-    return _steer(settings, RelayAct("skip", endpoint, event), f"will go on without {event}")
+    return _steer(settings, SteerRelayRequest("skip", endpoint, event), f"will go on without {event}")
 
 
 @relay.command()
 @_endpoint
 @click.option("--from", "begin", required=True, metavar="DATE", help="A day or an instant: 2026-01-01T09:00+01:00.")
 @pass_settings
-def replay(settings: Settings, endpoint: str, begin: str) -> int:
+def replay(settings: CliSettings, endpoint: str, begin: str) -> int:
     """Send the events since a time again.
 
     They keep their ids: a receiver that does not drop repeats handles them twice. An endpoint that has not got as far
     stays where it is.
     """
-    since = nanoseconds(begin)
-    result = f"will get the events since {second(since)} UTC again"
-    return _steer(settings, RelayAct("replay", endpoint, time=since), result)
+    since = parse_time_ns(begin)
+    result = f"will get the events since {format_time_s(since)} UTC again"
+    return _steer(settings, SteerRelayRequest("replay", endpoint, time=since), result)
 
 
 @relay.command()
 @_endpoint
 @pass_settings
-def resume(settings: Settings, endpoint: str) -> int:
+def resume(settings: CliSettings, endpoint: str) -> int:
     """Try an endpoint again now, also after a 410."""
-    return _steer(settings, RelayAct("resume", endpoint), "will be tried again")
+    return _steer(settings, SteerRelayRequest("resume", endpoint), "will be tried again")
 
 
 @relay.command()
 @_endpoint
 @pass_settings
-def forget(settings: Settings, endpoint: str) -> int:
+def forget(settings: CliSettings, endpoint: str) -> int:
     """Remove a retired endpoint from the cluster.
 
     Its position is gone then: a relay without a copy in its folder would begin at `after` again.
     """
-    return _steer(settings, RelayAct("forget", endpoint), "is forgotten")
+    return _steer(settings, SteerRelayRequest("forget", endpoint), "is forgotten")
 
 
 @relay.command()
 @_file
 @_endpoint
 @pass_settings
-def test(settings: Settings, file: Path, endpoint: str) -> int:
+def test(settings: CliSettings, file: Path, endpoint: str) -> int:
     """Send a `relay.test` event to an endpoint of FILE.
 
     It needs no cluster, and moves no position. Exits with 1 if the event is not confirmed.

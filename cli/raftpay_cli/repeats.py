@@ -32,7 +32,7 @@ def check_repeats(context: click.Context, words: list[str]) -> None:
         flag, values = option.opts[0], given[option.name]
         used = values if option.multiple else values[-1:]
         if any(value not in used for value in (*earlier.get(flag, ()), *values)):
-            _report(context, option)
+            _report_repeat(context, option)
         earlier[flag] = used
 
 
@@ -48,7 +48,7 @@ def _all_values(context: click.Context, options: list[click.Option], words: list
     return click.Command(None, params=repeatable).make_parser(context).parse_args(list(words))[0]
 
 
-def _report(context: click.Context, option: click.Option) -> None:
+def _report_repeat(context: click.Context, option: click.Option) -> None:
     flag, command = option.opts[0], context.command_path.partition(" ")[2]
     if flag in SUBJECT_OPTIONS.get(command, ()):
         raise click.UsageError(

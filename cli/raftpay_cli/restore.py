@@ -16,27 +16,27 @@ from raftpay.ledger import Ledger
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
 from raftpay.ops.probe import ask_all, is_listening
-from raftpay.recovery.backups import Backups, History, open_backups
+from raftpay.recovery.backups import BackupHistory, BackupRepository, open_backups
 from raftpay.recovery.rebuilding import index_before
-from raftpay.recovery.restoring import Restored, preview
+from raftpay.recovery.restoring import RestoreSummary, preview
 from raftpay.recovery.restoring import restore as restore_cluster
-from raftpay.recovery.timelines import DAMAGED_HEIR
+from raftpay.recovery.timelines import DAMAGED_SUCCESSOR
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.files import save_durably
-from raftpay_cli.backup import identity_option, source_option, tell_damage
-from raftpay_cli.command import Command, pass_settings
+from raftpay_cli.backup import identity_option, report_damage, source_option
+from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.disarming import disarm_for
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.foundings import founding_number
-from raftpay_cli.output import emit, facts, moment, say
-from raftpay_cli.periods import nanoseconds
-from raftpay_cli.settings import CONFIG_NAME, Settings
+from raftpay_cli.foundings import parse_bootstrap_id
+from raftpay_cli.output import emit, format_time, key_value_table, say
+from raftpay_cli.periods import parse_time_ns
+from raftpay_cli.settings import CONFIG_NAME, CliSettings
 
 _SIZES = WindowSizes()
 _DUE_SHOWN = 20
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @source_option
 @identity_option
 @click.option("--copy", "is_copy", is_flag=True, help="Make a test copy, which cannot affect the original.")
@@ -57,7 +57,7 @@ _DUE_SHOWN = 20
 @click.option("--dry-run", is_flag=True, help="Rebuild the ledger and describe it, but write no data directory.")
 @pass_settings
 def restore(
-    settings: Settings,
+    settings: CliSettings,
     url: str,
     identity: Path | None,
     is_copy: bool,
@@ -103,16 +103,20 @@ def restore(
         index = index_before(backups, history, is_after, None, _SIZES)
     found, now_ns = history.recipe(index), time.time_ns()
     if dry_run:
-        books = preview(backups, found, now_ns, sizes=_SIZES, on_damage=say)
+        restored = preview(backups, found, now_ns, sizes=_SIZES, on_damage=say)
     else:
         point = "".join(points)
-        books = restore_cluster(
+        restored = restore_cluster(
             backups, found, config, now_ns, sizes=_SIZES, on_damage=say, is_copy=is_copy, point=point
         )
         if into is not None:
             save_durably(RealDisk(into), CONFIG_NAME, text.encode())
-        settings.settle(f"The ledger is restored up to entry {index:,}.")
-    emit(msgspec.to_builtins(books), is_json=settings.is_json, table=lambda: [facts(described(books))])
+        settings.mark_done(f"The ledger is restored up to entry {index:,}.")
+    emit(
+        msgspec.to_builtins(restored),
+        is_json=settings.is_json,
+        table=lambda: [key_value_table(restored_facts(restored))],
+    )
     if into is None and not dry_run:
         say(where_restored(config))
     if is_copy and not dry_run:
@@ -120,16 +124,16 @@ def restore(
     elif is_standby and not dry_run:
         say("Start the nodes: they follow what is backed up from now on. See `raftpay standby status`")
     else:
-        say(advice(books, is_restored=not dry_run, is_rewound=bool(points)))
+        say(advice(restored, is_restored=not dry_run, is_rewound=bool(points)))
         if not dry_run:
             say(_replacing(history))
     return ExitCode.OK
 
 
-def _disarm(url: str, config: ClusterConfig, history: History, *, is_named: bool) -> None:
+def _disarm(url: str, config: ClusterConfig, history: BackupHistory, *, is_named: bool) -> None:
     """With all nodes stopped, an armed standby would soon open the ledger that this restore is to replace."""
-    disarm = partial(disarm_for, "raftpay restore", cluster_id=config.cluster_id, founding_id=history.founding_id)
-    disarm(url, override="" if is_named else f"--founding {history.founding_id:x}")
+    disarm = partial(disarm_for, "raftpay restore", cluster_id=config.cluster_id, bootstrap_id=history.bootstrap_id)
+    disarm(url, override="" if is_named else f"--founding {history.bootstrap_id:x}")
     # The backup may be a copy. The target itself need not be in reach of this machine.
     if config.backup is not None and config.backup.target != url:
         with suppress(ConfigError):
@@ -156,7 +160,7 @@ def check_none_runs(addresses: Mapping[str, str]) -> None:
         )
 
 
-def _local_file(settings: Settings, backups: Backups, folder: Path) -> str:
+def _local_file(settings: CliSettings, backups: BackupRepository, folder: Path) -> str:
     """The cluster file of a copy on this machine. It needs no other, if the backup is of one cluster."""
     if (folder / CONFIG_NAME).exists():
         raise ConfigError(f"{folder} has a cluster already. Name a new folder. Nothing was written")
@@ -171,18 +175,18 @@ def _local_file(settings: Settings, backups: Backups, folder: Path) -> str:
     return render_local(cluster_id=settings.cluster().cluster_id if is_given else ids[0], ports=free_pairs(3))
 
 
-def _history(backups: Backups, cluster_id: str, founding: str | None) -> History:
-    found = backups.history(cluster_id, None if founding is None else founding_number(founding), is_whole=False)
-    tell_damage(backups)
-    if found.heir and founding is None:
+def _history(backups: BackupRepository, cluster_id: str, founding: str | None) -> BackupHistory:
+    found = backups.history(cluster_id, None if founding is None else parse_bootstrap_id(founding), is_whole=False)
+    report_damage(backups)
+    if found.successor and founding is None:
         raise Rejected(
             f"{_successor(found)} has taken over this ledger, and no backup of it is here. Restore its backup, which "
-            f"has the later payments. To have the old ledger all the same, add --founding {found.founding_id:x}"
+            f"has the later payments. To have the old ledger all the same, add --founding {found.bootstrap_id:x}"
         )
     return found
 
 
-def _check_reaches_end(history: History, url: str, *, is_standby: bool) -> None:
+def _check_reaches_end(history: BackupHistory, url: str, *, is_standby: bool) -> None:
     if history.cut_off and history.states:
         way_out = (
             f"Run `raftpay backup now --to {url}` at the first cluster, then this again"
@@ -193,13 +197,15 @@ def _check_reaches_end(history: History, url: str, *, is_standby: bool) -> None:
         raise Rejected(f"{history.cut_off}. Nothing was written. {way_out}")
 
 
-def _successor(history: History) -> str:
-    return "another cluster" + ("" if history.heir == DAMAGED_HEIR else f", with the bootstrap id {history.heir:x},")
+def _successor(history: BackupHistory) -> str:
+    return "another cluster" + (
+        "" if history.successor == DAMAGED_SUCCESSOR else f", with the bootstrap id {history.successor:x},"
+    )
 
 
-def _replacing(history: History) -> str:
+def _replacing(history: BackupHistory) -> str:
     """Which cluster a recovery ends."""
-    if history.heir:
+    if history.successor:
         return (
             f"Warning: {_successor(history)} has taken over this ledger. Stop all its nodes for good before you open "
             "this one, or there will be two ledgers. Keep the same target under [backup]: only there can "
@@ -207,7 +213,7 @@ def _replacing(history: History) -> str:
         )
     return (
         f"This is a recovery: the restored cluster replaces {history.cluster_id} (bootstrap id "
-        f"{history.founding_id:x}, last backup {moment(history.last_ns)}) for good. For a test, delete these "
+        f"{history.bootstrap_id:x}, last backup {format_time(history.last_ns)}) for good. For a test, delete these "
         "directories and use --copy."
     )
 
@@ -225,20 +231,20 @@ def _copy_advice(folder: Path | None) -> str:
 def _is_after(to_time: str | None, transfer: str | None) -> Callable[[Ledger], bool] | None:
     """Whether a ledger is past the wanted point; None if that is not to be searched for."""
     if to_time is not None:
-        time_ns = nanoseconds(to_time)
+        time_ns = parse_time_ns(to_time)
         return lambda ledger: ledger.time > time_ns
     return None if transfer is None else lambda ledger: ledger.lookup_transfers([transfer]) != [None]
 
 
-def described(books: Restored) -> Iterator[tuple[str, str]]:
-    yield "last log entry", f"{books.index:,}"
-    yield "ledger time", moment(books.time)
-    yield "accounts", f"{books.accounts:,}"
-    yield "transfers", f"{books.transfers:,}"
-    yield "holds that expire when it is opened", f"{len(books.due):,}"
-    if books.due:
-        more = f" and {len(books.due) - _DUE_SHOWN:,} more" if len(books.due) > _DUE_SHOWN else ""
-        yield "", ", ".join(books.due[:_DUE_SHOWN]) + more
+def restored_facts(restored: RestoreSummary) -> Iterator[tuple[str, str]]:
+    yield "last log entry", f"{restored.index:,}"
+    yield "ledger time", format_time(restored.time)
+    yield "accounts", f"{restored.accounts:,}"
+    yield "transfers", f"{restored.transfers:,}"
+    yield "holds that expire when it is opened", f"{len(restored.due):,}"
+    if restored.due:
+        more = f" and {len(restored.due) - _DUE_SHOWN:,} more" if len(restored.due) > _DUE_SHOWN else ""
+        yield "", ", ".join(restored.due[:_DUE_SHOWN]) + more
 
 
 def where_restored(config: ClusterConfig) -> str:
@@ -246,10 +252,10 @@ def where_restored(config: ClusterConfig) -> str:
     return f"Restored into {filled}. If a node runs on another host or from another folder, copy its directory there."
 
 
-def advice(books: Restored, *, is_restored: bool, is_rewound: bool = False) -> str:
+def advice(restored: RestoreSummary, *, is_restored: bool, is_rewound: bool = False) -> str:
     """is_rewound: the operator has chosen an earlier point."""
     # Entry times are 0 in a ledger that has never had an account.
-    after = f"after {moment(books.time)}" if books.time else "since the cluster began"
+    after = f"after {format_time(restored.time)}" if restored.time else "since the cluster began"
     missing = (
         f"Payments made {after} are left out. Do not send them all again, which would repeat what you are undoing: "
         "`raftpay reconcile --old URL --mistake ID --apply` brings back those that do not depend on the mistake."

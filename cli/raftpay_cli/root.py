@@ -20,10 +20,10 @@ import click
 import raftpay
 from raftpay import native
 from raftpay.errors import RaftpayError
-from raftpay_cli.command import Group, global_options
+from raftpay_cli.command import CliGroup, global_options
 from raftpay_cli.exits import MEANINGS, ExitCode, exit_code_of
-from raftpay_cli.settings import Settings
-from raftpay_cli.streams import printable, problem_with, reason, secure
+from raftpay_cli.settings import CliSettings
+from raftpay_cli.streams import error_text, printable, secure, write_error_of
 
 # The help line is written here because a module is imported only when its command is called, so that help is fast.
 SECTIONS: Final = {
@@ -84,7 +84,7 @@ COMMANDS: Final = {name: line for section in SECTIONS.values() for name, line in
 
 def run(arguments: Sequence[str] | None = None) -> int:
     """Run one command line. Returns its exit code; never raises."""
-    settings = Settings()
+    settings = CliSettings()
     has_failed = False
     try:
         code = int(root.main(args=arguments, prog_name="raftpay", standalone_mode=False, obj=settings) or 0)
@@ -92,17 +92,17 @@ def run(arguments: Sequence[str] | None = None) -> int:
     except (Exception, KeyboardInterrupt, SystemExit) as error:  # noqa: BLE001 - the end of the process
         has_failed = True
         code = _explain(error)
-    problem = problem_with(sys.stdout)
+    problem = write_error_of(sys.stdout)
     if (done := settings.done) is not None:
         if problem is not None:
-            complain(f"{done.what} Only the output was lost: {reason(problem)}", label="Done:")
+            print_error(f"{done.what} Only the output was lost: {error_text(problem)}", label="Done:")
         elif has_failed:
-            complain(f"{done.what} Only a later step failed", label="Done:")
+            print_error(f"{done.what} Only a later step failed", label="Done:")
         return done.code
     # A reader that has seen enough (`raftpay history … | head`) is not a problem.
     if problem is None or problem.errno == errno.EPIPE:
         return code
-    complain(f"the output could not be written: {reason(problem)}")
+    print_error(f"the output could not be written: {error_text(problem)}")
     return code or ExitCode.NOT_WRITTEN
 
 
@@ -113,25 +113,25 @@ def _explain(error: BaseException) -> ExitCode:
             error.show()
             return ExitCode.USAGE
         case RaftpayError():
-            complain(str(error))
+            print_error(str(error))
             return exit_code_of(error)
         case ModuleNotFoundError(name=str(name)) if not name.startswith("raftpay"):
-            complain(
+            print_error(
                 f"this command needs {name}, which is not installed. Install raftpay with its server extra: "
                 "pip install '.[server]' in a clone, or pip install 'PATH.whl[server]' for a wheel"
             )
             return ExitCode.USAGE
         case click.Abort() | KeyboardInterrupt():
-            complain("interrupted")
+            print_error("interrupted")
             return ExitCode.INTERRUPTED
     traceback.print_exception(error)
-    complain(
+    print_error(
         "this is a bug in raftpay; please report it. The command may have taken effect: check before you repeat it"
     )
     return ExitCode.OUTCOME_UNKNOWN
 
 
-def complain(message: str, *, label: str = "Error:") -> None:
+def print_error(message: str, *, label: str = "Error:") -> None:
     """Print a message on stderr, its label in red on a terminal."""
     shown = click.style(label, fg="red", bold=True) if _is_colourful() else label
     click.echo(f"{shown} " + printable(message, kept="\n"), err=True)
@@ -157,7 +157,7 @@ def main() -> NoReturn:
     sys.exit(code)
 
 
-class RootGroup(Group):
+class RootGroup(CliGroup):
     """Finds a command in the table and imports its module only when it is called."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:

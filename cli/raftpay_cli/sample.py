@@ -5,15 +5,15 @@ from pathlib import Path
 import click
 
 from raftpay.payments.sample import SampleOptions, write_sample
-from raftpay_cli.command import Command, pass_settings
+from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit
-from raftpay_cli.settings import Settings
+from raftpay_cli.settings import CliSettings
 
 _DEFAULT = SampleOptions()
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.argument("folder", type=click.Path(path_type=Path, file_okay=False), default=Path("sample"))
 @click.option("--accounts", type=int, default=_DEFAULT.accounts, show_default=True, help="How many accounts.")
 @click.option("--payments", type=int, default=_DEFAULT.payments, show_default=True, help="How many payments.")
@@ -21,7 +21,7 @@ _DEFAULT = SampleOptions()
 @click.option("--flawed", type=int, default=0, show_default=True, help="How many payments should be refused.")
 @click.option("--iso", is_flag=True, help="Write the payments as payments.xml, an ISO 20022 pain.001 message.")
 @pass_settings
-def sample(settings: Settings, folder: Path, accounts: int, payments: int, seed: int, flawed: int, iso: bool) -> int:
+def sample(settings: CliSettings, folder: Path, accounts: int, payments: int, seed: int, flawed: int, iso: bool) -> int:
     """Create FOLDER/accounts.csv and FOLDER/payments.csv: salaries, rents, card payments and refunds in four
     currencies.
 
@@ -31,7 +31,7 @@ def sample(settings: Settings, folder: Path, accounts: int, payments: int, seed:
     raftpay pay town/payments.csv --workers 2
     """
     written = write_sample(folder, SampleOptions(accounts, payments, seed, flawed, is_iso=iso))
-    settings.settle(f"The files are in {folder}.")
+    settings.mark_done(f"The files are in {folder}.")
     value = {"accounts": str(written.accounts), "payments": str(written.payments), "seed": seed}
     emit(
         value,

@@ -7,24 +7,24 @@ from rich.table import Table
 
 from raftpay.client import Client
 from raftpay.ledger import TransferFlag, TransferQuery, TransferRecord
-from raftpay_cli.amounts import show
-from raftpay_cli.command import Command, pass_settings
+from raftpay_cli.amounts import format_money
+from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.ledger import collect, open_client, record_value
-from raftpay_cli.metadata import TO_SEARCH, metadata_option, words_of
-from raftpay_cli.output import emit, say, second, table
-from raftpay_cli.periods import in_zone, period, period_options
-from raftpay_cli.settings import Settings
+from raftpay_cli.ledger import fetch_up_to, open_client, record_json
+from raftpay_cli.metadata import SEARCH_HELP, format_metadata, metadata_option
+from raftpay_cli.output import emit, format_time_s, say, table
+from raftpay_cli.periods import in_zone, parse_period, period_options
+from raftpay_cli.settings import CliSettings
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.option("--reference", metavar="TEXT", help="Only those with exactly this reference.")
-@metadata_option(TO_SEARCH)
+@metadata_option(SEARCH_HELP)
 @period_options
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
 @pass_settings
 def search(
-    settings: Settings,
+    settings: CliSettings,
     reference: str | None,
     metadata: dict[str, str],
     begin: str | None,
@@ -43,14 +43,14 @@ def search(
     """
     if not reference and not metadata:
         raise click.UsageError("expected --reference TEXT or --metadata KEY=VALUE")
-    asked = period(*in_zone(settings, zone, begin, end))
+    time_range = parse_period(*in_zone(settings, zone, begin, end))
     query = TransferQuery(
-        reference, time_from=asked.first, time_to=asked.last, newest_first=True, metadata=metadata or None
+        reference, time_from=time_range.first, time_to=time_range.last, newest_first=True, metadata=metadata or None
     )
     with open_client(settings, follows_switch=True) as client:
-        records, has_more = collect(client.iter_transfers, query, limit)
+        records, has_more = fetch_up_to(client.iter_transfers, query, limit)
         steps = [] if settings.is_json else _with_whole_holds(client, records)
-    value = {"transfers": [record_value(record) for record in records], "has_more": has_more}
+    value = {"transfers": [record_json(record) for record in records], "has_more": has_more}
     emit(value, is_json=settings.is_json, table=lambda: [steps_table(steps) if records else "No transfer matches."])
     if has_more:
         say(f"There are more than {limit}: narrow it down with --from, --to, or raise --limit.")
@@ -71,18 +71,18 @@ def steps_table(records: list[TransferRecord]) -> Table:
     for one in records:
         day = f"value date {one.value_date}" if one.value_date else ""
         forced = "forced" if one.flags & TransferFlag.FORCED else ""
-        details = "  ".join(filter(None, [_kind(one), forced, day, one.reference, words_of(one.metadata)]))
-        amount = "" if one.flags & TransferFlag.ADJUST else show(one.amount, one.currency)
-        shown.add_row(second(one.timestamp), one.id, one.debit_account, one.credit_account, amount, details)
+        details = "  ".join(filter(None, [_step_kind(one), forced, day, one.reference, format_metadata(one.metadata)]))
+        amount = "" if one.flags & TransferFlag.ADJUST else format_money(one.amount, one.currency)
+        shown.add_row(format_time_s(one.timestamp), one.id, one.debit_account, one.credit_account, amount, details)
     return shown
 
 
-def _kind(one: TransferRecord) -> str:
+def _step_kind(one: TransferRecord) -> str:
     if one.flags & TransferFlag.ADJUST:
-        return f"adjusts {one.hold_id} to {show(one.hold_total, one.currency)}"
+        return f"adjusts {one.hold_id} to {format_money(one.hold_total, one.currency)}"
     if one.target_id:
         kind = "reversal" if not one.hold_id else "post" if one.flags & TransferFlag.POST_PENDING else "void"
         return f"{kind} of {one.hold_id or one.target_id}"
     sums = {"captured": one.captured, "remaining": one.remaining}
-    parts = (f"{show(minor, one.currency)} {name}" for name, minor in sums.items() if minor)
+    parts = (f"{format_money(minor, one.currency)} {name}" for name, minor in sums.items() if minor)
     return ", ".join([one.pending_status, *parts]) if one.pending_status else ""

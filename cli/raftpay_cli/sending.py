@@ -10,10 +10,10 @@ import click
 import msgspec
 
 from raftpay.errors import BooksRestored, ConfigError, NotCommitted, OutcomeUnknown, Rejected
-from raftpay.payments.register import AFTER_LOSS, is_restored
+from raftpay.payments.register import DATA_LOSS_ADVICE, is_restored
 from raftpay_cli.output import say
-from raftpay_cli.settings import Settings
-from raftpay_cli.streams import problem_with, reason
+from raftpay_cli.settings import CliSettings
+from raftpay_cli.streams import error_text, write_error_of
 
 _Function = TypeVar("_Function", bound=Callable[..., object])
 
@@ -30,7 +30,7 @@ def id_option(noun: str) -> Callable[[_Function], _Function]:
     return click.option("--id", "given_id", callback=check, help=help_text)
 
 
-def _day(_: click.Context, __: click.Parameter, text: str | None) -> date | None:
+def _parse_day(_: click.Context, __: click.Parameter, text: str | None) -> date | None:
     try:
         return None if text is None else msgspec.convert(text, date)
     except ValueError as error:
@@ -38,13 +38,13 @@ def _day(_: click.Context, __: click.Parameter, text: str | None) -> date | None
 
 
 value_date_option = click.option(
-    "--value-date", metavar="DATE", callback=_day, help="The day on which it counts, if not today: 2026-01-31."
+    "--value-date", metavar="DATE", callback=_parse_day, help="The day on which it counts, if not today: 2026-01-31."
 )
 forced_option = click.option("--forced", is_flag=True, help="No limit or freeze declines it. Needs the right `force`.")
 
 
 @contextlib.contextmanager
-def doubted(given_id: str | None) -> Iterator[None]:
+def guard_given_id(given_id: str | None) -> Iterator[None]:
     """A given id may be from an earlier run, so getting no answer now does not mean that it did not happen."""
     try:
         yield
@@ -52,38 +52,38 @@ def doubted(given_id: str | None) -> Iterator[None]:
         if given_id is None:
             raise
         raise OutcomeUnknown(
-            f"{error}\nThis run sent nothing, but an earlier one may have. {_again(given_id)}"
+            f"{error}\nThis run sent nothing, but an earlier one may have. {_retry_advice(given_id)}"
         ) from error
 
 
 @contextlib.contextmanager
-def sending(settings: Settings, noun: str, event_id: str, *, is_given: bool) -> Iterator[None]:
+def guard_submission(settings: CliSettings, noun: str, event_id: str, *, is_given: bool) -> Iterator[None]:
     """Around the call that sends it. is_given: whether the user chose the id."""
     if not is_given:
         _announce(noun, event_id)
     try:
         yield
     except BooksRestored as error:
-        raise NotCommitted(f"{error.args[0]}. {AFTER_LOSS}. {_again(event_id)}") from error
+        raise NotCommitted(f"{error.args[0]}. {DATA_LOSS_ADVICE}. {_retry_advice(event_id)}") from error
     except OutcomeUnknown as error:
-        told = f"{error.args[0]}. {AFTER_LOSS}." if is_restored(error) else error
-        raise OutcomeUnknown(f"{told}\n{_again(event_id)}") from error
+        told = f"{error.args[0]}. {DATA_LOSS_ADVICE}." if is_restored(error) else error
+        raise OutcomeUnknown(f"{told}\n{_retry_advice(event_id)}") from error
     except KeyboardInterrupt:
         if settings.done is None:
-            say(f"It may have happened. {_again(event_id)}")
+            say(f"It may have happened. {_retry_advice(event_id)}")
         raise
 
 
 def _announce(noun: str, event_id: str) -> None:
     """Print a new id before anything is sent, so that the outcome can be found whatever happens to us."""
     say(f"Sending it with --id {event_id}")
-    if (problem := problem_with(sys.stderr)) is not None:
+    if (problem := write_error_of(sys.stderr)) is not None:
         raise ConfigError(
-            f"the new {noun}'s id could not be written to stderr ({reason(problem)}), and without it nobody could "
+            f"the new {noun}'s id could not be written to stderr ({error_text(problem)}), and without it nobody could "
             f"find out later what became of the {noun}. Nothing was sent: choose the id yourself with --id ID"
         )
 
 
-def _again(event_id: str) -> str:
+def _retry_advice(event_id: str) -> str:
     # Not `transfer show`: a transfer that it does not find can still arrive, and people who then pay again pay twice.
     return f"Run the same command again with --id {event_id}: it takes effect once, and you are told the outcome"

@@ -9,19 +9,19 @@ import click
 
 from raftpay.addresses import split_address
 from raftpay.gateway import server
-from raftpay.gateway.gateway import Options
+from raftpay.gateway.gateway import GatewayOptions
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.paths import check_prefix
 from raftpay.gateway.proxies import check_network
-from raftpay_cli.command import Command, lineage_option, pass_settings
+from raftpay_cli.command import CliCommand, lineage_option, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit
-from raftpay_cli.settings import Settings
+from raftpay_cli.settings import CliSettings
 
 _FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.option("--listen", default="127.0.0.1:7300", show_default=True, metavar="HOST:PORT", help="Where to serve.")
 @click.option(
     "--workers", type=click.IntRange(1, 256), default=1, show_default=True, help="Processes; one uses a core."
@@ -51,7 +51,7 @@ _FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
 @lineage_option
 @pass_settings
 def serve(
-    settings: Settings,
+    settings: CliSettings,
     *,
     listen: str,
     workers: int,
@@ -84,7 +84,7 @@ def serve(
     reload = partial(server.reload_tls, tls, tls_cert, tls_key) if tls and tls_cert and tls_key else None
     addresses = list(settings.named_addresses().values())
     limits = Limits(deadline_s=settings.deadline_s, idle_s_max=idle_timeout, wait_s_max=wait_max)
-    options = Options(addresses, server.nodes_ca_of(settings.certificate()), lineage, limits, prefix, proxies)
+    options = GatewayOptions(addresses, server.nodes_ca_of(settings.certificate()), lineage, limits, prefix, proxies)
     with server.listen(host, port, options, has_https=tls is not None) as listener:
         url = server.url_of(listener, has_https=tls is not None)
         emit({"url": url}, is_json=settings.is_json, table=lambda: [f"serving {url} (API: {url}/docs)"])

@@ -14,7 +14,7 @@ from raftpay_cli.exits import Done, ExitCode
 
 if TYPE_CHECKING:
     from raftpay.config import ClusterConfig
-    from raftpay.ops.members import ClusterView
+    from raftpay.ops.members import ClusterSurvey
 
 DEADLINE_DEFAULT_S: Final = 10.0
 DEADLINE_MAX_S: Final = 86_400.0
@@ -28,7 +28,7 @@ def _path_of_environment(name: str) -> Path | None:
 
 
 @dataclass(slots=True)
-class Settings:
+class CliSettings:
     """The global options of one command line.
 
     config: the cluster.toml given by option or environment, or None.
@@ -48,7 +48,7 @@ class Settings:
     is_local: bool = False
     done: Done | None = None
 
-    def settle(self, what: str, code: ExitCode = ExitCode.OK) -> ExitCode:
+    def mark_done(self, what: str, code: ExitCode = ExitCode.OK) -> ExitCode:
         """Call this as soon as something has certainly been changed, before anything is printed. Returns `code`.
 
         From then on the command exits with `code`, even if its output cannot be written, it is interrupted, or it fails
@@ -108,11 +108,11 @@ class Settings:
 
         return reachable_addresses(self.named_addresses(), cluster_id=self.cluster_id(), certificate=self.certificate())
 
-    def view(self, *, timeout_s: float) -> "ClusterView":
+    def view(self, *, timeout_s: float) -> "ClusterSurvey":
         """What all nodes of the cluster say of themselves and each other right now. Raises ConfigError."""
-        from raftpay.ops.members import view_cluster  # noqa: PLC0415 - as in `cluster`
+        from raftpay.ops.members import survey_cluster  # noqa: PLC0415 - as in `cluster`
 
-        return view_cluster(
+        return survey_cluster(
             self.named_addresses(),
             cluster_id=self.cluster_id(),
             timeout_s=min(timeout_s, self.deadline_s),

@@ -11,14 +11,14 @@ import msgspec
 from rich.table import Table
 from rich.text import Text
 
-from raftpay.sim.counts import Counts
+from raftpay.sim.counts import RunCounts
 from raftpay.sim.faults import IMPOSSIBLE, KINDS, ROLES
-from raftpay.sim.run import Outcome, Plan, check_kinds, shrink, simulate
-from raftpay.sim.search import Tally, cores, search, soak
-from raftpay_cli.command import Command, Duration, pass_settings
+from raftpay.sim.run import SimOutcome, SimPlan, check_kinds, shrink, simulate
+from raftpay.sim.search import SeedTally, cores, search, soak
+from raftpay_cli.command import CliCommand, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.output import emit, facts, say, table
-from raftpay_cli.settings import Settings
+from raftpay_cli.output import emit, key_value_table, say, table
+from raftpay_cli.settings import CliSettings
 
 # Beyond this the list would be too long.
 UNMET_NAMED_MAX = 12
@@ -42,7 +42,7 @@ def _kinds(_context: click.Context, _parameter: click.Parameter, value: str) -> 
         raise click.BadParameter(str(error)) from error
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.option("--seed", type=int, default=None, metavar="N", help="The seed, or the first one. [default: a fresh one]")
 @click.option(
     "--seeds", type=click.IntRange(min=1), default=1, metavar="COUNT", help="Run this many seeds. [default: 1]"
@@ -57,7 +57,7 @@ def _kinds(_context: click.Context, _parameter: click.Parameter, value: str) -> 
 @click.option("--trace", is_flag=True, help="Print every event of the run to stderr.")
 @pass_settings
 def sim(
-    settings: Settings,
+    settings: CliSettings,
     seed: int | None,
     seeds: int,
     seconds: float | None,
@@ -78,11 +78,11 @@ def sim(
     possible. Of many seeds, that is done for the first failure. docs/internals/testing.md says what is simulated.
     """
     first = int.from_bytes(os.urandom(5), "big") if seed is None else seed
-    like = Plan(first, int(nodes), requests, faults, only, spares=not no_spares)
+    like = SimPlan(first, int(nodes), requests, faults, only, spares=not no_spares)
     if seconds is not None:
-        tally = soak(like, seconds=seconds, jobs=jobs or cores(), told=say)
+        tally = soak(like, seconds=seconds, jobs=jobs or cores(), report=say)
     elif seeds > 1:
-        tally = search(iter(range(first, first + seeds)), like, told=_tell)
+        tally = search(iter(range(first, first + seeds)), like, report=_tell)
     else:
         outcome = simulate(like, _write_line if trace else None)
         _explain(outcome)
@@ -98,12 +98,12 @@ def _write_line(line: str) -> None:
     sys.stderr.write(line + "\n")
 
 
-def _tell(outcome: Outcome) -> None:
+def _tell(outcome: SimOutcome) -> None:
     if outcome.violation:
         say(f"FAILED {outcome.plan.command()}\n  {outcome.violation}: {outcome.what}")
 
 
-def _explain(outcome: Outcome) -> None:
+def _explain(outcome: SimOutcome) -> None:
     """Report on stderr what a failed run broke, with the shortest run that still breaks it."""
     if not outcome.violation:
         return
@@ -118,7 +118,7 @@ def _explain(outcome: Outcome) -> None:
     say(f"replay: {shortest.plan.command()}")
 
 
-def _value(outcome: Outcome) -> dict[str, Any]:  # Any: what json carries
+def _value(outcome: SimOutcome) -> dict[str, Any]:  # Any: what json carries
     return {
         "command": outcome.plan.command(),
         "violation": outcome.violation,
@@ -131,8 +131,8 @@ def _value(outcome: Outcome) -> dict[str, Any]:  # Any: what json carries
     }
 
 
-def _tables(outcome: Outcome) -> Iterator[Table | Text | str]:
-    yield facts(
+def _tables(outcome: SimOutcome) -> Iterator[Table | Text | str]:
+    yield key_value_table(
         [
             ("verdict", Text("ok", "green") if not outcome.violation else Text(outcome.violation, "bold red")),
             ("seed", str(outcome.plan.seed)),
@@ -145,7 +145,7 @@ def _tables(outcome: Outcome) -> Iterator[Table | Text | str]:
     )
 
 
-def _unmet(tally: Tally, kinds: tuple[str, ...]) -> list[str]:
+def _unmet(tally: SeedTally, kinds: tuple[str, ...]) -> list[str]:
     """The pairs of a fault and the role of the node it hits, "kill leader", that never occurred."""
     return [pair for pair in _pairs(kinds) if not tally.faults.get(pair)]
 
@@ -154,7 +154,7 @@ def _pairs(kinds: tuple[str, ...]) -> list[str]:
     return [f"{kind} {role}" for kind in kinds for role in ROLES if (kind, role) not in IMPOSSIBLE]
 
 
-def _tally_value(tally: Tally, kinds: tuple[str, ...]) -> dict[str, Any]:  # Any: what json carries
+def _tally_value(tally: SeedTally, kinds: tuple[str, ...]) -> dict[str, Any]:  # Any: what json carries
     return {
         "seeds": tally.seeds,
         "failed": tally.failed,
@@ -171,7 +171,7 @@ def _tally_value(tally: Tally, kinds: tuple[str, ...]) -> dict[str, Any]:  # Any
     }
 
 
-def _counted(counts: Counts) -> list[tuple[str, str]]:
+def _counted(counts: RunCounts) -> list[tuple[str, str]]:
     """The counts of one run or of many."""
     return [
         ("elections", f"{counts.elections:,}"),
@@ -195,9 +195,9 @@ def _counted(counts: Counts) -> list[tuple[str, str]]:
     ]
 
 
-def _tally_tables(tally: Tally, kinds: tuple[str, ...]) -> Iterator[Table | Text | str]:
+def _tally_tables(tally: SeedTally, kinds: tuple[str, ...]) -> Iterator[Table | Text | str]:
     answered, least = tally.counts.answered, tally.answered_min
-    yield facts(
+    yield key_value_table(
         [
             ("seeds", f"{tally.seeds:,}, {tally.seeds_per_minute:.0f} per minute and core"),
             ("failed", Text(str(tally.failed), "bold red" if tally.failed else "green")),

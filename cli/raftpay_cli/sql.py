@@ -10,22 +10,22 @@ from typing import Any, Final
 import click
 from rich.table import Table
 
-from raftpay.archive.sql.sql import Answer, ask
-from raftpay.client.live import doubt_of
+from raftpay.archive.sql.sql import SqlResult, run_sql
+from raftpay.client.live import staleness_warning
 from raftpay.errors import QueryError
 from raftpay.operations import NodeStatus
 from raftpay.ops.archives import KnownHistory, data_directory, known_history, sealed_history
 from raftpay.ops.probe import TIMEOUT_S
-from raftpay_cli.command import Command, pass_settings
+from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.output import emit, emit_csv, format_option, json_text, moment, say, table
-from raftpay_cli.settings import Settings
+from raftpay_cli.output import emit, emit_csv, format_option, format_time, json_text, say, table
+from raftpay_cli.settings import CliSettings
 
 # Laying out a table takes 20 KB and some milliseconds a row, on a machine where a node runs.
 _TABLE_ROWS_MAX: Final = 1_000
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.argument("query", metavar="QUERY")
 @click.option(
     "--node", metavar="NAME", help="The node whose files to read. [default: the leader, else the most recent]"
@@ -43,7 +43,7 @@ _TABLE_ROWS_MAX: Final = 1_000
 )
 @format_option
 @pass_settings
-def sql(settings: Settings, query: str, node: str | None, data: Path | None, sealed: bool, is_csv: bool) -> int:
+def sql(settings: CliSettings, query: str, node: str | None, data: Path | None, sealed: bool, is_csv: bool) -> int:
     """Query the history of a node in SQL (DuckDB's). Reads the node's files, whether or not it runs.
 
     The views are transfers, postings (each transfer once for each of its accounts), transactions, accounts (with
@@ -69,7 +69,7 @@ def sql(settings: Settings, query: str, node: str | None, data: Path | None, sea
         view = settings.view(timeout_s=TIMEOUT_S)
         data, leader = data_directory(view, settings.data_directories(), node), view.leader
     history = sealed_history(data) if sealed else known_history(data, None if leader is None else leader.commit_index)
-    answer = ask(data.resolve(), history.manifests, query, history.recent)
+    answer = run_sql(data.resolve(), history.manifests, query, history.recent)
     if is_csv:
         emit_csv(answer.columns, (map(_csv_value, row) for row in answer.rows))
     else:
@@ -81,7 +81,7 @@ def sql(settings: Settings, query: str, node: str | None, data: Path | None, sea
     return ExitCode.INCOMPLETE if doubt and not is_as_it_lies else ExitCode.OK
 
 
-def _show(answer: Answer, *, is_json: bool) -> None:
+def _show(answer: SqlResult, *, is_json: bool) -> None:
     rows = list(answer.rows if is_json else islice(answer.rows, _TABLE_ROWS_MAX + 1))
     if not is_json and len(rows) > _TABLE_ROWS_MAX:
         raise QueryError(
@@ -133,14 +133,14 @@ def _reach(data: Path, history: KnownHistory) -> str:
     if not cuts and not newer:
         return f"There are no transfers in {data} yet: the answer is for an empty history."
     sealed = f"{len(cuts)} segments, the first {cuts[-1].rows.last if cuts else 0:,} rows, and {newer:,} newer ones"
-    return f"Read from {data}: {sealed}, up to {moment(history.time)}."
+    return f"Read from {data}: {sealed}, up to {format_time(history.time)}."
 
 
 def _doubt(history: KnownHistory, leader: NodeStatus | None) -> str:
     """What may be wrong with the answer, "" for nothing. Someone who misses a payment here may make it again."""
     if leader is None:
         return "No leader was asked: the last transfers may not be committed, and later ones may be missing."
-    if why := doubt_of(leader):
+    if why := staleness_warning(leader):
         return why
     if history.last_index < leader.commit_index:
         return (

@@ -11,18 +11,18 @@ from raftpay.errors import NotCommitted, Rejected
 from raftpay.operations import EpochInfo, FollowingInfo, NodeStatus
 from raftpay.operations.recovery import SILENCE_S_DEFAULT, SILENCE_S_MAX, SILENCE_S_MIN
 from raftpay.ops.check import ANSWER_TIMEOUT_S
-from raftpay_cli.command import Duration, Group, pass_settings
+from raftpay_cli.command import CliGroup, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import open_client
-from raftpay_cli.output import duration, emit, facts, is_wanted, moment, say
+from raftpay_cli.output import emit, format_duration, format_time, is_confirmed, key_value_table, say
 from raftpay_cli.rejoin import rejoin
-from raftpay_cli.settings import Settings
+from raftpay_cli.settings import CliSettings
 
 # A lease has to run out, and there may be a last few seconds of log to apply.
 DEADLINE_S_MIN: Final = 60.0
 
 
-@click.group(cls=Group)
+@click.group(cls=CliGroup)
 def standby() -> None:
     """A second cluster that follows the first one by its backup, and can replace it."""
 
@@ -32,17 +32,17 @@ standby.add_command(rejoin)
 
 @standby.command("status")
 @pass_settings
-def show_status(settings: Settings) -> int:
+def show_status(settings: CliSettings) -> int:
     """Show how far the standby has followed. Exits with 3 if it is stalled."""
     found = _following(_leader(settings))
-    emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [facts(_facts(found))])
+    emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [key_value_table(_facts(found))])
     return ExitCode.NODE_FAILED if found.problem else ExitCode.OK
 
 
 @standby.command()
 @click.option("--yes", is_flag=True, help="Close the first cluster's ledger without asking.")
 @pass_settings
-def switch(settings: Settings, yes: bool) -> int:
+def switch(settings: CliSettings, yes: bool) -> int:
     """Let the standby replace the cluster that it follows, without losing anything.
 
     The first cluster closes its ledger for good, and the standby opens it once it has the last entry: writes stop for
@@ -54,7 +54,7 @@ def switch(settings: Settings, yes: bool) -> int:
 @standby.command()
 @click.option("--accept-loss", is_flag=True, help="Required: what was not backed up will be missing.")
 @pass_settings
-def promote(settings: Settings, accept_loss: bool) -> int:
+def promote(settings: CliSettings, accept_loss: bool) -> int:
     """Let the standby replace a cluster that is gone or cut off.
 
     The standby opens with everything that was backed up, and the first cluster is closed for good. If that one has
@@ -86,7 +86,7 @@ def promote(settings: Settings, accept_loss: bool) -> int:
     help="Let gateways write at once, before anybody has reconciled. Money of lost payments can then be spent again.",
 )
 @pass_settings
-def arm(settings: Settings, silence_s: float, admits: bool) -> int:
+def arm(settings: CliSettings, silence_s: float, admits: bool) -> int:
     """Let the standby promote itself, once, when the first cluster has gone silent.
 
     That closes the first cluster for good, and may lose the payments of its last lease. It needs `lease_s` there. Run
@@ -97,24 +97,24 @@ def arm(settings: Settings, silence_s: float, admits: bool) -> int:
 
 @standby.command()
 @pass_settings
-def disarm(settings: Settings) -> int:
+def disarm(settings: CliSettings) -> int:
     """Keep the standby from promoting itself, until it is armed again."""
     return _set_arming(settings, None, admits=False)
 
 
-def _set_arming(settings: Settings, silence_s: float | None, *, admits: bool) -> int:
+def _set_arming(settings: CliSettings, silence_s: float | None, *, admits: bool) -> int:
     _following(_leader(settings))
     with open_client(settings) as client:
         client.arm_standby(silence_s, admits=admits)
-    settings.settle(f"This standby is {'armed' if silence_s else 'disarmed'}.")
+    settings.mark_done(f"This standby is {'armed' if silence_s else 'disarmed'}.")
     found = _following(_leader(settings))
-    emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [facts(_facts(found))])
+    emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [key_value_table(_facts(found))])
     if silence_s:
         say("Run `raftpay maintenance` before you stop the first cluster, or this standby takes over.")
     return ExitCode.OK
 
 
-def _take_over(settings: Settings, *, accepts_loss: bool, is_decided: bool) -> int:
+def _take_over(settings: CliSettings, *, accepts_loss: bool, is_decided: bool) -> int:
     before = _leader(settings)
     if (
         before.epoch.is_open
@@ -128,28 +128,28 @@ def _take_over(settings: Settings, *, accepts_loss: bool, is_decided: bool) -> i
     is_recovered = accepts_loss and _is_recovered(settings, before)
     if not is_recovered:
         say(_consequence(before, accepts_loss=accepts_loss))
-    if not is_decided and not is_wanted("Go on?"):
+    if not is_decided and not is_confirmed("Go on?"):
         say("Nothing was changed.")
         return ExitCode.NOT_COMMITTED
     with open_client(settings) as client:
         client.take_over(accepts_loss=accepts_loss, deadline_s=max(settings.deadline_s, DEADLINE_S_MIN))
-        settings.settle("This cluster has taken over.")
+        settings.mark_done("This cluster has taken over.")
         # The leader's: other nodes may not know it yet.
         epoch = client.opening().epoch
-    emit(msgspec.to_builtins(epoch), is_json=settings.is_json, table=lambda: [facts(_opened(epoch))])
+    emit(msgspec.to_builtins(epoch), is_json=settings.is_json, table=lambda: [key_value_table(_opened(epoch))])
     if epoch.lineage == before.epoch.lineage:
         say("This cluster has taken over, and nothing is missing. Give all programs the addresses of its nodes.")
         say("To make the other site its standby, run `raftpay standby rejoin` with that site's file.")
     else:
         say(
-            f"This cluster has taken over. Payments made after {moment(epoch.time)} may be missing, and nothing older. "
+            f"This cluster has taken over. Payments made after {format_time(epoch.time)} may be missing, and nothing older. "
             "If disks of the other cluster can be read, `raftpay reconcile --old DIR --apply` brings them back. "
             "Gateways refuse writes until `raftpay admit`."
         )
     return ExitCode.OK
 
 
-def _is_recovered(settings: Settings, leader: NodeStatus) -> bool:
+def _is_recovered(settings: CliSettings, leader: NodeStatus) -> bool:
     """Whether `raftpay recover` has filled the nodes of a standby's file. They follow nobody, but may be promoted."""
     epoch = leader.epoch
     is_unopened = not (epoch.is_open or epoch.is_copy or epoch.is_ended)
@@ -159,7 +159,7 @@ def _is_recovered(settings: Settings, leader: NodeStatus) -> bool:
 def _consequence(leader: NodeStatus, *, accepts_loss: bool) -> str:
     """Names the cluster that is ended."""
     following = _following(leader)
-    last = f", last {duration(max(0, time.time() - following.time / 1e9))} ago" if following.time else ""
+    last = f", last {format_duration(max(0, time.time() - following.time / 1e9))} ago" if following.time else ""
     told = (
         f"This closes another cluster for good: {leader.cluster_id}, bootstrap id {leader.epoch.origin_id:x}, backed "
         f"up to {following.source}{last}."
@@ -171,10 +171,10 @@ def _consequence(leader: NodeStatus, *, accepts_loss: bool) -> str:
 
 def _opened(epoch: EpochInfo) -> Iterator[tuple[str, str]]:
     yield "epoch", f"{epoch.number}"
-    yield "ledger time", moment(epoch.time)
+    yield "ledger time", format_time(epoch.time)
 
 
-def _leader(settings: Settings) -> NodeStatus:
+def _leader(settings: CliSettings) -> NodeStatus:
     """Waits until the deadline for nodes that are starting or electing."""
     end_s = time.monotonic() + settings.deadline_s
     while (leader := settings.view(timeout_s=ANSWER_TIMEOUT_S).leader) is None:
@@ -203,7 +203,7 @@ def _facts(found: FollowingInfo) -> Iterator[tuple[str, str]]:
     yield "follows", found.source
     yield "last log entry", f"{found.index:,}"
     if found.time:
-        yield "backed up at", f"{moment(found.time)}, {duration(time.time() - found.time / 1e9)} ago"
+        yield "backed up at", f"{format_time(found.time)}, {format_duration(time.time() - found.time / 1e9)} ago"
     yield "problem", found.problem or "none"
     if (arming := found.arming) is None:
         yield "self-promotion", "not armed"

@@ -13,30 +13,30 @@ from typing import Any, Final
 import click
 import msgspec
 
-from raftpay.app.finality import Finality, of_statement
+from raftpay.app.finality import Finality, statement_finality
 from raftpay.app.periods import Period
-from raftpay.app.statement import Line, Statement
+from raftpay.app.statement import Statement, StatementLine
 from raftpay.ledger.records import BalanceRecord
 from raftpay.ledger.types import TIME_MAX
 from raftpay.payments.iso20022 import camt
 from raftpay.payments.iso20022.camt import camt_entries, camt_head
 from raftpay.payments.report_csv import line_cells, line_columns, pairs_text
-from raftpay_cli.amounts import decimals, figure
-from raftpay_cli.command import Command, pass_settings
+from raftpay_cli.amounts import decimals, format_amount
+from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.ledger import not_found, open_client, record_value
-from raftpay_cli.output import emit_csv, json_text, say, second
-from raftpay_cli.periods import as_options, by_option, in_zone, period, period_options, printed_notice
-from raftpay_cli.root import complain
-from raftpay_cli.settings import Settings
-from raftpay_cli.streams import printable, problem_with
+from raftpay_cli.ledger import open_client, record_json, report_not_found
+from raftpay_cli.output import emit_csv, format_time_s, json_text, say
+from raftpay_cli.periods import as_usage_errors, by_option, in_zone, parse_period, period_options, printed_notice
+from raftpay_cli.root import print_error
+from raftpay_cli.settings import CliSettings
+from raftpay_cli.streams import printable, write_error_of
 
 # Widths of the text columns; longer words push what follows to the right.
 _NUMBER: Final = 15
 _TIME, _ID, _ACCOUNT, _KIND, _CODE = 19, 36, 20, 8, 5
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.argument("account_id", metavar="ACCOUNT")
 @period_options
 @by_option
@@ -50,7 +50,7 @@ _TIME, _ID, _ACCOUNT, _KIND, _CODE = 19, 36, 20, 8, 5
 )
 @pass_settings
 def statement(
-    settings: Settings, account_id: str, begin: str | None, end: str | None, *, zone: str, by: str, form: str
+    settings: CliSettings, account_id: str, begin: str | None, end: str | None, *, zone: str, by: str, form: str
 ) -> int:
     """Print a statement of ACCOUNT: opening balance, each transfer that moved money, totals, closing balance.
 
@@ -64,35 +64,35 @@ def statement(
     """
     if settings.is_json and form != "text":
         raise click.UsageError(f"--json and --format {form} cannot be combined")
-    asked = period(begin, end) if by == "value" else period(*in_zone(settings, zone, begin, end))
+    time_range = parse_period(begin, end) if by == "value" else parse_period(*in_zone(settings, zone, begin, end))
     with open_client(settings) as client:
         account = client.lookup_accounts([account_id])[0]
         if account is None:
-            return not_found("account", account_id, settings)
+            return report_not_found("account", account_id, settings)
         lock, now_ns = client.period(), 0
         if by == "value":
-            with as_options():
-                asked = Period.by_value(begin, end, lock.offset_minutes)
+            with as_usage_errors():
+                time_range = Period.by_value(begin, end, lock.offset_minutes)
         elif form == "camt.053":
-            asked = replace(asked, offset_minutes=lock.offset_minutes)
+            time_range = replace(time_range, offset_minutes=lock.offset_minutes)
         if form == "camt.053":
             # Read before the balances, so that the statement claims to cover no later time than it does.
             now_ns = client.clock().time
-        found, finality = Statement(client, account, asked), of_statement(lock, asked)
+        found, finality = Statement(client, account, time_range), statement_finality(lock, time_range)
         if settings.is_json:
-            _write_json(found, asked, finality)
+            _write_json(found, time_range, finality)
         elif form == "text":
-            _write_text(found, asked)
+            _write_text(found, time_range)
         elif form == "csv":
             places = decimals(account.currency)
             emit_csv(
-                line_columns(asked),
-                (line_cells(line, asked, places) for lines in _wanted_pages(found) for line in lines),
+                line_columns(time_range),
+                (line_cells(line, time_range, places) for lines in _wanted_pages(found) for line in lines),
             )
         else:
             _write_camt(found, now_ns)
-    if problem_with(sys.stdout) is None and (complaint := _complaint(found)):
-        complain(complaint)
+    if write_error_of(sys.stdout) is None and (complaint := _complaint(found)):
+        print_error(complaint)
         return ExitCode.REFUSED
     if not settings.is_json and (notice := printed_notice(lock, finality)):
         if form == "text":
@@ -117,9 +117,9 @@ def _complaint(found: Statement) -> str:
 # ---- files
 
 
-def _wanted_pages(found: Statement) -> Iterator[list[Line]]:
+def _wanted_pages(found: Statement) -> Iterator[list[StatementLine]]:
     """Ends early if nobody reads them."""
-    return takewhile(lambda _: problem_with(sys.stdout) is None, found.pages())
+    return takewhile(lambda _: write_error_of(sys.stdout) is None, found.pages())
 
 
 def _write_camt(found: Statement, now_ns: int) -> None:
@@ -135,14 +135,14 @@ def _write_camt(found: Statement, now_ns: int) -> None:
 # ---- JSON
 
 
-def _write_json(found: Statement, asked: Period, finality: Finality) -> None:
+def _write_json(found: Statement, time_range: Period, finality: Finality) -> None:
     """One document, with one line of text per statement line."""
     account = found.account
-    head = {"account": account.id, "currency": account.currency, "from": asked.first, "to": _end(asked)}
+    head = {"account": account.id, "currency": account.currency, "from": time_range.first, "to": _end(time_range)}
     _write(json_text({**head, "opening": _balances(found.opening)})[:-1] + ', "lines": [')
     separator = "\n"
     for lines in _wanted_pages(found):
-        _write(separator + ",\n".join(json_text(_line_value(line, asked)) for line in lines))
+        _write(separator + ",\n".join(json_text(_line_value(line, time_range)) for line in lines))
         separator = ",\n"
     tail = {
         "line_count": found.line_count,
@@ -155,18 +155,18 @@ def _write_json(found: Statement, asked: Period, finality: Finality) -> None:
     _write("\n], " + json_text(tail)[1:] + "\n")
 
 
-def _end(asked: Period) -> int:
-    return 0 if asked.last == TIME_MAX else asked.last + 1
+def _end(time_range: Period) -> int:
+    return 0 if time_range.last == TIME_MAX else time_range.last + 1
 
 
 # Any: whatever JSON can represent.
-def _line_value(line: Line, asked: Period) -> dict[str, Any]:
+def _line_value(line: StatementLine, time_range: Period) -> dict[str, Any]:
     return {
         "direction": "debit" if line.is_debit else "credit",
         "counterparty": line.counterparty,
         "balance": line.balance,
-        "transfer": record_value(line.transfer),
-        "value_date": asked.value_date(line.transfer),
+        "transfer": record_json(line.transfer),
+        "value_date": time_range.value_date(line.transfer),
     }
 
 
@@ -177,37 +177,37 @@ def _balances(record: BalanceRecord) -> dict[str, Any]:
 # ---- text
 
 
-def _write_text(found: Statement, asked: Period) -> None:
+def _write_text(found: Statement, time_range: Period) -> None:
     account, currency = found.account, found.account.currency
-    begin = second(asked.first) if asked.first else "its opening"
-    if _end(asked):
-        end = f"before {second(asked.last + 1)}"
-    elif found.closing.timestamp < asked.first:
-        end = f"now, last changed {second(found.closing.timestamp)}"
+    begin = format_time_s(time_range.first) if time_range.first else "its opening"
+    if _end(time_range):
+        end = f"before {format_time_s(time_range.last + 1)}"
+    elif found.closing.timestamp < time_range.first:
+        end = f"now, last changed {format_time_s(found.closing.timestamp)}"
     else:
-        end = f"its last change, {second(found.closing.timestamp)}"
+        end = f"its last change, {format_time_s(found.closing.timestamp)}"
     span, when = f"from {begin} to {end}, UTC", "time (UTC)"
-    if asked.days:
-        span = f"by value date, from {asked.days[0] or 'the first'} through {asked.days[1] or 'today'}"
+    if time_range.days:
+        span = f"by value date, from {time_range.days[0] or 'the first'} through {time_range.days[1] or 'today'}"
         when = "value date"
     _write(f"Statement of {account.id}, {currency}, {span}\n\n")
     _write(_row(when, ("out", "in", "balance"), _words("transfer", "with", "kind", "code", "reference")))
-    _write(_row("", ("", "", figure(found.opening.balance, currency)), "opening balance"))
+    _write(_row("", ("", "", format_amount(found.opening.balance, currency)), "opening balance"))
     for lines in _wanted_pages(found):
-        _write("".join(_line_text(line, asked) for line in lines))
-    totals = (figure(found.debits, currency), figure(found.credits, currency))
-    _write(_row("", (*totals, figure(found.closing.balance, currency)), "totals, closing balance"))
+        _write("".join(_line_text(line, time_range) for line in lines))
+    totals = (format_amount(found.debits, currency), format_amount(found.credits, currency))
+    _write(_row("", (*totals, format_amount(found.closing.balance, currency)), "totals, closing balance"))
     _write(f"\n{found.line_count} {'line' if found.line_count == 1 else 'lines'}.{_reserved(found, currency)}\n")
 
 
-def _line_text(line: Line, asked: Period) -> str:
+def _line_text(line: StatementLine, time_range: Period) -> str:
     transfer, currency = line.transfer, line.transfer.currency
-    amount = figure(transfer.amount, currency)
-    numbers = (amount if line.is_debit else "", "" if line.is_debit else amount, figure(line.balance, currency))
+    amount = format_amount(transfer.amount, currency)
+    numbers = (amount if line.is_debit else "", "" if line.is_debit else amount, format_amount(line.balance, currency))
     kind, code = line.kind, str(transfer.code)
-    when, other = second(transfer.timestamp), f"(value date {transfer.value_date})"
-    if asked.days:
-        when, other = str(asked.value_date(transfer)), f"(booked {when} UTC)"
+    when, other = format_time_s(transfer.timestamp), f"(value date {transfer.value_date})"
+    if time_range.days:
+        when, other = str(time_range.value_date(transfer)), f"(booked {when} UTC)"
     text = "  ".join(
         filter(None, (transfer.reference, pairs_text(transfer.metadata), other if transfer.value_date else ""))
     )
@@ -230,7 +230,7 @@ def _reserved(found: Statement, currency: str) -> str:
     closing = found.closing
     if not closing.debits_pending and not closing.credits_pending:
         return ""
-    out, in_ = (figure(amount, currency) for amount in (closing.debits_pending, closing.credits_pending))
+    out, in_ = (format_amount(amount, currency) for amount in (closing.debits_pending, closing.credits_pending))
     return f" Pending at the end: {out} out, {in_} in."
 
 

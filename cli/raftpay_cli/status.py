@@ -13,20 +13,20 @@ from rich.table import Table
 from rich.text import Text
 
 from raftpay.client import NodeStatus
-from raftpay.drills.history import FOLDER_NAME, PastDrill, history
+from raftpay.drills.history import FOLDER_NAME, PastDrill, read_drill_history
 from raftpay.errors import ConfigError
 from raftpay.health import backup_problem
 from raftpay.health.conditions import CONDITIONS
 from raftpay.health.findings import Finding
-from raftpay.health.judge import judge
-from raftpay.health.observed import Observed
+from raftpay.health.judge import diagnose_cluster
+from raftpay.health.observed import ObservedNode
 from raftpay.ops.doctor import observe
-from raftpay.ops.members import ClusterView, SeenNode
-from raftpay_cli.command import Command, pass_settings
+from raftpay.ops.members import ClusterSurvey, SurveyedNode
+from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.output import console, duration, emit, moment, table, word
-from raftpay_cli.settings import Settings
-from raftpay_cli.streams import problem_with
+from raftpay_cli.output import console, emit, format_duration, format_time, styled_word, table
+from raftpay_cli.settings import CliSettings
+from raftpay_cli.streams import write_error_of
 
 WATCH_INTERVAL_S: Final = 1.0
 ANSWER_TIMEOUT_S: Final = 1.5
@@ -34,10 +34,10 @@ ANSWER_TIMEOUT_S: Final = 1.5
 DRILL_WARNING_S: Final = 365 * 86_400
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
 @pass_settings
-def status(settings: Settings, watch: bool) -> int:
+def status(settings: CliSettings, watch: bool) -> int:
     """Show every node: role, term, committed and applied index, lag, up or down.
 
     The members are those named by the nodes, whatever the cluster file says. Exits with 3 if there is no leader, an
@@ -58,17 +58,17 @@ def status(settings: Settings, watch: bool) -> int:
     return max((CONDITIONS[name].exit_code for name in names), default=ExitCode.OK)
 
 
-def _findings(nodes: list[Observed]) -> list[Finding]:
+def _findings(nodes: list[ObservedNode]) -> list[Finding]:
     """This is a picture of the moment: a node that is down is a finding, however briefly."""
-    return judge(nodes, time.time(), patience_s=0).findings
+    return diagnose_cluster(nodes, time.time(), grace_s=0).findings
 
 
-def _watch(settings: Settings) -> None:
+def _watch(settings: CliSettings) -> None:
     screen = console()
-    nodes: list[Observed] = []
+    nodes: list[ObservedNode] = []
     with screen.screen():
         try:
-            while problem_with(sys.stdout) is None:
+            while write_error_of(sys.stdout) is None:
                 view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
                 nodes = observe(view, settings.certificate(), nodes)
                 parts = tables(settings, view, _findings(nodes))
@@ -79,7 +79,7 @@ def _watch(settings: Settings) -> None:
             return
 
 
-def _value(settings: Settings, view: ClusterView) -> dict[str, Any]:  # Any: what json carries
+def _value(settings: CliSettings, view: ClusterSurvey) -> dict[str, Any]:  # Any: what json carries
     nodes, offsets, last = [], _clock_offsets(view), None
     for node in view.nodes:
         place = {"address": node.address, "is_member": node.is_member}
@@ -100,26 +100,28 @@ def _value(settings: Settings, view: ClusterView) -> dict[str, Any]:  # Any: wha
     }
 
 
-def _lag(status: NodeStatus, view: ClusterView) -> int:
+def _lag(status: NodeStatus, view: ClusterSurvey) -> int:
     """How many entries, known to be committed anywhere, this node has not applied."""
     committed = max(node.status.commit_index for node in view.nodes if node.status is not None)
     # Nodes answer one after another, so one may have applied entries that an earlier one did not know yet.
     return max(0, committed - status.applied_index)
 
 
-def tables(settings: Settings, view: ClusterView, findings: list[Finding]) -> Iterator[Table | Text]:
+def tables(settings: CliSettings, view: ClusterSurvey, findings: list[Finding]) -> Iterator[Table | Text]:
     yield _headline(settings, view)
     # More does not fit into 80 columns; the JSON has the rest.
     numbers = ["term", "commit", "applied", "lag", "transfers", "uptime"]
     shown = table("node", "address", "role", *numbers, right=numbers, whole=["node", "address", "role"])
     for node in view.nodes:
         if node.status is None:
-            shown.add_row(node.name, node.address, word("down" if node.is_down else "unknown"))
+            shown.add_row(node.name, node.address, styled_word("down" if node.is_down else "unknown"))
             continue
         found = node.status
         counts = [found.term, found.commit_index, found.applied_index, _lag(found, view), found.transfers]
         numbers = [f"{count:,}" for count in counts]
-        shown.add_row(node.name, node.address, word(_role(node, found)), *numbers, duration(found.uptime_s))
+        shown.add_row(
+            node.name, node.address, styled_word(_role(node, found)), *numbers, format_duration(found.uptime_s)
+        )
     yield shown
     yield from _remarks(settings, view)
     for finding in findings:
@@ -128,22 +130,22 @@ def tables(settings: Settings, view: ClusterView, findings: list[Finding]) -> It
         yield Text(f"  {finding.evidence} {finding.advice}")
 
 
-def _role(node: SeenNode, found: NodeStatus) -> str:
+def _role(node: SurveyedNode, found: NodeStatus) -> str:
     if not node.is_member:
         return "no member"
     return found.role if found.is_voter else "spare" if found.is_spare else "learner"
 
 
-def _remarks(settings: Settings, view: ClusterView) -> Iterator[Text]:
+def _remarks(settings: CliSettings, view: ClusterSurvey) -> Iterator[Text]:
     """What is worth knowing, and no finding."""
     if view.leader is not None and (following := view.leader.following) is not None and not following.problem:
-        age = f", {duration(time.time() - following.time / 1e9)} behind" if following.time else ""
+        age = f", {format_duration(time.time() - following.time / 1e9)} behind" if following.time else ""
         yield Text(f"This standby follows {following.source}{age}. It takes no payments")
         if (arming := following.arming) is not None:
             plan = "is promoting itself" if arming.state == "promoting" else "is armed to promote itself"
             yield Text(f"It {plan}" + (f", but {arming.held_back}" if arming.held_back else ""))
     if view.leader is not None and view.leader.epoch.is_copy and not view.leader.epoch.is_open:
-        yield Text(f"This copy is as of {moment(view.leader.epoch.time)}. It takes payments after `raftpay open`")
+        yield Text(f"This copy is as of {format_time(view.leader.epoch.time)}. It takes payments after `raftpay open`")
     for node in view.nodes:
         if node.status is not None and node.status.waits_for:
             yield Text(f"{node.name} waits: {node.status.waits_for}", style="yellow")
@@ -160,7 +162,7 @@ def _remarks(settings: Settings, view: ClusterView) -> Iterator[Text]:
     if holders and not (view.leader and view.leader.upgrade_held_by):
         yield Text(f"The upgrade is held by {', '.join(holders)}", style="yellow")
     if view.leader and view.leader.shipping and (verified_ns := view.leader.shipping.verified_ns) is not None:
-        when = f"{duration(max(0, time.time() - verified_ns / 1e9))} ago" if verified_ns else "never"
+        when = f"{format_duration(max(0, time.time() - verified_ns / 1e9))} ago" if verified_ns else "never"
         yield Text(f"Last good `raftpay backup verify`: {when}", style="dim")
     yield from _old_drill(settings, view)
     if view.members is None or settings.given_addresses:
@@ -174,7 +176,7 @@ def _remarks(settings: Settings, view: ClusterView) -> Iterator[Text]:
         yield Text(f"In {settings.config_path()}, but not a member: {', '.join(sorted(gone))}", style="dim")
 
 
-def _last_restore(settings: Settings, view: ClusterView) -> PastDrill | None:
+def _last_restore(settings: CliSettings, view: ClusterSurvey) -> PastDrill | None:
     """The last good drill that restored the backup of this cluster, of those whose reports are beside the cluster.toml.
 
     Raises ConfigError if a report cannot be read.
@@ -184,13 +186,13 @@ def _last_restore(settings: Settings, view: ClusterView) -> PastDrill | None:
     clusters = {node.status.cluster_id for node in view.nodes if node.status is not None}
     found = [
         one
-        for one in history(settings.config_path().parent / FOLDER_NAME).values()
+        for one in read_drill_history(settings.config_path().parent / FOLDER_NAME).values()
         if one.drill == "restore" and one.is_live and one.is_good and one.cluster_id in clusters
     ]
     return found[-1] if found else None
 
 
-def _old_drill(settings: Settings, view: ClusterView) -> Iterator[Text]:
+def _old_drill(settings: CliSettings, view: ClusterSurvey) -> Iterator[Text]:
     try:
         last = _last_restore(settings, view)
     except ConfigError as error:
@@ -198,7 +200,7 @@ def _old_drill(settings: Settings, view: ClusterView) -> Iterator[Text]:
         return
     if last is not None:
         age_s = time.time() - datetime.datetime.fromisoformat(last.began_at).timestamp()
-        told = f"The backup was last restored in a drill {duration(age_s)} ago"
+        told = f"The backup was last restored in a drill {format_duration(age_s)} ago"
         yield Text(told, style="yellow" if age_s > DRILL_WARNING_S else "dim")
     elif not settings.given_addresses and any(node.status and node.status.shipping for node in view.nodes):
         told = (
@@ -208,7 +210,7 @@ def _old_drill(settings: Settings, view: ClusterView) -> Iterator[Text]:
         yield Text(told, style="yellow")
 
 
-def _clock_offsets(view: ClusterView) -> dict[str, float]:
+def _clock_offsets(view: ClusterSurvey) -> dict[str, float]:
     """How far the nodes' clocks are ahead of the cluster's time, in seconds, according to the leader."""
     found = {node.name: node.status.clock_offset_s for node in view.nodes if node.status is not None}
     if view.leader is not None:
@@ -216,7 +218,7 @@ def _clock_offsets(view: ClusterView) -> dict[str, float]:
     return {name: offset_s for name, offset_s in found.items() if offset_s is not None}
 
 
-def _headline(settings: Settings, view: ClusterView) -> Text:
+def _headline(settings: CliSettings, view: ClusterSurvey) -> Text:
     members = [node for node in view.nodes if node.is_member]
     up = [node.status for node in members if node.status is not None]
     clusters = sorted({status.cluster_id for status in up})

@@ -22,7 +22,7 @@ _STDOUT: Final = 1
 _STDERR: Final = 2
 # Control and format characters and line separators: they move the cursor, change the writing direction or are
 # invisible.
-_UNSEEN: Final = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
+_ESCAPED_CATEGORIES: Final = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
 # Format characters that are part of words in some languages.
 _JOINERS: Final = frozenset("\u200c\u200d")
 
@@ -61,17 +61,17 @@ def secure() -> None:
     while (number := os.open(os.devnull, os.O_RDONLY)) <= _STDERR:
         os.set_inheritable(number, True)
     os.close(number)
-    sys.stdout, sys.stderr = _opened(_STDOUT, sys.stdout), _opened(_STDERR, sys.stderr)
+    sys.stdout, sys.stderr = _open_stream(_STDOUT, sys.stdout), _open_stream(_STDERR, sys.stderr)
 
 
-def _opened(number: int, replaced: TextIO | None) -> io.TextIOWrapper:
+def _open_stream(number: int, replaced: TextIO | None) -> io.TextIOWrapper:
     encoding = getattr(replaced, "encoding", None) or "utf-8"
     buffer = io.BufferedWriter(_Stream(number))
     is_prompt = number == _STDERR or os.isatty(number)
     return io.TextIOWrapper(buffer, encoding, errors="backslashreplace", line_buffering=is_prompt)
 
 
-def problem_with(stream: TextIO) -> OSError | None:
+def write_error_of(stream: TextIO) -> OSError | None:
     """Why something written to stdout or stderr so far was lost, or None."""
     stream.flush()
     raw = getattr(getattr(stream, "buffer", None), "raw", None)
@@ -85,8 +85,8 @@ def _stdout_file() -> _Stream | None:
 
 
 def sync_stdout() -> None:
-    """Make what was printed to a file durable. `problem_with` tells of a failure."""
-    if (file := _stdout_file()) is not None and problem_with(sys.stdout) is None:
+    """Make what was printed to a file durable. `write_error_of` tells of a failure."""
+    if (file := _stdout_file()) is not None and write_error_of(sys.stdout) is None:
         try:
             os.fsync(_STDOUT)
         except OSError as error:
@@ -112,7 +112,7 @@ def end_last_line(start: bytes) -> None:
             os.lseek(_STDOUT, whole, os.SEEK_SET)
 
 
-def reason(problem: OSError) -> str:
+def error_text(problem: OSError) -> str:
     """In words: "No space left on device"."""
     return "it is closed" if problem.errno == errno.EBADF else str(problem.strerror)
 
@@ -125,6 +125,6 @@ def printable(text: str, *, kept: str = "") -> str:
     if text.isprintable():
         return text
     return "".join(
-        ascii(c)[1:-1] if unicodedata.category(c) in _UNSEEN and c not in kept and c not in _JOINERS else c
+        ascii(c)[1:-1] if unicodedata.category(c) in _ESCAPED_CATEGORIES and c not in kept and c not in _JOINERS else c
         for c in text
     )

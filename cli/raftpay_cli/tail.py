@@ -14,22 +14,22 @@ from raftpay.client.cursor_file import save_cursor, saved_cursor
 from raftpay.errors import CursorLost, NotCommitted
 from raftpay.ledger import Change, ChangePage, Loss, TransferFlag, TransferRecord
 from raftpay.ledger.cursors import lineage_of, try_position
-from raftpay_cli.amounts import show
-from raftpay_cli.command import Command, pass_settings
+from raftpay_cli.amounts import format_money
+from raftpay_cli.command import CliCommand, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.ledger import open_client, record_value
-from raftpay_cli.metadata import words_of
-from raftpay_cli.output import json_text, moment, say
-from raftpay_cli.periods import nanoseconds
-from raftpay_cli.settings import Settings
-from raftpay_cli.streams import end_last_line, printable, problem_with, sync_stdout
+from raftpay_cli.ledger import open_client, record_json
+from raftpay_cli.metadata import format_metadata
+from raftpay_cli.output import format_time, json_text, say
+from raftpay_cli.periods import parse_time_ns
+from raftpay_cli.settings import CliSettings
+from raftpay_cli.streams import end_last_line, printable, sync_stdout, write_error_of
 
 _WAIT_S: Final = 60.0
 _REWOUND: Final = "ledger.rewound"
 _LINE_START: Final = b'{"sequence"'
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.option(
     "--after",
     metavar="CURSOR|start|end",
@@ -51,7 +51,7 @@ _LINE_START: Final = b'{"sequence"'
 )
 @pass_settings
 def tail(
-    settings: Settings,
+    settings: CliSettings,
     after: str | None,
     begin: str | None,
     cursor_file: Path | None,
@@ -73,7 +73,7 @@ def tail(
     """
     if after is not None and begin is not None:
         raise click.UsageError("--after and --from cannot be combined")
-    after = after if begin is None else f"@{nanoseconds(begin)}"
+    after = after if begin is None else f"@{parse_time_ns(begin)}"
     cursor = (cursor_file and saved_cursor(cursor_file)) or (
         ("start" if no_follow else "end") if after is None else after
     )
@@ -89,7 +89,7 @@ def tail(
                 sys.stdout.write("".join(f"{line}\n" for line in lines))
                 if cursor_file is not None and page.cursor != cursor:
                     sync_stdout()
-                if problem_with(sys.stdout) is not None:
+                if write_error_of(sys.stdout) is not None:
                     break
                 if cursor_file is not None and page.cursor != cursor:
                     save_cursor(cursor_file, page.cursor)
@@ -126,7 +126,7 @@ def _rewound(loss: Loss, *, is_json: bool) -> str:
         cursor = loss.rewind_to.replace(lineage_of(loss.rewind_to), loss.lineage, 1)
         event = Change(loss.sequence, cursor, _REWOUND, loss.time)
         return json_text(_value(event) | {"rewind_to": loss.rewind_to})
-    return f"{moment(loss.time)}  {loss.sequence}  {_REWOUND:20}  the events above with a greater number were lost"
+    return f"{format_time(loss.time)}  {loss.sequence}  {_REWOUND:20}  the events above with a greater number were lost"
 
 
 def _pages(read: Callable[..., ChangePage], after: str, *, follow: bool) -> Iterator[ChangePage]:
@@ -153,37 +153,37 @@ def _value(change: Change) -> dict[str, Any]:  # Any: what json carries
     records = {"transfer": change.transfer, "account": change.account, "transaction": change.transaction}
     value = {**msgspec.structs.asdict(change), "balances": msgspec.to_builtins(change.balances)}
     value["is_internal"] = change.is_internal
-    return value | {name: record_value(record) for name, record in records.items() if record is not None}
+    return value | {name: record_json(record) for name, record in records.items() if record is not None}
 
 
 def _line(change: Change) -> str:
-    words = [moment(change.time), str(change.sequence), f"{change.kind:20}", *_about(change)]
+    words = [format_time(change.time), str(change.sequence), f"{change.kind:20}", *_about(change)]
     return "  ".join([*filter(None, words), *([f"by {change.by}"] if change.by else [])])
 
 
 def _about(change: Change) -> list[str]:
     if (one := change.transfer) is not None:
-        moved = f"{one.debit_account} -> {one.credit_account}  {show(one.amount, one.currency)}"
+        moved = f"{one.debit_account} -> {one.credit_account}  {format_money(one.amount, one.currency)}"
         target = one.target_id and f"of {one.target_id}"
-        return [one.id, moved, target, *_remarks(one), one.reference, words_of(one.metadata)]
+        return [one.id, moved, target, *_remarks(one), one.reference, format_metadata(one.metadata)]
     if (whole := change.transaction) is not None:
         return [
             whole.id,
             f"legs: {len(whole.legs)}",
             whole.reverses and f"of {whole.reverses}",
-            words_of(whole.metadata),
+            format_metadata(whole.metadata),
         ]
     if (opened := change.account) is not None:
-        return [opened.id, opened.currency, opened.reference, words_of(opened.metadata)]
-    limit = "" if change.overdraft_limit is None else show(change.overdraft_limit, change.currency)
-    return [change.account_id, limit, words_of(change.metadata or {}), change.act]
+        return [opened.id, opened.currency, opened.reference, format_metadata(opened.metadata)]
+    limit = "" if change.overdraft_limit is None else format_money(change.overdraft_limit, change.currency)
+    return [change.account_id, limit, format_metadata(change.metadata or {}), change.act]
 
 
 def _remarks(one: TransferRecord) -> Iterator[str]:
     if one.flags & TransferFlag.FORCED.value:
         yield "forced"
     if one.flags & TransferFlag.ADJUST.value:
-        yield f"adjusted to {show(one.hold_total, one.currency)}"
+        yield f"adjusted to {format_money(one.hold_total, one.currency)}"
     if one.is_successor:
         yield f"the rest of {one.hold_id}"
     if one.value_date:

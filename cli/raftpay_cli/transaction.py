@@ -10,7 +10,7 @@ import msgspec
 from rich.table import Table
 
 from raftpay.app.json_lines import Event, event_in
-from raftpay.app.requests import Ending, transfer_of
+from raftpay.app.requests import TransactionSettlement, transfer_of
 from raftpay.app.sending import send, transact
 from raftpay.app.views import names_of
 from raftpay.client import Client, TransactionOutcome, new_id
@@ -18,19 +18,19 @@ from raftpay.client.endings import closing_legs
 from raftpay.errors import ClientError, ConfigError, Rejected
 from raftpay.ledger import Account, Condition, Transaction, TransactionRecord, Transfer
 from raftpay.ledger.types import TransferFlag
-from raftpay_cli.amounts import MINOR_HELP, decimals, parse_for, show
-from raftpay_cli.command import Command, Group, pass_settings
+from raftpay_cli.amounts import MINOR_HELP, decimals, format_money, parse_account_amount
+from raftpay_cli.command import CliCommand, CliGroup, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.ledger import not_found, open_client, outcome_value, record_value, tell_outcome
-from raftpay_cli.metadata import metadata_option, words_of
-from raftpay_cli.output import emit, facts, is_wanted, moment, say, table
-from raftpay_cli.sending import doubted, forced_option, id_option, sending, value_date_option
-from raftpay_cli.settings import Settings
+from raftpay_cli.ledger import open_client, outcome_json, record_json, report_not_found, report_outcome
+from raftpay_cli.metadata import format_metadata, metadata_option
+from raftpay_cli.output import emit, format_time, is_confirmed, key_value_table, say, table
+from raftpay_cli.sending import forced_option, guard_given_id, guard_submission, id_option, value_date_option
+from raftpay_cli.settings import CliSettings
 
 _Bounds = tuple[tuple[str, str], ...]
 
 
-@click.group(cls=Group)
+@click.group(cls=CliGroup)
 def transaction() -> None:
     """Make several transfers under one id, all or none; show, post, void or reverse them as a whole."""
 
@@ -60,7 +60,7 @@ def transaction() -> None:
 @value_date_option
 @pass_settings
 def create(
-    settings: Settings,
+    settings: CliSettings,
     /,
     legs: tuple[tuple[str, str, str], ...],
     given_id: str | None,
@@ -80,7 +80,7 @@ def create(
     with the same --id: it takes effect once. For legs of different kinds, use `raftpay transaction load`.
     """
     with open_client(settings, follows_switch=True) as client:
-        with doubted(given_id):
+        with guard_given_id(given_id):
             names = [*{name: None for name, *_ in (*legs, *lows, *highs)}]
             found = dict(zip(names, client.lookup_accounts(names), strict=True))
             for one in filter(None, found.values()):
@@ -89,7 +89,7 @@ def create(
         def read(account_id: str, text: str) -> int:
             if (account := found[account_id]) is None:
                 raise Rejected(f"there is no account {account_id!r}, so the currency of {text} is not known")
-            return parse_for(account_id, account.currency, text, is_minor=minor)
+            return parse_account_amount(account_id, account.currency, text, is_minor=minor)
 
         def bound(account_id: str, text: str) -> int:
             return -read(account_id, text[1:]) if text.startswith("-") else 0 if text == "0" else read(account_id, text)
@@ -113,7 +113,7 @@ def create(
 @id_option("reversal")
 @metadata_option()
 @pass_settings
-def reverse(settings: Settings, target_id: str, given_id: str | None, metadata: dict[str, str]) -> int:
+def reverse(settings: CliSettings, target_id: str, given_id: str | None, metadata: dict[str, str]) -> int:
     """Undo the transaction TARGET with a new one: send back what it posted, and void its holds."""
     event = Transaction(given_id or new_id(), metadata=metadata or None, reverses=target_id)
     with open_client(settings, follows_switch=True) as client:
@@ -127,10 +127,12 @@ def reverse(settings: Settings, target_id: str, given_id: str | None, metadata: 
 @forced_option
 @value_date_option
 @pass_settings
-def post(settings: Settings, /, given_id: str | None, **given: Any) -> int:  # Any: what click hands over
+def post(settings: CliSettings, /, given_id: str | None, **given: Any) -> int:  # Any: what click hands over
     """Capture the open holds of the transaction TARGET with a new one, all or none."""
     with open_client(settings, follows_switch=True) as client:
-        return _send(settings, client, Ending(given_id or new_id(), **given), is_given=given_id is not None)
+        return _send(
+            settings, client, TransactionSettlement(given_id or new_id(), **given), is_given=given_id is not None
+        )
 
 
 @transaction.command()
@@ -138,13 +140,15 @@ def post(settings: Settings, /, given_id: str | None, **given: Any) -> int:  # A
 @id_option("new transaction")
 @metadata_option()
 @pass_settings
-def void(settings: Settings, /, given_id: str | None, **given: Any) -> int:  # Any: what click hands over
+def void(settings: CliSettings, /, given_id: str | None, **given: Any) -> int:  # Any: what click hands over
     """Release the open holds of the transaction TARGET with a new one. What was paid or captured stays."""
     with open_client(settings, follows_switch=True) as client:
-        return _send(settings, client, Ending(given_id or new_id(), **given), is_given=given_id is not None)
+        return _send(
+            settings, client, TransactionSettlement(given_id or new_id(), **given), is_given=given_id is not None
+        )
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.argument("account_id", metavar="ID")
 @click.option("--to", "credit_account", required=True, metavar="ACCOUNT", help="It gets the balance.")
 @id_option("transaction")
@@ -152,7 +156,12 @@ def void(settings: Settings, /, given_id: str | None, **given: Any) -> int:  # A
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @pass_settings
 def close(
-    settings: Settings, account_id: str, credit_account: str, given_id: str | None, metadata: dict[str, str], yes: bool
+    settings: CliSettings,
+    account_id: str,
+    credit_account: str,
+    given_id: str | None,
+    metadata: dict[str, str],
+    yes: bool,
 ) -> int:
     """Pay out the balance of the account ID, and close it for good, in one transaction.
 
@@ -160,7 +169,7 @@ def close(
     """
     if not yes:
         say(f"Nothing can reopen {account_id}, and it will take no refund or chargeback. To pause it, freeze it.")
-        if not is_wanted(f"Pay its balance to {credit_account}, and close it?"):
+        if not is_confirmed(f"Pay its balance to {credit_account}, and close it?"):
             say("Nothing was changed.")
             return ExitCode.NOT_COMMITTED
     id_ = given_id or new_id()
@@ -172,16 +181,16 @@ def close(
 @transaction.command("show")
 @click.argument("transaction_id", metavar="ID")
 @pass_settings
-def show_transaction(settings: Settings, transaction_id: str) -> int:
+def show_transaction(settings: CliSettings, transaction_id: str) -> int:
     """Show the transaction ID: its legs, and the balances right after it."""
     with open_client(settings, follows_switch=True) as client:
         record = client.lookup_transactions([transaction_id])[0]
     if record is None:
-        code = not_found("transaction", transaction_id, settings)
+        code = report_not_found("transaction", transaction_id, settings)
         say("It may have been refused, or may still arrive: to be sure, send the same again with this id.")
         return code
     found = record
-    emit(record_value(found), is_json=settings.is_json, table=lambda: _tables(found))
+    emit(record_json(found), is_json=settings.is_json, table=lambda: _tables(found))
     return ExitCode.OK
 
 
@@ -190,7 +199,7 @@ def show_transaction(settings: Settings, transaction_id: str) -> int:
 @click.option("--line", metavar="JSON", help="A single line, instead of FILE.")
 @click.option("--allow-empty", is_flag=True, help="Succeed if there is no line. Without this, that is an error.")
 @pass_settings
-def load(settings: Settings, file: Path | None, line: str | None, allow_empty: bool) -> int:
+def load(settings: CliSettings, file: Path | None, line: str | None, allow_empty: bool) -> int:
     """Make the transactions in FILE, in order. Safe to run again: each id takes effect once.
 
     A line is a JSON object with one key: transaction, transfer or account. Its fields are those of the Python client,
@@ -213,15 +222,15 @@ def load(settings: Settings, file: Path | None, line: str | None, allow_empty: b
         for event, outcome in send(client, events):
             counts[outcome.result.wire_name if outcome else "refused"] += 1
             if not outcome:
-                refused.append(outcome_value(event.id, outcome))
-                tell_outcome(event.id, outcome)
+                refused.append(outcome_json(event.id, outcome))
+                report_outcome(event.id, outcome)
     code = ExitCode.REFUSED if refused else ExitCode.OK
     told = f"{counts['created']:,} created, {counts['exists']:,} existed already, {len(refused):,} refused."
     if left := len(events) - counts.total():
         told += (
             f" {left:,} not made, because an import leaves no gap: correct the refused line, and run the file again."
         )
-    settings.settle(told, code)
+    settings.mark_done(told, code)
     value = {"created": counts["created"], "exists": counts["exists"], "refused": refused, "left": left}
     emit(value, is_json=settings.is_json, table=lambda: [told])
     return code
@@ -245,21 +254,21 @@ def _events(file: Path | None, line: str | None) -> list[Event]:
     return list(events.values())
 
 
-def _send(settings: Settings, client: Client, event: Transaction | Ending, *, is_given: bool) -> int:
-    with sending(settings, "transaction", event.id, is_given=is_given):
+def _send(settings: CliSettings, client: Client, event: Transaction | TransactionSettlement, *, is_given: bool) -> int:
+    with guard_submission(settings, "transaction", event.id, is_given=is_given):
         outcome = transact(client, event, sent_before=is_given)
         if outcome.is_ok:
-            settings.settle(f"The transaction {event.id} is in the ledger.")
+            settings.mark_done(f"The transaction {event.id} is in the ledger.")
     if settings.is_json:
         emit(_value(event.id, outcome), is_json=True, table=list)
     elif outcome.is_ok:
         emit(None, is_json=False, table=lambda: _made(client, event.id, outcome))
-    return ExitCode.OK if outcome.is_ok else tell_outcome(event.id, outcome)
+    return ExitCode.OK if outcome.is_ok else report_outcome(event.id, outcome)
 
 
 def _value(transaction_id: str, outcome: TransactionOutcome) -> dict[str, Any]:  # Any: what json carries
     return {
-        **outcome_value(transaction_id, outcome),
+        **outcome_json(transaction_id, outcome),
         "legs": [msgspec.structs.asdict(leg) for leg in outcome.legs],
         "balances": {name: msgspec.structs.asdict(after) for name, after in outcome.balances.items()},
     }
@@ -277,10 +286,10 @@ def _made(client: Client, transaction_id: str, outcome: TransactionOutcome) -> I
 
 
 def _tables(record: TransactionRecord) -> Iterator[Table | str]:
-    about = {"transaction": record.id, "reverses": record.reverses, "metadata": words_of(record.metadata)}
+    about = {"transaction": record.id, "reverses": record.reverses, "metadata": format_metadata(record.metadata)}
     about["value date"] = str(record.legs[0].value_date or "")
-    yield facts(
-        (name, text) for name, text in {**about, "by": record.by, "time": moment(record.timestamp)}.items() if text
+    yield key_value_table(
+        (name, text) for name, text in {**about, "by": record.by, "time": format_time(record.timestamp)}.items() if text
     )
     legs = table("leg", "from", "to", "amount", "kind", right=["amount"])
     for leg in record.legs:
@@ -290,14 +299,14 @@ def _tables(record: TransactionRecord) -> Iterator[Table | str]:
         ]
         shown = f"hold ({leg.pending_status})" if leg.pending_status else " ".join(kind)
         if leg.captured or leg.remaining not in (None, 0, leg.amount):
-            shown += f", {show(leg.captured or 0, leg.currency)} captured"
-            shown += f", {show(leg.remaining or 0, leg.currency)} remaining"
+            shown += f", {format_money(leg.captured or 0, leg.currency)} captured"
+            shown += f", {format_money(leg.remaining or 0, leg.currency)} remaining"
         elif leg.refunded:
-            shown = f"{shown} ({show(leg.refunded, leg.currency)} refunded)".lstrip()
-        legs.add_row(leg.id, leg.debit_account, leg.credit_account, show(leg.amount, leg.currency), shown)
+            shown = f"{shown} ({format_money(leg.refunded, leg.currency)} refunded)".lstrip()
+        legs.add_row(leg.id, leg.debit_account, leg.credit_account, format_money(leg.amount, leg.currency), shown)
     yield from ("", legs, "")
     currencies = {name: leg.currency for leg in record.legs for name in (leg.debit_account, leg.credit_account)}
     balances = table("account", "balance after it", right=["balance after it"])
     for name, after in record.balances.items():
-        balances.add_row(name, show(after.balance, currencies[name]))
+        balances.add_row(name, format_money(after.balance, currencies[name]))
     yield balances

@@ -17,15 +17,15 @@ from raftpay.ledger.records import TransferRecord
 from raftpay.ledger.reports import RELATED_MAX
 from raftpay.ledger.results import CreateTransferResult
 from raftpay.ledger.types import Transfer, TransferFlag
-from raftpay_cli.amounts import MINOR_HELP, decimals, parse_amount, show, split_currency, typed_currency
-from raftpay_cli.command import ShortGroup, pass_settings
+from raftpay_cli.amounts import MINOR_HELP, decimals, format_money, parse_amount, split_currency, typed_currency
+from raftpay_cli.command import DefaultCommandGroup, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.ledger import not_found, open_client, outcome_value, record_value, tell_outcome
-from raftpay_cli.metadata import metadata_option, words_of
-from raftpay_cli.output import emit, facts, moment, say, word
+from raftpay_cli.ledger import open_client, outcome_json, record_json, report_not_found, report_outcome
+from raftpay_cli.metadata import format_metadata, metadata_option
+from raftpay_cli.output import emit, format_time, key_value_table, say, styled_word
 from raftpay_cli.search import steps_table
-from raftpay_cli.sending import doubted, forced_option, id_option, sending, value_date_option
-from raftpay_cli.settings import Settings
+from raftpay_cli.sending import forced_option, guard_given_id, guard_submission, id_option, value_date_option
+from raftpay_cli.settings import CliSettings
 
 TARGETS: Final = {
     "post": TransferFlag.POST_PENDING,
@@ -35,8 +35,8 @@ TARGETS: Final = {
 }
 
 
-class TransferGroup(ShortGroup):
-    usual = "create"
+class TransferGroup(DefaultCommandGroup):
+    default_command = "create"
 
 
 @click.group(cls=TransferGroup, subcommand_metavar="DEBIT CREDIT AMOUNT | create … | show ID")
@@ -61,7 +61,7 @@ def transfer() -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class _Asked:
+class _TransferArgs:
     """The words of the command line, sorted. Empty if not given; amount None: all of the target."""
 
     debit_account: str
@@ -113,7 +113,7 @@ class _Asked:
 @click.option("--minor", is_flag=True, help=MINOR_HELP)
 @pass_settings
 # Any: what click hands over.
-def create(settings: Settings, /, words: tuple[str, ...], given_id: str | None, currency: str, **given: Any) -> int:
+def create(settings: CliSettings, /, words: tuple[str, ...], given_id: str | None, currency: str, **given: Any) -> int:
     """Create a transfer: AMOUNT from the account DEBIT to the account CREDIT.
 
     AMOUNT is written with the decimals of its currency: 12.34 for EUR, 1200 for JPY. A whole number is refused if the
@@ -126,24 +126,24 @@ def create(settings: Settings, /, words: tuple[str, ...], given_id: str | None, 
     """
     target, kind = _target(given)
     if given["take_rest"]:
-        asked = _without_amount(words, currency, has_target=bool(target))
+        args = _without_amount(words, currency, has_target=bool(target))
     else:
-        asked = _sort_words(words, currency, has_target=bool(target), is_void=kind == TransferFlag.VOID_PENDING)
-    if kind == TransferFlag.ADJUST and asked.amount is None and not given["timeout_s"]:
+        args = _sort_words(words, currency, has_target=bool(target), is_void=kind == TransferFlag.VOID_PENDING)
+    if kind == TransferFlag.ADJUST and args.amount is None and not given["timeout_s"]:
         raise click.UsageError("--adjust needs the hold's new total as AMOUNT, a --timeout above 0, or both")
     with open_client(settings, follows_switch=True) as client:
-        with doubted(given_id):
-            unit = _unit(client, asked, target)
+        with guard_given_id(given_id):
+            unit = _unit(client, args, target)
             decimals(unit)  # It may ask the cluster.
             # Whoever is limited to accounts of their own has to name the debited one.
             is_of_hold = kind & (TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
             hold = client.lookup_transfers([target])[0] if is_of_hold else None
-        if asked.amount is not None and not unit:
-            raise _unknown_currency(asked, target)
-        amount = None if asked.amount is None else parse_amount(asked.amount, unit, is_minor=given["minor"])
+        if args.amount is not None and not unit:
+            raise _unknown_currency(args, target)
+        amount = None if args.amount is None else parse_amount(args.amount, unit, is_minor=given["minor"])
         given["flags"] = [name for name in TransferFlag.__members__ if given.get(name.lower())]
-        given |= {"debit_account": (hold or asked).debit_account, "credit_account": asked.credit_account}
-        given |= {"id": given_id or new_id(), "amount": amount, "currency": unit or asked.currency, "target_id": target}
+        given |= {"debit_account": (hold or args).debit_account, "credit_account": args.credit_account}
+        given |= {"id": given_id or new_id(), "amount": amount, "currency": unit or args.currency, "target_id": target}
         return _send(settings, client, transfer_of(given, kind), is_given=given_id is not None)
 
 
@@ -151,7 +151,7 @@ def create(settings: Settings, /, words: tuple[str, ...], given_id: str | None, 
 @click.argument("transfer_id", metavar="ID")
 @click.option("--story", is_flag=True, help="List all steps of its payment, from the hold to the refunds.")
 @pass_settings
-def show_transfer(settings: Settings, transfer_id: str, story: bool) -> int:
+def show_transfer(settings: CliSettings, transfer_id: str, story: bool) -> int:
     """Show the transfer ID as it is in the ledger, or why it was declined.
 
     A transfer that is not found may still arrive. To settle it, repeat the transfer with the same --id.
@@ -160,16 +160,16 @@ def show_transfer(settings: Settings, transfer_id: str, story: bool) -> int:
         record = client.lookup_transfers([transfer_id])[0]
         if record is None and _is_transaction(client, transfer_id):
             say(f"{transfer_id} is a transaction, and is in the ledger: use `raftpay transaction show`.")
-            return not_found("transfer", transfer_id, settings)
+            return report_not_found("transfer", transfer_id, settings)
         if record is None:
             fate = _fate(client, transfer_id)
-            code = not_found("transfer", transfer_id, settings)
+            code = report_not_found("transfer", transfer_id, settings)
             say(fate)
             return code
         if story:
             return _tell_story(settings, client.related_transfers(transfer_id))
     found = record
-    emit(record_value(found), is_json=settings.is_json, table=lambda: [facts(_facts(found))])
+    emit(record_json(found), is_json=settings.is_json, table=lambda: [key_value_table(_facts(found))])
     return ExitCode.OK
 
 
@@ -183,8 +183,8 @@ def _fate(client: Client, transfer_id: str) -> str:
     return "If it was sent and its answer lost, it may still arrive: to be sure, send the same again with this id."
 
 
-def _tell_story(settings: Settings, steps: list[TransferRecord]) -> int:
-    value = {"transfers": [*map(record_value, steps)], "has_more": len(steps) >= RELATED_MAX}
+def _tell_story(settings: CliSettings, steps: list[TransferRecord]) -> int:
+    value = {"transfers": [*map(record_json, steps)], "has_more": len(steps) >= RELATED_MAX}
     emit(value, is_json=settings.is_json, table=lambda: [steps_table(steps)])
     if value["has_more"]:
         say(f"These are the first {RELATED_MAX} steps. `raftpay history` has all.")
@@ -206,14 +206,14 @@ def _target(options: Fields) -> tuple[str, int]:
     return (options[targets[0]], TARGETS[targets[0]]) if targets else ("", 0)
 
 
-def _without_amount(words: Sequence[str], currency: str, *, has_target: bool) -> _Asked:
+def _without_amount(words: Sequence[str], currency: str, *, has_target: bool) -> _TransferArgs:
     if len(words) != (0 if has_target else 2):
         raise click.UsageError("--take-rest stands for the amount: expected only DEBIT CREDIT, or --reverse ID")
     debit_account, credit_account = words or ("", "")
-    return _Asked(debit_account, credit_account, None, currency)
+    return _TransferArgs(debit_account, credit_account, None, currency)
 
 
-def _sort_words(words: Sequence[str], currency: str, *, has_target: bool, is_void: bool) -> _Asked:
+def _sort_words(words: Sequence[str], currency: str, *, has_target: bool, is_void: bool) -> _TransferArgs:
     """Sorts the words: [DEBIT CREDIT] [AMOUNT] [CURRENCY], with accounts and amount only where they make sense."""
     if has_target and words and not words[0].strip():
         raise click.UsageError(
@@ -235,55 +235,58 @@ def _sort_words(words: Sequence[str], currency: str, *, has_target: bool, is_voi
     amount, named = split_currency(" ".join(rest))
     if currency and named and currency != named:
         raise click.UsageError(f"{named} or --currency {currency}?")
-    return _Asked(debit_account, credit_account, amount or None, named or currency)
+    return _TransferArgs(debit_account, credit_account, amount or None, named or currency)
 
 
-def _unit(client: Client, asked: _Asked, target: str) -> str:
+def _unit(client: Client, args: _TransferArgs, target: str) -> str:
     """The currency in which to read the amount. Raises AmountError for a typo, ERU for EUR."""
-    if not asked.currency or asked.currency not in money.EXPONENTS:
-        found = _currency_of(client, asked, target)
-        if asked.currency and found and asked.currency != found:
-            raise money.AmountError(f"the accounts are in {found}, not in {asked.currency}: nothing was sent")
+    if not args.currency or args.currency not in money.EXPONENTS:
+        found = _currency_of(client, args, target)
+        if args.currency and found and args.currency != found:
+            raise money.AmountError(f"the accounts are in {found}, not in {args.currency}: nothing was sent")
         return found
-    return asked.currency
+    return args.currency
 
 
-def _currency_of(client: Client, asked: _Asked, target: str) -> str:
+def _currency_of(client: Client, args: _TransferArgs, target: str) -> str:
     """The currency that decides how to read the amount: that of the target, or of the accounts.
 
     Empty if no amount is given, or if the target or account does not exist.
     """
-    if asked.amount is None:
+    if args.amount is None:
         return ""
     if target:
         record = client.lookup_transfers([target])[0]
         return "" if record is None else record.currency
     # One by one: whoever is limited to accounts of their own may not look up the credited one.
-    accounts = (client.lookup_accounts([name])[0] for name in (asked.debit_account, asked.credit_account))
+    accounts = (client.lookup_accounts([name])[0] for name in (args.debit_account, args.credit_account))
     return next((account.currency for account in accounts if account is not None), "")
 
 
-def _unknown_currency(asked: _Asked, target: str) -> Rejected:
-    missing = f"transfer {target!r}" if target else f"account {asked.debit_account!r} or {asked.credit_account!r}"
-    return Rejected(f"there is no {missing}, so the currency of {asked.amount} is not known: correct the id")
+def _unknown_currency(args: _TransferArgs, target: str) -> Rejected:
+    missing = f"transfer {target!r}" if target else f"account {args.debit_account!r} or {args.credit_account!r}"
+    return Rejected(f"there is no {missing}, so the currency of {args.amount} is not known: correct the id")
 
 
-def _send(settings: Settings, client: Client, event: Transfer, *, is_given: bool) -> int:
+def _send(settings: CliSettings, client: Client, event: Transfer, *, is_given: bool) -> int:
     """is_given: whether the user chose the id."""
-    with sending(settings, "transfer", event.id, is_given=is_given):
+    with guard_submission(settings, "transfer", event.id, is_given=is_given):
         # A given id may be from an earlier run, whose attempt can still arrive.
         outcome = client.create_transfers([event], sent_before=is_given)[0]
         if outcome.is_ok:
-            settings.settle(f"The transfer {event.id} is in the ledger.")
+            settings.mark_done(f"The transfer {event.id} is in the ledger.")
     record = _look_up(client, event.id) if outcome.is_ok else None
     value = {
-        **outcome_value(event.id, outcome),
-        "transfer": None if record is None else record_value(record),
+        **outcome_json(event.id, outcome),
+        "transfer": None if record is None else record_json(record),
     }
     if outcome.is_ok or settings.is_json:
-        pairs = [("result", word(outcome.result.wire_name)), *(_facts(record) if record else [("transfer", event.id)])]
-        emit(value, is_json=settings.is_json, table=lambda: [facts(pairs)])
-    return ExitCode.OK if outcome.is_ok else tell_outcome(event.id, outcome)
+        pairs = [
+            ("result", styled_word(outcome.result.wire_name)),
+            *(_facts(record) if record else [("transfer", event.id)]),
+        ]
+        emit(value, is_json=settings.is_json, table=lambda: [key_value_table(pairs)])
+    return ExitCode.OK if outcome.is_ok else report_outcome(event.id, outcome)
 
 
 def _look_up(client: Client, transfer_id: str) -> TransferRecord | None:
@@ -298,19 +301,19 @@ def _look_up(client: Client, transfer_id: str) -> TransferRecord | None:
 def _facts(record: TransferRecord) -> Iterator[tuple[str, str | Text]]:
     yield "transfer", record.id
     name, amount = ("new total", record.hold_total) if record.flags & TransferFlag.ADJUST else ("amount", record.amount)
-    yield name, Text(show(amount, record.currency), style="bold")
+    yield name, Text(format_money(amount, record.currency), style="bold")
     yield "from", record.debit_account
     yield "to", record.credit_account
     if record.pending_status:
-        yield "status", word(record.pending_status)
+        yield "status", styled_word(record.pending_status)
     sums = {"captured": record.captured, "remaining": record.remaining, "refunded": record.refunded or None}
-    yield from ((name, show(minor, record.currency)) for name, minor in sums.items() if minor is not None)
+    yield from ((name, format_money(minor, record.currency)) for name, minor in sums.items() if minor is not None)
     if record.flags:
         yield "flags", ", ".join(names_of(TransferFlag, record.flags))
     if record.target_id:
         yield "target", record.hold_id or record.target_id
     if record.expires_at or record.timeout_s:
-        yield "expires", moment(record.expires_at or record.timestamp + record.timeout_s * 1_000_000_000)
+        yield "expires", format_time(record.expires_at or record.timestamp + record.timeout_s * 1_000_000_000)
     if record.value_date:
         yield "value date", str(record.value_date)
     if record.code:
@@ -318,9 +321,9 @@ def _facts(record: TransferRecord) -> Iterator[tuple[str, str | Text]]:
     if record.reference:
         yield "reference", record.reference
     if record.metadata:
-        yield "metadata", words_of(record.metadata)
+        yield "metadata", format_metadata(record.metadata)
     if record.transaction_id:
         yield "leg of", record.transaction_id
     if record.by:
         yield "by", record.by
-    yield "time", moment(record.timestamp)
+    yield "time", format_time(record.timestamp)

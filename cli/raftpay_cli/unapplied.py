@@ -9,7 +9,7 @@ from rich.table import Table
 from raftpay.replica.failed_entries import LoggedEvent
 from raftpay_cli.output import table
 
-_SHOWN: Final = 20
+_UNAPPLIED_SHOWN: Final = 20
 
 to_index_option: Final = click.option(
     "--to-index",
@@ -21,9 +21,9 @@ to_index_option: Final = click.option(
 
 def unapplied_tables(events: Sequence[LoggedEvent]) -> Iterator[Table | str]:
     if events:
-        yield f"Left out by --to-index: {len(events):,}" + ", all of them in --json" * (len(events) > _SHOWN)
+        yield f"Left out by --to-index: {len(events):,}" + ", all of them in --json" * (len(events) > _UNAPPLIED_SHOWN)
         shown = table("entry", "by", "kind", "id", "from", "to", "minor units", right=["entry", "minor units"])
-        for one in events[:_SHOWN]:
+        for one in events[:_UNAPPLIED_SHOWN]:
             amount = "" if one.amount is None else f"{one.amount}"
             shown.add_row(f"{one.index}", one.by, one.kind, one.id, one.debit_account, one.credit_account, amount)
         yield shown

@@ -6,15 +6,15 @@ from raftpay import money
 from raftpay.errors import ConfigError
 from raftpay.money.units import setting_of
 from raftpay_cli.amounts import typed_currency
-from raftpay_cli.command import Group, pass_settings
+from raftpay_cli.command import CliGroup, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import open_client
 from raftpay_cli.output import emit, table
 from raftpay_cli.repeats import warn
-from raftpay_cli.settings import Settings
+from raftpay_cli.settings import CliSettings
 
 
-@click.group(cls=Group)
+@click.group(cls=CliGroup)
 def unit() -> None:
     """Record and list the decimals of your own units, such as a token, points or gold."""
 
@@ -24,7 +24,7 @@ def unit() -> None:
 @click.argument("decimals", type=click.IntRange(0, money.EXPONENT_MAX))
 @click.option("--in-use", is_flag=True, help="Record them although CODE already has accounts.")
 @pass_settings
-def set_unit(settings: Settings, code: str, decimals: int, in_use: bool) -> int:
+def set_unit(settings: CliSettings, code: str, decimals: int, in_use: bool) -> int:
     """Record that CODE has DECIMALS decimals. They can never be changed.
 
     \b
@@ -43,7 +43,7 @@ def set_unit(settings: Settings, code: str, decimals: int, in_use: bool) -> int:
                 f"{smallest}, permanently and in closed periods too. If that is right, add --in-use"
             )
         client.set_unit(code, decimals)
-        settings.settle(told := f"{code} has {decimals} decimals: its minor unit is {smallest}.")
+        settings.mark_done(told := f"{code} has {decimals} decimals: its minor unit is {smallest}.")
         if changes_reading and in_use:
             warn(f"what was shown as 1 {code} now reads {smallest}, also in the reports of closed periods.")
     emit({"code": code, "decimals": decimals}, is_json=settings.is_json, table=lambda: [told])
@@ -52,7 +52,7 @@ def set_unit(settings: Settings, code: str, decimals: int, in_use: bool) -> int:
 
 @unit.command("list")
 @pass_settings
-def list_units(settings: Settings) -> int:
+def list_units(settings: CliSettings) -> int:
     """List the units whose decimals are recorded."""
     with open_client(settings, follows_switch=True) as client:
         units = client.units()

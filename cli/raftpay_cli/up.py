@@ -17,25 +17,25 @@ from rich.text import Text
 
 from raftpay.errors import LocalClusterError
 from raftpay.local.cluster import CONFIG_NAME, LocalCluster, NodeState, create_owned
-from raftpay.local.control import Order, send
-from raftpay.local.supervisor import Ending, Supervisor
+from raftpay.local.control import ControlRequest, send
+from raftpay.local.supervisor import Supervisor, SupervisorExit
 from raftpay.ops.routes import try_status
-from raftpay_cli.command import Command, data_option, lineage_option, pass_settings
+from raftpay_cli.command import CliCommand, data_option, lineage_option, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.output import emit, say, table, word
-from raftpay_cli.settings import DATA_DEFAULT, Settings
+from raftpay_cli.output import emit, say, styled_word, table
+from raftpay_cli.settings import DATA_DEFAULT, CliSettings
 
 LOG_NAME: Final = "up.log"
 _POLL_S: Final = 0.05
 
 EXIT_CODES: Final = {
-    Ending.STOPPED: ExitCode.OK,
-    Ending.EARLY: ExitCode.INTERRUPTED,
-    Ending.KILLED: ExitCode.INTERRUPTED,
+    SupervisorExit.STOPPED: ExitCode.OK,
+    SupervisorExit.EARLY: ExitCode.INTERRUPTED,
+    SupervisorExit.KILLED: ExitCode.INTERRUPTED,
 }
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @click.option("--nodes", type=click.Choice(["3", "5"]), help="Size of a new cluster.  [default: 3]")
 @click.option("--spares", type=click.IntRange(0, 2), help="Further nodes that replace a dead voter.  [default: 0]")
 @data_option
@@ -56,7 +56,7 @@ EXIT_CODES: Final = {
 @lineage_option
 @pass_settings
 def up(
-    settings: Settings,
+    settings: CliSettings,
     *,
     nodes: str | None,
     spares: int | None,
@@ -89,31 +89,31 @@ def up(
             settings, cluster, [f"--lineage={lineage}", *([f"--http-port={http_port}"] if http_port else [])]
         )
     # Not at the top, because `down` and `--detach` need no HTTP server.
-    from raftpay.drills.tester import Tester  # noqa: PLC0415
+    from raftpay.drills.tester import DashboardTester  # noqa: PLC0415
     from raftpay.local.gateway import LocalGateway  # noqa: PLC0415
 
-    gateway, tester = LocalGateway(cluster, port=http_port, lineage=lineage), Tester(cluster)
+    gateway, tester = LocalGateway(cluster, port=http_port, lineage=lineage), DashboardTester(cluster)
 
     def on_ready(leader: str) -> None:
         gateway.start(tester.routes())
         _show_ready(settings, cluster, leader, {name: cluster.pid(name) for name in cluster.names})
         say(_what_next(cluster.directory, ending="Ctrl-C here stops the cluster."))
 
-    async def supervise() -> Ending:
+    async def supervise() -> SupervisorExit:
         async with contextlib.aclosing(tester), contextlib.aclosing(gateway):
             return await Supervisor(cluster, say=say, on_ready=on_ready).run()
 
-    return settings.settle("The local cluster has run, and was stopped.", EXIT_CODES[asyncio.run(supervise())])
+    return settings.mark_done("The local cluster has run, and was stopped.", EXIT_CODES[asyncio.run(supervise())])
 
 
-@click.command(cls=Command)
+@click.command(cls=CliCommand)
 @data_option
 @pass_settings
-def down(settings: Settings, data: Path | None) -> int:
+def down(settings: CliSettings, data: Path | None) -> int:
     """Stop the local cluster that runs in a directory, and wait until it has ended."""
     directory = settings.directory(data)
-    answer = send(directory, Order("down"))
-    settings.settle(f"{answer.message}.")
+    answer = send(directory, ControlRequest("down"))
+    settings.mark_done(f"{answer.message}.")
     value = {"directory": str(directory.absolute()), "message": answer.message}
     emit(value, is_json=settings.is_json, table=lambda: [answer.message])
     return ExitCode.OK
@@ -122,7 +122,7 @@ def down(settings: Settings, data: Path | None) -> int:
 def _check_not_running(directory: Path) -> None:
     """Fails early with a helpful message; the lock of the directory is the reliable check."""
     try:
-        send(directory, Order("list"))
+        send(directory, ControlRequest("list"))
     except LocalClusterError:
         return
     raise LocalClusterError(
@@ -130,7 +130,7 @@ def _check_not_running(directory: Path) -> None:
     )
 
 
-def _show_ready(settings: Settings, cluster: LocalCluster, leader: str, pids: Mapping[str, int | None]) -> None:
+def _show_ready(settings: CliSettings, cluster: LocalCluster, leader: str, pids: Mapping[str, int | None]) -> None:
     status = try_status(cluster.address(leader), cluster.config.certificate)
     spares = [] if status is None else [peer.name for peer in status.peers if peer.is_spare]
     nodes: list[dict[str, Any]] = [  # Any: whatever JSON can represent
@@ -161,7 +161,7 @@ def _show_ready(settings: Settings, cluster: LocalCluster, leader: str, pids: Ma
         )
         for node in nodes:
             log = os.path.relpath(node["log"])
-            shown.add_row(node["name"], word(node["role"]), node["client"], node["peer"], str(node["pid"]), log)
+            shown.add_row(node["name"], styled_word(node["role"]), node["client"], node["peer"], str(node["pid"]), log)
         yield shown
         for node in nodes:
             if node["metrics"]:
@@ -187,7 +187,7 @@ def _what_next(directory: Path, *, ending: str) -> str:
     return "\n".join(lines)
 
 
-def _detach(settings: Settings, cluster: LocalCluster, options: list[str]) -> int:
+def _detach(settings: CliSettings, cluster: LocalCluster, options: list[str]) -> int:
     """Start ourselves again without --detach, in a new session, and wait until the cluster is ready."""
     # Report problems with the directory here rather than in a log.
     cluster.open()
@@ -204,16 +204,16 @@ def _detach(settings: Settings, cluster: LocalCluster, options: list[str]) -> in
     say(f"starting in the background; see {os.path.relpath(log)}")
     while process.poll() is None:
         try:
-            answer = send(cluster.directory, Order("ready"))
+            answer = send(cluster.directory, ControlRequest("ready"))
         except LocalClusterError:
             # Not listening yet, or ending. Its own deadline for becoming ready also applies here.
             time.sleep(_POLL_S)
             continue
         if died := [node for node in answer.nodes if node.state == NodeState.DIED]:
-            send(cluster.directory, Order("down"))
+            send(cluster.directory, ControlRequest("down"))
             raise LocalClusterError(f"the local cluster did not start: {died[0].name} died; see {died[0].log}")
         assert answer.leader is not None
-        settings.settle(f"The local cluster in {cluster.directory} runs in the background.")
+        settings.mark_done(f"The local cluster in {cluster.directory} runs in the background.")
         _show_ready(settings, cluster, answer.leader, {node.name: node.pid for node in answer.nodes})
         say(_what_next(cluster.directory, ending="`raftpay down` stops the cluster."))
         return ExitCode.OK

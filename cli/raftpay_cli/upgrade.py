@@ -4,14 +4,14 @@ import click
 
 from raftpay.errors import Rejected
 from raftpay.ledger.types import COMMAND_VERSION
-from raftpay_cli.command import Group, pass_settings
+from raftpay_cli.command import CliGroup, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import open_client
-from raftpay_cli.output import emit, is_wanted, say
-from raftpay_cli.settings import Settings
+from raftpay_cli.output import emit, is_confirmed, say
+from raftpay_cli.settings import CliSettings
 
 
-@click.group(cls=Group)
+@click.group(cls=CliGroup)
 def upgrade() -> None:
     """Finish an upgrade that is held.
 
@@ -24,7 +24,7 @@ def upgrade() -> None:
 @upgrade.command()
 @click.option("--yes", is_flag=True, help="Finish without asking.")
 @pass_settings
-def finish(settings: Settings, yes: bool) -> int:
+def finish(settings: CliSettings, yes: bool) -> int:
     """Switch to the new format, for good. No node restarts, and payments go on.
 
     Every member must be up, with the new release. Finish standbys first. Requires the role admin. Exits with 6 if the
@@ -36,7 +36,7 @@ def finish(settings: Settings, yes: bool) -> int:
         told = f"The cluster has command version {version} already; nothing was changed."
         if not is_done:
             say("After this no node can go back to the old release, and a standby that is old or held stops following.")
-            if not yes and not is_wanted("Finish the upgrade?"):
+            if not yes and not is_confirmed("Finish the upgrade?"):
                 say("Nothing was changed.")
                 return ExitCode.NOT_COMMITTED
             before, version = version, client.finish_upgrade()
@@ -47,6 +47,6 @@ def finish(settings: Settings, yes: bool) -> int:
                     "upgrade all nodes first. Nothing was changed"
                 )
             told = f"The cluster has command version {version}. Remove RAFTPAY_HOLD_UPGRADE; that needs no restart."
-            settings.settle(told)
+            settings.mark_done(told)
     emit({"command_version": version}, is_json=settings.is_json, table=lambda: [told])
     return ExitCode.DONE_BEFORE if is_done else ExitCode.OK

@@ -16,7 +16,7 @@ KEPT_BYTES_MAX: Final = 4 * 1024 * 1024
 _encode: Final = msgspec.json.Encoder().encode
 
 
-class Encoder:
+class ChangeEncoder:
     """Remembers the latest events. It reuses only an equal one, so no reader gets what another token was shown."""
 
     def __init__(self) -> None:

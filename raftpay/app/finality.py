@@ -19,11 +19,11 @@ class Finality(NamedTuple):
     notice: str = ""
 
 
-def of_statement(lock: PeriodLock, period: Period) -> Finality:
+def statement_finality(lock: PeriodLock, period: Period) -> Finality:
     return _by_value(lock, period.days[1]) if period.days else _by_booking(lock, period.last)
 
 
-def of_sums(lock: PeriodLock, query: BalancesQuery) -> Finality:
+def sums_finality(lock: PeriodLock, query: BalancesQuery) -> Finality:
     found = _by_value(lock, query.value_date) if query.value_date else _by_booking(lock, query.at)
     if found.is_final and query.position:
         return Finality(notice="Not final: the given position may be from before the period was closed.")

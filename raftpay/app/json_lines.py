@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from raftpay.app.requests import Ending, account_of, transaction_of, transfer_of
+from raftpay.app.requests import TransactionSettlement, account_of, transaction_of, transfer_of
 from raftpay.app.sending import Event as Event
 from raftpay.app.views import names_of
 from raftpay.errors import ConfigError, Rejected
@@ -38,7 +38,7 @@ def event_in(line: str) -> Event:
         if not found[kind].get("id"):
             raise ValueError(f"the {kind} has no id, so running the file again would make it again")
         is_ending = kind == "transaction" and any(found[kind].get(key) is not None for key in ("posts", "voids"))
-        event: Event = _read(Ending if is_ending else _KINDS[kind], found[kind])
+        event: Event = _read(TransactionSettlement if is_ending else _KINDS[kind], found[kind])
     except (ValueError, RecursionError, Rejected) as error:  # ValueError: msgspec's errors too
         raise ConfigError(str(error)) from error
     return event
@@ -79,7 +79,11 @@ def _keys(kind: type[Struct]) -> dict[str, msgspec.structs.FieldInfo]:
 @cache
 def _nullable(kind: type[Struct]) -> set[str]:
     """Return the keys whose null means "not given". An export may write those of both forms of a transaction."""
-    return {*_keys(Transaction), *_keys(Ending)} if kind in (Transaction, Ending) else set(_keys(kind))
+    return (
+        {*_keys(Transaction), *_keys(TransactionSettlement)}
+        if kind in (Transaction, TransactionSettlement)
+        else set(_keys(kind))
+    )
 
 
 def _read(kind: type[Struct], given: dict[str, Any]) -> Any:  # Any: what JSON carries; one of that kind

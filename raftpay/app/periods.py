@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from raftpay.errors import Rejected
 from raftpay.ledger import TIME_MAX, BalancesQuery, TransferRecord
 from raftpay.ledger.days import Calendar, date_of
-from raftpay.times import Time, parse_time, with_offset, zone_of
+from raftpay.times import TimeRange, parse_time, with_offset, zone_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +83,7 @@ def day_of(text: str, name: str) -> date:
     return date(1970, 1, 1) + timedelta(seconds=start // 10**9)
 
 
-def _read(text: str, name: str) -> Time:
+def _read(text: str, name: str) -> TimeRange:
     try:
         return parse_time(text)
     except ValueError as error:

@@ -17,7 +17,7 @@ from raftpay.ledger import Account, AccountFlag, Transaction, Transfer, Transfer
 Fields = Mapping[str, Any]  # Any: each entrance has checked the types of its own syntax
 
 
-class Ending(Struct, frozen=True):
+class TransactionSettlement(Struct, frozen=True):
     """A request to post or void the open holds of a transaction. Its legs are known only when it is sent."""
 
     id: str

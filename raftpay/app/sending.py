@@ -10,12 +10,12 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from raftpay.app.requests import Ending
+from raftpay.app.requests import TransactionSettlement
 from raftpay.client import Client, Outcome, TransactionOutcome
 from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.ledger import BATCH_EVENTS_MAX, Account, AccountFlag, Result, Transaction, Transfer, TransferFlag
 
-Event = Account | Transfer | Transaction | Ending
+Event = Account | Transfer | Transaction | TransactionSettlement
 Some = TypeVar("Some", bound=Event)
 
 # Events in one call, which has its own deadline. A longer chain is a batch of its own.
@@ -39,7 +39,7 @@ def send(client: Client, events: Sequence[Event]) -> Iterator[tuple[Event, Outco
                 return
 
 
-def transact(client: Client, event: Transaction | Ending, *, sent_before: bool) -> TransactionOutcome:
+def transact(client: Client, event: Transaction | TransactionSettlement, *, sent_before: bool) -> TransactionOutcome:
     if isinstance(event, Transaction):
         return client.create_transaction(event, sent_before=sent_before)
     if event.voids:
@@ -59,7 +59,7 @@ def _check_order(events: Iterable[Event]) -> None:
     last: dict[bool, Any] = {}  # Any: an imported event has a timestamp
     for event in events:
         before, last[isinstance(event, Account)] = last.get(isinstance(event, Account)), event
-        if before is None or isinstance(event, Transaction | Ending) or not _is_imported(event):
+        if before is None or isinstance(event, Transaction | TransactionSettlement) or not _is_imported(event):
             continue
         if not _is_imported(before):
             raise ConfigError(
@@ -94,7 +94,7 @@ def _import(client: Client, batch: list[Any]) -> Iterator[tuple[list[Event], lis
 
 
 def _create(client: Client, batch: list[Any]) -> Sequence[Outcome[Any]]:  # Any: one kind of event and result
-    if isinstance(batch[0], Ending):
+    if isinstance(batch[0], TransactionSettlement):
         return [transact(client, one, sent_before=True) for one in batch]
     if isinstance(batch[0], Account):
         return client.create_accounts(batch, sent_before=True)

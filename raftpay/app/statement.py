@@ -35,7 +35,7 @@ _KINDS: Final = {TransferFlag.POST_PENDING: "post", TransferFlag.REVERSAL: "reve
 _NOTHING_YET: Final = BalanceRecord(0, 0, 0, 0, 0)
 
 
-class Books(Protocol):
+class StatementSource(Protocol):
     """The source of a statement: a client, or a ledger itself. One by value date needs a client."""
 
     def lookup_accounts(self, ids: Sequence[str], /) -> list[AccountRecord | None]: ...
@@ -46,7 +46,7 @@ class Books(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class StatementLine:
     """balance: posted credits less debits, after the transfer."""
 
     transfer: TransferRecord
@@ -68,16 +68,16 @@ class Line:
 
 def lines_of(
     account_id: str, page: Page[TransferRecord], balance: int, *, newest_first: bool = False
-) -> Iterator[Line]:
+) -> Iterator[StatementLine]:
     """balance: where the page begins, which is after its first transfer if that is the newest."""
     for transfer in (one for one in page.items if one.amount and not one.flags & _MOVES_NOTHING):
         is_debit = transfer.debit_account == account_id
         change = -transfer.amount if is_debit else transfer.amount
-        yield Line(transfer, is_debit, balance if newest_first else balance + change)
+        yield StatementLine(transfer, is_debit, balance if newest_first else balance + change)
         balance += -change if newest_first else change
 
 
-class Reading:
+class StatementState:
     """What is known of a statement while it is read. It does no I/O.
 
     opening, closing: from the books. debits, credits, line_count: of the lines read so far.
@@ -105,7 +105,7 @@ class Reading:
             else AccountQuery(account.id, period.first, self.closing.timestamp, limit=PAGE_TRANSFERS)
         )
 
-    def _lines(self, page: Page[TransferRecord]) -> list[Line]:
+    def _lines(self, page: Page[TransferRecord]) -> list[StatementLine]:
         lines = [*lines_of(self.account.id, page, self.opening.balance + self.credits - self.debits)]
         self.debits += sum(line.transfer.amount for line in lines if line.is_debit)
         self.credits += sum(line.transfer.amount for line in lines if not line.is_debit)
@@ -137,37 +137,37 @@ def _balances(sheet: BalanceSheet, time: int) -> BalanceRecord:
     return BalanceRecord(min(time, sheet.time), dp, d, cp, c)
 
 
-class Statement(Reading):
+class Statement(StatementState):
     """One statement, to be read once."""
 
-    def __init__(self, books: Books, account: AccountRecord, period: Period) -> None:
+    def __init__(self, source: StatementSource, account: AccountRecord, period: Period) -> None:
         closing: BalanceRecord | None
         opening, position = None, ""
         if period.days:
-            assert isinstance(books, Client)
-            sheet = books.balances(_closing_query(account, period))
+            assert isinstance(source, Client)
+            sheet = source.balances(_closing_query(account, period))
             closing, position = _balances(sheet, period.last), sheet.position
             if period.first:
-                opening = _balances(books.balances(_opening_query(account, period, position)), period.first - 1)
+                opening = _balances(source.balances(_opening_query(account, period, position)), period.first - 1)
         else:
-            closing = books.balance_at(account.id, period.last)
-            opening = books.balance_at(account.id, period.first - 1) if period.first else None
+            closing = source.balance_at(account.id, period.last)
+            opening = source.balance_at(account.id, period.first - 1) if period.first else None
         super().__init__(account, period, opening=opening, closing=closing, position=position)
-        self._books = books
+        self._source = source
 
-    def pages(self) -> Iterator[list[Line]]:
+    def pages(self) -> Iterator[list[StatementLine]]:
         """The lines, oldest first. Each page is requested when the one before is done."""
         while query := self._query:
             if isinstance(query, ValueQuery):
-                assert isinstance(self._books, Client)
-                page = self._books.value_transfers(query)
+                assert isinstance(self._source, Client)
+                page = self._source.value_transfers(query)
             else:
-                page = self._books.account_transfers(query)
+                page = self._source.account_transfers(query)
             if lines := self._lines(page):
                 yield lines
 
 
-class AsyncStatement(Reading):
+class AsyncStatement(StatementState):
     """The same for asyncio. Make one with `open`."""
 
     _client: AsyncClient
@@ -188,7 +188,7 @@ class AsyncStatement(Reading):
         found._client = client
         return found
 
-    async def pages(self) -> AsyncIterator[list[Line]]:
+    async def pages(self) -> AsyncIterator[list[StatementLine]]:
         """As `Statement.pages`."""
         client = self._client
         while query := self._query:

@@ -13,7 +13,7 @@ import numpy as np
 from msgspec import structs
 
 from raftpay.archive.archive import Archive
-from raftpay.archive.paging import Pager
+from raftpay.archive.paging import AccountPager
 from raftpay.ledger.sealed import AccountRow, AccountRows, RowQuery
 from raftpay.ledger.slices import Answer, Slices
 from raftpay.ledger.types import TIME_MAX
@@ -29,7 +29,7 @@ Read = Callable[[Callable[[], Any]], Slices[Any]]
 class AccountHistory:
     """The methods are those of SealedHistory."""
 
-    def __init__(self, archive: Archive, read: Read, pager: Pager) -> None:
+    def __init__(self, archive: Archive, read: Read, pager: AccountPager) -> None:
         self._sealed, self._index, self._read, self._pager = archive.sealed, archive.by_account, read, pager
         # By segment, the earliest time of any row from there on. Unlike the times of imports, it ascends.
         self._floors = np.empty(0, np.int64)

@@ -11,13 +11,13 @@ from typing import Final
 
 from raftpay.archive.chain import Manifest, file_name, lookup_name
 from raftpay.archive.files import publish, state_file
-from raftpay.archive.index.keys import Hasher
+from raftpay.archive.index.keys import KeyHasher
 from raftpay.archive.index.lookup import encode_lookup
-from raftpay.archive.index.run_writing import of_segment, publish_run
+from raftpay.archive.index.run_writing import publish_run, segment_run
 from raftpay.archive.index.runs import run_name
-from raftpay.archive.shelf import Shelf
+from raftpay.archive.shelf import ChainReader
 from raftpay.storage.disk import Disk, RealDisk
-from raftpay.storage.files import finish
+from raftpay.storage.files import run_steps
 
 _PROCESSORS: Final = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 # Each holds a segment in memory. More would wait for the interpreter.
@@ -26,20 +26,20 @@ _THREADS: Final = min(3, _PROCESSORS)
 _WAITING_MAX: Final = 8
 
 
-def derive(disk: Disk, shelf: Shelf, hasher: Hasher, manifest: Manifest) -> None:
+def derive(disk: Disk, chain_reader: ChainReader, hasher: KeyHasher, manifest: Manifest) -> None:
     """Write the segment's lookup file and its run. Raises CorruptionError if it differs from what was sealed."""
     files = [state_file(disk, file_name(manifest, table)) for table in manifest.tables]
-    segment = shelf.segment(manifest)
-    finish(publish(disk, lookup_name(manifest), encode_lookup(segment, manifest, files)))
+    segment = chain_reader.segment(manifest)
+    run_steps(publish(disk, lookup_name(manifest), encode_lookup(segment, manifest, files)))
     name = run_name(range(manifest.number, manifest.number + 1))
-    finish(publish_run(disk, name, *of_segment(hasher, segment, manifest)))
+    run_steps(publish_run(disk, name, *segment_run(hasher, segment, manifest)))
 
 
-class Ahead:
+class BackgroundDeriver:
     """The segments that are on disk and do not count yet, in order. A simulated disk gets no threads."""
 
-    def __init__(self, disk: Disk, shelf: Shelf) -> None:
-        self._disk, self._shelf = disk, shelf
+    def __init__(self, disk: Disk, chain_reader: ChainReader) -> None:
+        self._disk, self._chain_reader = disk, chain_reader
         self._threads: ThreadPoolExecutor | None = None
         self._waiting: deque[tuple[Manifest, Future[None]]] = deque()
 
@@ -47,7 +47,7 @@ class Ahead:
     def last(self) -> Manifest | None:
         return self._waiting[-1][0] if self._waiting else None
 
-    def ready(self, manifests: Iterable[Manifest], hasher: Hasher, *, waits: bool) -> Iterator[Manifest]:
+    def ready(self, manifests: Iterable[Manifest], hasher: KeyHasher, *, waits: bool) -> Iterator[Manifest]:
         """Begins with these segments, which follow `last`, and takes out the first ones as they are derived.
 
         waits: for all. Otherwise only while there are too many. Raises what `derive` has raised for the next one.
@@ -57,7 +57,9 @@ class Ahead:
                 yield manifest
                 continue
             self._threads = self._threads or ThreadPoolExecutor(_THREADS, "raftpay deriving")
-            self._waiting.append((manifest, self._threads.submit(derive, self._disk, self._shelf, hasher, manifest)))
+            self._waiting.append(
+                (manifest, self._threads.submit(derive, self._disk, self._chain_reader, hasher, manifest))
+            )
             yield from self._derived(_WAITING_MAX)
         yield from self._derived(0 if waits else _WAITING_MAX)
         if not self._waiting:

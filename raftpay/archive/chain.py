@@ -27,7 +27,7 @@ _NAME: Final = re.compile(
 )
 
 
-class Span(msgspec.Struct, frozen=True, array_like=True):
+class RowSpan(msgspec.Struct, frozen=True, array_like=True):
     """The rows of one table in a segment: the first, and how many."""
 
     first: int
@@ -48,20 +48,20 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
     time: int
     previous: bytes
     digest: bytes
-    spans: tuple[Span, Span, Span]
+    spans: tuple[RowSpan, RowSpan, RowSpan]
     version: int = FIRST_VERSION
 
     @property
-    def rows(self) -> Span:
+    def rows(self) -> RowSpan:
         """The transfers and expiries."""
         return self.spans[0]
 
     @property
-    def accounts(self) -> Span:
+    def accounts(self) -> RowSpan:
         return self.spans[1]
 
     @property
-    def failed(self) -> Span:
+    def failed(self) -> RowSpan:
         return self.spans[2]
 
     @property
@@ -76,7 +76,9 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
 
 
 def manifest_of(segment: SegmentColumns, previous: bytes) -> Manifest:
-    rows, accounts, failed = (Span(table.first, len(table)) for table in map(segment.tables.__getitem__, _TABLE_NAMES))
+    rows, accounts, failed = (
+        RowSpan(table.first, len(table)) for table in map(segment.tables.__getitem__, _TABLE_NAMES)
+    )
     digest = segment.digest(previous)
     return Manifest(segment.number, segment.time, previous, digest, (rows, accounts, failed), segment.version)
 
@@ -130,7 +132,7 @@ def segments_in(names: Iterable[str]) -> dict[int, dict[str, list[str]]]:
     return found
 
 
-def about(manifest: Manifest) -> dict[str, str]:
+def file_metadata(manifest: Manifest) -> dict[str, str]:
     """The description of the segment in the metadata of each of its files."""
     said = {
         "raftpay_format": str(manifest.version),
@@ -144,7 +146,7 @@ def about(manifest: Manifest) -> dict[str, str]:
     return said
 
 
-def read_about(name: str, said: Mapping[str, str]) -> Manifest:
+def manifest_from_metadata(name: str, said: Mapping[str, str]) -> Manifest:
     """The segment that a file belongs to by its own metadata. Raises CorruptionError, FormatVersionError."""
     version = said.get("raftpay_format")
     if version is None:
@@ -155,7 +157,7 @@ def read_about(name: str, said: Mapping[str, str]) -> Manifest:
             "Run the release that wrote it, or a newer one"
         )
     try:
-        spans = [Span(int(said[f"{table}_first"]), int(said[f"{table}_count"])) for table in _TABLE_NAMES]
+        spans = [RowSpan(int(said[f"{table}_first"]), int(said[f"{table}_count"])) for table in _TABLE_NAMES]
         return Manifest(
             int(said["segment"]),
             int(said["time"]),

@@ -18,19 +18,19 @@ from raftpay.archive.chain import Manifest, lookup_name, manifest_of
 from raftpay.archive.columns import (
     ACCOUNTS,
     BALANCES,
-    Columns,
     Ints,
     Numbers,
     SegmentColumns,
+    TableColumns,
     balances_of,
     genesis,
     replay,
 )
-from raftpay.archive.index.keys import Fingerprints, Hasher, Kind, Packed
-from raftpay.archive.parquet.parquet import Store
-from raftpay.archive.shelf import Shelf
+from raftpay.archive.index.keys import Fingerprints, KeyHasher, KeyKind, PackedKeys
+from raftpay.archive.parquet.parquet import TableStore
+from raftpay.archive.shelf import ChainReader
 from raftpay.errors import CorruptionError
-from raftpay.ledger.metadata import pairs_of, text_of
+from raftpay.ledger.metadata import decode_metadata, encode_metadata
 from raftpay.ledger.sealed import BalanceColumns
 from raftpay.ledger.successors import SUCCESSOR
 from raftpay.ledger.transfers import ADJUST, KEEP_REST, NOTE, POST, REVERSAL, TARGETED, VOID
@@ -38,12 +38,12 @@ from raftpay.storage.disk import Disk
 from raftpay.storage.files import read_parts
 
 # Makes the fingerprints that compare ids. Its seed may be fixed: the archive was not written to defeat it.
-_HASHER: Final = Hasher(0x5EED)
+_HASHER: Final = KeyHasher(0x5EED)
 _KINDS: Final = ("debits pending", "debits posted", "credits pending", "credits posted")
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class SegmentFinding:
     """One segment. problems: empty if nothing is wrong. is_sealed: False if it is still in memory."""
 
     manifest: Manifest
@@ -52,7 +52,7 @@ class Finding:
 
 
 @dataclass(slots=True)
-class _History:
+class _EarlierRows:
     """What is known of all rows before a segment. balances, currencies: by account number.
 
     first_row: the number of the first row ever. debits, credits, amounts: of the rows, segment by segment.
@@ -76,10 +76,10 @@ def no_rows(_sealed: int) -> Iterable[SegmentColumns]:
 
 
 # Another source of knowledge about a segment: takes its manifest and all balances after its rows, returns problems.
-Witness = Callable[[Manifest, Sequence[Ints]], Iterable[str]]
+CrossCheck = Callable[[Manifest, Sequence[Ints]], Iterable[str]]
 
 
-def knows_nothing(_manifest: Manifest, _closing: Sequence[Ints]) -> Iterable[str]:
+def no_cross_check(_manifest: Manifest, _closing: Sequence[Ints]) -> Iterable[str]:
     """For callers without a witness."""
     return ()
 
@@ -110,40 +110,40 @@ def balance_differences(found: BalanceColumns, closing: Sequence[Ints]) -> Itera
 def check_archive(
     disk: Disk,
     cluster_id: str,
-    store: Store,
-    witness: Witness = knows_nothing,
+    store: TableStore,
+    cross_check: CrossCheck = no_cross_check,
     unsealed: Callable[[int], Iterable[SegmentColumns]] = no_rows,
-) -> Iterator[Finding]:
+) -> Iterator[SegmentFinding]:
     """Yields each segment as soon as it has been checked. After an unreadable one, the rest are only compared with
     their digests.
 
     witness: asked about each segment whose balances are known. unsealed: given the number of sealed segments, returns
         the rows after them.
     """
-    shelf, history, is_whole = Shelf(disk, store), _History(), True
+    chain_reader, history, is_whole = ChainReader(disk, store), _EarlierRows(), True
     number, digest = 0, genesis(cluster_id)
-    for manifest in shelf.manifests(cluster_id):
-        problems = list(_file_problems(disk, shelf, manifest))
+    for manifest in chain_reader.manifests(cluster_id):
+        problems = list(_file_problems(disk, chain_reader, manifest))
         try:
-            segment = shelf.segment(manifest)
+            segment = chain_reader.segment(manifest)
         except CorruptionError as error:
             problems.append(str(error))
             is_whole = False
         else:
             if is_whole:
                 problems += _problems(history, segment)
-                problems += witness(manifest, history.balances)
+                problems += cross_check(manifest, history.balances)
         number, digest = manifest.number + 1, manifest.digest
-        yield Finding(manifest, problems)
+        yield SegmentFinding(manifest, problems)
     for segment in unsealed(number) if is_whole else ():
         manifest = manifest_of(segment, digest)
         digest = manifest.digest
-        yield Finding(manifest, list(_problems(history, segment)), is_sealed=False)
+        yield SegmentFinding(manifest, list(_problems(history, segment)), is_sealed=False)
 
 
-def _file_problems(disk: Disk, shelf: Shelf, manifest: Manifest) -> Iterator[str]:
+def _file_problems(disk: Disk, chain_reader: ChainReader, manifest: Manifest) -> Iterator[str]:
     """Whether the files still have the bytes that were read back when they were sealed here."""
-    header = shelf.header(lookup_name(manifest))
+    header = chain_reader.header(lookup_name(manifest))
     for known in header.files if header is not None else ():
         digest = hashlib.sha256()
         for part in read_parts(disk, known.name):
@@ -152,7 +152,7 @@ def _file_problems(disk: Disk, shelf: Shelf, manifest: Manifest) -> Iterator[str
             yield f"{known.name}: its bytes differ from those sealed"
 
 
-def _problems(history: _History, segment: SegmentColumns) -> Iterator[str]:
+def _problems(history: _EarlierRows, segment: SegmentColumns) -> Iterator[str]:
     transfers, accounts = segment.transfers, segment.tables[ACCOUNTS.name]
     if accounts.first != len(history.currencies):
         yield f"the accounts start at number {accounts.first}, expected {len(history.currencies)}"
@@ -180,7 +180,7 @@ def _problems(history: _History, segment: SegmentColumns) -> Iterator[str]:
     yield from _id_problems(history, segment)
 
 
-def _currency_problems(history: _History, numbers: dict[str, Numbers]) -> Iterator[str]:
+def _currency_problems(history: _EarlierRows, numbers: dict[str, Numbers]) -> Iterator[str]:
     places = {name: place for place, name in enumerate(dict.fromkeys(history.currencies))}
     of_accounts = np.fromiter(map(places.__getitem__, history.currencies), np.int64, len(history.currencies))
     wrong = int((of_accounts[numbers["debit"]] != of_accounts[numbers["credit"]]).sum())
@@ -188,7 +188,7 @@ def _currency_problems(history: _History, numbers: dict[str, Numbers]) -> Iterat
         yield f"{wrong} rows are between accounts with different currencies"
 
 
-def _target_problems(history: _History, transfers: Columns) -> Iterator[str]:
+def _target_problems(history: _EarlierRows, transfers: TableColumns) -> Iterator[str]:
     """Checks that a row that settles or reverses another has its accounts and states its amount."""
     flags = transfers.numbers["flags"].astype(np.int64)
     rows = np.flatnonzero(flags & TARGETED)
@@ -208,7 +208,7 @@ def _target_problems(history: _History, transfers: Columns) -> Iterator[str]:
         yield from _successor_problems(history, transfers.numbers)
 
 
-def _successor_problems(history: _History, numbers: dict[str, Numbers]) -> Iterator[str]:
+def _successor_problems(history: _EarlierRows, numbers: dict[str, Numbers]) -> Iterator[str]:
     """Checks that each row that leaves a hold open, and no other, is followed by a hold of the rest."""
     flags, amounts, totals = numbers["flags"], numbers["amount"], numbers["hold_total"]
     is_part = (flags & (POST | KEEP_REST) == POST | KEEP_REST) & (amounts < numbers["target_amount"])
@@ -226,7 +226,7 @@ def _successor_problems(history: _History, numbers: dict[str, Numbers]) -> Itera
         yield f"{int(wrong.sum())} successors do not reserve the rest of their holds"
 
 
-def _transaction_problems(transfers: Columns) -> Iterator[str]:
+def _transaction_problems(transfers: TableColumns) -> Iterator[str]:
     """Checks that each note of a transaction follows its legs, and that there are no others. No cut divides them."""
     ids, named = transfers.texts["id"], list(transfers.texts.get("transaction_id", ()))
     expected = [""] * len(named)
@@ -244,7 +244,9 @@ def _metadata_problems(segment: SegmentColumns) -> Iterator[str]:
     """Searches and retries compare metadata as text, so it must have its one form."""
     for table in (segment.transfers, segment.tables[ACCOUNTS.name]):
         try:
-            is_right = all(text_of(pairs_of(text)) == text for text in set(table.texts.get("metadata", ())))
+            is_right = all(
+                encode_metadata(decode_metadata(text)) == text for text in set(table.texts.get("metadata", ()))
+            )
         except ValueError:
             is_right = False
         if not is_right:
@@ -263,7 +265,7 @@ def _picked(parts: Sequence[Numbers], rows: Ints) -> Ints:
     return found
 
 
-def _balance_problems(history: _History, segment: SegmentColumns, count: int) -> Iterator[str]:
+def _balance_problems(history: _EarlierRows, segment: SegmentColumns, count: int) -> Iterator[str]:
     numbers, moves = segment.transfers.numbers, segment.moves
     history.balances = [np.append(column, np.zeros(count - len(column), np.int64)) for column in history.balances]
     balances = balances_of(moves.accounts, history.balances)
@@ -280,16 +282,16 @@ def _balance_problems(history: _History, segment: SegmentColumns, count: int) ->
         yield f"the balances after {int(wrong.sum())} rows do not follow from the rows, first after row {row}"
 
 
-def _id_problems(history: _History, segment: SegmentColumns) -> Iterator[str]:
+def _id_problems(history: _EarlierRows, segment: SegmentColumns) -> Iterator[str]:
     """Whether an id of this segment occurred before, or occurs twice in it."""
-    ids = Packed.of(segment.ids)
-    prints = np.sort(np.frombuffer(_HASHER.of(Kind.ID, ids), np.uint64)[ids.are_filled])
+    ids = PackedKeys.of(segment.ids)
+    hashes = np.sort(np.frombuffer(_HASHER.of(KeyKind.ID, ids), np.uint64)[ids.are_filled])
     # Two different ids share a fingerprint once in some hundred thousand archives of ten million ids.
-    twice = int((prints[1:] == prints[:-1]).sum())
+    twice = int((hashes[1:] == hashes[:-1]).sum())
     for known in history.ids:
-        twice += int((known[np.searchsorted(known, prints).clip(max=len(known) - 1)] == prints).sum())
-    while history.ids and len(history.ids[-1]) <= 2 * len(prints):
-        prints = np.sort(np.concatenate((history.ids.pop(), prints)), kind="stable")
-    history.ids += [prints] if len(prints) else []
+        twice += int((known[np.searchsorted(known, hashes).clip(max=len(known) - 1)] == hashes).sum())
+    while history.ids and len(history.ids[-1]) <= 2 * len(hashes):
+        hashes = np.sort(np.concatenate((history.ids.pop(), hashes)), kind="stable")
+    history.ids += [hashes] if len(hashes) else []
     if twice:
         yield f"{twice} ids occur more than once"

@@ -8,18 +8,18 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
-from raftpay.archive.ahead import Ahead
+from raftpay.archive.ahead import BackgroundDeriver
 from raftpay.archive.archive import Archive
 from raftpay.archive.chain import DERIVED_FOLDER
-from raftpay.archive.index.keys import Hasher
-from raftpay.archive.parquet.parquet import ColumnStore
-from raftpay.archive.shelf import Shelf
+from raftpay.archive.index.keys import KeyHasher
+from raftpay.archive.parquet.parquet import ParquetStore
+from raftpay.archive.shelf import ChainReader
 from raftpay.errors import DiskFullError
 from raftpay.storage.disk import RealDisk
-from raftpay.storage.files import finish
+from raftpay.storage.files import run_steps
 
 # Fewer are left to the archive, which derives what is missing when it is opened.
-_SEGMENTS_MIN: Final = 6
+_PARALLEL_SEGMENTS_MIN: Final = 6
 
 
 def derive_all(root: Path, cluster_id: str) -> None:
@@ -27,17 +27,17 @@ def derive_all(root: Path, cluster_id: str) -> None:
 
     Raises CorruptionError if a segment differs from what was sealed.
     """
-    disk, store = RealDisk(root), ColumnStore()
-    shelf = Shelf(disk, store)
-    manifests = shelf.manifests(cluster_id)
-    if len(manifests) < _SEGMENTS_MIN:
+    disk, store = RealDisk(root), ParquetStore()
+    chain_reader = ChainReader(disk, store)
+    manifests = chain_reader.manifests(cluster_id)
+    if len(manifests) < _PARALLEL_SEGMENTS_MIN:
         return
     disk.make_folder(DERIVED_FOLDER)
-    ahead = Ahead(disk, shelf)
+    ahead = BackgroundDeriver(disk, chain_reader)
     try:
-        list(ahead.ready(manifests, Hasher(disk.random_u32() << 32 | disk.random_u32()), waits=True))
+        list(ahead.ready(manifests, KeyHasher(disk.random_u32() << 32 | disk.random_u32()), waits=True))
     finally:
         ahead.stop()
     with closing(Archive.open(disk, cluster_id, store)) as archive, suppress(DiskFullError):
         while archive.index.has_work:
-            finish(archive.index.work())
+            run_steps(archive.index.work())

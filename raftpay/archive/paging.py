@@ -1,6 +1,6 @@
 """Reads the rows of one account from lookup files, within a piece of work of `Reading`. Called by account_history.py.
 
-`Pager` is the specification. native/paging.pyx does the same, and also writes rows straight into a reply when the query
+`AccountPager` is the specification. native/paging.pyx does the same, and also writes rows straight into a reply when the query
 allows that (`RowQuery.names`).
 """
 
@@ -14,10 +14,10 @@ from msgspec import Raw, Struct, msgpack, structs
 from raftpay import native
 from raftpay.archive.archive import Archive
 from raftpay.archive.columns import BALANCES
-from raftpay.archive.index.lookup_read import Lookup
+from raftpay.archive.index.lookup_read import LookupFile
 from raftpay.ledger.days import date_of
 from raftpay.ledger.records import BalanceRecord, SentRecord
-from raftpay.ledger.row import COLUMNS, Movement
+from raftpay.ledger.row import COLUMNS, LedgerRow
 from raftpay.ledger.sealed import AccountRow, AccountRows, RowQuery
 from raftpay.ledger.tables.pendings import STATUS_NAMES, status_after
 
@@ -28,10 +28,10 @@ _CELLS: Final = [*(column.name for column in COLUMNS), *_BALANCES, "currency", "
 _RENAMED: Final = {"debit_account": "debit", "credit_account": "credit", "by": "caller", "transfer_id": "id"}
 
 
-class Pager:
+class AccountPager:
     """movements: reads the rows at some places of a segment. numbers: of segments, in the order of the answer."""
 
-    def __init__(self, archive: Archive, movements: Callable[[int, Sequence[int]], list[Movement]]) -> None:
+    def __init__(self, archive: Archive, movements: Callable[[int, Sequence[int]], list[LedgerRow]]) -> None:
         self._archive, self._movements = archive, movements
 
     def rows(self, account: int, query: RowQuery, looked_at_max: int, numbers: Iterable[int]) -> AccountRows:
@@ -70,7 +70,7 @@ class Pager:
         return rows
 
 
-def _last_until(lookup: Lookup, entries: range, time: int) -> int | None:
+def _last_until(lookup: LookupFile, entries: range, time: int) -> int | None:
     """The place of the account's last row at or before `time`."""
 
     def time_at(entry: int) -> int:
@@ -84,11 +84,11 @@ def _last_until(lookup: Lookup, entries: range, time: int) -> int | None:
     return None if found is None else lookup.entry_places(range(found, found + 1))[0]
 
 
-def compiled_pager(archive: Archive) -> Pager:
+def compiled_pager(archive: Archive) -> AccountPager:
     plain = SentRecord("", "", "", 0, "", 0, "", 0, "", 0, 0, "", {}, "", "")
     forms = [*map(_form_of, (plain, structs.replace(plain, value_date=date_of(1)), BalanceRecord(0, 0, 0, 0, 0)))]
-    makers = Movement, AccountRow, AccountRows, Raw, _encoded_date, _encoded_status
-    return cast("Pager", native.paging.Pager(archive.lookup, archive.sealed.segment_of_row, makers, forms))
+    makers = LedgerRow, AccountRow, AccountRows, Raw, _encoded_date, _encoded_status
+    return cast("AccountPager", native.paging.Pager(archive.lookup, archive.sealed.segment_of_row, makers, forms))
 
 
 @lru_cache(maxsize=1024)

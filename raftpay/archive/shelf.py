@@ -9,24 +9,32 @@ from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 from typing import Final
 
-from raftpay.archive.chain import FOLDER, Manifest, file_name, lookup_name, lookup_of, read_about, segments_in
-from raftpay.archive.columns import TRANSFERS, Columns, SegmentColumns, genesis, moves_of, tables_of
+from raftpay.archive.chain import (
+    FOLDER,
+    Manifest,
+    file_name,
+    lookup_name,
+    lookup_of,
+    manifest_from_metadata,
+    segments_in,
+)
+from raftpay.archive.columns import TRANSFERS, SegmentColumns, TableColumns, genesis, moves_of, tables_of
 from raftpay.archive.files import try_open_derived
 from raftpay.archive.index.lookup import LookupHeader, read_header
-from raftpay.archive.parquet.parquet import Rows, Store
+from raftpay.archive.parquet.parquet import ExpectedRows, TableStore
 from raftpay.errors import CorruptionError
 from raftpay.storage.disk import Disk
 from raftpay.storage.files import read_whole
 from raftpay.storage.records import REBUILD_ADVICE
 
-_NOTHING: Final[dict[str, list[str]]] = {}
-NOTHING: Final[Mapping[str, str]] = MappingProxyType({})
+_NO_FILES: Final[dict[str, list[str]]] = {}
+NO_SUBSTITUTES: Final[Mapping[str, str]] = MappingProxyType({})
 
 
-class Shelf:
+class ChainReader:
     """The segment files in a data directory. store: decodes them."""
 
-    def __init__(self, disk: Disk, store: Store) -> None:
+    def __init__(self, disk: Disk, store: TableStore) -> None:
         self._disk, self._store = disk, store
 
     def manifests(self, cluster_id: str) -> list[Manifest]:
@@ -38,7 +46,7 @@ class Shelf:
         names = self._disk.list(FOLDER)
         # They are sorted, and begin with their segment's number.
         lying = segments_in(f"{FOLDER}/{name}" for name in names[bisect_left(names, f"{number:08d}") :])
-        while (manifest := self._next(lying.get(number, _NOTHING), number, previous)) is not None:
+        while (manifest := self._next(lying.get(number, _NO_FILES), number, previous)) is not None:
             yield manifest
             number, previous = number + 1, manifest.digest
 
@@ -58,7 +66,7 @@ class Shelf:
         header = self.header(lookup_of(name))
         if header is not None:
             return header.manifest
-        return read_about(name, self._store.about(name, read_whole(self._disk, name)))
+        return manifest_from_metadata(name, self._store.about(name, read_whole(self._disk, name)))
 
     def header(self, name: str) -> LookupHeader | None:
         """The header of a lookup file; None if the file is missing, corrupt, or a copy of another segment's."""
@@ -72,19 +80,19 @@ class Shelf:
         finally:
             file.close()
 
-    def segment(self, manifest: Manifest, instead: Mapping[str, str] = NOTHING) -> SegmentColumns:
+    def segment(self, manifest: Manifest, instead: Mapping[str, str] = NO_SUBSTITUTES) -> SegmentColumns:
         """Read the segment. Raises CorruptionError if its files are unreadable or differ from what was sealed.
 
         instead: file name -> where to read that file instead.
         """
-        tables: dict[str, Columns] = {}
+        tables: dict[str, TableColumns] = {}
         for table, span in zip(tables_of(manifest.version), manifest.spans, strict=True):
             if not span.count:
-                tables[table.name] = Columns.empty(table, span.first)
+                tables[table.name] = TableColumns.empty(table, span.first)
                 continue
             name = file_name(manifest, table.name)
             data = read_whole(self._disk, instead.get(name, name))
-            tables[table.name] = self._store.decode(name, data, Rows(table, span.first, span.count))
+            tables[table.name] = self._store.decode(name, data, ExpectedRows(table, span.first, span.count))
         numbers = tables[TRANSFERS.name].numbers
         moves = moves_of(numbers["debit"], numbers["credit"])
         segment = SegmentColumns(manifest.number, manifest.time, tables, moves, manifest.version)

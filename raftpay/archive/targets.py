@@ -15,9 +15,9 @@ from typing import Final
 import numpy as np
 
 from raftpay.archive.archive import Archive
-from raftpay.archive.index.keys import Kind, Packed
+from raftpay.archive.index.keys import KeyKind, PackedKeys
 from raftpay.errors import CorruptionError
-from raftpay.ledger.sealed import Targeting
+from raftpay.ledger.sealed import TargetTotals
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.transfers import TARGETED
 
@@ -30,32 +30,32 @@ _SUMS_MAX: Final = 65_536
 _SINGLE_ROWS: Final = 128
 _SCANNED_ROWS: Final = 16_384
 _COLUMNS: Final = ("link", "flags", "amount")
-_NONE: Final = Targeting()
+_NONE: Final = TargetTotals()
 
 _Cells = list[tuple[int, ...]]
 
 
-class Targets:
+class TargetSums:
     """read: runs work that uses lookup files."""
 
     def __init__(self, archive: Archive, read: Callable[[Callable[[], _Cells]], Slices[_Cells]]) -> None:
         self._archive, self._read = archive, read
         # By row: the ordinal before which its sum is complete, and that sum.
-        self._sums: OrderedDict[int, tuple[int, Targeting]] = OrderedDict()
+        self._sums: OrderedDict[int, tuple[int, TargetTotals]] = OrderedDict()
 
-    def of(self, rows: Sequence[int], *, end: int) -> Slices[dict[int, Targeting]]:
+    def of(self, rows: Sequence[int], *, end: int) -> Slices[dict[int, TargetTotals]]:
         """As SealedHistory.targeting."""
-        sealed, found = self._archive.sealed, dict[int, Targeting]()
+        sealed, found = self._archive.sealed, dict[int, TargetTotals]()
         if not rows or min(rows) >= (end := min(end, sealed.end)):
             return found
         among = range(sealed.ordinal_of(min(rows)), sealed.ordinal_of(end - 1) + 1)
         unknown = [row for row in rows if row not in self._sums]
         if len(unknown) == len(rows) <= _FEW_ROWS:
-            ordinals = yield from self._archive.reading.do(partial(self._try_few, rows, among.start))
+            ordinals = yield from self._archive.read_cache.do(partial(self._try_few, rows, among.start))
             if ordinals is not None:
                 yield from self._add(found, rows, sorted({one for one in ordinals if one in among}))
                 return found
-        hits = yield from self._archive.index.find(Kind.TARGET, Packed.of_rows(unknown), among, _MANY)
+        hits = yield from self._archive.index.find(KeyKind.TARGET, PackedKeys.of_rows(unknown), among, _MANY)
         counts = Counter(at for at, _ in hits)
         few = {row for at, row in enumerate(unknown) if counts[at] < _MANY}
         yield from self._add(found, few, sorted({ordinal for at, ordinal in hits if counts[at] < _MANY}))
@@ -67,18 +67,18 @@ class Targets:
     def _try_few(self, rows: Sequence[int], first: int) -> list[int] | None:
         """The quick way for rows that have about one targeting row each, or none."""
         try:
-            return self._archive.index.try_few(Kind.TARGET, Packed.of_rows(rows), first, len(rows) + _MANY - 2)
+            return self._archive.index.try_few(KeyKind.TARGET, PackedKeys.of_rows(rows), first, len(rows) + _MANY - 2)
         except CorruptionError:
             return None
 
-    def _sum_of(self, row: int, among: range) -> Slices[Targeting]:
+    def _sum_of(self, row: int, among: range) -> Slices[TargetTotals]:
         first, total = self._sums.get(row, (among.start, _NONE))
         if first > among.stop:
             first, total = among.start, _NONE
-        found, key = {row: total}, Packed.of_rows((row,))
+        found, key = {row: total}, PackedKeys.of_rows((row,))
         while first < among.stop:
             yield
-            hits = yield from self._archive.index.find(Kind.TARGET, key, range(first, among.stop), _SINGLE_ROWS)
+            hits = yield from self._archive.index.find(KeyKind.TARGET, key, range(first, among.stop), _SINGLE_ROWS)
             ordinals = sorted(ordinal for _, ordinal in hits)[:_SINGLE_ROWS]
             is_last = len(ordinals) < _SINGLE_ROWS
             if not is_last and ordinals[-1] - ordinals[0] < _SCANNED_ROWS:
@@ -92,7 +92,7 @@ class Targets:
             self._sums.popitem(last=False)
         return found[row]
 
-    def _add(self, found: dict[int, Targeting], rows: Collection[int], ordinals: Sequence[int]) -> Slices[None]:
+    def _add(self, found: dict[int, TargetTotals], rows: Collection[int], ordinals: Sequence[int]) -> Slices[None]:
         """Adds those of the ordinals that target one of the rows. Two keys may share a fingerprint."""
         for first in range(0, len(ordinals), _SINGLE_ROWS):
             if first:
@@ -111,7 +111,7 @@ class Targets:
             cells += lookup.tuples(places, _COLUMNS)
         return cells
 
-    def _scan(self, found: dict[int, Targeting], row: int, ordinals: range) -> Slices[int]:
+    def _scan(self, found: dict[int, TargetTotals], row: int, ordinals: range) -> Slices[int]:
         """Adds those of the ordinals that target the row, up to the end of their first segment. Returns the next."""
         number, place = self._archive.sealed.place_of(ordinals.start)
 

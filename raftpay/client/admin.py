@@ -9,7 +9,7 @@ from raftpay.client.answers import ACCESS_RESULTS
 from raftpay.client.arguments import (
     invalid,
 )
-from raftpay.client.core import Core
+from raftpay.client.core import ClientCore
 from raftpay.client.creating import check_known
 from raftpay.client.ids import ALL_ACCOUNTS, new_token
 from raftpay.client.options import Aim, How
@@ -18,20 +18,20 @@ from raftpay.indicators import Samples
 from raftpay.ledger.types import ExtraRight, Right, Step
 from raftpay.operations import (
     AccessInfo,
-    LostEvents,
     MemberList,
     NodeStatus,
-    OpenBooks,
     Opening,
+    OpenLedgerRequest,
     Operations,
-    Question,
+    ReadRequest,
+    ReplayRequest,
     Request,
     Role,
     StateDigest,
 )
 
 
-class Admin(Core):
+class AdminMethods(ClientCore):
     async def state_digest(self, *, index: int | None = None, **aim: Unpack[Aim]) -> StateDigest:
         """Return the digest of one node's whole state, to compare nodes: at equal indexes digests are equal.
 
@@ -70,10 +70,10 @@ class Admin(Core):
 
         If it may have happened, it is not retried but raises OutcomeUnknown: look at the members.
         """
-        asked = rows.PlacedMember(name, peer, client, is_spare, zone, replaces)
+        request = rows.PlacedMember(name, peer, client, is_spare, zone, replaces)
         if not (is_spare or zone or replaces):
-            asked = cast(rows.PlacedMember, rows.NewMember(name, peer, client))
-        return (await self._ask(Operations.add_member, asked, deadline_s=deadline_s)).index
+            request = cast(rows.PlacedMember, rows.NewMember(name, peer, client))
+        return (await self._ask(Operations.add_member, request, deadline_s=deadline_s)).index
 
     async def pause_automation(self, seconds: float, reason: str = "", *, deadline_s: float | None = None) -> None:
         """Let no spare replace a voter for so long, at most 7 days; 0 ends the pause. Payments go on.
@@ -84,11 +84,11 @@ class Admin(Core):
 
     async def remove_member(self, name: str, *, deadline_s: float | None = None) -> int:
         """Remove a node, alive or dead; a leader hands over first. Returns and raises the same as add_member."""
-        return (await self._ask(Operations.remove_member, rows.OldMember(name), deadline_s=deadline_s)).index
+        return (await self._ask(Operations.remove_member, rows.MemberName(name), deadline_s=deadline_s)).index
 
     async def hand_over(self, name: str, *, deadline_s: float | None = None) -> int:
         """Make that voter the leader and return its term. Safe to repeat. Raises Rejected if it cannot take over."""
-        return await self._ask(Operations.hand_over, rows.OldMember(name), deadline_s=deadline_s)
+        return await self._ask(Operations.hand_over, rows.MemberName(name), deadline_s=deadline_s)
 
     async def finish_upgrade(self, *, deadline_s: float | None = None) -> int:
         """End the hold of an upgrade for good, and return the command version. Safe to repeat.
@@ -108,8 +108,8 @@ class Admin(Core):
         replaces: that cluster's bootstrap id; needed if it cannot be seen to be down.
         """
         # Nodes of release 0.1 take no parameter.
-        asked = cast(OpenBooks, Request()) if replaces is None else OpenBooks(replaces)
-        await self._ask(Operations.open_books, asked, deadline_s=deadline_s)
+        request = cast(OpenLedgerRequest, Request()) if replaces is None else OpenLedgerRequest(replaces)
+        await self._ask(Operations.open_books, request, deadline_s=deadline_s)
 
     async def take_over(self, *, accepts_loss: bool = False, deadline_s: float | None = None) -> None:
         """Let a standby replace the cluster that it follows, which becomes read-only for good.
@@ -129,7 +129,7 @@ class Admin(Core):
 
     async def replay(self, steps: Sequence[Step], *, planned_at: int) -> tuple[int, bytes]:
         """Bring back lost events, for `raftpay reconcile --apply`. Returns the time, and a number for each event."""
-        return await self._ask(Operations.replay, LostEvents([*steps], planned_at))
+        return await self._ask(Operations.replay, ReplayRequest([*steps], planned_at))
 
     async def admit_writes(self, *, deadline_s: float | None = None) -> None:
         """Let all gateways take writes again after a loss, as `raftpay admit` does. Safe to repeat."""
@@ -137,7 +137,7 @@ class Admin(Core):
 
     async def list_access(self, **how: Unpack[How]) -> list[AccessInfo]:
         """Return the access list, in the order in which names were added."""
-        return await self._ask(Operations.list_access, Question(), **how)
+        return await self._ask(Operations.list_access, ReadRequest(), **how)
 
     async def add_access(
         self,
@@ -178,4 +178,4 @@ class Admin(Core):
 
     async def remove_access(self, name: str, *, deadline_s: float | None = None) -> None:
         """Revoke a name's access for good, by token and by certificate. Open connections lose it at once."""
-        await self._ask(Operations.remove_access, rows.OldAccess(name), deadline_s=deadline_s)
+        await self._ask(Operations.remove_access, rows.AccessName(name), deadline_s=deadline_s)

@@ -28,7 +28,7 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.successors import successors_max
 from raftpay.ledger.transfers import CONTINUING
-from raftpay.operations import Asked, Lookup, Operation, Operations
+from raftpay.operations import LookupRequest, Operation, Operations, RequestType
 from raftpay.wire.rpc import MESSAGE_BYTES_MAX
 
 # What a request adds to its events: the envelope and the headers of bin and array.
@@ -257,7 +257,7 @@ def listed(items: Sequence[Item], name: str, kind: type[Item]) -> list[Item]:
     return list(items)
 
 
-def encode_params(operation: Operation[Asked, Any], request: Asked) -> Raw:  # Any: whatever it replies
+def encode_params(operation: Operation[RequestType, Any], request: RequestType) -> Raw:  # Any: whatever it replies
     """Check and encode the parameters of an operation."""
     try:
         encoded = _ENCODER.encode(request)
@@ -274,7 +274,9 @@ def encode_params(operation: Operation[Asked, Any], request: Asked) -> Raw:  # A
     return Raw(encoded)
 
 
-def encode_ids(operation: Operation[Lookup, Any], request: Lookup) -> EventBatch:  # Any: whatever it replies
+def encode_ids(
+    operation: Operation[LookupRequest, Any], request: LookupRequest
+) -> EventBatch:  # Any: whatever it replies
     """Check a lookup, and encode its ids."""
     encode_params(operation, request)
     count = len(request.ids)

@@ -3,17 +3,17 @@
 The blocking twin in sync_client.py runs this one on its own loop.
 """
 
-from raftpay.client.admin import Admin
+from raftpay.client.admin import AdminMethods
 from raftpay.client.core import CLOSED, DEADLINE_S, SILENCE_S_MAX
 from raftpay.client.options import Aim, How
-from raftpay.client.reads import Reads
-from raftpay.client.reports import Reports
-from raftpay.client.writes import Writes
+from raftpay.client.reads import ReadMethods
+from raftpay.client.reports import ReportMethods
+from raftpay.client.writes import WriteMethods
 
 __all__ = ["CLOSED", "DEADLINE_S", "SILENCE_S_MAX", "Aim", "AsyncClient", "How"]
 
 
-class AsyncClient(Admin, Reads, Reports, Writes):
+class AsyncClient(AdminMethods, ReadMethods, ReportMethods, WriteMethods):
     """An asyncio client of a raftpay cluster. It finds the leader, and retries where that is safe.
 
     Any number of tasks may share it, on one event loop at a time. Their concurrent transfers, chains and lookups

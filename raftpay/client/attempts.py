@@ -7,9 +7,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from raftpay.client.connection import Connection, Connections, Ending, OnEnding, TokenRefusedError
-from raftpay.client.ledgers import COPY
-from raftpay.client.routing import Decision, Effort, GiveUp, Retry, Router
+from raftpay.client.connection import Connection, ConnectionPool, OnReply, ReplyOrError, TokenRefusedError
+from raftpay.client.ledgers import COPY_SKIP_REASON
+from raftpay.client.routing import Decision, GiveUp, Retry, RetryState, Router
 from raftpay.wire.rpc import Params, RpcError, RpcResponse
 
 # Params are built for each attempt: a shared request drops events whose callers gave up.
@@ -29,48 +29,52 @@ _OF_ANY_CLUSTER: Final = (
 _OPENING: Final = ("opening", "open_books", "take_over")
 
 
-def try_send(connection: Connection | None, effort: Effort, params: Params, on_ending: OnEnding) -> Sent | None:
+def try_send(connection: Connection | None, retry_state: RetryState, params: Params, on_reply: OnReply) -> Sent | None:
     """Send at once if there is an open connection; else do nothing and return None."""
     if connection is None:
         return None
     try:
-        number = connection.request(effort.method_for(connection.epoch), params, on_ending)
+        number = connection.request(retry_state.method_for(connection.epoch), params, on_reply)
     except ConnectionError:
         return None
-    effort.sent()
+    retry_state.sent()
     return connection, number
 
 
-async def carry(
-    connections: Connections, effort: Effort, make_params: MakeParams, ending: Ending | None = None
+async def send_with_retries(
+    connections: ConnectionPool, retry_state: RetryState, make_params: MakeParams, reply: ReplyOrError | None = None
 ) -> RpcResponse:
     """Return the successful response, after as many attempts as it takes; the caller sets the time limit.
 
     ending: the result of the first attempt, if there was one already.
     Raises NotCommitted, OutcomeUnknown or Rejected if another attempt would be wrong.
     """
-    effort.begin()
+    retry_state.begin()
     try:
         while True:
-            step = await _attempt(connections, effort, make_params) if ending is None else judge(effort, ending)
-            ending = None
+            step = (
+                await _attempt(connections, retry_state, make_params)
+                if reply is None
+                else next_step(retry_state, reply)
+            )
+            reply = None
             if isinstance(step, RpcResponse):
                 return step
             if isinstance(step, GiveUp):
                 raise step.error
             if step.pause_s > 0:
-                await _rest(effort, step)
+                await _pause(retry_state, step)
     finally:
-        effort.end()
+        retry_state.end()
 
 
-async def _rest(effort: Effort, retry: Retry) -> None:
+async def _pause(retry_state: RetryState, retry: Retry) -> None:
     if not retry.seeks_leader:
         await asyncio.sleep(retry.pause_s)
         return
-    while not await _is_found_within(effort.router, retry.pause_s) and effort.rests_on():
+    while not await _is_found_within(retry_state.router, retry.pause_s) and retry_state.try_extend_pause():
         continue
-    effort.go_on()
+    retry_state.resume()
 
 
 async def _is_found_within(router: Router, seconds: float) -> bool:
@@ -92,32 +96,34 @@ async def _is_found_within(router: Router, seconds: float) -> bool:
         router.on_found.pop(end, None)
 
 
-def judge(effort: Effort, ending: Ending) -> RpcResponse | Decision:
+def next_step(retry_state: RetryState, reply: ReplyOrError) -> RpcResponse | Decision:
     """Tell the effort how its attempt ended, and return what to do next."""
-    if isinstance(ending, ConnectionError):
-        return effort.lost(str(ending))
-    if ending.error is not None:
-        return effort.refused(ending.error)
-    effort.succeeded()
-    return ending
+    if isinstance(reply, ConnectionError):
+        return retry_state.lost(str(reply))
+    if reply.error is not None:
+        return retry_state.refused(reply.error)
+    retry_state.succeeded()
+    return reply
 
 
-async def _attempt(connections: Connections, effort: Effort, make_params: MakeParams) -> RpcResponse | Decision:
+async def _attempt(
+    connections: ConnectionPool, retry_state: RetryState, make_params: MakeParams
+) -> RpcResponse | Decision:
     if connections.is_closed:
-        return GiveUp(effort.closed())
+        return GiveUp(retry_state.closed())
     try:
-        connection = await connections.connect(effort.address)
-        is_copy = not effort.is_aimed and connections.known.is_foreign_copy(connection.epoch)
+        connection = await connections.connect(retry_state.address)
+        is_copy = not retry_state.is_pinned and connections.known.is_foreign_copy(connection.epoch)
         if is_copy and not await connections.try_adopt_copy(connection):
-            return effort.pass_over(COPY)
-        if not (effort.is_aimed or effort.is_local or effort.method in _OPENING):
-            why = await connections.why_not(connection, any_would_answer=effort.method in _OF_ANY_CLUSTER)
+            return retry_state.skip_node(COPY_SKIP_REASON)
+        if not (retry_state.is_pinned or retry_state.is_local or retry_state.method in _OPENING):
+            why = await connections.skip_reason(connection, any_would_answer=retry_state.method in _OF_ANY_CLUSTER)
             if why:
-                return effort.pass_over(why)
-        sent = connection.ask(effort.method_for(connection.epoch), make_params(), effort.wait_s)
+                return retry_state.skip_node(why)
+        sent = connection.ask(retry_state.method_for(connection.epoch), make_params(), retry_state.wait_s)
     except TokenRefusedError as error:
-        return effort.refused(RpcError("forbidden", str(error), reason="token"))
+        return retry_state.refused(RpcError("forbidden", str(error), reason="token"))
     except OSError as error:
-        return effort.unreachable(str(error) or type(error).__name__)
-    effort.sent()
-    return judge(effort, await sent)
+        return retry_state.unreachable(str(error) or type(error).__name__)
+    retry_state.sent()
+    return next_step(retry_state, await sent)

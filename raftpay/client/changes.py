@@ -12,13 +12,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftpay.client.arguments import DEADLINE_S_MAX, encode_params, invalid
-from raftpay.client.attempts import carry
-from raftpay.client.connection import Connections
-from raftpay.client.neighbours import Neighbours
-from raftpay.client.routing import Effort, Router
+from raftpay.client.attempts import send_with_retries
+from raftpay.client.connection import ConnectionPool
+from raftpay.client.neighbours import NodeDiscovery
+from raftpay.client.routing import RetryState, Router
 from raftpay.errors import ClientError, ProtocolError
 from raftpay.ledger import Change, ChangePage
-from raftpay.operations import ChangesAfter, Kind, Operations, PackedAfter
+from raftpay.operations import ChangesRequest, Operations, PackedChangesRequest, RetryKind
 from raftpay.wire.rpc import decode_value
 
 PAGE_EVENTS: Final = 1000
@@ -69,11 +69,11 @@ async def async_changes_of(
         after = page.cursor
 
 
-class Tail:
+class ChangeStreamReader:
     """A client's requests for events, on one event loop."""
 
-    def __init__(self, connections: Connections, router: Router, neighbours: Neighbours) -> None:
-        self._connections, self._router, self._neighbours = connections, router, neighbours
+    def __init__(self, connections: ConnectionPool, router: Router, discovery: NodeDiscovery) -> None:
+        self._connections, self._router, self._discovery = connections, router, discovery
         self._loop = asyncio.get_running_loop()
         # The node that answered last. Another one may be behind it.
         self._source = ""
@@ -87,69 +87,75 @@ class Tail:
         await asyncio.gather(*self._waiting.values(), return_exceptions=True)
 
     async def page(
-        self, asked: PackedAfter, *, wait_s: float, deadline_s: float, address: str | None, internal: bool
+        self, request: PackedChangesRequest, *, wait_s: float, deadline_s: float, address: str | None, internal: bool
     ) -> ChangePage:
         """The next events; none only at the end of the wait. Raises ClientError."""
-        encode_params(Operations.packed_changes, asked)
+        encode_params(Operations.packed_changes, request)
         end_s = self._loop.time() + check_wait(wait_s)
         while True:
             left_s = end_s - self._loop.time()
             # "end" means the moment of this very call.
-            if left_s > 0 and asked.after != "end":
-                page = await self._wait(replace(asked, wait_s=min(left_s, WAIT_S_MAX)), deadline_s, address)
+            if left_s > 0 and request.after != "end":
+                page = await self._wait(replace(request, wait_s=min(left_s, WAIT_S_MAX)), deadline_s, address)
             else:
-                page = await self._ask(asked, deadline_s, address)
+                page = await self._ask(request, deadline_s, address)
             if isinstance(page, ClientError):
                 raise copy(page)
             items = list(page.items) if internal else without_internal(page.items)
             if items or self._loop.time() >= end_s:
                 return replace(page, items=items)
-            asked = replace(asked, after=page.cursor)
+            request = replace(request, after=page.cursor)
 
-    async def _wait(self, asked: PackedAfter, deadline_s: float, address: str | None) -> ChangePage | ClientError:
+    async def _wait(
+        self, request: PackedChangesRequest, deadline_s: float, address: str | None
+    ) -> ChangePage | ClientError:
         # Only waits that are about equally long are shared, so none ends much too late.
-        key = replace(asked, wait_s=round(asked.wait_s, 1)), deadline_s, address
+        key = replace(request, wait_s=round(request.wait_s, 1)), deadline_s, address
         task = self._waiting.get(key)
         if task is None or task.done():
-            task = self._waiting[key] = self._loop.create_task(self._ask(asked, deadline_s, address))
+            task = self._waiting[key] = self._loop.create_task(self._ask(request, deadline_s, address))
             task.add_done_callback(lambda done: self._waiting.get(key) is done and self._waiting.pop(key))
         return await asyncio.shield(task)
 
-    async def _ask(self, asked: PackedAfter, deadline_s: float, address: str | None) -> ChangePage | ClientError:
-        if asked.wait_s and asked.after == self._end[0]:
-            await asyncio.sleep(min(asked.wait_s, self._end[1] - self._loop.time()))
-        effort = Effort(Operations.changes.name, Kind.QUESTION, self._router, wants_leader=False, aimed=address)
-        effort.is_local, effort.faster_method = asked.read == "local", Operations.packed_changes.name
-        effort.address = first = address or self._choose() or effort.address
-        end_s = self._loop.time() + asked.wait_s
+    async def _ask(
+        self, request: PackedChangesRequest, deadline_s: float, address: str | None
+    ) -> ChangePage | ClientError:
+        if request.wait_s and request.after == self._end[0]:
+            await asyncio.sleep(min(request.wait_s, self._end[1] - self._loop.time()))
+        retry_state = RetryState(
+            Operations.changes.name, RetryKind.QUESTION, self._router, wants_leader=False, pinned=address
+        )
+        retry_state.is_local, retry_state.faster_method = request.read == "local", Operations.packed_changes.name
+        retry_state.address = first = address or self._choose() or retry_state.address
+        end_s = self._loop.time() + request.wait_s
 
-        def params() -> ChangesAfter:
+        def params() -> ChangesRequest:
             """A node that takes over waits only for the rest of the time."""
-            effort.wait_s = max(0.0, min(asked.wait_s, end_s - self._loop.time()))
-            if effort.chosen_method == effort.method:
+            retry_state.wait_s = max(0.0, min(request.wait_s, end_s - self._loop.time()))
+            if retry_state.chosen_method == retry_state.method:
                 # An older release knows no `rewinds`: a loss ends all its cursors.
-                return ChangesAfter(asked.after, asked.limit, effort.wait_s, read=asked.read)
-            return replace(asked, wait_s=effort.wait_s)
+                return ChangesRequest(request.after, request.limit, retry_state.wait_s, read=request.read)
+            return replace(request, wait_s=retry_state.wait_s)
 
         try:
-            async with asyncio.timeout(deadline_s + asked.wait_s):
-                response = await carry(self._connections, effort, params)
+            async with asyncio.timeout(deadline_s + request.wait_s):
+                response = await send_with_retries(self._connections, retry_state, params)
             page = decode_value(Operations.packed_changes.reply_decoder, response.result).unpacked()
         except TimeoutError:
-            return effort.out_of_time(deadline_s)
+            return retry_state.out_of_time(deadline_s)
         except (ProtocolError, ValueError) as error:
-            return effort.not_understood(f"the answer cannot be read: {error}")
+            return retry_state.not_understood(f"the answer cannot be read: {error}")
         except ClientError as error:
             return error
         finally:
-            if effort.address != first:
-                self._neighbours.followers.avoid(first)
-        self._source = self._source if address else effort.address
-        if page.is_end and page.cursor != asked.after:
+            if retry_state.address != first:
+                self._discovery.followers.avoid(first)
+        self._source = self._source if address else retry_state.address
+        if page.is_end and page.cursor != request.after:
             self._end = page.cursor, self._loop.time() + (PAUSE_S if page.items else EMPTY_PAUSE_S)
         return page
 
     def _choose(self) -> str:
-        self._neighbours.look(for_followers=True)
-        followers = self._neighbours.followers.addresses
-        return self._router.dice.choice(followers) if followers and self._source not in followers else self._source
+        self._discovery.refresh(for_followers=True)
+        followers = self._discovery.followers.addresses
+        return self._router.rng.choice(followers) if followers and self._source not in followers else self._source

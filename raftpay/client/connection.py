@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from typing import Any, Final, cast
 
 from raftpay.client.ledgers import KnownLedger
-from raftpay.client.live import DOUBTFUL
+from raftpay.client.live import MAYBE_STALE
 from raftpay.errors import ConfigError, ProtocolError
-from raftpay.operations import Asked, EpochInfo, Greeting, Operation, Operations, Reply, Request, Token, Welcome
+from raftpay.operations import EpochInfo, Greeting, Operation, Operations, Reply, Request, RequestType, Token, Welcome
 from raftpay.wire.rpc import MESSAGE_ID_MAX, Params, RpcDecoder, RpcRequest, RpcResponse, decode_value, encode_request
 from raftpay.wire.sockets import dial
-from raftpay.wire.tls import Call
+from raftpay.wire.tls import OutgoingTls
 
 CONNECT_TIMEOUT_S: Final = 1.0
 # Of a response: the events of the longest chain, each with the most metadata.
@@ -29,8 +29,8 @@ GREET_EVERY_S: Final = 5.0
 SEARCH_S: Final = 0.75
 
 # How a sent request ended: its response, or the loss of the connection. Called exactly once.
-Ending = RpcResponse | ConnectionError
-OnEnding = Callable[[Ending], None]
+ReplyOrError = RpcResponse | ConnectionError
+OnReply = Callable[[ReplyOrError], None]
 
 
 class TokenRefusedError(ConnectionError):
@@ -38,7 +38,7 @@ class TokenRefusedError(ConnectionError):
 
 
 @dataclass(frozen=True, slots=True)
-class Patience:
+class SilenceTimeouts:
     """How long a node may be silent while a response is due.
 
     silence_s_max: after this the connection counts as lost.
@@ -53,10 +53,10 @@ class Patience:
 class Connection(asyncio.Protocol):
     """The protocol of one TCP connection. Created by Connections, used only from its event loop."""
 
-    def __init__(self, address: str, patience: Patience) -> None:
+    def __init__(self, address: str, timeouts: SilenceTimeouts) -> None:
         self.address: Final = address
         self._loop = asyncio.get_running_loop()
-        self._patience = patience
+        self._timeouts = timeouts
         self._decoder = RpcDecoder(ANSWER_BYTES_MAX)
         # Set by connection_made, which comes first.
         self._transport: asyncio.Transport
@@ -64,7 +64,7 @@ class Connection(asyncio.Protocol):
         self._gathered: list[bytes] = []
         # Requests without a response. If the caller gave up, they stay until the response comes or the connection
         # closes.
-        self._unanswered: dict[int, OnEnding] = {}
+        self._unanswered: dict[int, OnReply] = {}
         # Those of them that the node may still hold back, with the timers that make them due.
         self._held: dict[int, asyncio.TimerHandle] = {}
         # Last time that bytes arrived, or that the oldest pending response became due, on the loop's clock.
@@ -78,9 +78,9 @@ class Connection(asyncio.Protocol):
         self.closed: Final[asyncio.Future[None]] = self._loop.create_future()
 
     def request(
-        self, method: str, params: Params, on_ending: OnEnding, wait_s: float = 0.0, *, gathers: bool = False
+        self, method: str, params: Params, on_reply: OnReply, wait_s: float = 0.0, *, gathers: bool = False
     ) -> int:
-        """Send a request and return its number; on_ending is called with its result.
+        """Send a request and return its number; on_reply is called with its result.
 
         wait_s: its response is due only after this time.
         gathers: for a query. It leaves at the end of this turn of the loop, in one write with the others.
@@ -96,7 +96,7 @@ class Connection(asyncio.Protocol):
             self._held[self._last_id] = self._loop.call_later(wait_s, self._fall_due, self._last_id)
         else:
             self._expect()
-        self._unanswered[self._last_id] = on_ending
+        self._unanswered[self._last_id] = on_reply
         if not gathers:
             self._transport.write(data)
         else:
@@ -115,28 +115,30 @@ class Connection(asyncio.Protocol):
         if len(self._unanswered) == len(self._held):
             self._heard_at = self._loop.time()
             if self._watchdog is None:
-                self._watchdog = self._loop.call_later(self._patience.suspicion_s, self._watch)
+                self._watchdog = self._loop.call_later(self._timeouts.suspicion_s, self._watch)
 
     def _fall_due(self, number: int) -> None:
         self._expect()
         del self._held[number]
 
-    def ask(self, method: str, params: Params, wait_s: float = 0.0) -> asyncio.Future[Ending]:
+    def ask(self, method: str, params: Params, wait_s: float = 0.0) -> asyncio.Future[ReplyOrError]:
         """Like `request`, for callers that await the result."""
-        future: asyncio.Future[Ending] = self._loop.create_future()
+        future: asyncio.Future[ReplyOrError] = self._loop.create_future()
 
-        def on_ending(ending: Ending) -> None:
+        def on_reply(reply: ReplyOrError) -> None:
             # A caller that gave up has cancelled it.
             if not future.done():
-                future.set_result(ending)
+                future.set_result(reply)
 
-        self.request(method, params, on_ending, wait_s)
+        self.request(method, params, on_reply, wait_s)
         return future
 
-    def tell(self, operation: Operation[Asked, Any], asked: Asked) -> None:  # Any: nobody waits for the reply
+    def tell(
+        self, operation: Operation[RequestType, Any], request: RequestType
+    ) -> None:  # Any: nobody waits for the reply
         """Send something before all later requests. If that is not possible, the connection is closed."""
         try:
-            self.request(operation.name, asked, lambda _: None)
+            self.request(operation.name, request, lambda _: None)
         except ConnectionError as error:
             self.abort(str(error))
 
@@ -149,19 +151,19 @@ class Connection(asyncio.Protocol):
         self.epoch = await self._begin(Operations.greet, Greeting(lineage))
         return self.epoch
 
-    async def _begin(self, operation: Operation[Asked, Reply], asked: Asked) -> Reply:
+    async def _begin(self, operation: Operation[RequestType, Reply], request: RequestType) -> Reply:
         """Ask for something without which the connection is of no use.
 
         Raises TokenRefusedError if the node does not know the client, ConnectionError or ProtocolError if it cannot
         tell.
         """
         try:
-            ending = await self.ask(operation.name, asked)
-            if isinstance(ending, ConnectionError):
-                raise ending
-            if ending.error is not None:
-                raise (TokenRefusedError if ending.error.code == "forbidden" else ConnectionError)(ending.error.message)
-            return decode_value(operation.reply_decoder, ending.result)
+            reply = await self.ask(operation.name, request)
+            if isinstance(reply, ConnectionError):
+                raise reply
+            if reply.error is not None:
+                raise (TokenRefusedError if reply.error.code == "forbidden" else ConnectionError)(reply.error.message)
+            return decode_value(operation.reply_decoder, reply.result)
         except (asyncio.CancelledError, ConnectionError, ProtocolError):
             self.abort()
             raise
@@ -199,50 +201,54 @@ class Connection(asyncio.Protocol):
             self._held.popitem()[1].cancel()
         why = self._farewell or (str(error) if error else "the node closed the connection")
         unanswered, self._unanswered = self._unanswered, {}
-        for on_ending in unanswered.values():
-            on_ending(ConnectionError(why))
+        for on_reply in unanswered.values():
+            on_reply(ConnectionError(why))
         if not self.closed.done():
             self.closed.set_result(None)
 
     def _take(self, message: RpcRequest | RpcResponse) -> None:
         if isinstance(message, RpcRequest):
             raise ProtocolError("a node sent a request")
-        on_ending = self._unanswered.pop(message.message_id, None)
-        if on_ending is None:
+        on_reply = self._unanswered.pop(message.message_id, None)
+        if on_reply is None:
             if message.message_id == 0 and message.error is not None:
                 self._farewell = f"{message.error.code}: {message.error.message}"
                 return
             raise ProtocolError(f"a node answered request {message.message_id}, which is not open")
         if message.message_id in self._held:
             self._held.pop(message.message_id).cancel()
-        on_ending(message)
+        on_reply(message)
 
     def _watch(self) -> None:
         """Check whether the silence has lasted too long, and schedule the next check."""
         self._watchdog = None
         if len(self._unanswered) == len(self._held):
             return
-        patience = self._patience
+        timeouts = self._timeouts
         silent_s = self._loop.time() - self._heard_at
-        if silent_s >= patience.silence_s_max:
-            self.abort(f"no byte came for {patience.silence_s_max:g} s")
+        if silent_s >= timeouts.silence_s_max:
+            self.abort(f"no byte came for {timeouts.silence_s_max:g} s")
             return
-        next_s = patience.suspicion_s
-        if silent_s >= patience.suspicion_s:
-            patience.on_silence(self)
+        next_s = timeouts.suspicion_s
+        if silent_s >= timeouts.suspicion_s:
+            timeouts.on_silence(self)
         else:
             next_s -= silent_s
-        self._watchdog = self._loop.call_later(min(next_s, patience.silence_s_max - silent_s), self._watch)
+        self._watchdog = self._loop.call_later(min(next_s, timeouts.silence_s_max - silent_s), self._watch)
 
 
-class Connections:
+class ConnectionPool:
     """One connection per address, opened on first use and again after a loss."""
 
     def __init__(
-        self, patience: Patience, secure: Callable[[], Call] | None, known: KnownLedger, given: Sequence[str]
+        self,
+        timeouts: SilenceTimeouts,
+        secure: Callable[[], OutgoingTls] | None,
+        known: KnownLedger,
+        given: Sequence[str],
     ) -> None:
         """secure: returns how to secure the next connection; None without TLS. given: the caller's addresses."""
-        self._patience, self._secure, self._given = patience, secure, given
+        self._timeouts, self._secure, self._given = timeouts, secure, given
         self._open: dict[str, Connection] = {}
         self._opening: dict[str, asyncio.Task[Connection | OSError]] = {}
         # As long as it has no lineage, there is a greeting before each request.
@@ -283,18 +289,18 @@ class Connections:
             raise type(dialled)(*dialled.args)
         return dialled
 
-    async def why_not(self, connection: Connection, *, any_would_answer: bool) -> str:
+    async def skip_reason(self, connection: Connection, *, any_would_answer: bool) -> str:
         """Why a request should go to another cluster than this node's (live.py); "" if it should not.
 
         any_would_answer: even a standby or a closed cluster would not refuse the request.
         """
         clusters, node = self.known.clusters, connection.epoch
         if clusters.is_replaced(node) or not (self._is_suspect(node) or (any_would_answer and self._has_others(node))):
-            return clusters.why_not(node)
+            return clusters.skip_reason(node)
         await asyncio.wait([self._greet_again(connection.address)])
         if not clusters.is_live(connection.epoch):
             await self._search_live()
-        why = clusters.why_not(connection.epoch, self._greetings())
+        why = clusters.skip_reason(connection.epoch, self._greetings())
         if not why:
             self._learn_lineage(connection)
         return why
@@ -305,7 +311,7 @@ class Connections:
         return len(self._given) > 1 and not node.is_copy and not known.issuperset(self._addresses())
 
     def _is_suspect(self, node: Welcome) -> bool:
-        return self.known.clusters.is_replaced(node) or (node.standing in DOUBTFUL and self._has_others(node))
+        return self.known.clusters.is_replaced(node) or (node.standing in MAYBE_STALE and self._has_others(node))
 
     def _addresses(self) -> list[str]:
         return list(dict.fromkeys([*self._given, *self.known.clusters.members]))
@@ -340,10 +346,10 @@ class Connections:
             return self._begin_dial(address)
         done: asyncio.Future[None] = self._loop.create_future()
 
-        def take(ending: Ending) -> None:
+        def take(reply: ReplyOrError) -> None:
             done.set_result(None)
-            if connection is not None and isinstance(ending, RpcResponse) and ending.error is None:
-                connection.epoch = decode_value(Operations.greet.reply_decoder, ending.result)
+            if connection is not None and isinstance(reply, RpcResponse) and reply.error is None:
+                connection.epoch = decode_value(Operations.greet.reply_decoder, reply.result)
                 self._meet(connection)
 
         with contextlib.suppress(ConnectionError):
@@ -377,10 +383,10 @@ class Connections:
 
     async def _members(self, connection: Connection) -> set[str]:
         """The client addresses of this node's cluster, which vouch for nodes that are down."""
-        ending = await connection.ask(Operations.members.name, Request())
-        if isinstance(ending, RpcResponse) and ending.error is None:
+        reply = await connection.ask(Operations.members.name, Request())
+        if isinstance(reply, RpcResponse) and reply.error is None:
             with contextlib.suppress(ProtocolError):
-                listed = decode_value(Operations.members.reply_decoder, ending.result)
+                listed = decode_value(Operations.members.reply_decoder, reply.result)
                 addresses = {member.client for member in listed.members}
                 # Otherwise they may be the original's, taken from its cluster file.
                 if connection.address in addresses:
@@ -400,7 +406,7 @@ class Connections:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 connection = self._open.get(address)
                 if connection is None or not connection.is_open:
-                    connection = await dial(lambda: Connection(address, self._patience), address, tls=tls)
+                    connection = await dial(lambda: Connection(address, self._timeouts), address, tls=tls)
                     if tls is not None and tls.token:
                         await connection.log_in(tls.token)
                 await self._greet(connection)

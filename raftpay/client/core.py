@@ -24,37 +24,37 @@ from raftpay.client.arguments import (
     encode_params,
     listed,
 )
-from raftpay.client.attempts import carry
-from raftpay.client.connection import Connections
-from raftpay.client.creating import Creation, add_reasons
-from raftpay.client.doubts import Doubts
+from raftpay.client.attempts import send_with_retries
+from raftpay.client.connection import ConnectionPool
+from raftpay.client.creating import EventCreation, add_reasons
+from raftpay.client.doubts import InDoubtIds
 from raftpay.client.followers import DEADLINE_S_MIN
 from raftpay.client.ledgers import KnownLedger
-from raftpay.client.lookups import LOOKUP_LANES_MAX, SHARED_BYTES_MAX, LookupLane
-from raftpay.client.routing import Effort, Router
-from raftpay.client.session import Session
+from raftpay.client.lookups import LOOKUP_BATCHERS_MAX, SHARED_BYTES_MAX, LookupBatcher
+from raftpay.client.routing import RetryState, Router
+from raftpay.client.session import ClientSession
 from raftpay.client.transactions import TransactionCreation
 from raftpay.errors import ConfigError, ProtocolError, Rejected
 from raftpay.operations import (
-    Asked,
-    Kind,
-    Lookup,
+    LookupRequest,
     Operation,
     Operations,
-    Question,
     Read,
+    ReadRequest,
     Reply,
+    RequestType,
+    RetryKind,
     Scan,
 )
 from raftpay.wire.rpc import decode_value
-from raftpay.wire.tls import call_any_node
+from raftpay.wire.tls import client_tls
 
 DEADLINE_S: Final = 10.0
 SILENCE_S_MAX: Final = 3.0
 CLOSED: Final = "this client is closed: make a new one"
 
 
-class Core:
+class ClientCore:
     def __init__(
         self,
         addresses: Sequence[str],
@@ -76,19 +76,19 @@ class Core:
         self._silence_s_max = check_deadline(silence_s_max)
         if token and certificate is None:
             raise ConfigError("a token is sent over TLS only: name `nodes-ca.crt` of the cluster as the certificate")
-        self._secure = None if certificate is None else partial(call_any_node, certificate, token)
+        self._secure = None if certificate is None else partial(client_tls, certificate, token)
         if self._secure is not None:
             self._secure()
         shared = self._open_session, self._deadline_s
         refusals = partial(self._look_up, Operations.lookup_refusals, read="linearizable")
         # The blocking twin uses it, too.
-        self.account_creation: Final = Creation(ACCOUNT_EVENTS, *shared)
-        self.transfer_creation: Final = Creation(TRANSFER_EVENTS, *shared, partial(add_reasons, refusals))
+        self.account_creation: Final = EventCreation(ACCOUNT_EVENTS, *shared)
+        self.transfer_creation: Final = EventCreation(TRANSFER_EVENTS, *shared, partial(add_reasons, refusals))
         self.transaction_creation: Final = TransactionCreation(*shared)
         # Acts (method and parameters) that were sent and may have happened.
-        self._doubts: Final = Doubts()
+        self._in_doubt: Final = InDoubtIds()
         # Created by the first call, which also ties the client to its event loop.
-        self._session: Session | None = None
+        self._session: ClientSession | None = None
         self._is_closed = False
 
     async def __aenter__(self) -> Self:
@@ -105,7 +105,7 @@ class Core:
         self._is_closed = True
         await self._disconnect()
 
-    def _open_session(self) -> Session:
+    def _open_session(self) -> ClientSession:
         session = self._session
         if self._is_closed:
             raise Rejected(CLOSED, code="usage")
@@ -118,14 +118,14 @@ class Core:
                     "this client is in use on another event loop: make one for each loop, or use raftpay.Client",
                     code="usage",
                 )
-            for lane in session.lanes.values():
-                lane.doubt_all()
+            for batcher in session.batchers.values():
+                batcher.mark_all_in_doubt()
             session.finalizer()
-            self._router = self._router.afresh()
-        self._session = Session(
+            self._router = self._router.fresh_copy()
+        self._session = ClientSession(
             self,
             self._router,
-            partial(Connections, secure=self._secure, known=self.known, given=self._addresses),
+            partial(ConnectionPool, secure=self._secure, known=self.known, given=self._addresses),
             silence_s_max=self._silence_s_max,
             zone=self._zone,
             creations=(self.account_creation, self.transfer_creation, self.transaction_creation),
@@ -148,7 +148,7 @@ class Core:
 
     async def _look_up(
         self,
-        operation: Operation[Lookup, list[Reply]],
+        operation: Operation[LookupRequest, list[Reply]],
         ids: Sequence[str],
         *,
         read: Read | None = None,
@@ -156,23 +156,23 @@ class Core:
         deadline_s: float | None = None,
     ) -> list[Reply]:
         session = self._open_session()
-        request = Lookup(listed(ids, "ids", str), read=self._read if read is None else read)
+        request = LookupRequest(listed(ids, "ids", str), read=self._read if read is None else read)
         batch, key = encode_ids(operation, request), (operation.name, request.read)
-        lane = session.lookups.get(key)
-        if lane is None and len(session.lookups) < LOOKUP_LANES_MAX:
-            lane = session.lookups[key] = LookupLane(operation, session.connections, self._router, request.read)
+        batcher = session.lookups.get(key)
+        if batcher is None and len(session.lookups) < LOOKUP_BATCHERS_MAX:
+            batcher = session.lookups[key] = LookupBatcher(operation, session.connections, self._router, request.read)
         # An empty lookup asks something else: whether there is a leader.
-        if lane is None or address is not None or not 0 < len(batch.body) <= SHARED_BYTES_MAX:
+        if batcher is None or address is not None or not 0 < len(batch.body) <= SHARED_BYTES_MAX:
             return await self._ask(operation, request, read=read, address=address, deadline_s=deadline_s)
         deadline_s = check_deadline(self._deadline(deadline_s))
         if request.read != "linearizable":
-            session.neighbours.look()
-        return await lane.finish(lane.send(batch, deadline_s))
+            session.discovery.refresh()
+        return await batcher.finish(batcher.send(batch, deadline_s))
 
     async def _ask(
         self,
-        operation: Operation[Asked, Reply],
-        request: Asked,
+        operation: Operation[RequestType, Reply],
+        request: RequestType,
         *,
         read: Read | None = None,
         address: str | None = None,
@@ -182,41 +182,41 @@ class Core:
         """variant: the method for nodes that know it, and a decoder for the replies to both."""
         session = self._open_session()
         read = self._read if read is None else read
-        if isinstance(request, Question):
+        if isinstance(request, ReadRequest):
             request = msgspec.structs.replace(request, read=read)
         params = encode_params(operation, request)
         deadline_s = check_deadline(self._deadline(deadline_s))
         # Actions go to the leader, and so do queries about the books, unless any node may answer them.
-        wants_leader = operation.kind is Kind.ACT or (operation.is_about_books and read == "linearizable")
+        wants_leader = operation.kind is RetryKind.ACT or (operation.is_about_books and read == "linearizable")
         if not wants_leader and address is None:
-            session.neighbours.look()
-        effort = Effort(
-            operation.name, operation.kind, self._router, wants_leader=wants_leader, aimed=check_address(address)
+            session.discovery.refresh()
+        retry_state = RetryState(
+            operation.name, operation.kind, self._router, wants_leader=wants_leader, pinned=check_address(address)
         )
-        effort.is_local = read == "local"
-        effort.faster_method, decoder = variant or ("", operation.reply_decoder)
+        retry_state.is_local = read == "local"
+        retry_state.faster_method, decoder = variant or ("", operation.reply_decoder)
         # Whoever gives one address means that node, or a proxy.
         has_choice = address is None and len(self._addresses) > 1 and deadline_s >= DEADLINE_S_MIN
         is_spread = isinstance(operation, Scan) and wants_leader and has_choice
         # Identifies an action, which carries no id: equal actions have equal parameters.
-        act = [f"{operation.name} {bytes(params).hex()}"] if operation.kind is Kind.ACT else []
-        if self._doubts.has_any(act):
-            effort.doubt()
+        act = [f"{operation.name} {bytes(params).hex()}"] if operation.kind is RetryKind.ACT else []
+        if self._in_doubt.has_any(act):
+            retry_state.mark_in_doubt()
         try:
-            async with asyncio.timeout(deadline_s), session.questions:
-                response = await session.neighbours.followers.ask(effort, params) if is_spread else None
+            async with asyncio.timeout(deadline_s), session.query_slots:
+                response = await session.discovery.followers.ask(retry_state, params) if is_spread else None
                 if response is None or response.error is not None:
-                    response = await carry(session.connections, effort, lambda: params, response)
+                    response = await send_with_retries(session.connections, retry_state, lambda: params, response)
                 if is_spread:
                     # Only now, so that a program with a single query connects to a single node.
-                    session.neighbours.look(for_followers=True)
+                    session.discovery.refresh(for_followers=True)
             answer = decode_value(decoder, response.result)
         except TimeoutError:
-            raise effort.out_of_time(deadline_s) from None
+            raise retry_state.out_of_time(deadline_s) from None
         except ProtocolError as error:
-            raise effort.not_understood(f"the answer cannot be read: {error}") from error
+            raise retry_state.not_understood(f"the answer cannot be read: {error}") from error
         finally:
-            if effort.may_have_happened:
-                self._doubts.add(act)
-        self._doubts.settle(act)
+            if retry_state.may_have_happened:
+                self._in_doubt.add(act)
+        self._in_doubt.settle(act)
         return answer

@@ -13,24 +13,24 @@ from typing import Final, Generic, Protocol
 
 from raftpay.client.answers import TRANSFER_RESULTS, Outcomes, ResultKind, ResultTable
 from raftpay.client.arguments import Event, EventBatch, EventKind, check_deadline, encode_events
-from raftpay.client.doubts import Doubts
-from raftpay.client.lanes import Answer, Call, EventLane
+from raftpay.client.doubts import InDoubtIds
+from raftpay.client.lanes import BatchedCall, CallResults, EventBatcher
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.ledger import QUERY_LIMIT_MAX, CreateTransferResult, Transfer
 from raftpay.ledger.results import STATE
 
 # What remains of a deadline that expires between two parts of a long list.
-MOMENT_S: Final = 0.001
+TIME_LEFT_S_MIN: Final = 0.001
 
 
-class HasLanes(Protocol):
+class HasBatchers(Protocol):
     """A session."""
 
     @property
-    def lanes(self) -> Mapping[str, EventLane]: ...
+    def batchers(self) -> Mapping[str, EventBatcher]: ...
 
 
-class Creation(Generic[Event, ResultKind]):
+class EventCreation(Generic[Event, ResultKind]):
     """Creates events of one kind for one client.
 
     open_session: raises Rejected if the client cannot be used. deadline_s: of calls that have none of their own.
@@ -38,39 +38,39 @@ class Creation(Generic[Event, ResultKind]):
     doubts: events that were sent and may have happened.
     """
 
-    lane: type[EventLane] = EventLane
+    batcher: type[EventBatcher] = EventBatcher
 
     def __init__(
         self,
         kind: EventKind[Event, ResultKind],
-        open_session: Callable[[], HasLanes],
+        open_session: Callable[[], HasBatchers],
         deadline_s: float,
         explain: Callable[[Outcomes[ResultKind], Sequence[Event], float], Awaitable[None]] | None = None,
     ) -> None:
         self.kind = kind
-        self.doubts: Final = Doubts()
+        self.in_doubt: Final = InDoubtIds()
         self._open_session, self._deadline_s, self._explain = open_session, deadline_s, explain
-        self._lane: EventLane | None = None
+        self._batcher: EventBatcher | None = None
         self._encode: Callable[[EventKind[Event, ResultKind], Sequence[Event]], list[EventBatch]] = encode_events
-        self._outcomes: Callable[[Sequence[Answer]], Outcomes[ResultKind]] = partial(Outcomes, kind.results)
+        self._outcomes: Callable[[Sequence[CallResults]], Outcomes[ResultKind]] = partial(Outcomes, kind.results)
 
     async def create(
         self, events: Sequence[Event], deadline_s: float | None, *, sent_before: bool = False
     ) -> Outcomes[ResultKind]:
         """Return an Outcome for each event. Raises ClientError; sent_before: as for AsyncClient.create_transfers."""
-        call: Call | None = None
+        call: BatchedCall | None = None
         try:
-            self._lane = lane = self._open_session().lanes[self.kind.name]
+            self._batcher = batcher = self._open_session().batchers[self.kind.name]
             batches = self._encode(self.kind, events)
             deadline_s = self._deadline_s if deadline_s is None else check_deadline(deadline_s)
             if len(batches) == 1:
-                call = lane.send(batches[0], deadline_s)
-                ends_s, answers = call.ends_s, [await lane.finish(call)]
+                call = batcher.send(batches[0], deadline_s)
+                ends_s, answers = call.ends_s, [await batcher.finish(call)]
             else:
                 ends_s = asyncio.get_running_loop().time() + deadline_s
-                answers = await self._send_in_parts(lane, batches, ends_s)
+                answers = await self._send_in_parts(batcher, batches, ends_s)
         except (NotCommitted, Rejected) as error:
-            self.check_denial(error, events, sent_before=sent_before)
+            self.check_not_in_doubt(error, events, sent_before=sent_before)
             raise
         finally:
             call = None  # It has the error, whose traceback would keep it.
@@ -78,28 +78,28 @@ class Creation(Generic[Event, ResultKind]):
         if outcomes.are_ok:
             return outcomes
         if self.kind.results.unknown_in(outcomes.numbers):
-            self.doubt(events)
+            self.mark_in_doubt(events)
             check_known(self.kind.results, outcomes.numbers)
-        if self.doubts:
+        if self.in_doubt:
             refused = outcomes.refused()
-            self.doubts.settle(events[place].id for place, one in refused if one.result.result_class is STATE)
+            self.in_doubt.settle(events[place].id for place, one in refused if one.result.result_class is STATE)
         if self._explain is not None:
             try:
                 await self._explain(outcomes, events, ends_s - asyncio.get_running_loop().time())
             except asyncio.CancelledError:
-                self.doubt(events)
+                self.mark_in_doubt(events)
                 raise
         return outcomes
 
-    def doubt(self, events: Sequence[Event]) -> None:
+    def mark_in_doubt(self, events: Sequence[Event]) -> None:
         """These may have happened, and their caller has not been told."""
-        self.doubts.add(_ids(events))
+        self.in_doubt.add(_ids(events))
 
-    def check_denial(self, error: ClientError, events: Sequence[Event], *, sent_before: bool) -> None:
+    def check_not_in_doubt(self, error: ClientError, events: Sequence[Event], *, sent_before: bool) -> None:
         """Raise OutcomeUnknown instead of an error that is true of this call but perhaps not of its events."""
         ids = _ids(events)
-        is_under_way = self._lane is not None and self._lane.is_under_way(ids)
-        if not (sent_before or is_under_way or self.doubts.has_any(ids)):
+        is_in_flight = self._batcher is not None and self._batcher.is_in_flight(ids)
+        if not (sent_before or is_in_flight or self.in_doubt.has_any(ids)):
             return
         advice = "Correct it and send it" if isinstance(error, Rejected) else "Send it again"
         advice = error.args[1] if isinstance(error, BooksRestored) else f"{advice}, with the same ids"
@@ -108,20 +108,22 @@ class Creation(Generic[Event, ResultKind]):
             f"This call had no effect, but an earlier attempt may have happened, or may still. {advice}",
         ) from error
 
-    async def _send_in_parts(self, lane: EventLane, batches: list[EventBatch], ends_s: float) -> list[Answer]:
+    async def _send_in_parts(
+        self, batcher: EventBatcher, batches: list[EventBatch], ends_s: float
+    ) -> list[CallResults]:
         """In their order, because events may build on earlier ones; two at a time where the lane can keep that.
 
         The first goes alone: if it fails, the error is true of the whole list.
         """
         loop = asyncio.get_running_loop()
-        answers: list[Answer] = []
-        ahead: Call | None = None
+        answers: list[CallResults] = []
+        ahead: BatchedCall | None = None
         try:
             for batch, following in zip(batches, [*batches[1:], None], strict=False):
-                left_s = max(ends_s - loop.time(), MOMENT_S)
-                call = ahead or lane.send(batch, left_s)
-                ahead = lane.send_ahead(following, left_s, call) if answers and following else None
-                answers.append(await lane.finish(call))
+                left_s = max(ends_s - loop.time(), TIME_LEFT_S_MIN)
+                call = ahead or batcher.send(batch, left_s)
+                ahead = batcher.send_ahead(following, left_s, call) if answers and following else None
+                answers.append(await batcher.finish(call))
         except (NotCommitted, Rejected) as error:
             if not answers:
                 raise
@@ -132,11 +134,11 @@ class Creation(Generic[Event, ResultKind]):
             ) from error
         finally:
             if ahead is not None:
-                lane.drop(ahead)
+                batcher.drop(ahead)
             if len(answers) < len(batches):
                 # Nobody is told these results.
                 for batch, _ in zip(batches, answers, strict=False):
-                    self.doubts.add(batch.ids())
+                    self.in_doubt.add(batch.ids())
         return answers
 
 
@@ -172,5 +174,5 @@ async def add_reasons(
         for first in range(0, len(spent), QUERY_LIMIT_MAX):
             places = spent[first : first + QUERY_LIMIT_MAX]
             ids = [transfers[place].id for place in places]
-            numbers = await look_up(ids, deadline_s=max(ends_s - clock(), MOMENT_S))
+            numbers = await look_up(ids, deadline_s=max(ends_s - clock(), TIME_LEFT_S_MIN))
             outcomes._reasons.update(zip(places, map(TRANSFER_RESULTS.refusal_of, numbers), strict=True))

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from raftpay.drafts import replacing
+from raftpay.drafts import replace_atomically
 from raftpay.errors import ConfigError
 
 
@@ -22,7 +22,7 @@ def saved_cursor(path: Path) -> str:
 def save_cursor(path: Path, cursor: str) -> None:
     """A crash leaves the old cursor or the new one. Raises ConfigError."""
     try:
-        with replacing(path) as file:
+        with replace_atomically(path) as file:
             file.write(f"{cursor}\n".encode())
     except OSError as error:
         raise ConfigError(

@@ -11,17 +11,17 @@ from collections.abc import Iterable
 from typing import Final
 
 # Of 36 characters each, they take some 40 MB.
-DOUBTS_MAX: Final = 262_144
+IN_DOUBT_IDS_MAX: Final = 262_144
 
 
-class Doubts:
+class InDoubtIds:
     """Ids that were sent in an attempt that may have happened, or may still happen, as far as this client knows.
 
-    doubts_max: how many are kept. Beyond that the client has lost track, and doubts every id for the rest of its life.
+    ids_max: how many are kept. Beyond that the client has lost track, and doubts every id for the rest of its life.
     """
 
-    def __init__(self, doubts_max: int = DOUBTS_MAX) -> None:
-        self._doubts_max = doubts_max
+    def __init__(self, ids_max: int = IN_DOUBT_IDS_MAX) -> None:
+        self._ids_max = ids_max
         self._ids: set[str] = set()
         self._has_lost_count = False
 
@@ -33,7 +33,7 @@ class Doubts:
         if self._has_lost_count:
             return
         self._ids.update(ids)
-        if len(self._ids) > self._doubts_max:
+        if len(self._ids) > self._ids_max:
             self._has_lost_count = True
             self._ids.clear()
 

@@ -7,7 +7,7 @@ from typing import cast
 from msgspec.structs import replace
 
 from raftpay.client.arguments import check_deadline
-from raftpay.client.creating import MOMENT_S
+from raftpay.client.creating import TIME_LEFT_S_MIN
 from raftpay.client.transactions import TransactionCreation, TransactionOutcome
 from raftpay.errors import NotCommitted, Rejected
 from raftpay.ledger import CreateTransferResult, Transaction, TransactionRecord, Transfer, TransferFlag, TransferRecord
@@ -26,7 +26,7 @@ def closing_legs(transaction_id: str, *, account_id: str, credit_account: str) -
 async def end_holds(
     creation: TransactionCreation,
     look_up: Callable[..., Awaitable[list[TransactionRecord | None]]],
-    asked: Transaction,
+    request: Transaction,
     deadline_s: float,
     *,
     sent_before: bool,
@@ -35,20 +35,22 @@ async def end_holds(
 
     A retry finds no hold open, and names them all. If the first attempt had named fewer, it then names those.
     """
-    clock, (leg,) = asyncio.get_running_loop().time, asked.legs
+    clock, (leg,) = asyncio.get_running_loop().time, request.legs
     ends_s = clock() + check_deadline(deadline_s)
 
     async def attempt(*, is_taken: bool) -> TransactionOutcome:
         try:
-            ids = [leg.target_id, asked.id] if is_taken else [leg.target_id]
-            found = await look_up(ids, deadline_s=max(ends_s - clock(), MOMENT_S))
+            ids = [leg.target_id, request.id] if is_taken else [leg.target_id]
+            found = await look_up(ids, deadline_s=max(ends_s - clock(), TIME_LEFT_S_MIN))
         except (NotCommitted, Rejected) as error:
-            creation.check_denial(error, [asked], sent_before=sent_before or is_taken)
+            creation.check_not_in_doubt(error, [request], sent_before=sent_before or is_taken)
             raise
         # Without such a transaction the leg goes as it is: it ends a hold of that id, or its refusal is remembered.
-        legs = [_aimed(leg, hold) for hold in _holds(*found)] or [replace(leg, flags=leg.flags & ~FORCED)]
-        event = replace(asked, legs=legs)
-        outcomes = await creation.create([event], max(ends_s - clock(), MOMENT_S), sent_before=sent_before or is_taken)
+        legs = [_leg_for_hold(leg, hold) for hold in _holds(*found)] or [replace(leg, flags=leg.flags & ~FORCED)]
+        event = replace(request, legs=legs)
+        outcomes = await creation.create(
+            [event], max(ends_s - clock(), TIME_LEFT_S_MIN), sent_before=sent_before or is_taken
+        )
         return cast(TransactionOutcome, outcomes[0])
 
     outcome = await attempt(is_taken=False)
@@ -68,7 +70,7 @@ def _holds(target: TransactionRecord | None, earlier: TransactionRecord | None =
     )
 
 
-def _aimed(leg: Transfer, hold: TransferRecord) -> Transfer:
+def _leg_for_hold(leg: Transfer, hold: TransferRecord) -> Transfer:
     # To force the post of a closing hold would close its account for good.
     is_closing = hold.flags & (TransferFlag.CLOSING_DEBIT | TransferFlag.CLOSING_CREDIT)
     return replace(leg, target_id=hold.id, flags=leg.flags & ~FORCED if is_closing else leg.flags)

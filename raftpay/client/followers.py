@@ -10,9 +10,9 @@ import random
 from collections.abc import Sequence
 from typing import Final
 
-from raftpay.client.connection import Connection, Connections, Ending
-from raftpay.client.routing import Effort, is_final
-from raftpay.operations import Lookup, Operations
+from raftpay.client.connection import Connection, ConnectionPool, ReplyOrError
+from raftpay.client.routing import RetryState, is_final
+from raftpay.operations import LookupRequest, Operations
 from raftpay.wire.rpc import Params, RpcResponse
 
 # A follower that has answered no query for so long is probed. Sooner than inquiry.py takes a long query for silence.
@@ -23,15 +23,15 @@ LAG_S_MAX: Final = 0.5
 DEADLINE_S_MIN: Final = 2.0
 
 
-class Followers:
+class FollowerReads:
     """addresses: of those that are in use. One that fails stays out until the next `renew`."""
 
-    def __init__(self, connections: Connections, dice: random.Random) -> None:
-        self._connections, self._dice = connections, dice
+    def __init__(self, connections: ConnectionPool, rng: random.Random) -> None:
+        self._connections, self._rng = connections, rng
         self._loop = asyncio.get_running_loop()
         self.addresses: list[str] = []
         # By address: the queries under way, and the task that watches over them.
-        self._waiting: dict[str, dict[asyncio.Future[Ending | None], None]] = {}
+        self._waiting: dict[str, dict[asyncio.Future[ReplyOrError | None], None]] = {}
         self._watches: dict[str, asyncio.Task[None]] = {}
         self._have_answered: set[str] = set()
 
@@ -40,36 +40,36 @@ class Followers:
         are_current = await asyncio.gather(*map(self._is_current, addresses))
         self.addresses = [address for address, is_current in zip(addresses, are_current, strict=True) if is_current]
         # So that clients with one query at a time do not all prefer the same.
-        self._dice.shuffle(self.addresses)
+        self._rng.shuffle(self.addresses)
 
     def avoid(self, address: str) -> None:
         with contextlib.suppress(ValueError):
             self.addresses.remove(address)
 
-    async def ask(self, effort: Effort, params: Params) -> RpcResponse | None:
+    async def ask(self, retry_state: RetryState, params: Params) -> RpcResponse | None:
         """The answer of the least busy follower, or a rejection that any node would give; otherwise None."""
         connection = self._choose()
         if connection is None:
             return None
         address = connection.address
-        answer: asyncio.Future[Ending | None] = self._loop.create_future()
+        answer: asyncio.Future[ReplyOrError | None] = self._loop.create_future()
         waiting = self._waiting.setdefault(address, {})
         waiting[answer] = None
         if address not in self._watches:
             self._watches[address] = self._loop.create_task(self._watch(address))
         try:
-            method = effort.method_for(connection.epoch)
-            connection.request(method, params, lambda ending: _settle(answer, ending), gathers=len(waiting) > 1)
-            effort.sent()
-            ending = await answer
+            method = retry_state.method_for(connection.epoch)
+            connection.request(method, params, lambda reply: _settle(answer, reply), gathers=len(waiting) > 1)
+            retry_state.sent()
+            reply = await answer
         except ConnectionError:
-            ending = None
+            reply = None
         finally:
             del waiting[answer]
-        if isinstance(ending, RpcResponse) and (ending.error is None or is_final(ending.error)):
+        if isinstance(reply, RpcResponse) and (reply.error is None or is_final(reply.error)):
             self._have_answered.add(address)
             # A node checks rights before it has caught up, so only the leader is sure to know the latest grant.
-            return None if ending.error is not None and ending.error.code == "forbidden" else ending
+            return None if reply.error is not None and reply.error.code == "forbidden" else reply
         self.avoid(address)
         return None
 
@@ -106,12 +106,12 @@ class Followers:
         try:
             connection = await self._connections.connect(address)
             async with asyncio.timeout(LAG_S_MAX):
-                ending = await connection.ask(Operations.lookup_accounts.name, Lookup([]))
+                reply = await connection.ask(Operations.lookup_accounts.name, LookupRequest([]))
         except OSError:
             return False
-        return isinstance(ending, RpcResponse) and ending.error is None
+        return isinstance(reply, RpcResponse) and reply.error is None
 
 
-def _settle(answer: asyncio.Future[Ending | None], ending: Ending | None) -> None:
+def _settle(answer: asyncio.Future[ReplyOrError | None], reply: ReplyOrError | None) -> None:
     if not answer.done():
-        answer.set_result(ending)
+        answer.set_result(reply)

@@ -9,7 +9,7 @@ has asked by its address: that another node leads says nothing about it.
 import asyncio
 from typing import Final
 
-from raftpay.client.connection import Connection, Connections
+from raftpay.client.connection import Connection, ConnectionPool
 from raftpay.client.routing import Router
 from raftpay.errors import ProtocolError
 from raftpay.operations import NodeStatus, Operations, Request
@@ -18,10 +18,10 @@ from raftpay.wire.rpc import RpcResponse, decode_value
 ANSWER_S_MAX: Final = 0.5
 
 
-class Inquiry:
+class LeaderProbe:
     """The inquiries in progress, one at a time per silent connection."""
 
-    def __init__(self, connections: Connections, router: Router) -> None:
+    def __init__(self, connections: ConnectionPool, router: Router) -> None:
         self._connections = connections
         self._router = router
         self._under_way: dict[Connection, asyncio.Task[None]] = {}
@@ -44,8 +44,8 @@ class Inquiry:
             if named is None or named == silent.address:
                 continue
             leader = status if named == address else await self._status(named, silent)
-            if leader is not None and _replaces(leader, silent) and not self._router.is_chosen(silent.address):
-                self._router.name_leader(named, by=silent.address)
+            if leader is not None and _replaces(leader, silent) and not self._router.is_pinned_follower(silent.address):
+                self._router.accept_leader_hint(named, by=silent.address)
                 silent.abort(f"it is silent, and {leader.name} leads now")
                 return
 
@@ -56,13 +56,13 @@ class Inquiry:
                 connection = await self._connections.connect(address)
                 if connection.peer == silent.peer:
                     return None
-                ending = await connection.ask(Operations.status.name, Request())
+                reply = await connection.ask(Operations.status.name, Request())
         except OSError:
             return None
-        if not isinstance(ending, RpcResponse) or ending.error is not None:
+        if not isinstance(reply, RpcResponse) or reply.error is not None:
             return None
         try:
-            return decode_value(Operations.status.reply_decoder, ending.result)
+            return decode_value(Operations.status.reply_decoder, reply.result)
         except ProtocolError:
             return None
 

@@ -23,10 +23,10 @@ from typing import Any, Final, Generic, TypeVar
 from msgspec import Struct
 
 from raftpay.client.arguments import EVENTS_BYTES_MAX, EventBatch, join_events
-from raftpay.client.attempts import Sent, carry, try_send
-from raftpay.client.connection import Connection, Connections, Ending
-from raftpay.client.doubts import Doubts
-from raftpay.client.routing import SEND_AGAIN, Effort, Router
+from raftpay.client.attempts import Sent, send_with_retries, try_send
+from raftpay.client.connection import Connection, ConnectionPool, ReplyOrError
+from raftpay.client.doubts import InDoubtIds
+from raftpay.client.routing import SEND_AGAIN, RetryState, Router
 from raftpay.errors import ClientError, NotCommitted, ProtocolError
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.operations import Operation
@@ -38,21 +38,21 @@ REQUESTS_IN_FLIGHT_MAX: Final = 2
 WAITING_EVENTS_MAX: Final = 1_000_000
 # Calls are searched for passed deadlines no more often than this, because there may be very many.
 EXPIRE_EVERY_S: Final = 0.01
-# Of GatheringLane: how long calls wait, and how many events are too many for that.
-GATHER_S: Final = 0.008
-GATHERED_MAX: Final = 256
+# Of LingerBatcher: how long calls wait, and how many events are too many for that.
+LINGER_S: Final = 0.008
+LINGER_EVENTS_MAX: Final = 256
 
 # The time of the first of one call's events, and their result numbers. Any: those of transactions also have receipts.
-Answer = tuple[Any, ...]
+CallResults = tuple[Any, ...]
 # Where each call's events start and end in a request.
 Spans = Iterable[tuple[int, int]]
 # What a lane gives each of its calls.
-Share = TypeVar("Share")
+ResultsT = TypeVar("ResultsT")
 _ARRAY_OF_ONE: Final = join_events((), 1)
 _count_of: Final = attrgetter("batch.count")
 
 
-class Call(Struct, eq=False):
+class BatchedCall(Struct, eq=False):
     """One caller waiting for the results of its events.
 
     is_alone: it must not share a request: because of its flags, or because a node rejected the request that it shared.
@@ -81,8 +81,8 @@ class SharedRequest(Struct, eq=False):
     turn: only if it was sent ahead; done once the request before it has its results.
     """
 
-    calls: list[Call]
-    effort: Effort
+    calls: list[BatchedCall]
+    retry_state: RetryState
     waiting_count: int
     event_count: int = 0
     task: asyncio.Task[None] | None = None
@@ -101,15 +101,15 @@ class SharedRequest(Struct, eq=False):
                 event_count += call.batch.count
                 bodies.append(call.batch.body)
         if len(bodies) < len(self.calls):
-            if self.effort.may_have_happened:
+            if self.retry_state.may_have_happened:
                 self.ids()  # Kept, with those of the calls that are dropped.
             if not bodies:
-                raise self.effort.closed()
+                raise self.retry_state.closed()
             self.calls = self.waited_for()
         self.event_count = event_count
         return join_events(bodies, event_count)
 
-    def waited_for(self) -> list[Call]:
+    def waited_for(self) -> list[BatchedCall]:
         return [call for call in self.calls if not call.done.done()]
 
     def ids(self) -> frozenset[str]:
@@ -119,12 +119,12 @@ class SharedRequest(Struct, eq=False):
         return self._ids
 
 
-def take_together(queue: deque[Call], size_bytes_max: int = EVENTS_BYTES_MAX) -> list[Call]:
+def take_together(queue: deque[BatchedCall], size_bytes_max: int = EVENTS_BYTES_MAX) -> list[BatchedCall]:
     """Take from the front of the queue the calls that may share a request: at least one, none if the queue is empty.
 
     Calls that nobody waits for any more are dropped.
     """
-    taken: list[Call] = []
+    taken: list[BatchedCall] = []
     count = size_bytes = 0
     while queue:
         call = queue[0]
@@ -142,7 +142,7 @@ def take_together(queue: deque[Call], size_bytes_max: int = EVENTS_BYTES_MAX) ->
     return taken
 
 
-class Lane(ABC, Generic[Share]):
+class Batcher(ABC, Generic[ResultsT]):
     """The queue and the requests in flight of one operation.
 
     doubts: receives what was sent and not answered.
@@ -157,22 +157,22 @@ class Lane(ABC, Generic[Share]):
     def __init__(
         self,
         operation: Operation[Any, Any],  # Any: the subclass encodes and decodes
-        connections: Connections,
+        connections: ConnectionPool,
         router: Router,
-        doubts: Doubts,
+        in_doubt: InDoubtIds,
     ) -> None:
         self._operation, self._method = operation, operation.name
         self._connections = connections
         self._router = router
-        self._doubts = doubts
+        self._in_doubt = in_doubt
         self._loop = asyncio.get_running_loop()
-        self._queue: deque[Call] = deque()
+        self._queue: deque[BatchedCall] = deque()
         # Events of queued calls that are still waited for.
         self._waiting_events = 0
         # In the order of sending, so that a seed of the simulator always runs the same way.
         self._in_flight: dict[SharedRequest, None] = {}
         # All calls, and one timer for their deadlines: it is due no later than the first of them.
-        self._calls: dict[Call, None] = {}
+        self._calls: dict[BatchedCall, None] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_s = inf
         self._is_flush_due = False
@@ -184,10 +184,10 @@ class Lane(ABC, Generic[Share]):
         """The parameters of a request with these events, a msgpack array."""
 
     @abstractmethod
-    def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[Share]:
+    def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[ResultsT]:
         """The results of these spans of `count` events. Raises ProtocolError."""
 
-    def send(self, batch: EventBatch, deadline_s: float) -> Call:
+    def send(self, batch: EventBatch, deadline_s: float) -> BatchedCall:
         """Begin a call, which `finish` or `drop` must end. Raises NotCommitted if too many are waiting."""
         if self._waiting_events + batch.count > WAITING_EVENTS_MAX:
             raise NotCommitted(
@@ -204,7 +204,7 @@ class Lane(ABC, Generic[Share]):
                 self._flush_soon()
         return call
 
-    def send_ahead(self, batch: EventBatch, deadline_s: float, before: Call) -> Call | None:
+    def send_ahead(self, batch: EventBatch, deadline_s: float, before: BatchedCall) -> BatchedCall | None:
         """Begin a call that takes effect only after another. `finish` it only if that one has succeeded.
 
         Returns None, with nothing done, unless the other call is on its first attempt and has the lane for itself.
@@ -214,16 +214,16 @@ class Lane(ABC, Generic[Share]):
             return None
         (connection, number), call = last.sent, self._new_call(batch, deadline_s)
         shared = self._share([call])
-        shared.effort.address, shared.turn = connection.address, self._loop.create_future()
+        shared.retry_state.address, shared.turn = connection.address, self._loop.create_future()
         self._attempt(shared, connection, (*self._params(shared.joined()), number))
         return call
 
-    async def finish(self, call: Call) -> Share:
+    async def finish(self, call: BatchedCall) -> ResultsT:
         """Return the results of a call's events once they are known. Raises ClientError."""
         if call.shared is not None and call.shared.turn is not None and not call.shared.turn.done():
             call.shared.turn.set_result(None)
         try:
-            share: Share = await call.done
+            share: ResultsT = await call.done
             return share
         except BaseException:
             self._leave(call)
@@ -233,30 +233,32 @@ class Lane(ABC, Generic[Share]):
             call.shared = None  # A cycle would keep the events until the next garbage collection.
             del call  # It has the error, whose traceback would keep it.
 
-    def drop(self, call: Call) -> None:
+    def drop(self, call: BatchedCall) -> None:
         """End a call without waiting for it."""
         call.done.cancel()
         self._leave(call)
         del self._calls[call]
         call.shared = None
 
-    def _new_call(self, batch: EventBatch, deadline_s: float) -> Call:
-        call = Call(batch, batch.is_alone, deadline_s, self._loop.time() + deadline_s, self._loop.create_future())
+    def _new_call(self, batch: EventBatch, deadline_s: float) -> BatchedCall:
+        call = BatchedCall(
+            batch, batch.is_alone, deadline_s, self._loop.time() + deadline_s, self._loop.create_future()
+        )
         self._calls[call] = None
         if call.ends_s < self._timer_due_s:
             self._set_timer(call.ends_s)
         self._waiting_events += batch.count
         return call
 
-    def is_under_way(self, ids: list[str]) -> bool:
+    def is_in_flight(self, ids: list[str]) -> bool:
         """Whether any of these ids is in a request, of any call, that may have happened."""
         in_flight = list(self._in_flight)  # The blocking client asks from its caller's thread.
-        return any(shared.effort.may_have_happened and not shared.ids().isdisjoint(ids) for shared in in_flight)
+        return any(shared.retry_state.may_have_happened and not shared.ids().isdisjoint(ids) for shared in in_flight)
 
-    def doubt_all(self) -> None:
+    def mark_all_in_doubt(self) -> None:
         """The calls go on in another process, or on a loop that is gone: this client will not learn their results."""
         for call in list(self._calls):
-            self._doubts.add(call.batch.ids())
+            self._in_doubt.add(call.batch.ids())
 
     async def close(self) -> None:
         """Fail every waiting call, saying truthfully whether it may have happened."""
@@ -265,7 +267,7 @@ class Lane(ABC, Generic[Share]):
         for call in self._queue:
             call.fail(NotCommitted(f"{self._method}: the client was closed before it was sent", self._advice))
         for shared in list(self._in_flight):
-            self._fail(shared, shared.effort.closed())
+            self._fail(shared, shared.retry_state.closed())
             self._abandon(shared)
         await asyncio.gather(*tasks, return_exceptions=True)
 
@@ -283,14 +285,14 @@ class Lane(ABC, Generic[Share]):
                 return
             self._start(calls)
 
-    def _start(self, calls: list[Call]) -> None:
+    def _start(self, calls: list[BatchedCall]) -> None:
         shared = self._share(calls)
-        self._attempt(shared, self._connections.ready(shared.effort.address), self._params(shared.joined()))
+        self._attempt(shared, self._connections.ready(shared.retry_state.address), self._params(shared.joined()))
 
-    def _share(self, calls: list[Call]) -> SharedRequest:
-        effort = Effort(self._method, self._operation.kind, self._router, wants_leader=self._wants_leader)
-        effort.is_local = self._is_local
-        shared = SharedRequest(calls, effort, len(calls))
+    def _share(self, calls: list[BatchedCall]) -> SharedRequest:
+        retry_state = RetryState(self._method, self._operation.kind, self._router, wants_leader=self._wants_leader)
+        retry_state.is_local = self._is_local
+        shared = SharedRequest(calls, retry_state, len(calls))
         self._in_flight[shared] = None
         for call in calls:
             self._waiting_events -= call.batch.count
@@ -298,33 +300,35 @@ class Lane(ABC, Generic[Share]):
         return shared
 
     def _attempt(self, shared: SharedRequest, connection: Connection | None, params: Sequence[object]) -> None:
-        shared.sent = try_send(connection, shared.effort, params, partial(self._first_attempt_ended, shared))
+        shared.sent = try_send(connection, shared.retry_state, params, partial(self._first_attempt_ended, shared))
         if shared.sent is None:
             shared.task = self._loop.create_task(self._carry(shared, None))
 
-    def _first_attempt_ended(self, shared: SharedRequest, ending: Ending) -> None:
+    def _first_attempt_ended(self, shared: SharedRequest, reply: ReplyOrError) -> None:
         """The common case, which needs no task: one successful attempt on an open connection."""
         if shared not in self._in_flight:
             return
-        if isinstance(ending, RpcResponse) and ending.error is None:
-            shared.effort.succeeded()
-            self._settle(shared, ending)
+        if isinstance(reply, RpcResponse) and reply.error is None:
+            shared.retry_state.succeeded()
+            self._settle(shared, reply)
             self._end(shared)
         elif shared.turn is None:
-            shared.task = self._loop.create_task(self._carry(shared, ending))
+            shared.task = self._loop.create_task(self._carry(shared, reply))
         else:
-            shared.effort.failed_ahead(ending.error if isinstance(ending, RpcResponse) else None)
+            shared.retry_state.failed_ahead(reply.error if isinstance(reply, RpcResponse) else None)
             shared.task = self._loop.create_task(self._carry(shared, None))
 
-    async def _carry(self, shared: SharedRequest, ending: Ending | None) -> None:
+    async def _carry(self, shared: SharedRequest, reply: ReplyOrError | None) -> None:
         try:
             if shared.turn is not None:
                 await shared.turn
-                shared.effort.go_on()
-            response = await carry(self._connections, shared.effort, lambda: self._params(shared.joined()), ending)
+                shared.retry_state.resume()
+            response = await send_with_retries(
+                self._connections, shared.retry_state, lambda: self._params(shared.joined()), reply
+            )
             self._settle(shared, response)
         except ClientError as error:
-            if shared.effort.is_rejected and len(shared.calls) > 1:
+            if shared.retry_state.is_rejected and len(shared.calls) > 1:
                 self._take_apart(shared)
             else:
                 self._fail(shared, error)
@@ -333,17 +337,17 @@ class Lane(ABC, Generic[Share]):
 
     def _fail(self, shared: SharedRequest, error: ClientError) -> None:
         """Each caller gets its own exception, because a traceback belongs to one task."""
-        if shared.effort.may_have_happened:
+        if shared.retry_state.may_have_happened:
             # At once: another call with one of these ids may wake up before these callers do.
-            self._doubts.add(shared.ids())
+            self._in_doubt.add(shared.ids())
         for call in shared.calls:
             call.fail(copy(error))
 
     def _take_apart(self, shared: SharedRequest) -> None:
         """A node rejected the last attempt as a whole: find out whose events it objected to."""
-        if shared.effort.may_have_happened:
+        if shared.retry_state.may_have_happened:
             # An earlier attempt got no answer, which the efforts of the single calls will not know.
-            self._doubts.add(shared.ids())
+            self._in_doubt.add(shared.ids())
         for call in reversed(shared.waited_for()):
             call.is_alone = True
             call.shared = None
@@ -357,7 +361,7 @@ class Lane(ABC, Generic[Share]):
             spans = ((0, count),) if len(calls) == 1 else pairwise(accumulate(map(_count_of, calls), initial=0))
             shares = self._results(response, count, spans)
         except ProtocolError as error:
-            self._fail(shared, shared.effort.not_understood(f"the answer cannot be read: {error}"))
+            self._fail(shared, shared.retry_state.not_understood(f"the answer cannot be read: {error}"))
             return
         for place, call in enumerate(calls):
             if not call.done.done():
@@ -385,9 +389,9 @@ class Lane(ABC, Generic[Share]):
                 next_s = call.ends_s
         self._set_timer(max(next_s, self._loop.time() + EXPIRE_EVERY_S))
 
-    def _expire(self, call: Call) -> None:
+    def _expire(self, call: BatchedCall) -> None:
         if call.shared is not None:
-            call.fail(call.shared.effort.out_of_time(call.deadline_s))
+            call.fail(call.shared.retry_state.out_of_time(call.deadline_s))
             return
         call.fail(
             NotCommitted(
@@ -397,7 +401,7 @@ class Lane(ABC, Generic[Share]):
             )
         )
 
-    def _leave(self, call: Call) -> None:
+    def _leave(self, call: BatchedCall) -> None:
         """The caller has gone without its results. A queued call is dropped when its turn comes."""
         if call.done.done() and not call.done.cancelled():
             # Marks it as read: a caller cancelled at the moment of its deadline leaves an exception behind.
@@ -406,8 +410,8 @@ class Lane(ABC, Generic[Share]):
         if shared is None:
             self._waiting_events -= call.batch.count
             return
-        if shared.effort.may_have_happened:
-            self._doubts.add(call.batch.ids())
+        if shared.retry_state.may_have_happened:
+            self._in_doubt.add(call.batch.ids())
         shared.waiting_count -= 1
         if not shared.waiting_count and shared in self._in_flight:
             self._abandon(shared)
@@ -418,13 +422,13 @@ class Lane(ABC, Generic[Share]):
         self._end(shared)
 
 
-class EventLane(Lane[Answer]):
+class EventBatcher(Batcher[CallResults]):
     """The lane of create_accounts or create_transfers."""
 
     def _params(self, joined: bytes) -> Sequence[object]:
         return (joined,)
 
-    def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[Answer]:
+    def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[CallResults]:
         timestamp, numbers = decode_value(self._operation.reply_decoder, response.result)
         if len(numbers) != count:
             raise ProtocolError(f"{len(numbers)} results came for {count} events")
@@ -433,18 +437,18 @@ class EventLane(Lane[Answer]):
         return [(timestamp + start, numbers[start:end]) for start, end in spans]
 
 
-class GatheringLane(EventLane):
+class LingerBatcher(EventBatcher):
     """For a gateway, whose calls trickle in and would make many small commands. While a request is in flight, a few
-    calls wait for its answer, but no longer than GATHER_S: on a long link they go on their own.
+    calls wait for its answer, but no longer than LINGER_S: on a long link they go on their own.
     """
 
     _gathering: asyncio.TimerHandle | None = None
 
     def _flush_soon(self) -> None:
-        if not self._in_flight or self._waiting_events >= GATHERED_MAX:
+        if not self._in_flight or self._waiting_events >= LINGER_EVENTS_MAX:
             super()._flush_soon()
         elif self._gathering is None:
-            self._gathering = self._loop.call_later(GATHER_S, self._flush)
+            self._gathering = self._loop.call_later(LINGER_S, self._flush)
 
     def _flush(self) -> None:
         if self._gathering is not None:

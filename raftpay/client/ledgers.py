@@ -8,10 +8,10 @@ Decides from the nodes' greetings alone; connection.py collects them. Rules:
 
 from typing import Final
 
-from raftpay.client.live import Clusters
+from raftpay.client.live import KnownClusters
 from raftpay.operations import EpochInfo
 
-COPY: Final = (
+COPY_SKIP_REASON: Final = (
     "it serves a copy of a ledger (restore --copy), and this client knows another ledger or has addresses that may "
     "lead to one. To use the copy, make a new client with only the copy's addresses"
 )
@@ -28,7 +28,7 @@ class KnownLedger:
     def __init__(self, lineage: int | None = None) -> None:
         """lineage: as the caller knows it, which may be that of a copy."""
         self.lineage = self.copy = lineage
-        self.clusters = Clusters()
+        self.clusters = KnownClusters()
         self.roles: frozenset[str] = frozenset()
 
     def meet(self, epoch: EpochInfo) -> None:

@@ -17,7 +17,7 @@ from raftpay.operations import EpochInfo, NodeStatus, Standing, Welcome
 
 _STANDINGS: Final = get_args(Standing)
 # Such a node may answer queries, or name its lineage, although the live ledger is elsewhere.
-DOUBTFUL: Final = ("unconfirmed", "unopened", "fenced")
+MAYBE_STALE: Final = ("unconfirmed", "unopened", "fenced")
 
 
 def standing_of(node: NodeStatus | Welcome) -> str:
@@ -45,19 +45,19 @@ def greeting_of(status: NodeStatus) -> Welcome:
     )
 
 
-def doubt_of(leader: NodeStatus) -> str:
+def staleness_warning(leader: NodeStatus) -> str:
     """Why the files of this leader's cluster may lack the latest payments; "" if nothing says so."""
     standing = standing_of(leader)
     # Without a refusal, a new leader is only about to look at the backup target.
-    is_behind = standing in ("standby", "closed") or (standing in DOUBTFUL and leader.refusal != "")
-    return not_live(standing) if is_behind else ""
+    is_behind = standing in ("standby", "closed") or (standing in MAYBE_STALE and leader.refusal != "")
+    return not_live_warning(standing) if is_behind else ""
 
 
-def not_live(standing: str) -> str:
+def not_live_warning(standing: str) -> str:
     return f"This is not the live ledger ({standing}): later transfers may be in another cluster, or in its backup."
 
 
-class Clusters:
+class KnownClusters:
     """What the greetings so far have shown. Clients with the same addresses may share one.
 
     members: the client addresses of all clusters. former: those that no member has any more.
@@ -99,7 +99,7 @@ class Clusters:
         is_empty = not node.founding_id and standing_of(node) == "leaderless"
         return is_empty, node.is_copy, self.is_replaced(node), _STANDINGS.index(standing_of(node)), -node.number
 
-    def why_not(self, node: Welcome, others: Iterable[Welcome] = ()) -> str:
+    def skip_reason(self, node: Welcome, others: Iterable[Welcome] = ()) -> str:
         """Why this node should not be asked; "" if it may be. others: the nodes that answer at present."""
         if self.is_replaced(node):
             return "another cluster has taken over its ledger"

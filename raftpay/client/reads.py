@@ -10,7 +10,7 @@ from raftpay.client.arguments import (
     check_deadline,
 )
 from raftpay.client.changes import PAGE_EVENTS, async_changes_of
-from raftpay.client.core import Core
+from raftpay.client.core import ClientCore
 from raftpay.client.options import How
 from raftpay.client.paging import async_items_of
 from raftpay.errors import Rejected
@@ -29,16 +29,16 @@ from raftpay.ledger import (
 )
 from raftpay.operations import (
     Operations,
-    Question,
+    ReadRequest,
     TrialBalance,
 )
 
 
-class Reads(Core):
+class ReadMethods(ClientCore):
     async def units(self, **how: Unpack[How]) -> dict[str, int]:
         """Return the recorded decimals by code, as `to_minor` and `to_decimal` take them."""
         try:
-            return await self._ask(Operations.units, Question(), **how)
+            return await self._ask(Operations.units, ReadRequest(), **how)
         except Rejected as error:
             if error.code != "unsupported":
                 raise
@@ -62,11 +62,11 @@ class Reads(Core):
 
     async def account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> Page[TransferRecord]:
         """Return one page of an account's transfers. `iter_account_transfers` returns them all."""
-        return await self._ask(Operations.account_transfers, rows.OfAccount(query), **how)
+        return await self._ask(Operations.account_transfers, rows.HistoryRequest(query), **how)
 
     async def account_balances(self, query: AccountQuery, **how: Unpack[How]) -> Page[BalanceRecord]:
         """Return one page of an account's balances after each transfer. `iter_account_balances` returns them all."""
-        return await self._ask(Operations.account_balances, rows.OfAccount(query), **how)
+        return await self._ask(Operations.account_balances, rows.HistoryRequest(query), **how)
 
     async def balance_at(self, account_id: str, time: int, **how: Unpack[How]) -> BalanceRecord | None:
         """Return the balances of an account at a time (nanoseconds since the epoch), or None if it did not exist."""
@@ -77,15 +77,15 @@ class Reads(Core):
 
         A page can be empty although later pages have matches: follow its cursor, or use `iter_transfers`.
         """
-        return await self._ask(Operations.query_transfers, rows.OfTransfers(query), **how)
+        return await self._ask(Operations.query_transfers, rows.TransfersRequest(query), **how)
 
     async def open_holds(self, query: HoldsQuery, **how: Unpack[How]) -> Page[TransferRecord]:
         """Return one page of the open holds, at most 256. `iter_open_holds` returns them all."""
-        return await self._ask(Operations.open_holds, rows.OfHolds(query), **how)
+        return await self._ask(Operations.open_holds, rows.HoldsRequest(query), **how)
 
     async def list_accounts(self, query: AccountsQuery, **how: Unpack[How]) -> Page[AccountRecord]:
         """Return one page of the accounts, in order of creation. `iter_accounts` returns them all."""
-        return await self._ask(Operations.list_accounts, rows.OfAccounts(query), **how)
+        return await self._ask(Operations.list_accounts, rows.AccountsRequest(query), **how)
 
     def iter_account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> AsyncIterator[TransferRecord]:
         """Yield all matching transfers of one account. `query.limit` and the deadline apply to each page."""
@@ -149,10 +149,13 @@ class Reads(Core):
         # Waiting makes up for an answer that is a little old.
         read = how.get("read", 1.0 if wait_s and after != "end" and self._read == "linearizable" else self._read)
         deadline_s = check_deadline(self._deadline(how.get("deadline_s")))
-        asked, address = rows.PackedAfter(after, limit, rewinds=rewinds, read=read), check_address(how.get("address"))
+        request, address = (
+            rows.PackedChangesRequest(after, limit, rewinds=rewinds, read=read),
+            check_address(how.get("address")),
+        )
         tail = self._open_session().tail
-        return await tail.page(asked, wait_s=wait_s, deadline_s=deadline_s, address=address, internal=internal)
+        return await tail.page(request, wait_s=wait_s, deadline_s=deadline_s, address=address, internal=internal)
 
     async def trial_balance(self, **how: Unpack[How]) -> TrialBalance:
         """Return the totals over all accounts, a line per currency. Debits and credits must be equal."""
-        return await self._ask(Operations.trial_balance, Question(), **how)
+        return await self._ask(Operations.trial_balance, ReadRequest(), **how)

@@ -7,39 +7,39 @@ from typing import Unpack
 
 from raftpay import operations as rows
 from raftpay.client.arguments import invalid
-from raftpay.client.core import Core
+from raftpay.client.core import ClientCore
 from raftpay.client.options import How
-from raftpay.client.sums import Adding
+from raftpay.client.sums import BalanceAggregator
 from raftpay.errors import Rejected
 from raftpay.ledger import BalanceSheet, BalancesQuery, Page, PeriodLock, TransferRecord, ValueQuery
 from raftpay.ledger.results import SettingResult
 from raftpay.operations import LedgerClock, Operations
 
 
-class Reports(Core):
+class ReportMethods(ClientCore):
     async def balances(self, query: BalancesQuery, **how: Unpack[How]) -> BalanceSheet:
         """Return the sums over the accounts of a prefix, all at one instant.
 
         A large sum takes several requests, and the deadline applies to each. Raises CursorLost if a restore has come
         since the query's position or cursor.
         """
-        adding, sheet = Adding(query), None
+        aggregator, sheet = BalanceAggregator(query), None
         while sheet is None:
-            sheet = adding.take(await self._ask(Operations.balances, adding.request, **how))
+            sheet = aggregator.take(await self._ask(Operations.balances, aggregator.request, **how))
         return sheet
 
     async def value_transfers(self, query: ValueQuery, **how: Unpack[How]) -> Page[TransferRecord]:
         """Return one page of an account's statement by value date. It can be empty although it has a cursor."""
-        return await self._ask(Operations.value_transfers, rows.OfValueDates(query), **how)
+        return await self._ask(Operations.value_transfers, rows.ValueDatesRequest(query), **how)
 
     async def related_transfers(self, transfer_id: str, **how: Unpack[How]) -> list[TransferRecord]:
         """Return the first 256 steps of the payment that has this one: hold, changes, captures, void and refunds."""
-        return await self._ask(Operations.related_transfers, rows.OfPayment(transfer_id), **how)
+        return await self._ask(Operations.related_transfers, rows.RelatedRequest(transfer_id), **how)
 
     async def period(self, **how: Unpack[How]) -> PeriodLock:
         """Return the last closed day, and the offset of the ledger's days."""
         try:
-            return await self._ask(Operations.period, rows.Question(), **how)
+            return await self._ask(Operations.period, rows.ReadRequest(), **how)
         except Rejected as error:
             if error.code != "unsupported":
                 raise
@@ -51,7 +51,7 @@ class Reports(Core):
         Nodes before 0.5.0 do not tell their time. With those it is this machine's.
         """
         try:
-            return await self._ask(Operations.clock, rows.Question(), **how)
+            return await self._ask(Operations.clock, rows.ReadRequest(), **how)
         except Rejected as error:
             if error.code != "unsupported":
                 raise
@@ -65,17 +65,17 @@ class Reports(Core):
 
         confirm: the same day again. mid_month: needed unless it is the last of its month. Raises Rejected.
         """
-        asked = period_end(through, confirm=confirm, mid_month=mid_month)
-        check_closed(through, (await self._ask(Operations.close_period, asked, deadline_s=deadline_s))[1])
+        request = period_end(through, confirm=confirm, mid_month=mid_month)
+        check_closed(through, (await self._ask(Operations.close_period, request, deadline_s=deadline_s))[1])
 
     async def set_day_offset(self, minutes: int, *, deadline_s: float | None = None) -> None:
         """Let days end at midnight of a zone so many minutes ahead of UTC. Raises Rejected once a period is closed."""
-        _, result = await self._ask(Operations.set_day_offset, rows.DayOffset(minutes), deadline_s=deadline_s)
+        _, result = await self._ask(Operations.set_day_offset, rows.DayOffsetRequest(minutes), deadline_s=deadline_s)
         if result:
             raise invalid("minutes", "a period is closed, and another offset would change its figures")
 
 
-def period_end(through: date, *, confirm: date, mid_month: bool) -> rows.PeriodEnd:
+def period_end(through: date, *, confirm: date, mid_month: bool) -> rows.ClosePeriodRequest:
     """Raises Rejected."""
     if type(through) is not date:
         raise invalid("through", f"found {type(through).__name__}, expected a datetime.date")
@@ -84,7 +84,7 @@ def period_end(through: date, *, confirm: date, mid_month: bool) -> rows.PeriodE
     if through.day != monthrange(through.year, through.month)[1] and not mid_month:
         advice = "Nothing was closed. If you mean that day, add mid_month (--mid-month)"
         raise invalid("through", f"{through} is not the last day of its month. {advice}")
-    return rows.PeriodEnd(through)
+    return rows.ClosePeriodRequest(through)
 
 
 def check_closed(through: date, result: int) -> None:

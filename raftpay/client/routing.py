@@ -20,14 +20,14 @@ from typing import Final
 from msgspec import Struct
 
 from raftpay.client.arguments import parse_address
-from raftpay.client.live import Clusters
+from raftpay.client.live import KnownClusters
 from raftpay.errors import BooksRestored, ClientError, CursorLost, NotCommitted, OutcomeUnknown, Rejected
-from raftpay.operations import OPERATIONS, Kind, Welcome
-from raftpay.wire.rpc import RpcError, explained
+from raftpay.operations import OPERATIONS, RetryKind, Welcome
+from raftpay.wire.rpc import RpcError, with_reason_and_field
 
 # Addresses that one client remembers: those it was given, and those that nodes have named.
 ADDRESSES_MAX: Final = 16
-GO_ON: Final = "Find out which payments are missing, then continue with a new client"
+RESTORED_ADVICE: Final = "Find out which payments are missing, then continue with a new client"
 # Another process may have sent the same ids: a client speaks only of its own attempts.
 SEND_AGAIN: Final = "No attempt of this client took effect. It is safe to send it again, with the same ids"
 ASK_AGAIN: Final = "A query changes nothing: it is safe to try again"
@@ -51,26 +51,26 @@ BUSY_PAUSE_S: Final = 0.05
 BUSY_PAUSE_S_MAX: Final = 1.0
 
 
-class _Then(Enum):
+class _NextStep(Enum):
     ELSEWHERE = 1
     SAME_AGAIN = 2
     NEVER = 3
 
 
 # What an error code means: whether the request may have happened, and what to do next. Unknown codes may mean anything.
-_MEANINGS: Final[dict[str, tuple[bool, _Then]]] = {
-    "not_leader": (False, _Then.ELSEWHERE),
-    "unavailable": (False, _Then.ELSEWHERE),
-    "overloaded": (False, _Then.SAME_AGAIN),
-    "disk_full": (False, _Then.SAME_AGAIN),
-    "unknown": (True, _Then.ELSEWHERE),
-    "invalid": (False, _Then.NEVER),
-    "too_large": (False, _Then.NEVER),
-    "forbidden": (False, _Then.NEVER),
-    "restored": (False, _Then.NEVER),
-    "method_not_found": (False, _Then.NEVER),
+_MEANINGS: Final[dict[str, tuple[bool, _NextStep]]] = {
+    "not_leader": (False, _NextStep.ELSEWHERE),
+    "unavailable": (False, _NextStep.ELSEWHERE),
+    "overloaded": (False, _NextStep.SAME_AGAIN),
+    "disk_full": (False, _NextStep.SAME_AGAIN),
+    "unknown": (True, _NextStep.ELSEWHERE),
+    "invalid": (False, _NextStep.NEVER),
+    "too_large": (False, _NextStep.NEVER),
+    "forbidden": (False, _NextStep.NEVER),
+    "restored": (False, _NextStep.NEVER),
+    "method_not_found": (False, _NextStep.NEVER),
 }
-_UNHEARD_OF: Final = (True, _Then.ELSEWHERE)
+_UNKNOWN_CODE: Final = (True, _NextStep.ELSEWHERE)
 
 
 class Retry(Struct, frozen=True):
@@ -90,33 +90,33 @@ Decision = Retry | GiveUp
 class Router:
     """What one client knows of the cluster: the addresses, and which of them leads."""
 
-    def __init__(self, addresses: list[str], dice: random.Random) -> None:
+    def __init__(self, addresses: list[str], rng: random.Random) -> None:
         assert addresses, "checked where the client is made"
         self._addresses = addresses[:ADDRESSES_MAX]
         self._given: Final = addresses
         # Asked only after all others.
         self._reserve: set[str] = set()
         # Spreads the first guesses and local reads of many clients over the nodes.
-        self._turn = dice.randrange(len(self._addresses))
-        self.dice: Final = dice
+        self._turn = rng.randrange(len(self._addresses))
+        self.rng: Final = rng
         # Asked first if any node may answer: those in the client's zone, as long as they answer (zones.py).
         self.near: set[str] = set()
         # The last to reply as leader, or to be named as leader; None once that proved wrong.
         self.leader: str | None = None
         # Efforts that have asked every node for the leader; the first one keeps asking.
-        self._seekers: dict[Effort, None] = {}
+        self._seekers: dict[RetryState, None] = {}
         # Called once, when it is found.
         self.on_found: dict[Callable[[], None], None] = {}
         # Efforts in progress that are for one node only, with its address.
-        self.aimed: dict[Effort, str] = {}
+        self.pinned: dict[RetryState, str] = {}
 
-    def afresh(self) -> "Router":
+    def fresh_copy(self) -> "Router":
         """One with the same addresses and no efforts, for another loop or process."""
         router = Router(self._given, random.Random())
         router._addresses = list(self._addresses)
         return router
 
-    def follow(self, clusters: Clusters) -> None:
+    def follow(self, clusters: KnownClusters) -> None:
         """Use the present members. The caller's own choice comes first, as long as all of it is still there."""
         gone = clusters.former.intersection(self._given)
         self._addresses = [one for one in self._addresses if one not in clusters.former]
@@ -124,21 +124,21 @@ class Router:
             self._learn(address)
         self._reserve = gone or set(clusters.members).difference(self._given)
 
-    def first_seeker(self, effort: "Effort") -> "Effort":
+    def first_seeker(self, retry_state: "RetryState") -> "RetryState":
         """Count the effort among those looking for the leader, and return the first of them."""
-        self._seekers.setdefault(effort)
+        self._seekers.setdefault(retry_state)
         return next(iter(self._seekers))
 
-    def stop_seeking(self, effort: "Effort") -> None:
-        self._seekers.pop(effort, None)
+    def stop_seeking(self, retry_state: "RetryState") -> None:
+        self._seekers.pop(retry_state, None)
 
     def found_leader(self, address: str) -> None:
         """It has just replied as leader."""
         self.leader = address
         if self.on_found:
             waiting, self.on_found = self.on_found, {}
-            for go_on in waiting:
-                go_on()
+            for resume in waiting:
+                resume()
 
     def choose(self, tried: Container[str], *, wants_leader: bool) -> str | None:
         """The next address for a request that has tried those in `tried`, or None if it has tried all."""
@@ -153,22 +153,22 @@ class Router:
                 return self._addresses[self._turn]
         return None
 
-    def is_chosen(self, address: str) -> bool:
+    def is_pinned_follower(self, address: str) -> bool:
         """Whether a caller waits for this very node, which is not taken for the leader: no other can answer for it."""
-        return address != self.leader and address in self.aimed.values()
+        return address != self.leader and address in self.pinned.values()
 
     def others(self, address: str) -> list[str]:
         """All known addresses but this one."""
         return [other for other in self._addresses if other != address]
 
-    def name_leader(self, address: str | None, *, by: str) -> None:
+    def accept_leader_hint(self, address: str | None, *, by: str) -> None:
         """Believe a node about who leads, unless it names itself while saying that it does not lead."""
         if address is None or address == by or not self._learn(address):
-            self.doubt(by)
+            self.mark_in_doubt(by)
         else:
             self.leader = address
 
-    def doubt(self, address: str) -> None:
+    def mark_in_doubt(self, address: str) -> None:
         """The node at this address does not lead."""
         if self.leader == address:
             self.leader = None
@@ -179,7 +179,7 @@ class Router:
 
     def failed(self, address: str) -> None:
         """The node at this address cannot be reached, or does not answer."""
-        self.doubt(address)
+        self.mark_in_doubt(address)
         self.near.discard(address)
 
     def _learn(self, address: str) -> bool:
@@ -194,7 +194,7 @@ class Router:
         return address in self._addresses
 
 
-class Effort:
+class RetryState:
     """One request over all its attempts: where it goes next, and whether it may have happened.
 
     aimed: the only address to ask; such a request is sent once, and that node's reply is final.
@@ -217,19 +217,19 @@ class Effort:
     _is_between_rounds = False
     # The last problem, for the error that ends the effort.
     _problem = ""
-    _passed_over = ""
+    _skip_reason = ""
 
     def __init__(
-        self, method: str, kind: Kind, router: Router, *, wants_leader: bool, aimed: str | None = None
+        self, method: str, kind: RetryKind, router: Router, *, wants_leader: bool, pinned: str | None = None
     ) -> None:
-        self.is_aimed: Final = aimed is not None
+        self.is_pinned: Final = pinned is not None
         self.method: Final = method
         self._kind = kind
         self.router: Final = router
         self._wants_leader = wants_leader
-        self._aimed = aimed
+        self._pinned = pinned
         # The address of the current or the next attempt.
-        self.address: str = aimed or (wants_leader and router.leader) or self._any_address()
+        self.address: str = pinned or (wants_leader and router.leader) or self._any_address()
         # An attempt was written and its response is awaited.
         self._is_open = False
         # An attempt succeeded, or ended without a response, or with one that leaves the outcome open.
@@ -241,21 +241,21 @@ class Effort:
     @property
     def may_have_happened(self) -> bool:
         """Whether any attempt has taken effect, or may have, or still may."""
-        return self._kind is not Kind.QUESTION and (self._is_open or self._is_uncertain)
+        return self._kind is not RetryKind.QUESTION and (self._is_open or self._is_uncertain)
 
     def method_for(self, node: Welcome) -> str:
         """An older release names no standing, and knows no faster method."""
         self.chosen_method = (node.standing and self.faster_method) or self.method
         return self.chosen_method
 
-    def doubt(self) -> None:
+    def mark_in_doubt(self) -> None:
         """An earlier effort for the same action may have happened."""
         self._is_uncertain = True
 
     def begin(self) -> None:
         """Attempts follow, and then `end`."""
-        if self._aimed is not None:
-            self.router.aimed[self] = self._aimed
+        if self._pinned is not None:
+            self.router.pinned[self] = self._pinned
 
     def sent(self) -> None:
         self._is_open, self._was_refused = True, False
@@ -263,20 +263,20 @@ class Effort:
 
     def succeeded(self) -> None:
         self._is_open, self._is_uncertain = False, True
-        if self._wants_leader and self._aimed is None:
+        if self._wants_leader and self._pinned is None:
             self.router.found_leader(self.address)
 
     def unreachable(self, why: str) -> Decision:
         """No connection: nothing was sent."""
         self._problem = f"{self.address}: {why}"
         self.router.failed(self.address)
-        if self._aimed is not None:
+        if self._pinned is not None:
             return self._give_up()
         return self._elsewhere()
 
-    def pass_over(self, why: str) -> Decision:
+    def skip_node(self, why: str) -> Decision:
         """The node serves the wrong ledger (ledgers.py, live.py). Nothing was sent."""
-        self._passed_over = f"{self.address} was skipped: {why}"
+        self._skip_reason = f"{self.address} was skipped: {why}"
         self.router.failed(self.address)
         return self._elsewhere()
 
@@ -286,13 +286,13 @@ class Effort:
         self._is_uncertain = True
         self._problem = f"{self.address}: {why}"
         self.router.failed(self.address)
-        if self._aimed is not None or self._kind is Kind.ACT:
+        if self._pinned is not None or self._kind is RetryKind.ACT:
             return self._give_up()
         return self._elsewhere()
 
     def refused(self, error: RpcError) -> Decision:
         """The node replied with an error."""
-        is_uncertain, then = _MEANINGS.get(error.code, _UNHEARD_OF)
+        is_uncertain, then = _MEANINGS.get(error.code, _UNKNOWN_CODE)
         self._is_open = False
         self._is_uncertain = self._is_uncertain or is_uncertain
         self._was_refused = not is_uncertain
@@ -301,22 +301,28 @@ class Effort:
             # What the leader says matters more than that others do not lead.
             self._problem = f"{self.address}: {error.code}: {message}"
         if error.code == "not_leader":
-            self.router.name_leader(error.leader, by=self.address)
+            self.router.accept_leader_hint(error.leader, by=self.address)
         if not _is_too_new(error):
             self._is_known = True
-        elif self._kind is Kind.QUESTION and not self.is_aimed and (self._is_known or not self._pauses):
+        elif self._kind is RetryKind.QUESTION and not self.is_pinned and (self._is_known or not self._pauses):
             # During an upgrade another node may know it: ask each once, and wait for one that does.
             return self._elsewhere()
-        if then is _Then.NEVER:
+        if then is _NextStep.NEVER:
             told, is_restored = f"{self.method}: {error.code}: {message}", error.code == "restored"
             self.is_rejected = not is_restored
             if self.may_have_happened:
-                unknown = OutcomeUnknown(told, f"An earlier attempt got no answer and may have happened. {GO_ON}")
+                unknown = OutcomeUnknown(
+                    told, f"An earlier attempt got no answer and may have happened. {RESTORED_ADVICE}"
+                )
                 return GiveUp(unknown) if is_restored else self._give_up()
-            return GiveUp(BooksRestored(told, GO_ON) if is_restored else self._rejection(told, explained(error)))
-        if self._aimed is not None or (is_uncertain and self._kind is Kind.ACT):
+            return GiveUp(
+                BooksRestored(told, RESTORED_ADVICE)
+                if is_restored
+                else self._rejection(told, with_reason_and_field(error))
+            )
+        if self._pinned is not None or (is_uncertain and self._kind is RetryKind.ACT):
             return self._give_up()
-        if then is _Then.SAME_AGAIN:
+        if then is _NextStep.SAME_AGAIN:
             return Retry(self._pause(BUSY_PAUSE_S, BUSY_PAUSE_S_MAX))
         return self._elsewhere()
 
@@ -338,7 +344,7 @@ class Effort:
         That decides nothing: the other request may be the reason, or a node too old to know `after`.
         """
         self._is_open = False
-        self._is_uncertain = error is None or _MEANINGS.get(error.code, _UNHEARD_OF)[0]
+        self._is_uncertain = error is None or _MEANINGS.get(error.code, _UNKNOWN_CODE)[0]
 
     def not_understood(self, why: str) -> ClientError:
         """The node did it, but this release cannot read the response: asking again would not help."""
@@ -356,16 +362,16 @@ class Effort:
 
     def _give_up(self, reason: str = "") -> GiveUp:
         attempts = f"sent {self._attempts} time{'s' if self._attempts != 1 else ''}" if self._attempts else "never sent"
-        parts = (reason, self._problem and f"last from {self._problem}", self._passed_over)
+        parts = (reason, self._problem and f"last from {self._problem}", self._skip_reason)
         told = "; ".join(part for part in parts if part)
         found = f"{self.method}: {told or 'stopped'} ({attempts})"
-        if self._kind is Kind.QUESTION:
+        if self._kind is RetryKind.QUESTION:
             return GiveUp(NotCommitted(found, ASK_AGAIN))
         if not self.may_have_happened:
-            advice = SEND_AGAIN.removesuffix(", with the same ids") if self._kind is Kind.ACT else SEND_AGAIN
+            advice = SEND_AGAIN.removesuffix(", with the same ids") if self._kind is RetryKind.ACT else SEND_AGAIN
             return GiveUp(NotCommitted(found, advice))
         which = "But an earlier attempt" if self._was_refused else "It"
-        if self._kind is Kind.ACT:
+        if self._kind is RetryKind.ACT:
             where = OPERATIONS[self.method].look_at
             look = f"{which} may have happened, or may still: look at {where} before you send it again"
             return GiveUp(OutcomeUnknown(found, look))
@@ -383,10 +389,10 @@ class Effort:
         longest_s = SEARCH_PAUSE_S_MAX if self._pauses < ELECTION_PAUSES else OUTAGE_PAUSE_S_MAX
         pause_s = self._pause(SEARCH_PAUSE_S, longest_s)
         if self._wants_leader and self.router.first_seeker(self) is not self:
-            pause_s = FOLLOW_PAUSE_S * self.router.dice.uniform(0.5, 1.0)
+            pause_s = FOLLOW_PAUSE_S * self.router.rng.uniform(0.5, 1.0)
         return Retry(pause_s, seeks_leader=self._wants_leader)
 
-    def rests_on(self) -> bool:
+    def try_extend_pause(self) -> bool:
         """A pause of the search is over. Returns whether to add another, because the first effort does the asking."""
         first = self.router.first_seeker(self)
         if first is self or not first._is_between_rounds or self._pauses % FOLLOW_PAUSES_MAX == 0:
@@ -394,7 +400,7 @@ class Effort:
         self._pauses += 1
         return True
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """The pause is over: start with the leader if it has been found meanwhile."""
         self._is_between_rounds = False
         self.address = self.router.leader or self.address
@@ -402,13 +408,13 @@ class Effort:
     def end(self) -> None:
         """There will be no more attempts."""
         self.router.stop_seeking(self)
-        self.router.aimed.pop(self, None)
+        self.router.pinned.pop(self, None)
 
     def _pause(self, first_s: float, longest_s: float) -> float:
         """Doubles from round to round, with jitter, so that many clients do not return at the same moment."""
         pause_s = min(longest_s, first_s * 2.0 ** min(self._pauses, 16))
         self._pauses += 1
-        return pause_s * self.router.dice.uniform(0.5, 1.0)
+        return pause_s * self.router.rng.uniform(0.5, 1.0)
 
     def _any_address(self) -> str:
         address = self.router.choose(set(), wants_leader=self._wants_leader)
@@ -418,7 +424,7 @@ class Effort:
 
 def is_final(error: RpcError) -> bool:
     """Whether another node would refuse the request too."""
-    return _MEANINGS.get(error.code, _UNHEARD_OF)[1] is _Then.NEVER and not _is_too_new(error)
+    return _MEANINGS.get(error.code, _UNKNOWN_CODE)[1] is _NextStep.NEVER and not _is_too_new(error)
 
 
 def _is_too_new(error: RpcError) -> bool:

@@ -31,7 +31,7 @@ GRACE_S: Final = 2.0
 FORK_TIMEOUT_S: Final = 1.0
 
 T = TypeVar("T")
-Call = Callable[[AsyncClient], Coroutine[object, object, T]]
+ClientCall = Callable[[AsyncClient], Coroutine[object, object, T]]
 
 
 class _Job(Protocol):
@@ -42,7 +42,7 @@ class _Job(Protocol):
         """Called instead, from any thread."""
 
 
-class Runner:
+class LoopRunner:
     """The thread starts with the first call, and again with the first one after it has ended."""
 
     def __init__(self, client: AsyncClient) -> None:
@@ -59,7 +59,7 @@ class Runner:
         self._stopping: asyncio.Future[None]
         self._is_closed = False
 
-    def run(self, call: Call[T], deadline_s: float) -> T:
+    def run(self, call: ClientCall[T], deadline_s: float) -> T:
         """Run a call of the async client, and wait for its result or its error."""
         thread_id = real_thread_id()
         if thread_id == self._thread_id:
@@ -71,15 +71,15 @@ class Runner:
                 "the interpreter is shutting down: make the call earlier, at the latest in an atexit handler",
                 code="usage",
             )
-        errand = _Errand(call, self._client)
+        job = _CrossThreadCall(call, self._client)
         try:
-            self._submit(errand)
-            return errand.wait(deadline_s + GRACE_S)
+            self._submit(job)
+            return job.wait(deadline_s + GRACE_S)
         finally:
-            if not errand.has_ended:
+            if not job.has_ended:
                 # Interrupted: nobody is left to read the result.
-                errand.is_abandoned = True
-                self._call_soon(errand.cancel)
+                job.is_abandoned = True
+                self._call_soon(job.cancel)
             if _exiting:
                 self.stop()
                 self.join()
@@ -166,12 +166,12 @@ class Runner:
                 job.start()
 
 
-class _Errand(Generic[T]):
+class _CrossThreadCall(Generic[T]):
     """A call on its way from a thread to the loop and back. Half the cost of asyncio.run_coroutine_threadsafe."""
 
     __slots__ = ("_call", "_client", "_error", "_task", "_value", "_waiter", "has_ended", "is_abandoned")
 
-    def __init__(self, call: Call[T], client: AsyncClient) -> None:
+    def __init__(self, call: ClientCall[T], client: AsyncClient) -> None:
         self._call, self._client, self._waiter = call, client, new_waiter()
         self._task: asyncio.Task[T] | None = None
         self._error: BaseException | None = None
@@ -219,7 +219,7 @@ def _unknown(problem: str) -> OutcomeUnknown:
     return OutcomeUnknown(problem, "It may have happened: send it again with the same ids")
 
 
-class _Rest:
+class _ForkPause:
     """Holds a thread between two callbacks while another thread forks."""
 
     def __init__(self) -> None:
@@ -234,29 +234,29 @@ class _Rest:
 
 
 # Those whose thread runs. A forked child keeps its parent's here for ever (rule 4).
-_running: Final[dict[Runner, None]] = {}
+_running: Final[dict[LoopRunner, None]] = {}
 # By the thread that is forking.
-_rests: Final[dict[int, list[_Rest]]] = {}
+_fork_pauses: Final[dict[int, list[_ForkPause]]] = {}
 # The thread that runs the atexit handlers, once ours has run.
 _exiting: Final[set[int]] = set()
 
 
-def _others_running() -> list[Runner]:
+def _others_running() -> list[LoopRunner]:
     return [one for one in list(_running) if one._process == os.getpid() and one._thread_id != real_thread_id()]
 
 
 def _before_fork() -> None:
-    rests = _rests[real_thread_id()] = []
+    rests = _fork_pauses[real_thread_id()] = []
     ends_s = time.monotonic() + FORK_TIMEOUT_S
     for runner in _others_running():
-        rests.append(_Rest())
+        rests.append(_ForkPause())
         runner._submit(rests[-1])
     for rest in rests:
         rest.begun.wait(max(0.0, ends_s - time.monotonic()))
 
 
 def _after_fork() -> None:
-    for rest in _rests.pop(real_thread_id(), ()):
+    for rest in _fork_pauses.pop(real_thread_id(), ()):
         rest.over.wake()
 
 
@@ -269,5 +269,5 @@ def _at_exit() -> None:
         runner.join()
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_rests.clear)
+os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_fork_pauses.clear)
 atexit.register(_at_exit)

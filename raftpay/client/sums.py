@@ -8,23 +8,25 @@ from msgspec.structs import replace
 
 from raftpay.client.arguments import invalid
 from raftpay.ledger.reports import BalanceSheet, BalancesQuery, GroupTotals, SumPart
-from raftpay.operations import OfBalances
+from raftpay.operations import BalancesRequest
 
 # A position, and the last group of the page before in hex.
 _CURSOR: Final = re.compile(r"([0-9a-f-]+)\.((?:[2-7][0-9a-f])+)")
 
 
-class Adding:
+class BalanceAggregator:
     """request: for the next part. It holds no more groups than a page and a part have. Raises Rejected."""
 
     def __init__(self, query: BalancesQuery) -> None:
         if not isinstance(query, BalancesQuery):
             raise invalid("query", f"found {type(query).__name__}, expected a BalancesQuery")
-        self.request = OfBalances(query)
+        self.request = BalancesRequest(query)
         if query.cursor:
             if (found := _CURSOR.fullmatch(str(query.cursor))) is None:
                 raise invalid("query.cursor", "expected one from an earlier page of the same query")
-            self.request = OfBalances(replace(query, position=found[1], cursor=""), bytes.fromhex(found[2]).decode())
+            self.request = BalancesRequest(
+                replace(query, position=found[1], cursor=""), bytes.fromhex(found[2]).decode()
+            )
         self._lines: dict[tuple[str, str], list[int]] = {}
 
     def take(self, part: SumPart) -> BalanceSheet | None:

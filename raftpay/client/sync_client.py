@@ -16,10 +16,10 @@ from raftpay.client.answers import Outcome, Outcomes, ResultKind
 from raftpay.client.arguments import Event, check_deadline
 from raftpay.client.async_client import CLOSED, DEADLINE_S, SILENCE_S_MAX, AsyncClient, How
 from raftpay.client.changes import PAGE_EVENTS, changes_of, check_wait
-from raftpay.client.creating import Creation
+from raftpay.client.creating import EventCreation
 from raftpay.client.paging import items_of
-from raftpay.client.runner import Call, Runner
-from raftpay.client.sums import Adding
+from raftpay.client.runner import ClientCall, LoopRunner
+from raftpay.client.sums import BalanceAggregator
 from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes
 from raftpay.errors import NotCommitted, Rejected
 from raftpay.ledger import (
@@ -108,7 +108,7 @@ class Client:
             lineage=lineage,
         )
         # By process id: a fork copies no threads.
-        self._runners: Final[dict[int, Runner]] = {}
+        self._runners: Final[dict[int, LoopRunner]] = {}
         self._is_closed = False
         weakref.finalize(self, _close_own, self._runners).atexit = False
 
@@ -233,10 +233,12 @@ class Client:
 
     def balances(self, query: BalancesQuery, **how: Unpack[How]) -> BalanceSheet:
         """Return the sums over the accounts of a prefix, all at one instant. The deadline applies to each request."""
-        adding, sheet = Adding(query), None
+        aggregator, sheet = BalanceAggregator(query), None
         while sheet is None:
-            part = self._run(lambda one: one._ask(Operations.balances, adding.request, **how), how.get("deadline_s"))
-            sheet = adding.take(part)
+            part = self._run(
+                lambda one: one._ask(Operations.balances, aggregator.request, **how), how.get("deadline_s")
+            )
+            sheet = aggregator.take(part)
         return sheet
 
     value_transfers = _blocking(AsyncClient.value_transfers)
@@ -282,9 +284,9 @@ class Client:
 
     def _create(
         self,
-        creation: Creation[Event, ResultKind],
+        creation: EventCreation[Event, ResultKind],
         events: Sequence[Event],
-        call: Call[T],
+        call: ClientCall[T],
         deadline_s: float | None,
         *,
         sent_before: bool,
@@ -293,22 +295,22 @@ class Client:
         try:
             return self._run(call, deadline_s)
         except (NotCommitted, Rejected) as error:
-            creation.check_denial(error, events, sent_before=sent_before)
+            creation.check_not_in_doubt(error, events, sent_before=sent_before)
             raise
         except BaseException:
             # Also Ctrl-C, gevent.Timeout, or a time limit of Celery.
-            creation.doubt(events)
+            creation.mark_in_doubt(events)
             raise
 
-    def _run(self, call: Call[T], deadline_s: float | None, wait_s: float = 0.0) -> T:
+    def _run(self, call: ClientCall[T], deadline_s: float | None, wait_s: float = 0.0) -> T:
         process = os.getpid()
-        runner = self._runners.get(process) or self._runners.setdefault(process, Runner(self._client))
+        runner = self._runners.get(process) or self._runners.setdefault(process, LoopRunner(self._client))
         if self._is_closed:
             raise Rejected(CLOSED, code="usage")
         return runner.run(call, check_deadline(self._client._deadline(deadline_s)) + wait_s)
 
 
-def _close_own(runners: dict[int, Runner]) -> Runner | None:
+def _close_own(runners: dict[int, LoopRunner]) -> LoopRunner | None:
     runner = runners.get(os.getpid())
     if runner is not None:
         runner.close()

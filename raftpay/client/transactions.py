@@ -15,8 +15,8 @@ from raftpay.client.arguments import (
     invalid,
     listed,
 )
-from raftpay.client.creating import Creation, HasLanes
-from raftpay.client.lanes import Answer, EventLane, Spans
+from raftpay.client.creating import EventCreation, HasBatchers
+from raftpay.client.lanes import CallResults, EventBatcher, Spans
 from raftpay.errors import ProtocolError, Rejected
 from raftpay.ledger import BATCH_EVENTS_MAX, AccountBalances, CreateTransferResult, MovedLeg, Transaction
 from raftpay.ledger.logged import encode_transactions, scan_transactions
@@ -54,7 +54,7 @@ class TransactionOutcomes(Outcomes[CreateTransferResult]):
 
     __slots__ = ("_receipts",)
 
-    def __init__(self, parts: Sequence[Answer]) -> None:
+    def __init__(self, parts: Sequence[CallResults]) -> None:
         super().__init__(TRANSFER_RESULTS, [part[:2] for part in parts])
         self._receipts = [receipt for part in parts for receipt in part[2]]
 
@@ -88,18 +88,18 @@ class TransactionOutcomes(Outcomes[CreateTransferResult]):
         return (self[position] for position in range(len(self)))
 
 
-class TransactionLane(EventLane):
-    def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[Answer]:
+class TransactionBatcher(EventBatcher):
+    def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[CallResults]:
         timestamp, numbers, receipts = decode_value(Operations.create_transactions.reply_decoder, response.result)
         if not len(numbers) == len(receipts) == count:
             raise ProtocolError(f"{len(numbers)} results came for {count} transactions")
         return [(timestamp, numbers[start:end], receipts[start:end]) for start, end in spans]
 
 
-class TransactionCreation(Creation[Transaction, CreateTransferResult]):
-    lane: type[EventLane] = TransactionLane
+class TransactionCreation(EventCreation[Transaction, CreateTransferResult]):
+    batcher: type[EventBatcher] = TransactionBatcher
 
-    def __init__(self, open_session: Callable[[], HasLanes], deadline_s: float) -> None:
+    def __init__(self, open_session: Callable[[], HasBatchers], deadline_s: float) -> None:
         super().__init__(TRANSACTION_EVENTS, open_session, deadline_s)
         self._encode, self._outcomes = _encode_transactions, TransactionOutcomes
 

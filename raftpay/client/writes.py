@@ -10,7 +10,7 @@ from raftpay.client.answers import OPERATOR_RESULTS, Outcome, Outcomes
 from raftpay.client.arguments import (
     invalid,
 )
-from raftpay.client.core import Core
+from raftpay.client.core import ClientCore
 from raftpay.client.creating import check_known
 from raftpay.client.endings import closing_legs, end_holds
 from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes
@@ -31,7 +31,7 @@ from raftpay.operations import (
 )
 
 
-class Writes(Core):
+class WriteMethods(ClientCore):
     async def create_accounts(
         self, accounts: Sequence[Account], *, deadline_s: float | None = None, sent_before: bool = False
     ) -> Outcomes[CreateAccountResult]:
@@ -133,11 +133,11 @@ class Writes(Core):
         )
 
     async def _end_holds(
-        self, asked: Transaction, deadline_s: float | None, *, sent_before: bool
+        self, request: Transaction, deadline_s: float | None, *, sent_before: bool
     ) -> TransactionOutcome:
         look_up = partial(self._look_up, Operations.lookup_transactions, read="linearizable")
         return await end_holds(
-            self.transaction_creation, look_up, asked, self._deadline(deadline_s), sent_before=sent_before
+            self.transaction_creation, look_up, request, self._deadline(deadline_s), sent_before=sent_before
         )
 
     async def close_account(
@@ -164,7 +164,7 @@ class Writes(Core):
     ) -> Outcome[OperatorResult]:
         """Set keys of an account's metadata; None removes a key, and other keys stay. Raises like `operate`."""
         pairs = dict(metadata) if isinstance(metadata, Mapping) else metadata
-        return _acted(
+        return _operator_outcome(
             await self._ask(Operations.update_account, rows.AccountUpdate(account_id, pairs), deadline_s=deadline_s)
         )
 
@@ -181,8 +181,8 @@ class Writes(Core):
         An action carries no id. If it may have happened, it is not retried but raises OutcomeUnknown at once: a retry
         could overtake a later action. Look at the account before sending it again.
         """
-        request = rows.AccountAct(action, account_id, overdraft_limit)
-        return _acted(await self._ask(Operations.operate, request, deadline_s=deadline_s))
+        request = rows.OperateRequest(action, account_id, overdraft_limit)
+        return _operator_outcome(await self._ask(Operations.operate, request, deadline_s=deadline_s))
 
     async def set_unit(self, code: str, decimals: int, *, deadline_s: float | None = None) -> None:
         """Record the decimals, 0 to 18, of a unit such as USDC. Safe to repeat. Raises Rejected if it has others."""
@@ -193,7 +193,7 @@ class Writes(Core):
             raise Rejected("the ledger has 4,096 units, and records no more", code="limit")
 
 
-def _acted(reply: tuple[int, int]) -> Outcome[OperatorResult]:
+def _operator_outcome(reply: tuple[int, int]) -> Outcome[OperatorResult]:
     timestamp, number = reply
     check_known(OPERATOR_RESULTS, bytes([number]))
     return Outcome(OPERATOR_RESULTS.members[number], timestamp)

@@ -15,12 +15,12 @@ from typing import Final
 
 from raftpay.config import render_local
 from raftpay.drills import clocks, network
-from raftpay.drills.judge import finding, judge, ledger_size
+from raftpay.drills.judge import finding, ledger_size, verify_ledger
 from raftpay.drills.payers import Payers
-from raftpay.drills.picture.timeline import Span, gap_around
+from raftpay.drills.picture.timeline import TimeSpan, gap_around
 from raftpay.drills.recovering import nodes_of
-from raftpay.drills.report import Course, Strike, payments
-from raftpay.drills.strikes import CLOCKS_VARIABLE, DISK_KINDS, ISOLATED_KINDS, Strikes
+from raftpay.drills.report import DrillLog, InjectedFault, payments
+from raftpay.drills.strikes import CLOCKS_VARIABLE, DISK_KINDS, ISOLATED_KINDS, LocalFaultInjector
 from raftpay.local.cluster import CONFIG_NAME, LocalCluster
 from raftpay.local.ports import free_pairs
 
@@ -45,9 +45,9 @@ class FaultsOptions:
     seed: int
 
 
-def drill_faults(options: FaultsOptions, folder: Path, course: Course, say: Callable[[str], None]) -> None:
+def drill_faults(options: FaultsOptions, folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:
     """Run the drill on a new cluster in this folder. For kinds that need it, the process has its own network."""
-    dice, end_at = random.Random(options.seed), time.monotonic() + options.minutes * 60
+    rng, end_at = random.Random(options.seed), time.monotonic() + options.minutes * 60
     hosts = _write_config(folder, options)
     (folder / "clocks").mkdir()
     environment = {
@@ -58,34 +58,36 @@ def drill_faults(options: FaultsOptions, folder: Path, course: Course, say: Call
     cluster = LocalCluster(folder, is_new=True, environment=environment)
     with _disks(folder, list(hosts) if {*DISK_KINDS} & {*options.kinds} else []), cluster:
         cluster.wait_ready()
-        course.cluster_id = cluster.config.cluster_id
+        drill_log.cluster_id = cluster.config.cluster_id
         with Payers(cluster.addresses) as payers:
-            course.acks = payers.acks
-            strikes = Strikes(cluster, payers, dice, hosts=hosts, clocks=folder / "clocks")
+            drill_log.acks = payers.acks
+            strikes = LocalFaultInjector(cluster, payers, rng, hosts=hosts, clocks=folder / "clocks")
             left = list[str]()
             payers.wait_for_more(_PAID_BETWEEN)
-            while left or not course.strikes or time.monotonic() < end_at:
-                left = left or dice.sample(options.kinds, len(options.kinds))
+            while left or not drill_log.strikes or time.monotonic() < end_at:
+                left = left or rng.sample(options.kinds, len(options.kinds))
                 kind = left.pop()
                 began_at = time.monotonic()
                 victim = strikes.strike(kind)
                 # Once all are well, payments go on.
                 payers.wait_for_more(_PAID_BETWEEN)
-                lasted = Span(began_at, time.monotonic())
+                lasted = TimeSpan(began_at, time.monotonic())
                 silence = gap_around(payers.acks, lasted)
-                course.strikes.append(Strike(kind, victim, lasted, 0.0 if silence is None else silence.length_s))
-                say(f"{kind:<9}{victim:<15} longest time without a payment {course.strikes[-1].silence_s:5.2f} s")
+                drill_log.strikes.append(
+                    InjectedFault(kind, victim, lasted, 0.0 if silence is None else silence.length_s)
+                )
+                say(f"{kind:<9}{victim:<15} longest time without a payment {drill_log.strikes[-1].silence_s:5.2f} s")
             payers.finish()
             for name in cluster.names:
                 cluster.wait_answer(name)
             say(f"{payers.sent:,} payments answered; looking for each of them on every node")
-            verdict = judge(nodes_of(cluster), payers)
-            course.findings += verdict.findings
+            verdict = verify_ledger(nodes_of(cluster), payers)
+            drill_log.findings += verdict.findings
             if "all-full" in options.kinds:
                 said = "also without the leader, and after a restart"
-                course.findings.append(finding("full disks left the ledger readable", strikes.unread, said))
-            course.lost = payments(payers, verdict.missing)
-            course.ledger = ledger_size(cluster.addresses[0])
+                drill_log.findings.append(finding("full disks left the ledger readable", strikes.unread, said))
+            drill_log.lost = payments(payers, verdict.missing)
+            drill_log.ledger = ledger_size(cluster.addresses[0])
         cluster.kill_all()
 
 

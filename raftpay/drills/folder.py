@@ -12,7 +12,7 @@ import msgspec
 
 from raftpay.drills.history import JSON_NAME
 from raftpay.drills.page import render_page
-from raftpay.drills.report import Report
+from raftpay.drills.report import DrillReport
 from raftpay.errors import ConfigError
 from raftpay.storage.disk import storage_error
 
@@ -39,7 +39,7 @@ def drill_folder(out: Path, drill: str) -> Iterator[Path]:
                 out.rmdir()  # if this was its first drill
 
 
-def save(report: Report, folder: Path) -> None:
+def save(report: DrillReport, folder: Path) -> None:
     """Write the report. Data and logs stay only after a failed drill. Raises StorageError."""
     try:
         (folder / PAGE_NAME).write_text(render_page(report), encoding="utf-8")

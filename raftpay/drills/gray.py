@@ -11,11 +11,11 @@ from itertools import product
 from pathlib import Path
 from typing import Final
 
-from raftpay.drills.judge import Finding, LedgerSize, Verdict, finding, judge, ledger_size
+from raftpay.drills.judge import DrillFinding, LedgerSize, LedgerVerdict, finding, ledger_size, verify_ledger
 from raftpay.drills.payers import Payers
-from raftpay.drills.picture.timeline import Ack, Span, p50_by_second, pace
+from raftpay.drills.picture.timeline import Ack, TimeSpan, p50_by_second, pace
 from raftpay.drills.recovering import nodes_of
-from raftpay.drills.report import Case, Course, Payments, payments
+from raftpay.drills.report import DrillLog, GrayCase, PaymentSums, payments
 from raftpay.health.findings import Cause
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.sickness import USUAL, Sickness
@@ -82,9 +82,9 @@ class _Rounds:
                 self.leaders.append(now_s)
 
 
-def drill_gray(options: GrayOptions, folder: Path, course: Course, say: Callable[[str], None]) -> None:
+def drill_gray(options: GrayOptions, folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:
     """Run each case on a new cluster in this folder."""
-    verdicts: list[Verdict] = []
+    verdicts: list[LedgerVerdict] = []
     for kind, role in product(options.kinds, options.roles):
         say(f"{kind}, {role}: {SICKNESSES[kind][0]}")
         with LocalCluster(folder / f"{kind}-{role}", nodes=options.nodes) as cluster:
@@ -92,28 +92,30 @@ def drill_gray(options: GrayOptions, folder: Path, course: Course, say: Callable
             with Payers(cluster.addresses, per_s=_PER_S, tasks=_PAYERS, batch=1) as payers:
                 payers.wait_for_more(1)
                 # The picture leaves out the time between two clusters.
-                shift_s = (course.acks[-1].at_s if course.acks else 0.0) - payers.acks[0].at_s
-                course.cases.append(_case(kind, role, options, _Rounds(cluster, payers, leader), shift_s))
-                cluster.cure(course.cases[-1].node)
+                shift_s = (drill_log.acks[-1].at_s if drill_log.acks else 0.0) - payers.acks[0].at_s
+                drill_log.cases.append(_case(kind, role, options, _Rounds(cluster, payers, leader), shift_s))
+                cluster.cure(drill_log.cases[-1].node)
                 payers.finish()
-            course.acks += [Ack(ack.at_s + shift_s, ack.payments, ack.latency_s) for ack in payers.acks]
-            verdicts.append(judge(nodes_of(cluster), payers))
-            _add(course, payments(payers, verdicts[-1].missing), ledger_size(cluster.addresses[0]))
+            drill_log.acks += [Ack(ack.at_s + shift_s, ack.payments, ack.latency_s) for ack in payers.acks]
+            verdicts.append(verify_ledger(nodes_of(cluster), payers))
+            _add(drill_log, payments(payers, verdicts[-1].missing), ledger_size(cluster.addresses[0]))
             cluster.kill_all()
-    course.findings += findings_of(course.cases)
+    drill_log.findings += findings_of(drill_log.cases)
     for same in zip(*(verdict.findings for verdict in verdicts), strict=True):
-        wrong = [f"{case.name}: {one.found}" for case, one in zip(course.cases, same, strict=True) if not one.is_good]
-        course.findings.append(finding(same[0].claim, wrong, "in every case"))
+        wrong = [
+            f"{case.name}: {one.found}" for case, one in zip(drill_log.cases, same, strict=True) if not one.is_good
+        ]
+        drill_log.findings.append(finding(same[0].claim, wrong, "in every case"))
 
 
-def _case(kind: str, role: str, options: GrayOptions, rounds: _Rounds, shift_s: float) -> Case:
+def _case(kind: str, role: str, options: GrayOptions, rounds: _Rounds, shift_s: float) -> GrayCase:
     (sickness, cause), acks = SICKNESSES[kind], rounds.payers.acks
     rounds.go_on(options.calm_s)
     calm, rounds.said, rounds.leaders = rounds.said, {}, []
     node = next(name for name in rounds.cluster.names if (name == rounds.leader) == (role == "leader"))
     sick_at = time.monotonic()
     rounds.cluster.slow(node, sickness)
-    before_ms = pace(acks, Span(sick_at - _MEASURED_S, sick_at)).p50_ms
+    before_ms = pace(acks, TimeSpan(sick_at - _MEASURED_S, sick_at)).p50_ms
 
     def healed_s() -> float | None:
         return first_well_s(acks, sick_at, _WELL_TIMES * (before_ms or 0.0))
@@ -122,14 +124,14 @@ def _case(kind: str, role: str, options: GrayOptions, rounds: _Rounds, shift_s: 
     rounds.go_on(_PATIENCE_S - options.sick_s, until=lambda: (node, cause) in rounds.said and healed_s() is not None)
     after_at = time.monotonic()
     rounds.go_on(_MEASURED_S)
-    after = Span(after_at, time.monotonic())
+    after = TimeSpan(after_at, time.monotonic())
     said = {pair: at_s - sick_at for pair, at_s in rounds.said.items()}
-    return Case(
+    return GrayCase(
         kind=kind,
         role=role,
         node=node,
         sickness=str(sickness),
-        lasted=Span(sick_at + shift_s, after.end_s + shift_s),
+        lasted=TimeSpan(sick_at + shift_s, after.end_s + shift_s),
         detected_s=min(
             (at_s for pair, at_s in said.items() if pair == (node, cause) or pair not in calm), default=None
         ),
@@ -138,7 +140,7 @@ def _case(kind: str, role: str, options: GrayOptions, rounds: _Rounds, shift_s: 
         leader_changes=len(rounds.leaders),
         healed_s=healed_s(),
         before_ms=before_ms,
-        during_ms=pace(acks, Span(sick_at, sick_at + (healed_s() or after_at - sick_at))).p50_ms,
+        during_ms=pace(acks, TimeSpan(sick_at, sick_at + (healed_s() or after_at - sick_at))).p50_ms,
         after_ms=pace(acks, after).p50_ms,
         wrong=[f"{other or 'the cluster'} {why} while calm" for other, why in calm]
         + [f"{other} {why}" for other, why in said if other not in (None, node)],
@@ -154,19 +156,19 @@ def first_well_s(acks: Sequence[Ack], sick_at: float, p50_ms_max: float) -> floa
     return next((float(first) for first in firsts if all(are_well[first : first + _WELL_S])), None)
 
 
-def _add(course: Course, lost: Payments, size: LedgerSize) -> None:
+def _add(drill_log: DrillLog, lost: PaymentSums, size: LedgerSize) -> None:
     """Count one more cluster."""
-    sums = {currency: course.lost.sums.get(currency, 0) + amount for currency, amount in lost.sums.items()}
-    course.lost = Payments(course.lost.count + lost.count, course.lost.sums | sums)
-    before = course.ledger or LedgerSize(0, 0)
-    course.ledger = LedgerSize(before.accounts + size.accounts, before.transfers + size.transfers)
+    sums = {currency: drill_log.lost.sums.get(currency, 0) + amount for currency, amount in lost.sums.items()}
+    drill_log.lost = PaymentSums(drill_log.lost.count + lost.count, drill_log.lost.sums | sums)
+    before = drill_log.ledger or LedgerSize(0, 0)
+    drill_log.ledger = LedgerSize(before.accounts + size.accounts, before.transfers + size.transfers)
 
 
-def findings_of(cases: Sequence[Case]) -> Iterator[Finding]:
+def findings_of(cases: Sequence[GrayCase]) -> Iterator[DrillFinding]:
     def is_late(after_s: float | None) -> bool:
         return after_s is None or after_s > LIMIT_S
 
-    def is_slow(case: Case) -> bool:
+    def is_slow(case: GrayCase) -> bool:
         return case.after_ms is None or case.after_ms > _WELL_TIMES * (case.before_ms or 0.0)
 
     late = [case.name for case in cases if is_late(case.diagnosed_s)]

@@ -12,7 +12,7 @@ FOLDER_NAME: Final = "drills"
 JSON_NAME: Final = "report.json"
 
 
-class Lost(Struct, frozen=True):
+class LostPayments(Struct, frozen=True):
     count: int
 
 
@@ -25,12 +25,12 @@ class PastDrill(Struct, frozen=True):
     is_good: bool
     began_at: str
     outage_s: float
-    lost: Lost
+    lost: LostPayments
     target: str = ""
     operator: str = ""
 
 
-def history(folder: Path) -> dict[Path, PastDrill]:
+def read_drill_history(folder: Path) -> dict[Path, PastDrill]:
     """The reports in this folder, oldest first. Raises ConfigError if one cannot be read."""
     found = {}
     for path in folder.glob(f"*/{JSON_NAME}"):

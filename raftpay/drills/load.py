@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class LoadTarget:
     """The cluster that is loaded. certificate: what the clients show; None without TLS."""
 
     addresses: list[str]
@@ -40,7 +40,7 @@ class Place:
         return AsyncClient(self.addresses, deadline_s=self.deadline_s, certificate=self.certificate)
 
 
-class Schedule:
+class CallSchedule:
     """When the calls of all payers begin: after a warm-up, for so many seconds.
 
     calls_per_s: of all payers together; None if each calls again as soon as it has its answer. clock: in seconds.
@@ -96,10 +96,10 @@ class Schedule:
         return missed
 
 
-class Generator(ABC):
+class LoadGenerator(ABC):
     """Runs so many payers. is_apart: each has its own connection; otherwise they share a client, which groups calls."""
 
-    def __init__(self, place: Place, schedule: Schedule, payers: int, *, is_apart: bool = False) -> None:
+    def __init__(self, place: LoadTarget, schedule: CallSchedule, payers: int, *, is_apart: bool = False) -> None:
         self.place, self._schedule, self._payers, self._is_apart = place, schedule, payers, is_apart
 
     def stop(self) -> None:
@@ -130,7 +130,7 @@ class Generator(ABC):
             for client in clients:
                 await client.close()
 
-    async def _see_through(
+    async def _run_to_completion(
         self, call: Callable[[AsyncClient, T], Awaitable[int]], client: AsyncClient, work: T, began_s: float
     ) -> bool:
         """Returns False if it was given up. call: returns how much it has done."""

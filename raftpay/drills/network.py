@@ -22,7 +22,7 @@ _NEW_MOUNTS: Final = 0x00020000
 _NEW_NETWORK: Final = 0x40000000
 
 
-def move_in() -> None:
+def enter_namespaces() -> None:
     """Move this process into a network and mounts of its own, for the rest of its life.
 
     Only threads and processes that are started later move with it: call this first. Raises ConfigError if this machine
@@ -56,7 +56,7 @@ def unmount(folder: Path) -> None:
     _run("umount", str(folder))
 
 
-class Cuts:
+class NetworkPartitions:
     """What is cut between the nodes now. hosts: by node."""
 
     def __init__(self, hosts: dict[str, str]) -> None:

@@ -12,7 +12,7 @@ from raftpay.drills.history import PastDrill
 from raftpay.drills.judge import ALL_THERE
 from raftpay.drills.picture.svg import render
 from raftpay.drills.picture.timeline import Series
-from raftpay.drills.report import Case, Payments, Report
+from raftpay.drills.report import DrillReport, GrayCase, PaymentSums
 from raftpay.drills.standards import answers, seconds
 from raftpay.drills.strikes import KINDS
 from raftpay.drills.system import CUTOFF, STRIKES
@@ -39,7 +39,7 @@ _PHASES: Final = (
 CASE_HEADS: Final = ("sickness", "of", "detected", "diagnosed", "new leader", "healed", "p50 before", "during", "after")
 
 
-def render_page(report: Report) -> str:
+def render_page(report: DrillReport) -> str:
     """The whole file."""
     template = Template(files("raftpay.drills").joinpath("page.html").read_text(encoding="utf-8"))
     when = report.began_at.replace("T", " ").replace("+00:00", " UTC")
@@ -61,7 +61,7 @@ def render_page(report: Report) -> str:
     )
 
 
-def subject(report: Report) -> list[tuple[str, str]]:
+def subject(report: DrillReport) -> list[tuple[str, str]]:
     """Which cluster, backup and ledger the report is about, and who answers for it."""
     size = report.ledger
     kind = "in use" if report.is_live else "made for this drill, with all nodes on one machine"
@@ -73,7 +73,7 @@ def subject(report: Report) -> list[tuple[str, str]]:
     ]
 
 
-def phases(report: Report) -> list[tuple[str, str, str]]:
+def phases(report: DrillReport) -> list[tuple[str, str, str]]:
     """Of the recovery, as they came: name, after how long, what that means."""
     reached = [
         (after_s, name, meaning)
@@ -83,7 +83,7 @@ def phases(report: Report) -> list[tuple[str, str, str]]:
     return [(name, seconds(after_s), meaning) for after_s, name, meaning in sorted(reached)]
 
 
-def case_row(case: Case) -> list[str]:
+def case_row(case: GrayCase) -> list[str]:
     """Under CASE_HEADS."""
     times = (case.detected_s, case.diagnosed_s, case.handed_over_s, case.healed_s)
     detected, diagnosed, handed_over, healed = ("never" if at_s is None else f"{at_s:.0f} s" for at_s in times)
@@ -93,25 +93,25 @@ def case_row(case: Case) -> list[str]:
     return [case.kind, case.role, detected, diagnosed, handed_over, "no harm" if case.healed_s == 0 else healed, *p50s]
 
 
-def outage(report: Report | PastDrill) -> str:
+def outage(report: DrillReport | PastDrill) -> str:
     """A drill that failed may not have measured it."""
     return seconds(report.outage_s) if report.is_good or report.outage_s else "unknown"
 
 
-def lost_count(report: Report | PastDrill) -> str:
+def lost_count(report: DrillReport | PastDrill) -> str:
     """Only a drill that passed shows that nothing was lost, or one that was judged and only took too long."""
-    is_judged = isinstance(report, Report) and report.cases and ALL_THERE in (one.claim for one in report.findings)
+    is_judged = isinstance(report, DrillReport) and report.cases and ALL_THERE in (one.claim for one in report.findings)
     return f"{report.lost.count:,}" if report.is_good or is_judged or report.lost.count else "unknown"
 
 
-def lost_words(report: Report) -> str:
+def lost_words(report: DrillReport) -> str:
     """What became of the payments that `lost_count` counts."""
     if report.drill != "system" or not report.is_good or not report.lost.count:
         return "lost"
     return "lost and reconciled" if any(one.kind == CUTOFF for one in report.strikes) else "lost and brought back"
 
 
-def amounts(some: Payments) -> str:
+def amounts(some: PaymentSums) -> str:
     """The sums, such as "1,234.50 EUR"."""
     return ", ".join(f"{_grouped(money.format(amount, currency))} {currency}" for currency, amount in some.sums.items())
 
@@ -121,7 +121,7 @@ def _grouped(amount: str) -> str:
     return f"{int(whole):,}{point}{decimals}"
 
 
-def _figures(report: Report) -> Iterator[str]:
+def _figures(report: DrillReport) -> Iterator[str]:
     recovery = report.recovery
     yield _figure(outage(report), "without payments" if recovery else "longest time without payments")
     yield _figure(lost_count(report), f"acknowledged payments {lost_words(report)}")
@@ -137,7 +137,7 @@ def _figure(value: str, name: str) -> str:
     return f"<div><strong>{value}</strong><span>{name}</span></div>"
 
 
-def _picture(report: Report) -> str:
+def _picture(report: DrillReport) -> str:
     if report.cases:
         p50s = Series(1.0, [ceil(ms or 0) for ms in report.p50_ms] or [0])
         title, below = "How long a payment took (p50), as clients saw it", "below: while a node was sick"
@@ -153,7 +153,7 @@ def _picture(report: Report) -> str:
     )
 
 
-def _tables(report: Report) -> Iterator[str]:
+def _tables(report: DrillReport) -> Iterator[str]:
     yield _table("What was drilled", (), subject(report))
     if report.recovery is not None:
         yield _table("Time line", ("", "after", ""), phases(report), numbers=(1,))
@@ -180,13 +180,13 @@ def _tables(report: Report) -> Iterator[str]:
         yield _table("What standards ask", ("standard", "asks", "this drill"), list(answers(report)))
 
 
-def _lost(report: Report) -> str:
+def _lost(report: DrillReport) -> str:
     if not report.lost.count:
         return "everything acknowledged is in the ledger" if report.is_good else "the drill failed"
     return f"the oldest was acknowledged {seconds(report.lost_age_s)} before the disaster"
 
 
-def _strikes(report: Report) -> Iterator[Sequence[str]]:
+def _strikes(report: DrillReport) -> Iterator[Sequence[str]]:
     for kind in dict.fromkeys(strike.kind for strike in report.strikes):
         found = [strike.silence_s for strike in report.strikes if strike.kind == kind]
         yield kind, f"{len(found):,}", seconds(max(found)), (KINDS | STRIKES)[kind]

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from raftpay.client import AsyncClient
-from raftpay.drills.load import Generator, Place, Schedule, run_load
+from raftpay.drills.load import CallSchedule, LoadGenerator, LoadTarget, run_load
 from raftpay.drills.picture.timeline import Ack
 from raftpay.errors import LocalClusterError
 from raftpay.ledger import Account, Transfer
@@ -32,7 +32,7 @@ _OPEN: Final = 0
 _REFUSED: Final = -1
 
 
-class Background(Generator):
+class BackgroundLoad(LoadGenerator):
     """A load in a thread of its own, within the context or from `start` on.
 
     acks: each answered call; older ones than acks_max may be dropped. answered: how many payments.
@@ -40,7 +40,13 @@ class Background(Generator):
     """
 
     def __init__(
-        self, place: Place, schedule: Schedule, payers: int, *, acks_max: float = math.inf, is_paced: bool = False
+        self,
+        place: LoadTarget,
+        schedule: CallSchedule,
+        payers: int,
+        *,
+        acks_max: float = math.inf,
+        is_paced: bool = False,
     ) -> None:
         super().__init__(place, schedule, payers)
         self._acks_max, self._is_paced = acks_max, is_paced
@@ -122,7 +128,7 @@ class Background(Generator):
             await work
 
 
-class Payers(Background):
+class Payers(BackgroundLoad):
     """Pay within the context, or from `start` on, each batch until it is answered. First the accounts are opened.
 
     What a transfer says follows from its number, so only answers have to be remembered.
@@ -147,9 +153,9 @@ class Payers(Background):
         acks_max: float = math.inf,
         certificate: Path | None = None,
     ) -> None:
-        schedule = Schedule(math.inf, None if per_s is None else per_s / batch, clock=time.monotonic)
+        schedule = CallSchedule(math.inf, None if per_s is None else per_s / batch, clock=time.monotonic)
         super().__init__(
-            Place(list(addresses), certificate), schedule, tasks, acks_max=acks_max, is_paced=per_s is not None
+            LoadTarget(list(addresses), certificate), schedule, tasks, acks_max=acks_max, is_paced=per_s is not None
         )
         self._name, self.currency = name or f"drill-{secrets.token_hex(4)}", currency
         self._batch, self.refused = batch, 0
@@ -196,7 +202,7 @@ class Payers(Background):
     async def _pay(self, client: AsyncClient) -> None:
         while (began_s := await self._schedule.turn()) is not None:
             self._answers.extend([_OPEN] * self._batch)
-            await self._see_through(self._create, client, range(self.sent - self._batch, self.sent), began_s)
+            await self._run_to_completion(self._create, client, range(self.sent - self._batch, self.sent), began_s)
 
     async def _create(self, client: AsyncClient, numbers: range) -> int:
         outcomes = await client.create_transfers([self.transfer(number) for number in numbers])

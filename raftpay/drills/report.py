@@ -11,15 +11,15 @@ from typing import Final
 from msgspec import Struct
 
 import raftpay
-from raftpay.drills.judge import Finding, LedgerSize
+from raftpay.drills.judge import DrillFinding, LedgerSize
 from raftpay.drills.payers import Payers
 from raftpay.drills.picture.timeline import (
     Ack,
     Band,
-    Mark,
+    ChartMark,
     MarkKind,
     Series,
-    Span,
+    TimeSpan,
     bucket_for,
     gap_around,
     longest_gap,
@@ -31,7 +31,7 @@ FORMAT_VERSION: Final = 1
 _BUCKETS_MAX: Final = 200
 
 
-class Recovery(Struct, frozen=True, kw_only=True):
+class RecoveryTimes(Struct, frozen=True, kw_only=True):
     """Seconds from the disaster until … None: not part of this drill.
 
     detected_s: a program that watches the cluster noticed. decided_s: the recovery was begun.
@@ -46,25 +46,25 @@ class Recovery(Struct, frozen=True, kw_only=True):
     redundant_s: float | None = None
 
 
-class Payments(Struct, frozen=True):
+class PaymentSums(Struct, frozen=True):
     """How many, and their sums by currency in minor units."""
 
     count: int
     sums: dict[str, int]
 
 
-class Strike(Struct, frozen=True):
+class InjectedFault(Struct, frozen=True):
     """One fault. node: whom it hit. lasted: from the strike until everything was mended. silence_s: the longest time
     without an acknowledgement around it.
     """
 
     kind: str
     node: str
-    lasted: Span
+    lasted: TimeSpan
     silence_s: float
 
 
-class Case(Struct, frozen=True, kw_only=True):
+class GrayCase(Struct, frozen=True, kw_only=True):
     """One sick node. Times are seconds from when it fell sick; None if that did not happen.
 
     kind, role: what ailed it, and whether it led. sickness: in words. lasted: for so long it was sick.
@@ -78,7 +78,7 @@ class Case(Struct, frozen=True, kw_only=True):
     role: str
     node: str
     sickness: str
-    lasted: Span
+    lasted: TimeSpan
     detected_s: float | None
     diagnosed_s: float | None
     handed_over_s: float | None
@@ -94,7 +94,7 @@ class Case(Struct, frozen=True, kw_only=True):
         return f"{self.kind} on the {self.role}"
 
 
-class Report(Struct, frozen=True, kw_only=True):
+class DrillReport(Struct, frozen=True, kw_only=True):
     """Everything. Times in seconds count from the first acknowledgement, or from the disaster if that came
     first, but for those in `recovery`.
 
@@ -118,17 +118,17 @@ class Report(Struct, frozen=True, kw_only=True):
     began_at: str
     seconds: float
     is_good: bool
-    findings: list[Finding]
-    recovery: Recovery | None = None
-    strikes: list[Strike] = []
-    cases: list[Case] = []
+    findings: list[DrillFinding]
+    recovery: RecoveryTimes | None = None
+    strikes: list[InjectedFault] = []
+    cases: list[GrayCase] = []
     p50_ms: list[float | None] = []
     acknowledged: int
-    at_risk: Payments
-    lost: Payments
+    at_risk: PaymentSums
+    lost: PaymentSums
     lost_age_s: float = 0.0
     outage_s: float
-    marks: list[Mark]
+    marks: list[ChartMark]
     bands: list[Band]
     payments: Series
     target: str = ""
@@ -140,11 +140,11 @@ class Report(Struct, frozen=True, kw_only=True):
 
 
 @dataclass(slots=True)
-class Course:
+class DrillLog:
     """What a drill observes on its way. All moments are by the monotonic clock.
 
     step: how many payments clients make between two events. cases: their times count from the first of `acks`, at 0.
-    moments: by the names of the fields of `Recovery`, without `_s`. struck_at: the disaster; None where there are many.
+    moments: by the names of the fields of `RecoveryTimes`, without `_s`. struck_at: the disaster; None where there are many.
     """
 
     drill: str
@@ -157,12 +157,12 @@ class Course:
     struck_at: float | None = None
     disaster: str = ""
     moments: dict[str, float] = field(default_factory=dict)
-    strikes: list[Strike] = field(default_factory=list)
-    cases: list[Case] = field(default_factory=list)
+    strikes: list[InjectedFault] = field(default_factory=list)
+    cases: list[GrayCase] = field(default_factory=list)
     acks: list[Ack] = field(default_factory=list)
-    findings: list[Finding] = field(default_factory=list)
-    at_risk: Payments = field(default_factory=lambda: Payments(0, {}))
-    lost: Payments = field(default_factory=lambda: Payments(0, {}))
+    findings: list[DrillFinding] = field(default_factory=list)
+    at_risk: PaymentSums = field(default_factory=lambda: PaymentSums(0, {}))
+    lost: PaymentSums = field(default_factory=lambda: PaymentSums(0, {}))
     lost_age_s: float = 0.0
     target: str = ""
     operator: str = ""
@@ -180,76 +180,76 @@ _PHASES: Final = {
 }
 
 
-def conclude(course: Course) -> Report:
+def conclude(drill_log: DrillLog) -> DrillReport:
     """Compute the figures."""
-    acks = sorted(course.acks, key=lambda ack: ack.at_s)
-    starts = [ack.at_s for ack in acks[:1]] + ([] if course.struck_at is None else [course.struck_at])
+    acks = sorted(drill_log.acks, key=lambda ack: ack.at_s)
+    starts = [ack.at_s for ack in acks[:1]] + ([] if drill_log.struck_at is None else [drill_log.struck_at])
     zero = min(starts, default=0.0)
     acks = [Ack(ack.at_s - zero, ack.payments, ack.latency_s) for ack in acks]
-    recovery, marks, bands = None, list[Mark](), list[Band]()
-    if (struck_at := course.struck_at) is not None:
-        since = {name: at - struck_at for name, at in course.moments.items()}
-        recovery = Recovery(**{f"{name}_s": since.get(name) for name in _PHASES})
+    recovery, marks, bands = None, list[ChartMark](), list[Band]()
+    if (struck_at := drill_log.struck_at) is not None:
+        since = {name: at - struck_at for name, at in drill_log.moments.items()}
+        recovery = RecoveryTimes(**{f"{name}_s": since.get(name) for name in _PHASES})
         struck_s = struck_at - zero
-        marks.append(Mark(MarkKind.KILLED, struck_s, course.disaster))
+        marks.append(ChartMark(MarkKind.KILLED, struck_s, drill_log.disaster))
         if (paid_s := recovery.first_payment_s) is not None:
-            marks.append(Mark(MarkKind.CAUGHT_UP, struck_s + paid_s, "first payment"))
+            marks.append(ChartMark(MarkKind.CAUGHT_UP, struck_s + paid_s, "first payment"))
         bands = [
-            Band(_PHASES[phase], [Span(struck_s, struck_s + after_s)])
+            Band(_PHASES[phase], [TimeSpan(struck_s, struck_s + after_s)])
             for phase, after_s in sorted(since.items(), key=lambda one: one[1])
         ]
     strikes = [
-        Strike(one.kind, one.node, Span(one.lasted.start_s - zero, one.lasted.end_s - zero), one.silence_s)
-        for one in course.strikes
+        InjectedFault(one.kind, one.node, TimeSpan(one.lasted.start_s - zero, one.lasted.end_s - zero), one.silence_s)
+        for one in drill_log.strikes
     ]
     bands += [
         Band(kind, [one.lasted for one in strikes if one.kind == kind])
         for kind in dict.fromkeys(one.kind for one in strikes)
     ]
     bands += [
-        Band(kind, [case.lasted for case in course.cases if case.kind == kind])
-        for kind in dict.fromkeys(case.kind for case in course.cases)
+        Band(kind, [case.lasted for case in drill_log.cases if case.kind == kind])
+        for kind in dict.fromkeys(case.kind for case in drill_log.cases)
     ]
     end_s = max([0.0, *(span.end_s for band in bands for span in band.spans), *(ack.at_s for ack in acks[-1:])])
-    return Report(
-        drill=course.drill,
-        scope=course.scope,
-        is_live=course.is_live,
-        cluster_id=course.cluster_id,
-        nodes=course.nodes,
-        began_at=course.began.isoformat(timespec="seconds"),
-        seconds=(datetime.datetime.now(tz=datetime.UTC) - course.began).total_seconds(),
-        is_good=all(finding.is_good for finding in course.findings),
-        findings=course.findings,
+    return DrillReport(
+        drill=drill_log.drill,
+        scope=drill_log.scope,
+        is_live=drill_log.is_live,
+        cluster_id=drill_log.cluster_id,
+        nodes=drill_log.nodes,
+        began_at=drill_log.began.isoformat(timespec="seconds"),
+        seconds=(datetime.datetime.now(tz=datetime.UTC) - drill_log.began).total_seconds(),
+        is_good=all(finding.is_good for finding in drill_log.findings),
+        findings=drill_log.findings,
         recovery=recovery,
         strikes=strikes,
-        cases=course.cases,
-        p50_ms=p50_by_second(acks) if course.cases else [],
+        cases=drill_log.cases,
+        p50_ms=p50_by_second(acks) if drill_log.cases else [],
         acknowledged=sum(ack.payments for ack in acks),
-        at_risk=course.at_risk,
-        lost=course.lost,
-        lost_age_s=course.lost_age_s,
+        at_risk=drill_log.at_risk,
+        lost=drill_log.lost,
+        lost_age_s=drill_log.lost_age_s,
         outage_s=_outage_s(acks, marks),
         marks=marks,
         bands=bands,
         payments=throughput(acks, bucket_s=bucket_for(end_s, buckets_max=_BUCKETS_MAX), end_s=end_s),
-        target=course.target,
-        operator=course.operator,
-        host=course.host,
-        ledger=course.ledger,
+        target=drill_log.target,
+        operator=drill_log.operator,
+        host=drill_log.host,
+        ledger=drill_log.ledger,
     )
 
 
-def _outage_s(acks: Sequence[Ack], marks: Sequence[Mark]) -> float:
+def _outage_s(acks: Sequence[Ack], marks: Sequence[ChartMark]) -> float:
     """marks: the disaster and the first payment after it, if there was one disaster."""
     if len(marks) == 2 and all(ack.at_s > marks[0].at_s for ack in acks[:1]):
         # Nobody paid in this cluster before.
         return marks[1].at_s - marks[0].at_s
-    gap = gap_around(acks, Span(marks[0].at_s, marks[1].at_s)) if len(marks) == 2 else longest_gap(acks)
+    gap = gap_around(acks, TimeSpan(marks[0].at_s, marks[1].at_s)) if len(marks) == 2 else longest_gap(acks)
     return 0.0 if gap is None else gap.length_s
 
 
-def payments(payers: Payers, numbers: Iterable[int]) -> Payments:
+def payments(payers: Payers, numbers: Iterable[int]) -> PaymentSums:
     """Those of the payers with these numbers, added up."""
     amounts = [payers.transfer(number).amount or 0 for number in numbers]
-    return Payments(len(amounts), {payers.currency: sum(amounts)} if amounts else {})
+    return PaymentSums(len(amounts), {payers.currency: sum(amounts)} if amounts else {})

@@ -16,8 +16,8 @@ from raftpay.config import render_local
 from raftpay.drills.machines import NewMachines
 from raftpay.drills.node import survive
 from raftpay.drills.payers import Payers
-from raftpay.drills.recovering import PATIENCE_S
-from raftpay.drills.report import Course
+from raftpay.drills.recovering import RECOVERY_TIMEOUT_S
+from raftpay.drills.report import DrillLog
 from raftpay.local.cluster import CONFIG_NAME, LocalCluster
 from raftpay.local.ports import free_pairs
 
@@ -25,17 +25,17 @@ ZONES: Final = {"n1": "east", "n2": "east", "n3": "west", "n4": "west", "n5": "n
 _LOST_ZONE: Final = "east"
 
 
-def drill_site(folder: Path, course: Course, say: Callable[[str], None]) -> None:
+def drill_site(folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:
     """Run the drill on a new cluster in this folder."""
     _write_config(folder)
     names = [name for name, zone in ZONES.items() if zone == _LOST_ZONE]
     with LocalCluster(folder, is_new=True) as cluster, Payers(cluster.addresses) as payers:
-        course.cluster_id, course.nodes = cluster.config.cluster_id, len(ZONES)
+        drill_log.cluster_id, drill_log.nodes = cluster.config.cluster_id, len(ZONES)
         cluster.wait_ready()
-        payers.wait_for_more(course.step)
-        cluster.wait(lambda: cluster.leader() in names or None, PATIENCE_S, f"no node of {_LOST_ZONE} leads")
-        course.disaster = f"zone {_LOST_ZONE} ({', '.join(names)}), the leader's, is lost"
-        survive(NewMachines(cluster), names, _lost(cluster, names), payers, course, say=say)
+        payers.wait_for_more(drill_log.step)
+        cluster.wait(lambda: cluster.leader() in names or None, RECOVERY_TIMEOUT_S, f"no node of {_LOST_ZONE} leads")
+        drill_log.disaster = f"zone {_LOST_ZONE} ({', '.join(names)}), the leader's, is lost"
+        survive(NewMachines(cluster), names, _lost(cluster, names), payers, drill_log, say=say)
         cluster.kill_all()
 
 

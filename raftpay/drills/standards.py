@@ -7,7 +7,7 @@ comply with it.
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from raftpay.drills.report import Report
+from raftpay.drills.report import DrillReport
 
 _MINUTE_S: Final = 60.0
 _HOUR_S: Final = 3600.0
@@ -20,7 +20,7 @@ _SWITCHING: Final = ("switch", "promote")
 _NO_DISASTER: Final = "No site was lost in this drill, so it shows no level. Run raftpay drill site, promote or restore"
 
 
-class Answer(NamedTuple):
+class StandardRow(NamedTuple):
     """One demand. measured: what this drill says about it."""
 
     standard: str
@@ -28,35 +28,37 @@ class Answer(NamedTuple):
     measured: str
 
 
-def answers(report: Report) -> Iterator[Answer]:
+def answers(report: DrillReport) -> Iterator[StandardRow]:
     """The table for a drill that went well."""
     outage_s, lost_s = report.outage_s, report.lost_age_s
     is_top = outage_s < 6 * _HOUR_S and lost_s < 15 * _MINUTE_S
-    yield Answer(
+    yield StandardRow(
         "GB/T 20988-2025",
         "Level 6: RTO of minutes, RPO 0, a remote cluster. Level 5: RTO up to 2 h, RPO up to 30 min",
         _rated(report, f"figures correspond to {_level(report)}"),
     )
-    yield Answer(
+    yield StandardRow(
         "JR/T 0044-2008",
         "Top class: RTO under 6 h, RPO under 15 min; a drill every year",
         _rated(report, f"figures {'correspond' if is_top else 'do not correspond'} to the top class"),
     )
-    yield Answer(
+    yield StandardRow(
         "PFMI, principle 17",
         "Critical systems resume within 2 h; settlement by the end of the day; a second site",
         _rated(report, f"payments resumed {'within' if outage_s <= 2 * _HOUR_S else 'later than'} 2 h"),
     )
-    yield Answer("DORA, articles 11(6), 24(6)", "Yearly tests, switch-over included", _switched(report))
-    yield Answer("DORA, article 12", "Restores are tested, on segregated systems, and reconciled", _restored(report))
-    yield Answer(
+    yield StandardRow("DORA, articles 11(6), 24(6)", "Yearly tests, switch-over included", _switched(report))
+    yield StandardRow(
+        "DORA, article 12", "Restores are tested, on segregated systems, and reconciled", _restored(report)
+    )
+    yield StandardRow(
         "DORA, article 18(1)",
         "Of an incident: transactions affected, duration, loss of data",
         f"{report.at_risk.count:,} affected, {seconds(outage_s)}, {report.lost.count:,} lost",
     )
 
 
-def _rated(report: Report, rating: str) -> str:
+def _rated(report: DrillReport, rating: str) -> str:
     if report.drill == "system":
         return "This drill stalls the backup and pauses for its checks, so it shows no level. Run raftpay drill promote"
     if report.drill not in _DISASTERS:
@@ -65,21 +67,21 @@ def _rated(report: Report, rating: str) -> str:
     return f"{where}. RTO {seconds(report.outage_s)}, RPO {seconds(report.lost_age_s)}: {rating}"
 
 
-def _level(report: Report) -> str:
+def _level(report: DrillReport) -> str:
     # A backup and a standby are asynchronous: if they lost nothing, that was luck.
     if report.drill == "site" and report.lost.count == 0 and report.outage_s < _HOUR_S:
         return "level 6"
     return "level 5" if report.outage_s <= _LEVEL_5_S and report.lost_age_s <= 30 * _MINUTE_S else "a level below 5"
 
 
-def _switched(report: Report) -> str:
+def _switched(report: DrillReport) -> str:
     if report.drill in _SWITCHING and report.is_live:
         return "This drill switched your cluster over"
     rehearsed = "Rehearsed on test clusters only" if report.drill in _SWITCHING else "Not shown"
     return f"{rehearsed}. Run raftpay drill switch --live"
 
 
-def _restored(report: Report) -> str:
+def _restored(report: DrillReport) -> str:
     if report.drill == "restore" and report.is_live:
         return (
             f"Your backup was restored on {report.host or 'one machine'} and compared with the original. The drill "

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Final
 
 from raftpay.client import Client
-from raftpay.drafts import replacing
-from raftpay.drills.machines import wait_whole
-from raftpay.drills.network import Cuts
+from raftpay.drafts import replace_atomically
+from raftpay.drills.machines import wait_rebuilt
+from raftpay.drills.network import NetworkPartitions
 from raftpay.drills.payers import Payers
 from raftpay.errors import ClientError
 from raftpay.local.cluster import LocalCluster, NodeState
@@ -42,23 +42,23 @@ _FILL_TIMEOUT_S: Final = 120.0
 _REBUILD_TIMEOUT_S: Final = 150.0
 
 
-class Strikes:
+class LocalFaultInjector:
     """Breaks things and mends them. clocks: the folder from which the nodes learn how wrong their clocks are.
 
     unread: the moments at which full disks kept the ledger from being read.
     """
 
     def __init__(
-        self, cluster: LocalCluster, payers: Payers, dice: random.Random, *, hosts: dict[str, str], clocks: Path
+        self, cluster: LocalCluster, payers: Payers, rng: random.Random, *, hosts: dict[str, str], clocks: Path
     ) -> None:
-        self._cluster, self._payers, self._dice = cluster, payers, dice
-        self._cuts, self._clocks = Cuts(hosts), clocks
+        self._cluster, self._payers, self._rng = cluster, payers, rng
+        self._cuts, self._clocks = NetworkPartitions(hosts), clocks
         self.unread: list[str] = []
 
     def strike(self, kind: str) -> str:
         """Strike, let it last for a while, and mend it. Returns whom it hit. Half of the time that is the leader."""
         leader = self._cluster.leader()
-        victim = leader if leader is not None and self._dice.random() < 0.5 else self._dice.choice(self._cluster.names)
+        victim = leader if leader is not None and self._rng.random() < 0.5 else self._rng.choice(self._cluster.names)
         act = {
             "kill": self._kill,
             "pause": self._pause,
@@ -75,7 +75,7 @@ class Strikes:
         return f"{victim}, the leader" if victim == leader else victim
 
     def _last(self) -> None:
-        time.sleep(self._dice.uniform(*_LASTS_S))
+        time.sleep(self._rng.uniform(*_LASTS_S))
 
     def _start(self, victim: str) -> None:
         self._cluster.start_node(victim)
@@ -93,10 +93,10 @@ class Strikes:
 
     def _blackout(self, _victim: str) -> None:
         names = self._cluster.names
-        for name in self._dice.sample(names, len(names)):
+        for name in self._rng.sample(names, len(names)):
             self._cluster.kill(name)
         self._last()
-        for name in self._dice.sample(names, len(names)):
+        for name in self._rng.sample(names, len(names)):
             self._cluster.start_node(name)
         self._cluster.wait_ready()
 
@@ -108,21 +108,21 @@ class Strikes:
         shutil.rmtree(self._cluster.config.node(victim).data)
         self._last()
         self._start(victim)
-        wait_whole(self._cluster.address(victim), victim, timeout_s=_REBUILD_TIMEOUT_S)
+        wait_rebuilt(self._cluster.address(victim), victim, timeout_s=_REBUILD_TIMEOUT_S)
 
     def _shift_clock(self, victim: str) -> None:
         """One is wrong at a time: a majority of wrong clocks would be believed."""
-        size_s = self._dice.choice([0.01, 1.0, 3600.0, 86_400.0 * 400])
-        self._set_clock(victim, self._dice.uniform(-size_s, size_s))
+        size_s = self._rng.choice([0.01, 1.0, 3600.0, 86_400.0 * 400])
+        self._set_clock(victim, self._rng.uniform(-size_s, size_s))
         self._last()
         self._set_clock(victim, 0.0)
 
     def _set_clock(self, victim: str, ahead_s: float) -> None:
-        with replacing(self._clocks / victim) as file:
+        with replace_atomically(self._clocks / victim) as file:
             file.write(b"%d" % (ahead_s * 1e9))
 
     def _cut(self, victim: str) -> None:
-        how = self._dice.choice([self._cuts.isolate, self._cut_one_way, self._lose_some])
+        how = self._rng.choice([self._cuts.isolate, self._cut_one_way, self._lose_some])
         how(victim)
         self._last()
         self._cuts.heal()
@@ -130,17 +130,17 @@ class Strikes:
     def _cut_one_way(self, victim: str) -> None:
         """To or from some of the others, or all."""
         others = [name for name in self._cluster.names if name != victim]
-        is_outward = self._dice.random() < 0.5
-        for other in self._dice.sample(others, self._dice.randint(1, len(others))):
+        is_outward = self._rng.random() < 0.5
+        for other in self._rng.sample(others, self._rng.randint(1, len(others))):
             self._cuts.cut(*((victim, other) if is_outward else (other, victim)))
 
     def _lose_some(self, victim: str) -> None:
         """Packets of short moments are lost, again and again."""
-        for _ in range(self._dice.randint(5, 15)):
+        for _ in range(self._rng.randint(5, 15)):
             self._cut_one_way(victim)
-            time.sleep(self._dice.uniform(0.002, 0.05))
+            time.sleep(self._rng.uniform(0.002, 0.05))
             self._cuts.heal()
-            time.sleep(self._dice.uniform(0.01, 0.1))
+            time.sleep(self._rng.uniform(0.01, 0.1))
 
     def _fill(self, victim: str) -> None:
         with self._filled([victim]):

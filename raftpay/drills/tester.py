@@ -11,16 +11,16 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftpay.errors import ConfigError, LocalClusterError
-from raftpay.gateway.api.cluster import Window
-from raftpay.gateway.asked import Asked
+from raftpay.gateway.api.cluster import ActivityParams
+from raftpay.gateway.asked import ApiInput
 from raftpay.gateway.problems import problem
-from raftpay.gateway.routes import Call, Route, route
+from raftpay.gateway.routes import ApiCall, Route, route
 from raftpay.local.cluster import LocalCluster
-from raftpay.local.control import Order, send
+from raftpay.local.control import ControlRequest, send
 from raftpay.local.sickness import USUAL
 
 if TYPE_CHECKING:
-    from raftpay.drills.watched_load import WatchedLoad
+    from raftpay.drills.watched_load import DashboardLoad
 
 _DEEDS_MAX: Final = 200
 _STRENGTHS: Final = {"disk": "disk_ms", "cpu": "cpu_percent", "link": "link_ms"}
@@ -36,25 +36,25 @@ _LABELS: Final = {
 }
 
 
-class NodeOrder(Asked, frozen=True):
+class NodeOrder(ApiInput, frozen=True):
     """node: a name, or "leader". disk, cpu, link: slow that as well."""
 
     node: str
     action: Literal["kill", "start", "pause", "resume", "cure", "disk", "cpu", "link"]
 
 
-class LoadOrder(Asked, frozen=True):
+class LoadOrder(ApiInput, frozen=True):
     is_running: bool
 
 
-class Deed(Struct, frozen=True):
+class TesterAction(Struct, frozen=True):
     """What the tester did. time_s: in seconds since the epoch."""
 
     time_s: float
     label: str
 
 
-class Process(Struct, frozen=True):
+class NodeProcessState(Struct, frozen=True):
     """state: a NodeState. sickness: in words; empty for none."""
 
     name: str
@@ -62,21 +62,21 @@ class Process(Struct, frozen=True):
     sickness: str
 
 
-class Testing(Struct, frozen=True):
+class TesterState(Struct, frozen=True):
     """load: the last one, as a watched_load.Progress; None before the first."""
 
-    nodes: list[Process]
-    deeds: list[Deed]
+    nodes: list[NodeProcessState]
+    deeds: list[TesterAction]
     load: Struct | None
 
 
-class Tester:
+class DashboardTester:
     """Runs on the supervisor's loop, and gives it orders as `raftpay local` does."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
-        self._deeds: deque[Deed] = deque(maxlen=_DEEDS_MAX)
-        self._load: WatchedLoad | None = None
+        self._deeds: deque[TesterAction] = deque(maxlen=_DEEDS_MAX)
+        self._load: DashboardLoad | None = None
         self._load_lock = asyncio.Lock()
 
     def routes(self) -> list[Route]:
@@ -95,12 +95,12 @@ class Tester:
             if self._load is not None:
                 await asyncio.to_thread(self._load.abandon)
 
-    async def _get(self, call: Call, query: Window) -> Testing:
+    async def _get(self, call: ApiCall, query: ActivityParams) -> TesterState:
         cluster = self._cluster
-        nodes = [Process(name, cluster.state(name), str(cluster.sickness(name))) for name in cluster.names]
-        return Testing(nodes, list(self._deeds), self._load.progress(query.seconds) if self._load else None)
+        nodes = [NodeProcessState(name, cluster.state(name), str(cluster.sickness(name))) for name in cluster.names]
+        return TesterState(nodes, list(self._deeds), self._load.progress(query.seconds) if self._load else None)
 
-    async def _order_node(self, call: Call, body: NodeOrder) -> Deed:
+    async def _order_node(self, call: ApiCall, body: NodeOrder) -> TesterAction:
         asked_s = time.time()
         try:
             name = await asyncio.to_thread(self._send, body)
@@ -116,29 +116,31 @@ class Tester:
         match action:
             case "disk" | "cpu" | "link":
                 strength = _STRENGTHS[action]
-                order = Order("slow", node, replace(cluster.sickness(node), **{strength: getattr(USUAL, strength)}))
+                order = ControlRequest(
+                    "slow", node, replace(cluster.sickness(node), **{strength: getattr(USUAL, strength)})
+                )
             case _:
-                order = Order(action, node)
+                order = ControlRequest(action, node)
         return send(cluster.directory, order).node
 
-    async def _order_load(self, call: Call, body: LoadOrder) -> Deed:
+    async def _order_load(self, call: ApiCall, body: LoadOrder) -> TesterAction:
         async with self._load_lock:
             if body.is_running == bool(self._load and self._load.is_running):
-                return Deed(time.time(), "the load runs already" if body.is_running else "no load runs")
+                return TesterAction(time.time(), "the load runs already" if body.is_running else "no load runs")
             if self._load is not None and not body.is_running:
                 self._load.stop()
                 return self._note("load stopped", time.time())
             self._load = await asyncio.to_thread(self._start_load)
             return self._note("load started", time.time())
 
-    def _start_load(self) -> "WatchedLoad":
+    def _start_load(self) -> "DashboardLoad":
         # Not at the top, so that `raftpay up` starts sooner.
-        from raftpay.drills.watched_load import WatchedLoad  # noqa: PLC0415
+        from raftpay.drills.watched_load import DashboardLoad  # noqa: PLC0415
 
         if self._load is not None:
             self._load.abandon()
-        return WatchedLoad(self._cluster.addresses).start()
+        return DashboardLoad(self._cluster.addresses).start()
 
-    def _note(self, label: str, time_s: float) -> Deed:
-        self._deeds.append(deed := Deed(time_s, label))
+    def _note(self, label: str, time_s: float) -> TesterAction:
+        self._deeds.append(deed := TesterAction(time_s, label))
         return deed

@@ -4,13 +4,13 @@ from copy import deepcopy
 
 from msgspec import Struct
 
-from raftpay.drills.judge import Tally, Witness, too_many
+from raftpay.drills.judge import NodeReader, PaymentTally, too_many
 from raftpay.drills.payers import Payers
 from raftpay.errors import NotCommitted
-from raftpay.ops.members import view_cluster
+from raftpay.ops.members import survey_cluster
 
 
-class Count(Struct, frozen=True):
+class VerifiedCount(Struct, frozen=True):
     """Of the first `judged` payments, how many are lost or altered; and how many transfers are one too many."""
 
     judged: int
@@ -19,22 +19,22 @@ class Count(Struct, frozen=True):
     doubled: int
 
 
-class Watch:
+class LiveVerifier:
     """Judges payers while they pay, against the leader's ledger, without holding them up.
 
     A look reads the new payments and the sums of the accounts. Only if those differ does it read everything again.
     """
 
     def __init__(self, payers: Payers) -> None:
-        self._payers, self._tally, self._judged, self._doubled = payers, Tally(), 0, 0
+        self._payers, self._tally, self._judged, self._doubled = payers, PaymentTally(), 0, 0
 
-    def look(self) -> Count:
+    def look(self) -> VerifiedCount:
         """Blocks. Raises NotCommitted if no leader answers; a later look loses nothing by that."""
         payers, place = self._payers, self._payers.place
-        view = view_cluster({address: address for address in place.addresses}, certificate=place.certificate)
+        view = survey_cluster({address: address for address in place.addresses}, certificate=place.certificate)
         if view.leader is None:
             raise NotCommitted("the cluster has no leader, so its ledger cannot be checked now")
-        leader = Witness(view.member_addresses[view.leader.name], place.certificate, "linearizable")
+        leader = NodeReader(view.member_addresses[view.leader.name], place.certificate, "linearizable")
         answered = min([payers.sent, *payers.open(self._judged)])
         accounts = leader.accounts(payers.accounts)
         tally = deepcopy(self._tally).hear(leader, payers, range(self._judged, answered))
@@ -45,8 +45,8 @@ class Watch:
             if whole.debits.total() < debits:
                 whole.count(record)
         if answered and whole.unequal(payers.accounts, accounts):
-            tally, ours = Tally().hear(leader, payers, range(answered)), set(payers.accounts)
+            tally, ours = PaymentTally().hear(leader, payers, range(answered)), set(payers.accounts)
             walked = [one.id for one in leader.walk() if one.debit_account in ours or one.credit_account in ours]
             self._doubled = len(too_many(walked, {payers.transfer(number).id for number in range(payers.sent)}))
         self._tally, self._judged = tally, answered
-        return Count(answered, len(tally.missing), len(tally.altered), self._doubled)
+        return VerifiedCount(answered, len(tally.missing), len(tally.altered), self._doubled)

@@ -10,7 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftpay.drills.payers import Payers
-from raftpay.drills.watch import Count, Watch
+from raftpay.drills.watch import LiveVerifier, VerifiedCount
 from raftpay.errors import RaftpayError
 from raftpay.indicators import SAMPLES_MAX
 from raftpay.ledger import Transfer
@@ -26,7 +26,7 @@ _BEAT_S: Final = 0.5
 _LOOK_EVERY_S: Final = 1.0
 
 
-class Beat(Struct, frozen=True, array_like=True):
+class LoadSample(Struct, frozen=True, array_like=True):
     """Half a second as the payers saw it. time_s: its middle, in seconds since the epoch. wait_s: the longest."""
 
     time_s: float
@@ -34,7 +34,7 @@ class Beat(Struct, frozen=True, array_like=True):
     wait_s: float | None
 
 
-class Progress(Struct, frozen=True):
+class LoadProgress(Struct, frozen=True):
     """count: None before the first look at the ledger. unchecked: why the last look failed, or "".
 
     failure: what has ended the load, or "". wait_max_s: of any payment, also while none is answered.
@@ -44,13 +44,13 @@ class Progress(Struct, frozen=True):
     acknowledged: int
     refused: int
     wait_max_s: float
-    count: Count | None
+    count: VerifiedCount | None
     unchecked: str
     failure: str
-    beats: list[Beat]
+    beats: list[LoadSample]
 
 
-class WatchedLoad(Payers):
+class DashboardLoad(Payers):
     """_beats: by the number of the beat on the monotonic clock: payments answered in it, and their longest wait."""
 
     def __init__(self, addresses: Iterable[str]) -> None:
@@ -59,8 +59,8 @@ class WatchedLoad(Payers):
         self._schedule.end_s = time.monotonic() + LOAD_S_MAX
         self._beats: dict[int, tuple[int, float]] = {}
         self._wait_max_s = 0.0
-        self._watch = Watch(self)
-        self._count: Count | None = None
+        self._watch = LiveVerifier(self)
+        self._count: VerifiedCount | None = None
         self._unchecked = ""
         self._looked_at = 0.0
         self._judge = threading.Thread()
@@ -72,14 +72,14 @@ class WatchedLoad(Payers):
     def transfer(self, number: int) -> Transfer:
         return replace(super().transfer(number), reference="test load")
 
-    def progress(self, seconds: float) -> Progress:
+    def progress(self, seconds: float) -> LoadProgress:
         """With the beats of the last seconds. Does not block: the ledger is checked for a later call."""
         if self.answered and not self._judge.is_alive() and time.monotonic() - self._looked_at > _LOOK_EVERY_S:
             self._judge = threading.Thread(target=self._look, name="raftpay-judge", daemon=True)
             self._judge.start()
         failure = self._ended.exception() if self._ended.done() else None
         silence_s = time.monotonic() - self.acks[-1].at_s if self.acks and not self._ended.done() else 0.0
-        return Progress(
+        return LoadProgress(
             is_running=self.is_running,
             acknowledged=self.answered - self.refused,
             refused=self.refused,
@@ -90,7 +90,7 @@ class WatchedLoad(Payers):
             beats=self._recent(seconds),
         )
 
-    def _recent(self, seconds: float) -> list[Beat]:
+    def _recent(self, seconds: float) -> list[LoadSample]:
         with self._progress:
             beats = dict(self._beats)
         if not beats:
@@ -101,7 +101,7 @@ class WatchedLoad(Payers):
         end = max(beats) if self._ended.done() else int(now_s / _BEAT_S)
         shift_s = time.time() - now_s + _BEAT_S / 2
         found = ((number, *beats.get(number, (0, None))) for number in range(first, end))
-        return [Beat(number * _BEAT_S + shift_s, done / _BEAT_S, wait_s) for number, done, wait_s in found]
+        return [LoadSample(number * _BEAT_S + shift_s, done / _BEAT_S, wait_s) for number, done, wait_s in found]
 
     def _look(self) -> None:
         self._looked_at = time.monotonic()

@@ -13,12 +13,12 @@ from raftpay.service.callers import Caller
 from raftpay.service.calls import OVERLOADED, PROTOCOL
 
 # How often to check for clients that have kept the node waiting too long.
-LOOK_EVERY_S: Final = 1.0
+CHECK_INTERVAL_S: Final = 1.0
 # So many connections of a caller may leave their replies unread until the time limit, whatever the budget.
 _SLOW_READERS: Final = 2
 
 
-class Client(Protocol):
+class WatchedConnection(Protocol):
     """A connection that the node may be waiting for."""
 
     @property
@@ -37,17 +37,17 @@ class Client(Protocol):
     def abort(self) -> None: ...
 
 
-class Patience:
+class SlowClientGuard:
     """Of one node."""
 
     def __init__(self, limits: LimitsConfig) -> None:
         self._limits = limits
         # Incomplete messages: since when, and how much memory; the one that has stalled longest is first.
-        self._parts: dict[Client, tuple[float, int]] = {}
+        self._parts: dict[WatchedConnection, tuple[float, int]] = {}
         self._parts_bytes = 0
         # Unread replies: since when the client has read nothing, and how much was left then; and their sum at the last
         # check.
-        self._untaken: dict[Client, tuple[float, int]] = {}
+        self._untaken: dict[WatchedConnection, tuple[float, int]] = {}
         self._untaken_bytes = 0
 
     @property
@@ -55,7 +55,7 @@ class Patience:
         """Whether queries of clients that do not read their replies should be refused."""
         return self._untaken_bytes > self._limits.waiting_bytes_max
 
-    def received(self, client: Client, part_bytes: int, *, is_new: bool, now_s: float) -> None:
+    def received(self, client: WatchedConnection, part_bytes: int, *, is_new: bool, now_s: float) -> None:
         """part_bytes: the memory taken by an incomplete message. is_new: it is another message than before."""
         since_s, before = self._parts.pop(client, (now_s, 0))
         self._parts_bytes += part_bytes - before
@@ -69,7 +69,7 @@ class Patience:
                     "stalled longest; send it again",
                 )
 
-    def stopped_taking(self, client: Client, now_s: float) -> None:
+    def stopped_reading(self, client: WatchedConnection, now_s: float) -> None:
         self._untaken[client] = now_s, client.unsent_bytes
 
     def limit_replies(self) -> None:
@@ -83,10 +83,10 @@ class Patience:
             self.forget(oldest)
             oldest.abort()
 
-    def takes_again(self, client: Client) -> None:
+    def resumed_reading(self, client: WatchedConnection) -> None:
         self._untaken.pop(client, None)
 
-    def forget(self, client: Client) -> None:
+    def forget(self, client: WatchedConnection) -> None:
         """The connection has gone."""
         self._parts_bytes -= self._parts.pop(client, (0.0, 0))[1]
         self._untaken.pop(client, None)
@@ -111,12 +111,12 @@ class Patience:
                 self.forget(client)
                 client.abort()
 
-    def _end_wait(self, client: Client, code: str, message: str) -> None:
+    def _end_wait(self, client: WatchedConnection, code: str, message: str) -> None:
         self.forget(client)
         client.hang_up(code, message)
 
 
-def _of_greediest(sizes: dict[Client, int]) -> list[Client]:
+def _of_greediest(sizes: dict[WatchedConnection, int]) -> list[WatchedConnection]:
     """The connections of the caller that holds most, in their order."""
     held = Counter[str]()
     for client, size in sizes.items():

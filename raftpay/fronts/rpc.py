@@ -13,15 +13,23 @@ from typing import Final, cast
 
 from raftpay.config import LimitsConfig
 from raftpay.errors import ProtocolError
-from raftpay.fronts.patience import LOOK_EVERY_S, Patience
-from raftpay.fronts.rpc_calls import Begin, RpcCall, begin_request
-from raftpay.fronts.turns import Turns
+from raftpay.fronts.patience import CHECK_INTERVAL_S, SlowClientGuard
+from raftpay.fronts.rpc_calls import BeginRequest, RpcCall, begin_request
+from raftpay.fronts.turns import LoopTimeBudget
 from raftpay.ledger import Access
 from raftpay.log import log_line
-from raftpay.service.callers import LOCAL, NODE, STRANGER, TAKEN_BACK, Caller, current, known_client
+from raftpay.service.callers import (
+    ACCESS_REVOKED,
+    LOCAL,
+    NODE,
+    UNAUTHENTICATED,
+    Caller,
+    known_client,
+    with_current_rights,
+)
 from raftpay.service.calls import BAD_TOKEN, OVERLOADED, PROTOCOL, Call
-from raftpay.wire.file_limit import callers_max
-from raftpay.wire.repeats import Repeats
+from raftpay.wire.file_limit import unauthenticated_max
+from raftpay.wire.repeats import LogThrottle
 from raftpay.wire.rpc import RpcDecoder, RpcMessage, RpcRequest, encode_error
 from raftpay.wire.sockets import Listener, listen
 from raftpay.wire.tls import NodeTls, client_in
@@ -46,7 +54,7 @@ _TOGETHER_BYTES: Final = 32 * 1024
 # How long a closing connection may take to deliver its last responses.
 CLOSE_TIMEOUT_S: Final = 1.0
 # Those without a certificate have to log in. One too many, and the oldest has to go, as with handshakes.
-STRANGERS_MAX: Final = 256
+UNAUTHENTICATED_MAX: Final = 256
 LOG_IN_TIMEOUT_S: Final = 3.0
 LOG_IN_BYTES_MAX: Final = 1024
 
@@ -60,7 +68,7 @@ class _Connection(asyncio.Protocol):
     must wait.
     """
 
-    def __init__(self, front: "ClientFront") -> None:
+    def __init__(self, front: "RpcServer") -> None:
         self._front = front
         self._loop = front.loop
         self._decoder = RpcDecoder(front.limits.message_bytes_max)
@@ -106,7 +114,7 @@ class _Connection(asyncio.Protocol):
         """Whether this client's replies take so much memory that queries should be refused; also True if it has
         gone.
         """
-        if self._is_write_paused and self._front.patience.is_exhausted:
+        if self._is_write_paused and self._front.slow_clients.is_exhausted:
             return True
         return self._is_closing or self.unsent_bytes > UNSENT_MESSAGES_MAX * self._front.limits.message_bytes_max
 
@@ -118,10 +126,10 @@ class _Connection(asyncio.Protocol):
         transport.set_write_buffer_limits(high=_UNCOUNTED_BYTES_MAX)
         if (certificate := transport.get_extra_info("peercert")) is not None:
             client = client_in(certificate)
-            self.caller = STRANGER if not certificate else NODE if client is None else known_client(*client)
+            self.caller = UNAUTHENTICATED if not certificate else NODE if client is None else known_client(*client)
             if client is not None and self._front.tls is not None:
                 self._front.tls.note_client(client[0], certificate["notAfter"])
-        if self.caller is STRANGER:
+        if self.caller is UNAUTHENTICATED:
             self._decoder.message_bytes_max = LOG_IN_BYTES_MAX
             self._front.meet(self)
         else:
@@ -133,7 +141,7 @@ class _Connection(asyncio.Protocol):
             self.hang_up(OVERLOADED, f"{limit} clients are connected already (connections_max); try another node")
 
     def identify(self, caller: Caller) -> None:
-        was_stranger, self.caller = self.caller is STRANGER, caller
+        was_stranger, self.caller = self.caller is UNAUTHENTICATED, caller
         if was_stranger:
             self._decoder.message_bytes_max = self._front.limits.message_bytes_max
             self._front.forget(self)
@@ -142,7 +150,7 @@ class _Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._is_closing:
             return
-        if self.caller is STRANGER and len(self._unread) + len(data) > LOG_IN_BYTES_MAX:
+        if self.caller is UNAUTHENTICATED and len(self._unread) + len(data) > LOG_IN_BYTES_MAX:
             # Not decoded: a quarter of a megabyte of tiny requests would hold up everybody for a tenth of a second.
             self.hang_up(PROTOCOL, f"more than {LOG_IN_BYTES_MAX} bytes came before a token: log in first")
             return
@@ -159,14 +167,14 @@ class _Connection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self._is_write_paused = True
-        self._front.patience.stopped_taking(self, self._loop.time())
+        self._front.slow_clients.stopped_reading(self, self._loop.time())
         # Not from within a write of the transport that may be closed.
-        self._loop.call_soon(self._front.patience.limit_replies)
+        self._loop.call_soon(self._front.slow_clients.limit_replies)
         self._set_reading()
 
     def resume_writing(self) -> None:
         self._is_write_paused = False
-        self._front.patience.takes_again(self)
+        self._front.slow_clients.resumed_reading(self)
         self._work_off()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -196,7 +204,7 @@ class _Connection(asyncio.Protocol):
         """Start the requests that there is room and time for, then continue reading if there is still some."""
         turns, name, is_new = self._front.turns, self.caller.name, False
         while not self._is_closing and (self._has_room() if self._backlog else self._unread):
-            if not turns.try_go(name, self._work_off):
+            if not turns.try_start(name, self._work_off):
                 break
             begun_s = self._loop.time()
             if not self._backlog:
@@ -213,7 +221,7 @@ class _Connection(asyncio.Protocol):
             part_bytes += _size_of(self._backlog[0]) + _MESSAGE_BYTES * len(self._backlog)
         if (part_bytes or self._is_part_known) and not self._is_closing:
             self._is_part_known = part_bytes > 0
-            self._front.patience.received(self, part_bytes, is_new=is_new, now_s=self._loop.time())
+            self._front.slow_clients.received(self, part_bytes, is_new=is_new, now_s=self._loop.time())
         self._set_reading()
 
     def _decode(self) -> bool:
@@ -249,14 +257,14 @@ class _Connection(asyncio.Protocol):
             self._loop.call_soon(self._flush)
         self._responses.append(response)
         self._responses_bytes += len(response)
-        if self.caller is STRANGER:
+        if self.caller is UNAUTHENTICATED:
             self.close()
 
     def _flush(self) -> None:
         if self._responses:
             self._transport.write(self._take_piece())
             if self._is_write_paused:
-                self._front.patience.limit_replies()
+                self._front.slow_clients.limit_replies()
         if self._backlog:
             self._work_off()
         else:
@@ -308,27 +316,27 @@ class _Connection(asyncio.Protocol):
         self._transport.abort()
 
 
-class ClientFront:
+class RpcServer:
     """Listens for clients. begin: Service.begin, which must answer each call once.
 
     refused: requests by error code, since the sampler last cleared it.
     """
 
-    def __init__(self, limits: LimitsConfig, begin: Begin) -> None:
+    def __init__(self, limits: LimitsConfig, begin: BeginRequest) -> None:
         self.limits = limits
         self.begin = begin
         self.refused: Counter[str] = Counter()
         self.loop = asyncio.get_running_loop()
         self._connections: set[_Connection] = set()
         # Clients that have yet to log in, the oldest first, with the timers that end them. Not among the connections.
-        self._strangers: dict[_Connection, asyncio.TimerHandle] = {}
+        self._unauthenticated: dict[_Connection, asyncio.TimerHandle] = {}
         self._server: Listener | None = None
         self.tls: NodeTls | None = None
         self._access: Callable[[], Mapping[str, Access]] = dict
-        self.patience, self.turns = Patience(limits), Turns(self.loop)
+        self.slow_clients, self.turns = SlowClientGuard(limits), LoopTimeBudget(self.loop)
         # Clients that have sent much, in the order of their next turns.
         self._resting: deque[_Connection] = deque()
-        self._hang_ups = Repeats()
+        self._hang_ups = LogThrottle()
         self._look_timer: asyncio.TimerHandle | None = None
 
     async def start(
@@ -346,19 +354,19 @@ class ClientFront:
     def _look(self) -> None:
         """Check regularly who keeps the node waiting, and log whom it has disconnected."""
         now_s = self.loop.time()
-        self.patience.look(now_s)
+        self.slow_clients.look(now_s)
         self._dismiss()
-        if untold := self._hang_ups.take_untold(now_s):
+        if untold := self._hang_ups.take_suppressed_count(now_s):
             log_line(logger, logging.WARNING, "more clients disconnected", count=untold)
-        self._look_timer = self.loop.call_later(LOOK_EVERY_S, self._look)
+        self._look_timer = self.loop.call_later(CHECK_INTERVAL_S, self._look)
 
     def _dismiss(self) -> None:
         """Hang up on clients whose access was taken back, once they have their answers: others need the place."""
         access = self._access()
         for connection in self.connections:
-            caller = current(connection.caller, access)
+            caller = with_current_rights(connection.caller, access)
             if not caller.operations and not connection.in_flight:
-                connection.hang_up(BAD_TOKEN, f"{caller.name} {TAKEN_BACK}")
+                connection.hang_up(BAD_TOKEN, f"{caller.name} {ACCESS_REVOKED}")
 
     def connect(self) -> _Connection:
         """The protocol for a client that has just connected."""
@@ -374,12 +382,12 @@ class ClientFront:
     async def stop(self) -> None:
         """Close every connection after sending its last responses."""
         self.stop_listening()
-        connections = [*self._connections, *self._strangers]
+        connections = [*self._connections, *self._unauthenticated]
         for connection in connections:
             connection.close()
         if connections:
             await asyncio.wait([connection.closed for connection in connections], timeout=CLOSE_TIMEOUT_S)
-        for connection in (*self._connections, *self._strangers):
+        for connection in (*self._connections, *self._unauthenticated):
             connection.abort()
 
     @property
@@ -405,17 +413,17 @@ class ClientFront:
 
     def meet(self, stranger: _Connection) -> None:
         """Give somebody without a certificate a moment to log in."""
-        if len(self._strangers) >= callers_max(STRANGERS_MAX):
-            oldest = next(iter(self._strangers))
+        if len(self._unauthenticated) >= unauthenticated_max(UNAUTHENTICATED_MAX):
+            oldest = next(iter(self._unauthenticated))
             self.forget(oldest)
             oldest.abort()
-        self._strangers[stranger] = self.loop.call_later(LOG_IN_TIMEOUT_S, stranger.abort)
+        self._unauthenticated[stranger] = self.loop.call_later(LOG_IN_TIMEOUT_S, stranger.abort)
 
     def forget(self, connection: _Connection) -> None:
         self._connections.discard(connection)
-        if (timer := self._strangers.pop(connection, None)) is not None:
+        if (timer := self._unauthenticated.pop(connection, None)) is not None:
             timer.cancel()
-        self.patience.forget(connection)
+        self.slow_clients.forget(connection)
 
     def rest(self, connection: _Connection) -> None:
         """Let it send more when it is its turn again."""
@@ -431,5 +439,5 @@ class ClientFront:
 
     def note_hung_up(self, address: str, code: str, reason: str) -> None:
         """Log only the first of many: a client may reconnect as fast as it likes."""
-        if self._hang_ups.is_to_be_told(self.loop.time()):
+        if self._hang_ups.should_log(self.loop.time()):
             log_line(logger, logging.WARNING, "client disconnected", address=address, code=code, reason=reason)

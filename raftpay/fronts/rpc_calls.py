@@ -14,18 +14,18 @@ from raftpay.errors import ProtocolError, TooLargeError
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.ledger.types import Unsigned
 from raftpay.operations import OPERATIONS, Operation
-from raftpay.operations.echoes import ECHOED, SUFFIX
-from raftpay.service.calls import METHOD_NOT_FOUND, TOO_LARGE, Call, Outlet
-from raftpay.service.echoes import Echoing
-from raftpay.service.requests import CheckedRequest, word_complaint
-from raftpay.service.service import ENTRIES
+from raftpay.operations.echoes import RECORD_RETURNING_METHODS, RECORDS_SUFFIX
+from raftpay.service.calls import METHOD_NOT_FOUND, TOO_LARGE, Call, CallerConnection
+from raftpay.service.echoes import RecordReturningCall
+from raftpay.service.requests import CheckedRequest, describe_decode_error
+from raftpay.service.service import HANDLERS
 from raftpay.wire.rpc import RpcRequest, array_length, encode_error, encode_response
 
 # Service.begin. Any: each operation has its own types.
-Begin = Callable[[Call, Operation[Any, Any], Callable[[], Any]], None]
+BeginRequest = Callable[[Call, Operation[Any, Any], Callable[[], Any]], None]
 
 
-class RpcOutlet(Outlet, Protocol):
+class RpcConnection(CallerConnection, Protocol):
     """A connection that sends the bytes of responses."""
 
     def send(self, response: bytes) -> None:
@@ -40,13 +40,13 @@ class RpcCall:
     refused: counts its refusal, by code.
     """
 
-    __slots__ = ("_refused", "caller", "is_open", "is_refused", "message_id", "outlet", "size_bytes")
+    __slots__ = ("_refused", "caller", "connection", "is_open", "is_refused", "message_id", "size_bytes")
 
     def __init__(
-        self, outlet: RpcOutlet, message_id: int, size_bytes: int = 0, refused: Counter[str] | None = None
+        self, connection: RpcConnection, message_id: int, size_bytes: int = 0, refused: Counter[str] | None = None
     ) -> None:
         self._refused = refused
-        self.outlet, self.caller = outlet, outlet.caller
+        self.connection, self.caller = connection, connection.caller
         self.message_id, self.size_bytes = message_id, size_bytes
         self.is_open, self.is_refused = True, False
 
@@ -73,17 +73,17 @@ class RpcCall:
     def send(self, response: bytes) -> None:
         assert self.is_open, "a call is answered once"
         self.is_open = False
-        self.outlet.send(response)
+        self.connection.send(response)
 
 
-def begin_request(begin: Begin, call: Call, request: RpcRequest) -> None:
+def begin_request(begin: BeginRequest, call: Call, request: RpcRequest) -> None:
     """Pass a client's request to the service."""
     operation = OPERATIONS.get(request.method)
-    if operation is None and (method := request.method.removesuffix(SUFFIX)) in ECHOED:
-        operation, call = OPERATIONS[method], Echoing(call)
+    if operation is None and (method := request.method.removesuffix(RECORDS_SUFFIX)) in RECORD_RETURNING_METHODS:
+        operation, call = OPERATIONS[method], RecordReturningCall(call)
     if operation is None:
         call.refuse(METHOD_NOT_FOUND, f"there is no method {request.method!r}; there are {', '.join(OPERATIONS)}")
-    elif check := ENTRIES[operation].check:
+    elif check := HANDLERS[operation].check:
         begin(call, operation, partial(_read_events, request.params, check))
     else:
         begin(call, operation, partial(_read, operation, request.params))
@@ -94,7 +94,7 @@ def _read(operation: Operation[Any, Any], params: msgspec.Raw) -> object:
     try:
         return operation.request_decoder.decode(params)
     except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
-        path, what = word_complaint(error)
+        path, what = describe_decode_error(error)
         number, bracket, rest = path.removeprefix("[").partition("]")
         place = f"{operation.request.__struct_fields__[int(number)]}{rest}" if bracket else "params"
         raise ProtocolError(f"{place}: {what}") from error

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from typing import Final
 
 # Not counting the request that exceeds it.
-TURN_S: Final = 0.01
+TURN_BUDGET_S: Final = 0.01
 
 
-class Turns:
+class LoopTimeBudget:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         # By caller: the time that it has used in this turn, and what continues each of its waiting connections.
@@ -25,9 +25,9 @@ class Turns:
             self._used_s[name] = self._used_s.get(name, 0.0) + took_s
 
     def has_time(self, name: str) -> bool:
-        return self._used_s.get(name, 0.0) < TURN_S
+        return self._used_s.get(name, 0.0) < TURN_BUDGET_S
 
-    def try_go(self, name: str, go_on: Callable[[], None]) -> bool:
+    def try_start(self, name: str, go_on: Callable[[], None]) -> bool:
         """Whether the caller has time left. If not, go_on is called when it has."""
         if self.has_time(name):
             return True
@@ -36,7 +36,7 @@ class Turns:
 
     def _next_turn(self) -> None:
         # What a long request has overdrawn is paid back in turns, which others then have for themselves.
-        self._used_s = {name: used_s - TURN_S for name, used_s in self._used_s.items() if used_s > TURN_S}
+        self._used_s = {name: used_s - TURN_BUDGET_S for name, used_s in self._used_s.items() if used_s > TURN_BUDGET_S}
         if self._used_s:
             self._loop.call_soon(self._next_turn)
         for name, line in list(self._lines.items()):

@@ -11,7 +11,7 @@ from raftpay.client import Outcome
 from raftpay.errors import ClientError
 from raftpay.gateway.fields import Cursor, Id, Limit
 from raftpay.gateway.problems import ProblemError, problem, refusal
-from raftpay.gateway.routes import REPLAYED, Call
+from raftpay.gateway.routes import REPLAYED, ApiCall
 from raftpay.ledger import Result
 from raftpay.money.units import Units
 from raftpay.times import with_offset
@@ -19,19 +19,19 @@ from raftpay.times import with_offset
 Record = TypeVar("Record")
 
 
-class Asked(Struct, frozen=True, forbid_unknown_fields=True, gc=False):
+class ApiInput(Struct, frozen=True, forbid_unknown_fields=True, gc=False):
     """A body or a query. A mistyped field is refused, never ignored."""
 
     def fields(self, **more: object) -> Fields:
         return structs.asdict(self) | more
 
 
-class Paged(Asked, frozen=True):
+class PageParams(ApiInput, frozen=True):
     limit: Limit = 100
     cursor: Cursor = ""
 
 
-class Search(Paged, frozen=True):
+class SearchParams(PageParams, frozen=True):
     id: Annotated[
         list[Id],
         Meta(
@@ -50,7 +50,7 @@ class Search(Paged, frozen=True):
             raise problem("field", "id: found other filters beside it, expected it alone", field="id")
 
 
-def found(records: list[Record | None], what: str, id_: str) -> Record:
+def require_record(records: list[Record | None], what: str, id_: str) -> Record:
     """The record of a lookup of one id."""
     if records[0] is None:
         raise problem("not_found", f"there is no {what} {id_!r}, or your token may not see it")
@@ -58,24 +58,26 @@ def found(records: list[Record | None], what: str, id_: str) -> Record:
 
 
 async def read_back(
-    call: Call, look_up: Callable[[list[str]], Awaitable[list[units.Record | None]]], id_: str
+    call: ApiCall, look_up: Callable[[list[str]], Awaitable[list[units.Record | None]]], id_: str
 ) -> tuple[units.Record, Units]:
     """The record of an event that is in effect, with its units, if the node has sent no echo."""
     try:
         (record,) = await look_up([id_])
         if record is None:
-            raise _unread("it was not found")
-        return await shown(call, lambda record, known: (record, known), record)
+            raise _read_back_failed("it was not found")
+        return await record_view(call, lambda record, known: (record, known), record)
     except ClientError as error:
-        raise _unread(error.args[0]) from error
+        raise _read_back_failed(error.args[0]) from error
 
 
-async def shown(call: Call, view: Callable[[units.Record, Units], units.View], record: units.Record) -> units.View:
+async def record_view(
+    call: ApiCall, view: Callable[[units.Record, Units], units.View], record: units.Record
+) -> units.View:
     """The reply about one record, with the decimals of its unit."""
     return (await units.views_of(call.client, view, [record]))[0]
 
 
-def judge(call: Call, outcome: Outcome[Result]) -> None:
+def check_outcome(call: ApiCall, outcome: Outcome[Result]) -> None:
     """Sets the status of a reply to a creation, or raises its refusal."""
     if outcome.result == 0:  # CREATED, of every kind
         call.status = 201
@@ -85,12 +87,12 @@ def judge(call: Call, outcome: Outcome[Result]) -> None:
         raise ProblemError(refusal(outcome.result, reason=outcome.reason))
 
 
-def _unread(why: object) -> ProblemError:
+def _read_back_failed(why: object) -> ProblemError:
     """A refusal here would be read as "it did not happen"."""
     return problem("outcome_unknown", f"it was accepted, but cannot be read back: {why}. Send the same request again")
 
 
-async def in_zone(call: Call, zone: str, *texts: str) -> list[str]:
+async def in_zone(call: ApiCall, zone: str, *texts: str) -> list[str]:
     """Return these dates and times as the parameter `zone` means them."""
     if zone == "utc" or not any(texts):
         return list(texts)

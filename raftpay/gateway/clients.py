@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from raftpay.client.echoes import EchoClient
-from raftpay.client.live import Clusters, standing_of
+from raftpay.client.echoes import RecordClient
+from raftpay.client.live import KnownClusters, standing_of
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.logins import Logins
 from raftpay.gateway.problems import ProblemError, problem
@@ -22,7 +22,7 @@ from raftpay.gateway.routes import LINEAGE
 _OF_ONE_TOKEN_MAX: Final = 4
 
 
-def restored(known: int) -> ProblemError:
+def restored_problem(known: int) -> ProblemError:
     return problem(
         "restored",
         f"this write is for lineage {known}, but the ledger has another: it was restored, and acknowledged "
@@ -32,13 +32,13 @@ def restored(known: int) -> ProblemError:
     )
 
 
-class Admission:
+class AdmittedLineage:
     """lineage: that writes are for, unless their callers name another."""
 
     def __init__(self, lineage: int) -> None:
         self.lineage, self._epoch_number = lineage, 0
 
-    async def look(self, reader: EchoClient) -> int:
+    async def look(self, reader: RecordClient) -> int:
         """Follows `raftpay admit`, and returns the lineage. Raises ClientError."""
         status = await reader.status()
         if status.epoch.is_admitted is False and not status.is_ready and status.leader_address:
@@ -50,42 +50,42 @@ class Admission:
         return self.lineage
 
 
-class Clients:
+class ClientPool:
     """nodes_ca: None for a cluster without TLS, whose one token is ""."""
 
     def __init__(self, addresses: Sequence[str], nodes_ca: Path | None, limits: Limits) -> None:
         self._addresses, self._nodes_ca, self._limits = addresses, nodes_ca, limits
         # By token and lineage (None for reading), the least recently used first.
-        self._clients: OrderedDict[tuple[str, int | None], EchoClient] = OrderedDict()
+        self._clients: OrderedDict[tuple[str, int | None], RecordClient] = OrderedDict()
         # The requests in progress on each, and those that are to be closed after their last.
-        self._uses: dict[EchoClient, int] = {}
-        self._dropped: set[EchoClient] = set()
+        self._uses: dict[RecordClient, int] = {}
+        self._dropped: set[RecordClient] = set()
         self._closing: set[asyncio.Task[None]] = set()
         # A new client must find the nodes, even if all that the gateway began with have been replaced.
-        self._clusters = Clusters()
+        self._clusters = KnownClusters()
         self.logins: Final = Logins(limits, self._try_token)
         if nodes_ca is None:
             self.logins.accepted.add("")
 
-    def try_get(self, token: str, lineage: int | None) -> EchoClient | None:
+    def try_get(self, token: str, lineage: int | None) -> RecordClient | None:
         """The client that `reader` or `writer` has returned before, if it is still there."""
         client = self._clients.get((token, lineage))
         if client is not None:
             self._clients.move_to_end((token, lineage))
         return client
 
-    def reader(self, token: str) -> EchoClient:
+    def reader(self, token: str) -> RecordClient:
         """token: one that `logins` has accepted."""
         return self.try_get(token, None) or self._keep(token, None, self._new(token, None))
 
-    async def writer(self, token: str, lineage: int, *, reader: EchoClient) -> EchoClient:
+    async def writer(self, token: str, lineage: int, *, reader: RecordClient) -> RecordClient:
         """Raises ProblemError or ClientError."""
         if client := self.try_get(token, lineage):
             return client
         # The nodes would refuse as well. This spares them a connection for each number that a caller makes up.
         status = await reader.status()
         if standing_of(status) == "live" and status.epoch.lineage != lineage:
-            raise restored(lineage)
+            raise restored_problem(lineage)
         return self.try_get(token, lineage) or self._keep(token, lineage, self._new(token, lineage))
 
     def forget(self, token: str) -> None:
@@ -94,11 +94,11 @@ class Clients:
         for key in [key for key in self._clients if key[0] == token]:
             self._drop(self._clients.pop(key))
 
-    def hold(self, client: EchoClient) -> None:
+    def hold(self, client: RecordClient) -> None:
         """Keeps it open until `release`."""
         self._uses[client] = self._uses.get(client, 0) + 1
 
-    def release(self, client: EchoClient) -> None:
+    def release(self, client: RecordClient) -> None:
         self._uses[client] -= 1
         if not self._uses[client]:
             del self._uses[client]
@@ -108,7 +108,7 @@ class Clients:
     async def close(self) -> None:
         await asyncio.gather(*(client.close() for client in (*self._clients.values(), *self._dropped)), *self._closing)
 
-    def _drop(self, client: EchoClient) -> None:
+    def _drop(self, client: RecordClient) -> None:
         if client in self._uses:
             self._dropped.add(client)
             return
@@ -128,8 +128,8 @@ class Clients:
         else:
             self._keep(token, None, client)
 
-    def _new(self, token: str, lineage: int | None) -> EchoClient:
-        client = EchoClient(
+    def _new(self, token: str, lineage: int | None) -> RecordClient:
+        client = RecordClient(
             self._addresses,
             deadline_s=self._limits.deadline_s,
             certificate=self._nodes_ca,
@@ -139,7 +139,7 @@ class Clients:
         client.known.clusters = self._clusters
         return client
 
-    def _keep(self, token: str, lineage: int | None, client: EchoClient) -> EchoClient:
+    def _keep(self, token: str, lineage: int | None, client: RecordClient) -> RecordClient:
         self._clients[token, lineage] = client
         own = [key for key in self._clients if key[0] == token]
         if len(own) > _OF_ONE_TOKEN_MAX:

@@ -8,37 +8,39 @@ from typing import Final
 from raftpay.client import AsyncClient
 from raftpay.health.doctor import Doctor
 from raftpay.health.findings import Diagnosis
-from raftpay.health.observed import Observed
+from raftpay.health.observed import ObservedNode
 
 _FRESH_S: Final = 0.25
 _KEPT_S: Final = 120.0
 _ANSWER_TIMEOUT_S: Final = 1.0
 
-Seen = tuple[list[Observed], Diagnosis]
+Examination = tuple[list[ObservedNode], Diagnosis]
 
 
 @dataclass(slots=True)
-class _Visit:
+class _CachedExamination:
     doctor: Doctor
-    task: asyncio.Task[Seen]
+    task: asyncio.Task[Examination]
     begun_at: float
 
 
-class Doctors:
+class DoctorCache:
     def __init__(self) -> None:
-        self._visits: dict[AsyncClient, _Visit] = {}
+        self._visits: dict[AsyncClient, _CachedExamination] = {}
 
-    async def examine(self, client: AsyncClient) -> Seen:
+    async def examine(self, client: AsyncClient) -> Examination:
         """Raises ClientError."""
         now, visit = time.monotonic(), self._visits.get(client)
         if visit is None or (visit.task.done() and now - visit.begun_at > _FRESH_S):
             self._visits = {one: last for one, last in self._visits.items() if now - last.begun_at < _KEPT_S}
             doctor = visit.doctor if visit else Doctor(client, timeout_s=_ANSWER_TIMEOUT_S)
-            visit = self._visits[client] = _Visit(doctor, asyncio.create_task(_examine(doctor, client)), now)
+            visit = self._visits[client] = _CachedExamination(
+                doctor, asyncio.create_task(_examine(doctor, client)), now
+            )
         return await asyncio.shield(visit.task)
 
 
-async def _examine(doctor: Doctor, client: AsyncClient) -> Seen:
+async def _examine(doctor: Doctor, client: AsyncClient) -> Examination:
     diagnosis = await doctor.examine()
     if any(node.refusal for node in doctor.nodes):
         # Raises if the token was revoked. The doctor would report nodes that do not answer.

@@ -9,17 +9,17 @@ from aiohttp import web
 from raftpay.app.finality import Finality
 from raftpay.errors import ClientError, ConfigError, QueryError
 from raftpay.gateway.problems import problem
-from raftpay.gateway.routes import Call
+from raftpay.gateway.routes import ApiCall
 
 CSV: Final = "text/csv; charset=utf-8"
 
 
-def mark_finality(call: Call, finality: Finality) -> None:
+def mark_finality(call: ApiCall, finality: Finality) -> None:
     """Say in a header whether the file has final figures, because its format has no place for that."""
     call.headers["Raftpay-Final"] = "true" if finality.is_final else "false"
 
 
-async def download(call: Call, media_type: str, pieces: AsyncGenerator[bytes]) -> web.StreamResponse:
+async def download(call: ApiCall, media_type: str, pieces: AsyncGenerator[bytes]) -> web.StreamResponse:
     """An error before the first piece is a problem. A later one cuts the connection, so that no file looks whole."""
     async with contextlib.aclosing(pieces):
         try:

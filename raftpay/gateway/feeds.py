@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
-from raftpay.app.events import Encoder
+from raftpay.app.events import ChangeEncoder
 from raftpay.client import AsyncClient
 from raftpay.errors import ClientError, CursorLost, NotCommitted
 from raftpay.ledger import Change, ChangePage, Loss
@@ -21,12 +21,12 @@ from raftpay.ledger import Change, ChangePage, Loss
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
 OLDER_PAGES_MAX: Final = 16
 # A reader hears something at least this often, and a revoked token is noticed as soon.
-PULSE_S: Final = 2.0
+HEARTBEAT_S: Final = 2.0
 _LINGER_S: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
-class Events:
+class EncodedPage:
     """A ChangePage, with the JSON of each event in `bodies`."""
 
     changes: Sequence[Change]
@@ -38,20 +38,20 @@ class Events:
 
 
 class _Feed:
-    def __init__(self, client: AsyncClient, encoder: Encoder, *, rewinds: bool) -> None:
+    def __init__(self, client: AsyncClient, encoder: ChangeEncoder, *, rewinds: bool) -> None:
         self._client, self._encoder = client, encoder
         self._page = partial(client.changes_page, rewinds=rewinds)
         self._loop = asyncio.get_running_loop()
         # What follows each cursor that the tail has passed: a page, from which event on.
-        self._after: dict[str, tuple[Events, int]] = {}
+        self._after: dict[str, tuple[EncodedPage, int]] = {}
         # The cursors and the bytes of each of those pages.
         self._pages: deque[tuple[list[str], int]] = deque()
         self._kept_bytes = 0
         # Pages behind the tail by their cursor, and those of them that have arrived.
-        self._older: dict[str, asyncio.Task[Events]] = {}
+        self._older: dict[str, asyncio.Task[EncodedPage]] = {}
         self._older_kept: deque[str] = deque()
         # What a reader gets where the tail is.
-        self._end = Events((), (), "", is_end=True)
+        self._end = EncodedPage((), (), "", is_end=True)
         self._step = asyncio.Event()
         self._failure: ClientError | None = None
         self._read_at = self._loop.time()
@@ -63,7 +63,7 @@ class _Feed:
             self._reach(await self._page("end"))
             self._wake()
             while self._loop.time() - self._read_at < _LINGER_S:
-                page = await self._page(self._end.cursor, wait_s=PULSE_S)
+                page = await self._page(self._end.cursor, wait_s=HEARTBEAT_S)
                 await self._keep(page)
                 self._reach(page)
                 self._wake()
@@ -73,11 +73,11 @@ class _Feed:
             self._failure = error
 
     def _reach(self, page: ChangePage) -> None:
-        self._end = Events((), (), page.cursor, is_end=True, losses=page.losses, is_copy=page.is_copy)
+        self._end = EncodedPage((), (), page.cursor, is_end=True, losses=page.losses, is_copy=page.is_copy)
 
-    async def _encoded(self, page: ChangePage) -> Events:
+    async def _encoded(self, page: ChangePage) -> EncodedPage:
         bodies = await self._encoder.encode(self._client, page.items)
-        return Events(page.items, bodies, page.cursor, page.is_end, page.losses, page.is_copy)
+        return EncodedPage(page.items, bodies, page.cursor, page.is_end, page.losses, page.is_copy)
 
     def _wake(self) -> None:
         self._step.set()
@@ -104,7 +104,7 @@ class _Feed:
         if cursor not in self._after and not self.tail.done():
             await self._step.wait()
 
-    async def read(self, after: str) -> Events:
+    async def read(self, after: str) -> EncodedPage:
         """What follows the cursor now; nothing at the end. Raises ClientError."""
         self._read_at = self._loop.time()
         if not self._end.cursor:
@@ -122,7 +122,7 @@ class _Feed:
             task.add_done_callback(lambda _: self._trim(after))
         return await asyncio.shield(task)
 
-    async def _read_older(self, after: str) -> Events:
+    async def _read_older(self, after: str) -> EncodedPage:
         return await self._encoded(await self._page(after))
 
     def _trim(self, after: str) -> None:
@@ -142,9 +142,9 @@ class Feeds:
     def __init__(self) -> None:
         self._feeds: dict[tuple[AsyncClient, bool], _Feed] = {}
         self.is_ended = False
-        self.encoder: Final = Encoder()
+        self.encoder: Final = ChangeEncoder()
 
-    async def follow(self, client: AsyncClient, after: str, *, rewinds: bool = False) -> AsyncGenerator[Events]:
+    async def follow(self, client: AsyncClient, after: str, *, rewinds: bool = False) -> AsyncGenerator[EncodedPage]:
         """The events after a cursor or "start"; at the end none, every few seconds. Raises ClientError."""
         while not self.is_ended:
             feed = self._feed(client, rewinds=rewinds)

@@ -12,26 +12,26 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from raftpay.client.echoes import EchoClient
+from raftpay.client.echoes import RecordClient
 from raftpay.client.live import standing_of
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown
 from raftpay.gateway import door, reading
 from raftpay.gateway.api import ROUTES
-from raftpay.gateway.api.changes import try_keep_reader
-from raftpay.gateway.asked import Asked
-from raftpay.gateway.clients import Admission, Clients, restored
-from raftpay.gateway.doctors import Doctors
+from raftpay.gateway.api.changes import try_outage_event
+from raftpay.gateway.asked import ApiInput
+from raftpay.gateway.clients import AdmittedLineage, ClientPool, restored_problem
+from raftpay.gateway.doctors import DoctorCache
 from raftpay.gateway.feeds import Feeds
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.metrics import CONTENT_TYPE, RequestCounts
-from raftpay.gateway.paths import Paths, path_of
+from raftpay.gateway.paths import RouteTable, path_of
 from raftpay.gateway.problems import ProblemError, problem, problem_of
 from raftpay.gateway.proxies import ExposureWarning, Network, source_of
 from raftpay.gateway.replies import SHORT_BYTES, reply_of, reply_to_other, reply_with
-from raftpay.gateway.routes import HEADERS, LINEAGE, Call, HeadAnswered, Route
-from raftpay.gateway.sharing import Connections, FairTime
-from raftpay.gateway.site import Site
-from raftpay.service.shares import Shares
+from raftpay.gateway.routes import HEADERS, LINEAGE, ApiCall, HeadAnswered, Route
+from raftpay.gateway.sharing import ConnectionsByToken, TokenScheduler
+from raftpay.gateway.site import StaticSite
+from raftpay.service.shares import FairShare
 
 _log: Final = logging.getLogger("raftpay.gateway")
 _encode: Final = msgspec.json.Encoder().encode
@@ -40,7 +40,7 @@ _SCRAPE_S_MAX: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class GatewayOptions:
     """addresses: of the nodes' client ports. nodes_ca: their CA; None for a cluster without TLS.
 
     lineage: the one that writes are for, unless their callers name another or `raftpay admit` has.
@@ -59,22 +59,22 @@ class Gateway:
     """One worker's handler of requests. more_routes: besides the API's; `raftpay up` adds those for testers."""
 
     def __init__(
-        self, options: Options, more_routes: Sequence[Route] = (), counts: RequestCounts | None = None
+        self, options: GatewayOptions, more_routes: Sequence[Route] = (), counts: RequestCounts | None = None
     ) -> None:
         self._counts = counts or RequestCounts()
         self.options: Final = options
-        self._clients = Clients(options.addresses, options.nodes_ca, options.limits)
-        self._feeds, self._doctors = Feeds(), Doctors()
+        self._clients = ClientPool(options.addresses, options.nodes_ca, options.limits)
+        self._feeds, self._doctor_cache = Feeds(), DoctorCache()
         self.has_tokens: Final = options.nodes_ca is not None
         more_paths = [route.path for route in more_routes]
-        self._site = Site(has_tokens=self.has_tokens, more_paths=more_paths, prefix=options.prefix)
-        self._paths = Paths((*ROUTES, *more_routes))
+        self._site = StaticSite(has_tokens=self.has_tokens, more_paths=more_paths, prefix=options.prefix)
+        self._paths = RouteTable((*ROUTES, *more_routes))
         # By token.
-        self._requests, self._body_bytes, self._unread_bytes = Shares(), Shares(), Shares()
+        self._requests, self._body_bytes, self._unread_bytes = FairShare(), FairShare(), FairShare()
         # Requests whose token is not accepted yet, by address. Four addresses can fill it, so it is a limit of its own.
-        self._strangers = Shares()
-        self.connections: Final = Connections()
-        self._admission, self._exposure = Admission(options.lineage), ExposureWarning()
+        self._unauthenticated = FairShare()
+        self.connections: Final = ConnectionsByToken()
+        self._admission, self._exposure = AdmittedLineage(options.lineage), ExposureWarning()
 
     async def __call__(self, request: web.BaseRequest) -> web.StreamResponse:
         began_s, code, path = time.monotonic(), "ok", path_of(request.raw_path, self.options.prefix)
@@ -83,7 +83,7 @@ class Gateway:
         except Exception as error:  # noqa: BLE001 - the end of this request's task
             found = error if isinstance(error, ProblemError) else _fault(request)
             code = found.problem.code
-            reply = try_keep_reader(request, path, found.problem) or reply_of(found)
+            reply = try_outage_event(request, path, found.problem) or reply_of(found)
             del found  # Its traceback would keep this frame, and the body.
         finally:
             self._counts.add(request.method, path, code, time.monotonic() - began_s)
@@ -93,7 +93,7 @@ class Gateway:
 
     @property
     def is_busy(self) -> bool:
-        return self._requests.total + self._strangers.total > 0
+        return self._requests.total + self._unauthenticated.total > 0
 
     def end_streams(self) -> None:
         """Also ends long polls, and each connection after its next reply."""
@@ -104,8 +104,8 @@ class Gateway:
         await self._clients.close()
 
     @cached_property
-    def _time(self) -> FairTime:
-        return FairTime()
+    def _time(self) -> TokenScheduler:
+        return TokenScheduler()
 
     async def _answer(self, request: web.BaseRequest, path: str) -> web.StreamResponse:
         method, has_tokens = request.method, self.has_tokens
@@ -138,13 +138,13 @@ class Gateway:
             raise self._problem_of(error, token, lineage) from error
 
     async def _log_in(self, request: web.BaseRequest, token: str) -> None:
-        self._count_request(self._strangers, source := source_of(request, self.options.trusted_proxies))
+        self._count_request(self._unauthenticated, source := source_of(request, self.options.trusted_proxies))
         try:
             await self._clients.logins.check(token, source)
         finally:
-            self._strangers.add(source, -1)
+            self._unauthenticated.add(source, -1)
 
-    def _count_request(self, requests: Shares, caller: str) -> None:
+    def _count_request(self, requests: FairShare, caller: str) -> None:
         if not requests.has_room(caller, 1, self.options.limits.connections_max):
             raise _busy()
         requests.add(caller, 1)
@@ -162,8 +162,16 @@ class Gateway:
             raise problem(
                 "precondition", "found If-Match, but nothing here has an ETag: leave it out", field="If-Match"
             )
-        call = Call(
-            request, id_, client, self._feeds, self._doctors, limits, self._unread_bytes, token, self._admission.lineage
+        call = ApiCall(
+            request,
+            id_,
+            client,
+            self._feeds,
+            self._doctor_cache,
+            limits,
+            self._unread_bytes,
+            token,
+            self._admission.lineage,
         )
         length = self._reserve(call, route) if "body" in route.types else 0
         clients.hold(client)
@@ -204,7 +212,7 @@ class Gateway:
         text = "".join(self._counts.lines(reaches_ledger=is_live))
         return web.Response(body=text.encode(), headers={"Content-Type": CONTENT_TYPE, **HEADERS})
 
-    async def _write(self, call: Call, handle: Callable[[], Awaitable[object]], token: str, lineage: int) -> object:
+    async def _write(self, call: ApiCall, handle: Callable[[], Awaitable[object]], token: str, lineage: int) -> object:
         """A write that names no lineage is repeated, under the same ids, for one that has been admitted since."""
         try:
             await self._take_writer(call, token, lineage)
@@ -224,17 +232,17 @@ class Gateway:
                     raise OutcomeUnknown(later.args[0], "Send the same request again") from later
                 raise
 
-    async def _take_writer(self, call: Call, token: str, lineage: int) -> None:
+    async def _take_writer(self, call: ApiCall, token: str, lineage: int) -> None:
         call.headers[LINEAGE] = str(lineage)
         if call.client is not self._clients.try_get(token, lineage):
             self._hand(call, await self._clients.writer(token, lineage, reader=call.client))
 
-    def _hand(self, call: Call, client: EchoClient) -> None:
+    def _hand(self, call: ApiCall, client: RecordClient) -> None:
         self._clients.hold(client)
         self._clients.release(call.client)
         call.client = client
 
-    def _reserve(self, call: Call, route: Route) -> int:
+    def _reserve(self, call: ApiCall, route: Route) -> int:
         """Counts the body as held, and returns the most bytes that it can have."""
         limits, request = call.limits, call.request
         length = reading.length_of(request, route, limits.bulk_bytes_max if route.is_bulk else limits.body_bytes_max)
@@ -253,7 +261,7 @@ class Gateway:
         if "query" in route.types:
             given["query"] = reading.query_of(request, route.types["query"])
         elif has_query:
-            reading.query_of(request, Asked)
+            reading.query_of(request, ApiInput)
         if "body" in route.types:
             data = await reading.read_body(request, length, self.options.limits.body_s_max)
             given["body"] = data if route.decoder is None else reading.decode_body(data, route.decoder)
@@ -264,11 +272,11 @@ class Gateway:
         if found.problem.code == "token":
             self._clients.forget(token)
         if lineage is not None and BooksRestored in (type(error), type(error.__cause__)):
-            found.problem.detail = restored(lineage).problem.detail
+            found.problem.detail = restored_problem(lineage).problem.detail
         return found
 
 
-async def _send_long(call: Call, route: Route, body: bytes) -> web.StreamResponse:
+async def _send_long(call: ApiCall, route: Route, body: bytes) -> web.StreamResponse:
     if route.method == "GET" and not call.has_room:
         raise problem("unavailable", "too many replies to this token are unread. Read them, then ask again")
     with contextlib.suppress(ConnectionError):

@@ -33,7 +33,7 @@ def path_of(target: str, prefix: str) -> str:
     return path[len(prefix) :] if prefix and f"{path}/".startswith(f"{prefix}/") else path
 
 
-class Paths:
+class RouteTable:
     def __init__(self, routes: Iterable[Route]) -> None:
         self._routes: dict[str, dict[str, Route]] = {}
         for route in routes:

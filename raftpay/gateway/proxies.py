@@ -15,7 +15,7 @@ from raftpay.log import log_line
 Network = IPv4Network | IPv6Network
 
 _log: Final = logging.getLogger("raftpay.gateway")
-_SIGNS: Final = (
+_PROXY_HEADERS: Final = (
     hdrs.X_FORWARDED_FOR,
     hdrs.X_FORWARDED_HOST,
     hdrs.X_FORWARDED_PROTO,
@@ -65,7 +65,7 @@ class ExposureWarning:
     def look_at(self, request: web.BaseRequest) -> None:
         # nginx adds no header by default, but it speaks HTTP/1.0.
         headers, sign = request.headers, "HTTP/1.0" if request.version == HttpVersion10 else ""
-        for name in _SIGNS:
+        for name in _PROXY_HEADERS:
             if name in headers:
                 sign = name
         if sign and time.monotonic() >= self._next_s:

@@ -154,14 +154,14 @@ def _too_large(bytes_max: int) -> ProblemError:
     return problem("limit", f"the body has more than {bytes_max:,} bytes, the limit of this route: send less at once")
 
 
-def _once(pairs: list[tuple[str, Any]]) -> None:  # Any: not looked at
+def _check_unique_keys(pairs: list[tuple[str, Any]]) -> None:  # Any: not looked at
     if len(dict(pairs)) < len(pairs):
         seen: set[str] = set()
         twice = next(name for name, _ in pairs if name in seen or seen.add(name))[:80]  # type: ignore[func-returns-value]
         raise problem("malformed", f"the key {twice!r} stands twice in one object, expected once", field=twice)
 
 
-_check_keys: Final = json.JSONDecoder(object_pairs_hook=_once).decode
+_check_keys: Final = json.JSONDecoder(object_pairs_hook=_check_unique_keys).decode
 _decode_keys: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 

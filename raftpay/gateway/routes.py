@@ -14,11 +14,11 @@ from typing import Any, Final, get_type_hints
 import msgspec
 from aiohttp import web
 
-from raftpay.client.echoes import EchoClient
-from raftpay.gateway.doctors import Doctors
+from raftpay.client.echoes import RecordClient
+from raftpay.gateway.doctors import DoctorCache
 from raftpay.gateway.feeds import Feeds
 from raftpay.gateway.limits import Limits
-from raftpay.service.shares import Shares
+from raftpay.service.shares import FairShare
 
 JSON: Final = "application/json"
 XML: Final = "application/xml"
@@ -36,7 +36,7 @@ class HeadAnswered(Exception):
     """Ends the handler of a HEAD request, once its reply has begun."""
 
 
-class Call(msgspec.Struct):
+class ApiCall(msgspec.Struct):
     """One request that has passed the door.
 
     id: from the path. client: for a GET one that reads, otherwise one whose writes the nodes refuse after a loss.
@@ -46,11 +46,11 @@ class Call(msgspec.Struct):
 
     request: web.BaseRequest
     id: str
-    client: EchoClient
+    client: RecordClient
     feeds: Feeds
-    doctors: Doctors
+    doctor_cache: DoctorCache
     limits: Limits
-    unread: Shares
+    unread: FairShare
     token: str
     # The lineage that this gateway last knew to be admitted.
     admitted_lineage: int

@@ -21,14 +21,14 @@ from aiohttp import web
 
 from raftpay.addresses import is_loopback
 from raftpay.errors import ConfigError
-from raftpay.gateway.gateway import Gateway, Options
+from raftpay.gateway.gateway import Gateway, GatewayOptions
 from raftpay.gateway.metrics import RequestCounts
 from raftpay.gateway.problems import problem
 from raftpay.gateway.replies import reply_of
 from raftpay.log import BackgroundHandler, log_through
-from raftpay.wire.file_limit import allow_files
+from raftpay.wire.file_limit import raise_file_limit
 from raftpay.wire.loops import new_loop
-from raftpay.wire.tls import NODES_CA, call_any_node
+from raftpay.wire.tls import NODES_CA, client_tls
 
 _log: Final = logging.getLogger("raftpay.gateway")
 # aiohttp logs each malformed request with a traceback, which would let strangers fill the log.
@@ -48,7 +48,7 @@ def nodes_ca_of(certificate: Path | None) -> Path | None:
     if certificate is None:
         return None
     nodes_ca = certificate.with_name(NODES_CA)
-    call_any_node(nodes_ca, token="any")  # noqa: S106 - with a token it loads no key
+    client_tls(nodes_ca, token="any")  # noqa: S106 - with a token it loads no key
     return nodes_ca
 
 
@@ -72,7 +72,7 @@ def reload_tls(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
     context.sni_callback = lambda connection, _name, _context: setattr(connection, "context", renewed)
 
 
-def listen(host: str, port: int, options: Options, *, has_https: bool) -> socket.socket:
+def listen(host: str, port: int, options: GatewayOptions, *, has_https: bool) -> socket.socket:
     """Raises ConfigError, also if other machines could pay without a token, or read one on its way."""
     if not is_loopback(host) and options.nodes_ca is None:
         raise ConfigError(
@@ -144,7 +144,7 @@ async def serving(
     """Serves within the context. At its end, the listener is closed, and requests in progress get grace_s."""
     limits = gateway.options.limits
     # The rest is for the connections to the nodes.
-    connections_max = min(limits.connections_max, allow_files() // 2)
+    connections_max = min(limits.connections_max, raise_file_limit() // 2)
     http, loop = web.Server(gateway), asyncio.get_running_loop()
 
     def connect() -> asyncio.BaseProtocol:
@@ -174,7 +174,7 @@ async def serving(
 
 
 def serve(
-    options: Options,
+    options: GatewayOptions,
     listener: socket.socket,
     tls: ssl.SSLContext | None,
     *,

@@ -6,14 +6,14 @@ from collections.abc import Coroutine, Generator
 from typing import Any, Final, TypeVar
 from weakref import WeakValueDictionary
 
-from raftpay.fronts.turns import Turns
+from raftpay.fronts.turns import LoopTimeBudget
 
 Reply = TypeVar("Reply")
 # Of a token's waiting requests, so many are woken in each turn of the event loop.
 _WOKEN_MAX: Final = 64
 
 
-class Connections:
+class ConnectionsByToken:
     """The open connections, each counted for the token that used it last. Until then it is a stranger's, ""."""
 
     def __init__(self) -> None:
@@ -43,12 +43,12 @@ class Connections:
         oldest.abort()
 
 
-class FairTime:
+class TokenScheduler:
     """Create it on the event loop."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._turns = Turns(self._loop)
+        self._turns = LoopTimeBudget(self._loop)
         self._lines: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     @types.coroutine
@@ -75,5 +75,5 @@ class FairTime:
 
     async def _wait_turn(self, token: str) -> None:
         async with self._lines.setdefault(token, asyncio.Semaphore(_WOKEN_MAX)):
-            while not self._turns.try_go(token, (turn := asyncio.Event()).set):
+            while not self._turns.try_start(token, (turn := asyncio.Event()).set):
                 await turn.wait()

@@ -24,7 +24,7 @@ _PAGES: Final = {"index.html": "/", "docs.html": "/docs"}
 _POLICY: Final = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 
 
-class Site:
+class StaticSite:
     def __init__(self, *, has_tokens: bool, more_paths: list[str], prefix: str) -> None:
         self._prefix = prefix
         self._files = {

@@ -7,24 +7,24 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftpay.health.conditions import CONDITIONS, STOPPED, finding, shown_by
+from raftpay.health.conditions import CONDITIONS, STOPPED, evidence_in, finding
 from raftpay.health.findings import Cause, Finding, span
-from raftpay.health.observed import FRESH_S, Moment, Observed
+from raftpay.health.observed import FRESH_S, ClusterMoment, ObservedNode
 from raftpay.indicators import PeerSample
 
 # A restart or an election takes less.
-PATIENCE_S: Final = 10.0
+GRACE_S: Final = 10.0
 _BEHIND_S_MAX: Final = 10.0
 # Without samples only the ledger's time tells, which advances every ten seconds in an idle cluster.
 _LEDGER_BEHIND_S_MAX: Final = 30.0
 # A node that writes so much more than the leader is fetching a snapshot.
 _FETCHING_BYTES_S: Final = 256 * 1024
-_RESTLESS_S: Final = 120.0
+_FLAPPING_WINDOW_S: Final = 120.0
 _STARTS_MAX: Final = 4
 _TERMS_MAX: Final = 6
 
 
-def absences(moment: Moment) -> Iterator[Finding]:
+def find_absences(moment: ClusterMoment) -> Iterator[Finding]:
     """What a restart or an election causes, too. since_s tells them apart."""
     voters = [node for node in moment.nodes if node.is_voter]
     silent = [node for node in moment.nodes if not moment.is_up(node)]
@@ -49,11 +49,11 @@ def absences(moment: Moment) -> Iterator[Finding]:
             + _outlook(moment, node),
             since_s=min(heard_s, node.silent_since_s or heard_s) if heard_s else None,
             effect=STOPPED if margin < 0 else effect,
-            why=[f"silent for more than {PATIENCE_S:g} s, or with no node left that could tell for how long"],
+            why=[f"silent for more than {GRACE_S:g} s, or with no node left that could tell for how long"],
         )
 
 
-def _silence(moment: Moment, node: Observed) -> str:
+def _silence(moment: ClusterMoment, node: ObservedNode) -> str:
     """Return the end of the sentence about a node that is down."""
     replied_s, listening_s = _contact_s(moment, node)
     if replied_s:
@@ -63,24 +63,24 @@ def _silence(moment: Moment, node: Observed) -> str:
     return "."
 
 
-def _outlook(moment: Moment, node: Observed) -> str:
+def _outlook(moment: ClusterMoment, node: ObservedNode) -> str:
     """What the leader says about a spare for this node."""
     status = moment.leader and moment.status(moment.leader)
     return f" {status.replacement}." if status and status.replacement and not node.is_spare else ""
 
 
-def _was_down(moment: Moment, node: Observed) -> bool:
+def _was_down(moment: ClusterMoment, node: ObservedNode) -> bool:
     """Its samples may be missing for another reason: it runs an older release, has a new disk, or joined later."""
     if heard_s := _heard_s(moment, node):
         return heard_s < moment.time_s - FRESH_S
     return not any(map(moment.is_up, moment.nodes))
 
 
-def _is_down(moment: Moment, node: Observed) -> bool:
+def _is_down(moment: ClusterMoment, node: ObservedNode) -> bool:
     return not node.refusal and not _is_heard_now(moment, node)
 
 
-def _is_heard_now(moment: Moment, node: Observed) -> bool:
+def _is_heard_now(moment: ClusterMoment, node: ObservedNode) -> bool:
     """Whether it still answers its peers. One that has just died did so a second ago, but is no longer connected."""
     for other in moment.others(node):
         status, sample = moment.status(other), moment.latest(other)
@@ -92,13 +92,13 @@ def _is_heard_now(moment: Moment, node: Observed) -> bool:
     return False
 
 
-def _heard_s(moment: Moment, node: Observed) -> float:
+def _heard_s(moment: ClusterMoment, node: ObservedNode) -> float:
     """When another node last had a reply from it; failing that, since when they have listened; or 0."""
     replied_s, listening_s = _contact_s(moment, node)
     return replied_s or listening_s
 
 
-def _contact_s(moment: Moment, node: Observed) -> tuple[float, float]:
+def _contact_s(moment: ClusterMoment, node: ObservedNode) -> tuple[float, float]:
     """Return when another node last had a reply from it, and when their samples begin. Either is 0 if unknown."""
     heard, listening = [], []
     for other in moment.others(node):
@@ -111,7 +111,7 @@ def _contact_s(moment: Moment, node: Observed) -> tuple[float, float]:
     return max(heard, default=0.0), min(listening, default=0.0)
 
 
-def _no_quorum(moment: Moment, down: list[Observed], *, has_majority: bool) -> Finding:
+def _no_quorum(moment: ClusterMoment, down: list[ObservedNode], *, has_majority: bool) -> Finding:
     led = [node.time_of(sample) for node in moment.nodes for sample in moment.past(node) if sample.has_leader]
     began = [node.time_of(sample) - sample.span_s for node in moment.nodes for sample in moment.past(node)[:1]]
     counted = [node for node in moment.nodes if not node.is_spare]
@@ -135,11 +135,11 @@ def _no_quorum(moment: Moment, down: list[Observed], *, has_majority: bool) -> F
         f"{len(moment.nodes) - len(down)} of {len(moment.nodes)} nodes answer, and none has a majority.",
         since_s=max(led, default=min(began, default=None)),
         advice=advice,
-        why=[f"no leader for more than {PATIENCE_S:g} s" if has_majority else "no majority of voters is up"],
+        why=[f"no leader for more than {GRACE_S:g} s" if has_majority else "no majority of voters is up"],
     )
 
 
-def unheard(moment: Moment) -> Iterator[Finding]:
+def find_unreachable(moment: ClusterMoment) -> Iterator[Finding]:
     """Nodes that run, but do not talk to us or to a peer."""
     leader = moment.leader
     for node in moment.nodes:
@@ -147,24 +147,24 @@ def unheard(moment: Moment) -> Iterator[Finding]:
             yield finding("unobserved", node.name, f"{node.refusal}.")
         elif leader is not None and node is not leader and (since_s := _cut_since(moment, leader, node)):
             evidence = f"It runs, but {leader.name} has had no reply from it for {span(moment.time_s - since_s)}."
-            why = f"no reply for more than {PATIENCE_S:g} s in which both ran"
+            why = f"no reply for more than {GRACE_S:g} s in which both ran"
             yield finding("cut_off", node.name, evidence, since_s=since_s, why=[why])
 
 
-def _cut_since(moment: Moment, leader: Observed, node: Observed) -> float | None:
-    if len(moment.recent(node, PATIENCE_S)) < PATIENCE_S - 1 or not moment.is_up(node):
+def _cut_since(moment: ClusterMoment, leader: ObservedNode, node: ObservedNode) -> float | None:
+    if len(moment.recent(node, GRACE_S)) < GRACE_S - 1 or not moment.is_up(node):
         return None
     since_s = moment.since(leader, lambda sample: (peer := sample.peers.get(node.name)) and not peer.replies)
-    return since_s if since_s is not None and moment.time_s - since_s > PATIENCE_S else None
+    return since_s if since_s is not None and moment.time_s - since_s > GRACE_S else None
 
 
-def lagging(moment: Moment) -> Iterator[Finding]:
+def find_lagging(moment: ClusterMoment) -> Iterator[Finding]:
     if (leader := moment.leader) is None:
         return
     for node in moment.others(leader):
         status, ahead = moment.status(node), moment.status(leader)
         behind = _try_behind(moment, leader, node)
-        if status is not None and ahead is not None and status.uptime_s > 2 * PATIENCE_S and behind is None:
+        if status is not None and ahead is not None and status.uptime_s > 2 * GRACE_S and behind is None:
             behind_s = (ahead.ledger_time - status.ledger_time) / 1e9
             lacks = ahead.commit_index - status.applied_index
             if not (node.samples and leader.samples) and behind_s > _LEDGER_BEHIND_S_MAX and lacks > 1:
@@ -180,31 +180,31 @@ def lagging(moment: Moment) -> Iterator[Finding]:
         yield finding("lagging", node.name, evidence, since_s=moment.time_s - behind[1], why=[why])
 
 
-def _try_behind(moment: Moment, leader: Observed, node: Observed) -> tuple[int, float] | None:
+def _try_behind(moment: ClusterMoment, leader: ObservedNode, node: ObservedNode) -> tuple[int, float] | None:
     """How many entries it lacks and for how long, unless it is catching up."""
-    own, ahead = moment.recent(node, PATIENCE_S), moment.recent(leader, PATIENCE_S)
-    if not own or not ahead or moment.latest(node) is None or own[-1].uptime_s < 2 * PATIENCE_S:
+    own, ahead = moment.recent(node, GRACE_S), moment.recent(leader, GRACE_S)
+    if not own or not ahead or moment.latest(node) is None or own[-1].uptime_s < 2 * GRACE_S:
         return None
     applied = own[-1].applied_index
     since_s = moment.since(leader, lambda sample: sample.commit_index > applied)
     lacks, lacked = ahead[-1].commit_index - applied, ahead[0].commit_index - own[0].applied_index
     written = sum(sample.written_bytes for sample in own) - sum(sample.written_bytes for sample in ahead)
-    if since_s is None or lacks < lacked or written > _FETCHING_BYTES_S * PATIENCE_S:
+    if since_s is None or lacks < lacked or written > _FETCHING_BYTES_S * GRACE_S:
         return None
     return (lacks, moment.time_s - since_s) if moment.time_s - since_s > _BEHIND_S_MAX else None
 
 
-def restless(moment: Moment) -> Iterator[Finding]:
+def find_flapping(moment: ClusterMoment) -> Iterator[Finding]:
     """Restarts and elections, each too short for a finding of its own, that keep coming."""
     starts = {}
     for node in moment.nodes:
-        pairs = pairwise(moment.recent(node, _RESTLESS_S))
+        pairs = pairwise(moment.recent(node, _FLAPPING_WINDOW_S))
         starts[node.name] = [node.time_of(new) for old, new in pairs if new.uptime_s < old.uptime_s + new.span_s / 2]
         if len(starts[node.name]) > _STARTS_MAX and moment.is_up(node):
             yield finding(
                 "node_down",
                 node.name,
-                f"It has started {len(starts[node.name])} times in {span(_RESTLESS_S)}.",
+                f"It has started {len(starts[node.name])} times in {span(_FLAPPING_WINDOW_S)}.",
                 title=f"{node.name} keeps restarting",
                 since_s=starts[node.name][0],
                 effect="While it is down, one failure fewer is survived.",
@@ -214,16 +214,16 @@ def restless(moment: Moment) -> Iterator[Finding]:
     terms = {
         sample.term: node.time_of(sample)
         for node in moment.nodes
-        for sample in moment.recent(node, _RESTLESS_S)
+        for sample in moment.recent(node, _FLAPPING_WINDOW_S)
         if sample.is_leader
     }
     if len(terms) - sum(map(len, starts.values())) > _TERMS_MAX:
-        evidence = f"There were {len(terms)} leaders in {span(_RESTLESS_S)}."
+        evidence = f"There were {len(terms)} leaders in {span(_FLAPPING_WINDOW_S)}."
         why = f"more than {_TERMS_MAX} changes that no restart explains"
         yield finding("leader_changes", None, evidence, since_s=min(terms.values()), why=[why])
 
 
-def complaints(moment: Moment) -> Iterator[Finding]:
+def find_self_reported(moment: ClusterMoment) -> Iterator[Finding]:
     """What the nodes themselves say is wrong."""
     leader = moment.leader
     ledgers: dict[int, list[str]] = {}
@@ -231,10 +231,10 @@ def complaints(moment: Moment) -> Iterator[Finding]:
         if (status := moment.status(node)) is None:
             continue
         # One of an earlier term may still take itself for the leader.
-        for name, evidence in shown_by(replace(status, is_ready=node is leader)).items():
+        for name, evidence in evidence_in(replace(status, is_ready=node is leader)).items():
             if evidence:
                 yield finding(name, node.name if "{node}" in CONDITIONS[name].title else None, f"{evidence}.")
-        if leader is not None and status.waits_for and status.uptime_s > 2 * PATIENCE_S and not status.members_index:
+        if leader is not None and status.waits_for and status.uptime_s > 2 * GRACE_S and not status.members_index:
             title, evidence = f"{node.name} does not take part", f"It says: {status.waits_for}."
             yield finding("lagging", node.name, evidence, title=title, effect="None yet.", cause=Cause.UNKNOWN)
         if status.founding_id:

@@ -60,7 +60,7 @@ class HealthCondition:
     cause: Cause = Cause.UNKNOWN
     exit_code: int = 0
     is_critical: bool = False
-    sign: Callable[[NodeStatus], str] | None = None
+    check: Callable[[NodeStatus], str] | None = None
 
 
 # The most urgent first.
@@ -74,7 +74,7 @@ CONDITIONS: Final = {
         when="The entry raised an exception in its last run. That is a bug, or faulty memory.",
         effect="Payments stop if most nodes fail there.",
         is_critical=True,
-        sign=lambda status: status.failed_entry and f"In its last run, {status.failed_entry}",
+        check=lambda status: status.failed_entry and f"In its last run, {status.failed_entry}",
     ),
     "no_quorum": HealthCondition(
         "no node leads",
@@ -101,7 +101,7 @@ CONDITIONS: Final = {
         effect=STOPPED,
         exit_code=3,
         is_critical=True,
-        sign=signs.refusal,
+        check=signs.refusal,
     ),
     "ledger_closed": HealthCondition(
         "this ledger is closed for good",
@@ -111,7 +111,7 @@ CONDITIONS: Final = {
         effect=STOPPED,
         exit_code=3,
         is_critical=True,
-        sign=signs.closed,
+        check=signs.closed,
     ),
     "ledger_unopened": HealthCondition(
         "the restored ledger has not been opened",
@@ -120,7 +120,7 @@ CONDITIONS: Final = {
         when="Standbys and test copies do not count.",
         effect=STOPPED,
         is_critical=True,
-        sign=signs.unopened,
+        check=signs.unopened,
     ),
     "writes_not_admitted": HealthCondition(
         "writes have not been admitted since the recovery",
@@ -128,7 +128,7 @@ CONDITIONS: Final = {
         "Bring back what was lost with `raftpay reconcile --old DIR --apply`, then run `raftpay admit`.",
         effect="Gateways refuse every write, unless they or their callers name the new lineage.",
         is_critical=True,
-        sign=signs.not_admitted,
+        check=signs.not_admitted,
     ),
     "several_ledgers": HealthCondition(
         "there are several ledgers under this name",
@@ -188,14 +188,14 @@ CONDITIONS: Final = {
         "--with NAME=HOST`, or give it up with `raftpay member remove OLD`.",
         when="It has been silent, behind, or without the backup target for 30 s. A replaced voter is a spare too.",
         effect="It would not replace the next voter that fails. While it is down, an upgrade cannot finish.",
-        sign=lambda status: status.spare_problem if status.leads else "",
+        check=lambda status: status.spare_problem if status.leads else "",
     ),
     "maintenance": HealthCondition(
         "automatic steps are paused",
         Alert("Maintenance", "5m"),
         "When the work is done, run `raftpay maintenance --end`.",
         effect="No spare replaces a voter, and no standby promotes itself.",
-        sign=signs.maintenance,
+        check=signs.maintenance,
     ),
     "cannot_back_up": HealthCondition(
         "{node} cannot back up",
@@ -204,7 +204,7 @@ CONDITIONS: Final = {
         "restart it.",
         when="Also while another node ships the backup, and on a standby that lacks the key.",
         effect="If it is left to do so, the backup stalls, and payments may stop.",
-        sign=signs.cannot_back_up,
+        check=signs.cannot_back_up,
     ),
     "backup_untested": HealthCondition(
         "the backup has not been restored lately",
@@ -222,7 +222,7 @@ CONDITIONS: Final = {
         when="After a restore or a recovery of the first cluster, or a switch to another standby.",
         effect="It can never take over.",
         cause=Cause.BACKUP_STALLED,
-        sign=signs.standby_orphaned,
+        check=signs.standby_orphaned,
     ),
     "standby_stalled": HealthCondition(
         "this standby is stalled",
@@ -231,7 +231,7 @@ CONDITIONS: Final = {
         when="It cannot read or apply the backup, or nothing has arrived for a minute.",
         effect="If it takes over, it lacks all later payments.",
         cause=Cause.BACKUP_STALLED,
-        sign=signs.standby_stalled,
+        check=signs.standby_stalled,
     ),
     "standby_unusable": HealthCondition(
         "clients could not use this standby",
@@ -240,7 +240,7 @@ CONDITIONS: Final = {
         "(`raftpay cert node NAME`), and send the nodes SIGHUP.",
         when="It trusts other CAs than the first cluster.",
         effect="After a switch, programs with the first cluster's certificates may be unable to connect.",
-        sign=signs.standby_unusable,
+        check=signs.standby_unusable,
     ),
     "standby_uninformed": HealthCondition(
         "{node} does not know which backup to follow",
@@ -248,7 +248,7 @@ CONDITIONS: Final = {
         "Run `raftpay standby rejoin` again, or add [standby] to its cluster file and restart it.",
         when="It was rebuilt or added after `raftpay standby rejoin`.",
         effect="While it leads, this standby neither follows nor takes over.",
-        sign=signs.standby_uninformed,
+        check=signs.standby_uninformed,
     ),
     "promotion_held_back": HealthCondition(
         "this standby is armed, but cannot promote itself",
@@ -256,7 +256,7 @@ CONDITIONS: Final = {
         "Do what it says; `raftpay standby status` shows it too. If the first cluster is gone, promote by hand.",
         when="A condition of self-promotion fails, or one that has begun is waiting. A pause does not count.",
         effect="If the first site is lost, payments wait for an operator.",
-        sign=signs.promotion_held_back,
+        check=signs.promotion_held_back,
     ),
     "gateway_failing": HealthCondition(
         "a gateway fails its callers",
@@ -279,7 +279,7 @@ CONDITIONS: Final = {
         "ENDPOINT`. To give up one event: `raftpay relay skip ENDPOINT EVENT`.",
         when=f"It has stopped, or an event has waited for {signs.RELAY_LAG_S_MAX:g} s.",
         effect="Payments go on. The receiver's events wait, and none is lost.",
-        sign=signs.relay_stuck,
+        check=signs.relay_stuck,
     ),
     "relay_absent": HealthCondition(
         "an endpoint has no relay",
@@ -288,7 +288,7 @@ CONDITIONS: Final = {
         "ENDPOINT`.",
         when=f"No relay has reported for it in {signs.RELAY_SILENT_S_MAX:g} s.",
         effect="Payments go on. The receiver's events wait, and none is lost.",
-        sign=signs.relay_absent,
+        check=signs.relay_absent,
     ),
     "damage": HealthCondition(
         "{node} has damaged files",
@@ -356,7 +356,7 @@ CONDITIONS: Final = {
         when="Its journal has only its reserve left, or a snapshot that it needs does not fit.",
         effect="Payments need a majority of nodes with room. Reads go on.",
         cause=Cause.DISK_FILLING,
-        sign=lambda status: f"There is no room in {status.data_directory}" if status.is_disk_full else "",
+        check=lambda status: f"There is no room in {status.data_directory}" if status.is_disk_full else "",
     ),
     "disk_filling": HealthCondition(
         "the disk of {node} is filling up",
@@ -402,7 +402,7 @@ CONDITIONS: Final = {
         when="Most clocks were set back by more than `error_max_s`. The ledger's time never goes back.",
         effect="New payments get later times than the clocks show, and new holds last a ninth longer.",
         cause=Cause.CLOCK,
-        sign=signs.ledger_time_ahead,
+        check=signs.ledger_time_ahead,
     ),
     "lagging": HealthCondition(
         "{node} lags behind",
@@ -469,7 +469,7 @@ CONDITIONS: Final = {
         when=f"The last one shown to the leader under that name has less than {EXPIRY_WARNING_S // 86_400} days left.",
         effect="After that, its owner cannot connect.",
         cause=Cause.CERTIFICATE_EXPIRING,
-        sign=signs.client_certificates,
+        check=signs.client_certificates,
     ),
     "upgrade_held": HealthCondition(
         "the upgrade is held",
@@ -477,14 +477,14 @@ CONDITIONS: Final = {
         "Run `raftpay upgrade finish` once you trust the new release, or go back to the old one node by node.",
         when="A node runs with RAFTPAY_HOLD_UPGRADE. Silence the alert for as long as you plan to hold.",
         effect="Payments go on. What needs the new format is refused.",
-        sign=signs.upgrade_held,
+        check=signs.upgrade_held,
     ),
 }
 
 
-def shown_by(status: NodeStatus) -> dict[str, str]:
+def evidence_in(status: NodeStatus) -> dict[str, str]:
     """The evidence in this status for each row that has a sign; "" for those that do not hold."""
-    return {name: row.sign(status) for name, row in CONDITIONS.items() if row.sign is not None}
+    return {name: row.check(status) for name, row in CONDITIONS.items() if row.check is not None}
 
 
 def finding(

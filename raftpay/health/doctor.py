@@ -10,8 +10,8 @@ from raftpay.client import AsyncClient
 from raftpay.client.live import standing_of
 from raftpay.errors import ClientError, Rejected
 from raftpay.health.findings import Diagnosis, Finding
-from raftpay.health.judge import judge
-from raftpay.health.observed import Observed
+from raftpay.health.judge import diagnose_cluster
+from raftpay.health.observed import ObservedNode
 from raftpay.operations import MemberList
 
 ANSWER_TIMEOUT_S: Final = 2.0
@@ -25,7 +25,7 @@ class Doctor:
 
     def __init__(self, client: AsyncClient, *, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
         self._client, self._timeout_s = client, timeout_s
-        self.nodes: list[Observed] = []
+        self.nodes: list[ObservedNode] = []
         self._findings: list[Finding] = []
         self._members_index = 0
 
@@ -44,7 +44,7 @@ class Doctor:
             with suppress(ClientError):
                 self._follow(await self._client.members(address=max(answering)[1], deadline_s=self._timeout_s))
                 self.nodes = list(await asyncio.gather(*map(self._observe, self.nodes)))
-        diagnosis = judge(self.nodes, time.time(), lasting=self._findings)
+        diagnosis = diagnose_cluster(self.nodes, time.time(), lasting=self._findings)
         self._findings = diagnosis.findings
         return diagnosis
 
@@ -63,7 +63,7 @@ class Doctor:
         self._members_index = members.index
         self.nodes = [
             replace(
-                known.get(member.name) or Observed(name=member.name),
+                known.get(member.name) or ObservedNode(name=member.name),
                 address=member.client,
                 zone=member.zone,
                 is_voter=member.is_voter,
@@ -72,7 +72,7 @@ class Doctor:
             for member in members.members
         ] or self.nodes
 
-    async def _observe(self, node: Observed) -> Observed:
+    async def _observe(self, node: ObservedNode) -> ObservedNode:
         try:
             status = await self._client.status(address=node.address, deadline_s=self._timeout_s)
         except ClientError as error:

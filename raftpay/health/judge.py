@@ -8,54 +8,54 @@ from msgspec.structs import replace
 from raftpay.health import availability, upkeep
 from raftpay.health.conditions import CONDITIONS, STOPPED
 from raftpay.health.findings import Cause, Diagnosis, Finding
-from raftpay.health.model import Tree, shipped
-from raftpay.health.observed import Moment, Observed
+from raftpay.health.model import DecisionTree, default_model
+from raftpay.health.observed import ClusterMoment, ObservedNode
 from raftpay.health.refusals import unusual_refusals
 from raftpay.health.signals import WINDOW_S
 from raftpay.health.slowness import slow_cluster, slow_nodes
 
 _RULES: Final = (
-    availability.unheard,
-    availability.restless,
-    upkeep.disks,
-    upkeep.memories,
-    upkeep.clocks,
-    upkeep.backup,
-    upkeep.damage,
-    upkeep.certificates,
+    availability.find_unreachable,
+    availability.find_flapping,
+    upkeep.find_disk_problems,
+    upkeep.find_memory_problems,
+    upkeep.find_clock_problems,
+    upkeep.find_backup_problems,
+    upkeep.find_damage,
+    upkeep.find_expiring_certificates,
     unusual_refusals,
 )
 _ORDER: Final = {name: number for number, name in enumerate(CONDITIONS)}
 _STEP_S: Final = 3.0
 
 
-def judge(
-    nodes: Sequence[Observed],
+def diagnose_cluster(
+    nodes: Sequence[ObservedNode],
     time_s: float,
     *,
     is_present: bool = True,
-    patience_s: float = availability.PATIENCE_S,
+    grace_s: float = availability.GRACE_S,
     lasting: Sequence[Finding] = (),
-    model: Tree | None = None,
+    model: DecisionTree | None = None,
 ) -> Diagnosis:
     """Diagnose the cluster of these members at time_s of the observer's clock.
 
     is_present: their statuses are of that moment; if not, only their samples are used.
-    patience_s: for so long a missing node or leader is only pending. model: instead of the shipped one.
+    grace_s: for so long a missing node or leader is only pending. model: instead of the shipped one.
     lasting: the findings of a moment ago, which saves searching for their beginning.
     """
-    moment = Moment(nodes, time_s, is_present)
-    absent = list(availability.absences(moment))
+    moment = ClusterMoment(nodes, time_s, is_present)
+    absent = list(availability.find_absences(moment))
     is_majority_down = any(one.cause is Cause.NODE_DOWN and one.effect == STOPPED for one in absent)
-    pending = [one for one in absent if not is_majority_down and time_s - (one.since_s or 0.0) < patience_s]
+    pending = [one for one in absent if not is_majority_down and time_s - (one.since_s or 0.0) < grace_s]
     gone = {one.node for one in absent if one.cause is Cause.NODE_DOWN}
-    slow = [one for one in slow_nodes(moment, model or shipped(), lasting) if one.node not in gone]
+    slow = [one for one in slow_nodes(moment, model or default_model(), lasting) if one.node not in gone]
     findings = [one for one in absent if one not in pending] + (slow or list(slow_cluster(moment)))
     findings += [one for rule in _RULES for one in rule(moment)]
     explained = {one.node for one in slow} | {one.node for one in findings if one.cause is Cause.DISK_FILLING}
-    findings += [one for one in availability.lagging(moment) if one.node not in explained]
+    findings += [one for one in availability.find_lagging(moment) if one.node not in explained]
     known = {(one.node, one.condition) for one in findings}
-    findings += [one for one in availability.complaints(moment) if (one.node, one.condition) not in known]
+    findings += [one for one in availability.find_self_reported(moment) if (one.node, one.condition) not in known]
     if any(one.condition == "backup_stalled" for one in findings):
         findings = [one for one in findings if one.condition != "cannot_back_up"]
     findings.sort(key=lambda one: (one.effect != STOPPED, _ORDER[one.condition]))
@@ -70,23 +70,23 @@ def judge(
     )
 
 
-def known_since(nodes: Sequence[Observed]) -> float | None:
+def known_since(nodes: Sequence[ObservedNode]) -> float | None:
     """From when on most of the nodes that have samples had begun to take them; None if none has any."""
     firsts = sorted(node.time_of(node.samples[0]) for node in nodes if node.samples)
     return firsts[len(firsts) // 2] if firsts else None
 
 
-def in_hindsight(nodes: Sequence[Observed], time_s: float, now_s: float) -> Diagnosis:
+def diagnose_past(nodes: Sequence[ObservedNode], time_s: float, now_s: float) -> Diagnosis:
     """Diagnose a past moment, including what had begun by then and was recognised only a little later."""
-    then = judge(nodes, time_s, is_present=False, patience_s=0)
+    then = diagnose_cluster(nodes, time_s, is_present=False, grace_s=0)
     known = {(one.node, one.condition) for one in then.findings}
-    later = judge(nodes, min(time_s + WINDOW_S, now_s), is_present=False).findings
+    later = diagnose_cluster(nodes, min(time_s + WINDOW_S, now_s), is_present=False).findings
     begun = [one for one in later if (one.node, one.condition) not in known and (one.since_s or now_s) <= time_s]
     findings = then.findings + begun
-    return replace(then, findings=findings, summary=_summary(Moment(nodes, time_s), findings, []))
+    return replace(then, findings=findings, summary=_summary(ClusterMoment(nodes, time_s), findings, []))
 
 
-def episodes(nodes: Sequence[Observed], now_s: float) -> list[Finding]:
+def past_findings(nodes: Sequence[ObservedNode], now_s: float) -> list[Finding]:
     """Everything that was a finding while these nodes took their samples, the earliest first."""
     at_s = known_since(nodes) or now_s
     ended: list[Finding] = []
@@ -94,20 +94,20 @@ def episodes(nodes: Sequence[Observed], now_s: float) -> list[Finding]:
     times = [at_s + _STEP_S * step for step in range(1, int((now_s - at_s) / _STEP_S))]
     for time_s in [*_without_gaps(nodes, times), now_s]:
         is_now, known = time_s == now_s, list(lasting.values())
-        patience_s = 0 if is_now else availability.PATIENCE_S
-        diagnosis = judge(nodes, time_s, is_present=is_now, patience_s=patience_s, lasting=known)
+        grace_s = 0 if is_now else availability.GRACE_S
+        diagnosis = diagnose_cluster(nodes, time_s, is_present=is_now, grace_s=grace_s, lasting=known)
         found = {(one.node, one.condition): one for one in diagnosis.findings}
         ended += [replace(one, until_s=time_s) for key, one in lasting.items() if key not in found]
         lasting = {key: lasting.get(key) or replace(one, since_s=one.since_s or time_s) for key, one in found.items()}
     return sorted([*ended, *lasting.values()], key=lambda one: one.since_s or 0.0)
 
 
-def _without_gaps(nodes: Sequence[Observed], times: Sequence[float]) -> list[float]:
+def _without_gaps(nodes: Sequence[ObservedNode], times: Sequence[float]) -> list[float]:
     """Of a time in which no node ran, which may be days, the start is enough."""
     return [time_s for time_s in times if any(node.between(time_s - 2 * WINDOW_S, time_s) for node in nodes)]
 
 
-def _summary(moment: Moment, findings: Sequence[Finding], pending: Sequence[Finding]) -> str:
+def _summary(moment: ClusterMoment, findings: Sequence[Finding], pending: Sequence[Finding]) -> str:
     are_disks_named = any((one.condition, one.cause) == ("payments_refused", Cause.DISK_FILLING) for one in findings)
     titles = [one.title for one in findings if not (are_disks_named and one.condition == "disk_full")]
     if len(titles) > 3:
@@ -129,7 +129,7 @@ def _summary(moment: Moment, findings: Sequence[Finding], pending: Sequence[Find
     return f"The cluster is healthy: all {len(moment.nodes)} nodes are up, and {leader.name} leads{closed}."
 
 
-def _notes(moment: Moment) -> list[str]:
+def _notes(moment: ClusterMoment) -> list[str]:
     notes = []
     for node in moment.nodes:
         status = moment.status(node)

@@ -10,13 +10,13 @@ from raftpay.health.findings import Cause
 from raftpay.health.signals import SIGNALS, Signals
 
 
-class Tree(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+class DecisionTree(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """A question, whether `signal` is above `limit`; or without one a leaf, whose cause is None for a healthy node."""
 
     signal: str = ""
     limit: float = 0.0
-    above: "Tree | None" = None
-    below: "Tree | None" = None
+    above: "DecisionTree | None" = None
+    below: "DecisionTree | None" = None
     cause: Cause | None = None
 
     def decide(self, signals: Signals) -> Cause | None:
@@ -29,7 +29,7 @@ class Tree(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
             for step in self._path(signals)[:-1]
         ]
 
-    def _path(self, signals: Signals) -> list["Tree"]:
+    def _path(self, signals: Signals) -> list["DecisionTree"]:
         path, step = [self], self
         while step.above is not None and step.below is not None:
             step = step.above if signals[step.signal] > step.limit else step.below
@@ -38,5 +38,5 @@ class Tree(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
 
 
 @cache
-def shipped() -> Tree:
-    return msgspec.json.decode(files(__package__).joinpath("model.json").read_bytes(), type=Tree)
+def default_model() -> DecisionTree:
+    return msgspec.json.decode(files(__package__).joinpath("model.json").read_bytes(), type=DecisionTree)

@@ -16,7 +16,7 @@ _time_of: Final = attrgetter("time_s")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Observed:
+class ObservedNode:
     """A member of the cluster.
 
     status: None if it did not answer. refusal: why, if something answered but would not tell; else "".
@@ -37,7 +37,7 @@ class Observed:
     shift_s: float = 0.0
     machine: str = ""
 
-    def with_status(self, status: NodeStatus | None, refusal: str, now_s: float) -> "Observed":
+    def with_status(self, status: NodeStatus | None, refusal: str, now_s: float) -> "ObservedNode":
         since_s = self.silent_since_s or now_s if status is None else None
         return replace(self, status=status, refusal=refusal, silent_since_s=since_s)
 
@@ -47,7 +47,7 @@ class Observed:
         is_same = known is not None and known.pid == status.pid and known.uptime_s <= status.uptime_s
         return self.samples[-1].time_s if is_same and self.samples else 0.0
 
-    def with_samples(self, new: Samples, now_s: float, *, is_all: bool = True) -> "Observed":
+    def with_samples(self, new: Samples, now_s: float, *, is_all: bool = True) -> "ObservedNode":
         """After the node has sent these, at now_s of the observer's clock."""
         samples = new.samples if is_all else [*self.samples, *new.samples][-SAMPLES_MAX:]
         return replace(self, samples=samples, shift_s=now_s - new.now_s, machine=new.machine)
@@ -62,34 +62,34 @@ class Observed:
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
+class ClusterMoment:
     """The cluster at time_s. is_present: the statuses are of this moment; of the past, only the samples tell."""
 
-    nodes: Sequence[Observed]
+    nodes: Sequence[ObservedNode]
     time_s: float
     is_present: bool = False
 
-    def recent(self, node: Observed, seconds: float) -> Sequence[Sample]:
+    def recent(self, node: ObservedNode, seconds: float) -> Sequence[Sample]:
         return node.between(self.time_s - seconds, self.time_s)
 
-    def past(self, node: Observed, before_s: float | None = None) -> Sequence[Sample]:
+    def past(self, node: ObservedNode, before_s: float | None = None) -> Sequence[Sample]:
         return node.between(0, self.time_s if before_s is None else before_s)
 
-    def latest(self, node: Observed) -> Sample | None:
+    def latest(self, node: ObservedNode) -> Sample | None:
         recent = self.recent(node, FRESH_S)
         return recent[-1] if recent else None
 
-    def status(self, node: Observed) -> NodeStatus | None:
+    def status(self, node: ObservedNode) -> NodeStatus | None:
         return node.status if self.is_present else None
 
-    def is_up(self, node: Observed) -> bool:
+    def is_up(self, node: ObservedNode) -> bool:
         return node.status is not None if self.is_present else self.latest(node) is not None
 
-    def others(self, node: Observed) -> list[Observed]:
+    def others(self, node: ObservedNode) -> list[ObservedNode]:
         return [other for other in self.nodes if other is not node]
 
     @property
-    def leader(self) -> Observed | None:
+    def leader(self) -> ObservedNode | None:
         """The node that leads in the highest term. An isolated one, which may still believe so, does not count."""
         terms = {}
         for number, node in enumerate(self.nodes):
@@ -99,7 +99,7 @@ class Moment:
                 terms[sample.term] = number
         return self.nodes[terms[max(terms)]] if terms else None
 
-    def since(self, node: Observed, holds: Callable[[Sample], object]) -> float | None:
+    def since(self, node: ObservedNode, holds: Callable[[Sample], object]) -> float | None:
         """When the run of samples began for which this holds up to now; None if it does not hold for the last one."""
         since_s = None
         for sample in reversed(self.past(node)):

@@ -6,7 +6,7 @@ from typing import Final
 
 from raftpay.health.conditions import finding
 from raftpay.health.findings import Finding
-from raftpay.health.observed import Moment
+from raftpay.health.observed import ClusterMoment
 from raftpay.indicators import Sample
 
 _WINDOW_S: Final = 20.0
@@ -27,7 +27,7 @@ def _total(sample: Sample) -> int:
     return sample.events + sum(count for code, count in sample.refused.items() if code not in _ROUTINE)
 
 
-def unusual_refusals(moment: Moment) -> Iterator[Finding]:
+def unusual_refusals(moment: ClusterMoment) -> Iterator[Finding]:
     recent = [(node, sample) for node in moment.nodes for sample in moment.recent(node, _WINDOW_S)]
     counts: Counter[str] = sum((Counter(found) for _, sample in recent if (found := _reasons(sample))), Counter())
     total = sum(_total(sample) for _, sample in recent)

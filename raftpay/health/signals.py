@@ -10,7 +10,7 @@ from itertools import combinations
 from statistics import median_high, median_low
 from typing import Final
 
-from raftpay.health.observed import Moment, Observed, typical
+from raftpay.health.observed import ClusterMoment, ObservedNode, typical
 from raftpay.indicators import SAMPLES_MAX, Sample
 
 WINDOW_S: Final = 10.0
@@ -45,7 +45,7 @@ Signals = dict[str, float]
 
 
 @dataclass(frozen=True, slots=True)
-class Own:
+class NodeMeasurements:
     """What a node has measured of itself. fsync_s, fsync_high_s: in a typical second and in a bad one."""
 
     fsync_s: float | None
@@ -54,7 +54,7 @@ class Own:
 
 
 @dataclass(frozen=True, slots=True)
-class Link:
+class LinkMeasurements:
     """round_trip_s: less the delays in both nodes. usual_s: at its best. loss: the share of seconds with any."""
 
     round_trip_s: float
@@ -63,16 +63,16 @@ class Link:
     is_local: bool
 
 
-class Window:
+class SignalWindow:
     """own: by name. links: by the names of both ends. Both have only what was measured for long enough."""
 
-    def __init__(self, moment: Moment) -> None:
+    def __init__(self, moment: ClusterMoment) -> None:
         recent = {
             node.name: [sample for sample in moment.recent(node, WINDOW_S) if sample.uptime_s > _STARTING_S]
             for node in moment.nodes
         }
         self._moment = moment
-        self.own = {name: own_of(samples) for name, samples in recent.items() if _is_covered(samples)}
+        self.own = {name: measure_node(samples) for name, samples in recent.items() if _is_covered(samples)}
         self.links = {
             (one.name, other.name): link
             for one, other in combinations(moment.nodes, 2)
@@ -82,7 +82,7 @@ class Window:
     def links_of(self, name: str) -> list[tuple[str, str]]:
         return [ends for ends in self.links if name in ends]
 
-    def others_of(self, name: str) -> list[Own]:
+    def others_of(self, name: str) -> list[NodeMeasurements]:
         """The other nodes; the node itself if there is none."""
         return [own for other, own in self.own.items() if other != name] or [self.own[name]]
 
@@ -134,11 +134,11 @@ class Window:
         return signals
 
 
-def own_of(samples: Sequence[Sample]) -> Own:
+def measure_node(samples: Sequence[Sample]) -> NodeMeasurements:
     # A sample counts once for each second in it: a node that hardly runs takes few, and long ones.
     seconds = [sample for sample in samples for _ in range(min(round(sample.span_s), int(WINDOW_S)) or 1)]
     fsyncs = sorted(found for found in map(_fsync_s, seconds) if found is not None)
-    return Own(
+    return NodeMeasurements(
         typical(fsyncs),
         fsyncs[(len(fsyncs) - 1) * 3 // 4] if fsyncs else None,
         typical(sample.stalled for sample in seconds) or 0.0,
@@ -152,12 +152,12 @@ def _fsync_s(sample: Sample) -> float | None:
     return max(0.0, sample.fsync_mean_s - sample.written_bytes / max(1, sample.fsyncs) / _DISK_BYTES_S)
 
 
-def _try_link(one: Observed, other: Observed, recent: dict[str, list[Sample]]) -> Link | None:
+def _try_link(one: ObservedNode, other: ObservedNode, recent: dict[str, list[Sample]]) -> LinkMeasurements | None:
     """Both ends measure it. The better round trip counts, and the worse loss."""
     ends = [_try_end(one, other, recent), _try_end(other, one, recent)]
     if not (links := [link for link in ends if link is not None]):
         return None
-    return Link(
+    return LinkMeasurements(
         min(link.round_trip_s for link in links),
         min(link.usual_s for link in links),
         max(link.loss for link in links),
@@ -165,7 +165,7 @@ def _try_link(one: Observed, other: Observed, recent: dict[str, list[Sample]]) -
     )
 
 
-def _try_end(near: Observed, far: Observed, recent: dict[str, list[Sample]]) -> Link | None:
+def _try_end(near: ObservedNode, far: ObservedNode, recent: dict[str, list[Sample]]) -> LinkMeasurements | None:
     """Loss shows as the wait for a packet that is sent again, if no delay in either node explains that wait.
 
     TCP's own count will not do: it misses what a proxy or tunnel resends, and counts needless ones of busy nodes.
@@ -193,7 +193,7 @@ def _try_end(near: Observed, far: Observed, recent: dict[str, list[Sample]]) -> 
         return None
     usual_s = min(usual, default=round_trip_s)
     # Next to a starved node too much is subtracted. That link must not become the measure of the others.
-    return Link(max(round_trip_s, usual_s), usual_s, min(1.0, lossy / WINDOW_S), is_local=True)
+    return LinkMeasurements(max(round_trip_s, usual_s), usual_s, min(1.0, lossy / WINDOW_S), is_local=True)
 
 
 def _is_covered(samples: Iterable[Sample]) -> bool:

@@ -128,7 +128,7 @@ def client_certificates(status: NodeStatus) -> str:
     )
 
 
-def unreadiness(status: NodeStatus, *, is_current: bool, is_leader_refusing: bool = False) -> str:
+def why_not_ready(status: NodeStatus, *, is_current: bool, is_leader_refusing: bool = False) -> str:
     """Why no other node may be stopped yet, or "". /ready shows these words to anybody, so they quote nothing.
 
     is_current: it has applied what its leader had committed a moment ago.

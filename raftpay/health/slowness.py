@@ -6,9 +6,9 @@ from typing import Final, NamedTuple
 
 from raftpay.health.conditions import CONDITIONS, finding
 from raftpay.health.findings import Cause, Finding, figure, span
-from raftpay.health.model import Tree
-from raftpay.health.observed import Moment, Observed, typical
-from raftpay.health.signals import WINDOW_S, Signals, Window, own_of
+from raftpay.health.model import DecisionTree
+from raftpay.health.observed import ClusterMoment, ObservedNode, typical
+from raftpay.health.signals import WINDOW_S, Signals, SignalWindow, measure_node
 from raftpay.indicators import SAMPLES_MAX, Sample
 
 # A verdict counts once it has held for so long. While a fault enters the window, its signs arrive in any order.
@@ -25,37 +25,37 @@ _ALL_STALLED: Final = 0.5
 _ALL_FSYNC_S: Final = 0.1
 
 
-class Verdict(NamedTuple):
+class Suspect(NamedTuple):
     """node: None for all of them."""
 
     node: str | None
     cause: Cause
 
 
-class Grounds(NamedTuple):
+class SuspectEvidence(NamedTuple):
     """peer: the other end, if only the link to it is bad."""
 
     signals: Signals
     peer: str = ""
 
 
-def _verdicts(moment: Moment, window: Window, model: Tree) -> dict[Verdict, Grounds]:
+def _verdicts(moment: ClusterMoment, window: SignalWindow, model: DecisionTree) -> dict[Suspect, SuspectEvidence]:
     """What the model says of each node, and of each link between two nodes that it finds healthy."""
     found = {}
     for node in moment.nodes:
         if cause := model.decide(signals := window.of_node(node.name)):
-            found[Verdict(node.name, cause)] = Grounds(signals)
+            found[Suspect(node.name, cause)] = SuspectEvidence(signals)
     if len(found) == len(moment.nodes) and len({verdict.cause for verdict in found}) == 1:
         verdict, grounds = found.popitem()
         # Of nodes that are all slow, `slow_cluster` tells more.
-        return {Verdict(None, verdict.cause): grounds} if verdict.cause in _LINK_CAUSES else {}
+        return {Suspect(None, verdict.cause): grounds} if verdict.cause in _LINK_CAUSES else {}
     blamed = {verdict.node for verdict in found}
     rest = {ends: window.of_links([ends]) for ends in window.links if blamed.isdisjoint(ends)}
     for ends, signals in rest.items():
         cause = model.decide(signals)
         if cause is Cause.LOSSY_LINK or (cause is Cause.SLOW_LINK and _stands_out(signals, list(rest.values()))):
             name, peer = _blame(moment, window, ends, cause)
-            found.setdefault(Verdict(name, cause), Grounds(signals, peer))
+            found.setdefault(Suspect(name, cause), SuspectEvidence(signals, peer))
     return found
 
 
@@ -68,7 +68,7 @@ def _stands_out(link: Signals, links: Sequence[Signals]) -> bool:
     return len(ratios) < 2 or link["round_trip_ratio"] > _NEARLY_SLOW * ratios[(len(ratios) - 1) // 3]
 
 
-def _blame(moment: Moment, window: Window, ends: tuple[str, str], cause: Cause) -> tuple[str, str]:
+def _blame(moment: ClusterMoment, window: SignalWindow, ends: tuple[str, str], cause: Cause) -> tuple[str, str]:
     """The end of a bad link whose other links are not good either; a quiet link shows its loss only seldom.
 
     If all are good, the end that does not lead, and with it the other end.
@@ -83,18 +83,18 @@ def _blame(moment: Moment, window: Window, ends: tuple[str, str], cause: Cause) 
     return ends if (leader := moment.leader) is not None and leader.name == ends[1] else (ends[1], ends[0])
 
 
-def _is_confirmed(moment: Moment, verdict: Verdict, peer: str, model: Tree) -> bool:
+def _is_confirmed(moment: ClusterMoment, verdict: Suspect, peer: str, model: DecisionTree) -> bool:
     if verdict not in _verdicts_before(moment, CONFIRM_S, model):
         return False
     # A single link: the other links of a sick node may yet turn out bad, or have just recovered.
     return not peer or (
         verdict in _verdicts_before(moment, WINDOW_S / 2, model)
-        and Verdict(peer, verdict.cause) not in _verdicts_before(moment, WINDOW_S, model)
+        and Suspect(peer, verdict.cause) not in _verdicts_before(moment, WINDOW_S, model)
     )
 
 
-def slow_nodes(moment: Moment, model: Tree, lasting: Sequence[Finding]) -> Iterator[Finding]:
-    window, leader = Window(moment), moment.leader
+def slow_nodes(moment: ClusterMoment, model: DecisionTree, lasting: Sequence[Finding]) -> Iterator[Finding]:
+    window, leader = SignalWindow(moment), moment.leader
     for verdict, (signals, peer) in _verdicts(moment, window, model).items():
         since_s = next((one.since_s for one in lasting if (one.node, one.cause) == verdict), None)
         if since_s is None and not _is_confirmed(moment, verdict, peer, model):
@@ -118,12 +118,12 @@ def slow_nodes(moment: Moment, model: Tree, lasting: Sequence[Finding]) -> Itera
         )
 
 
-def _verdicts_before(moment: Moment, seconds: float, model: Tree) -> dict[Verdict, Grounds]:
+def _verdicts_before(moment: ClusterMoment, seconds: float, model: DecisionTree) -> dict[Suspect, SuspectEvidence]:
     earlier = replace(moment, time_s=moment.time_s - seconds, is_present=False)
-    return _verdicts(earlier, Window(earlier), model)
+    return _verdicts(earlier, SignalWindow(earlier), model)
 
 
-def _since(moment: Moment, verdict: Verdict, model: Tree) -> float:
+def _since(moment: ClusterMoment, verdict: Suspect, model: DecisionTree) -> float:
     """Steps back until the verdict no longer holds, then bisects. A median turns half a window after its cause."""
     held_s, step_s = CONFIRM_S, 2.0
     while held_s < SAMPLES_MAX and verdict in _verdicts_before(moment, held_s + step_s, model):
@@ -133,10 +133,10 @@ def _since(moment: Moment, verdict: Verdict, model: Tree) -> float:
     return moment.time_s - held_s - WINDOW_S / 2
 
 
-def _own_evidence(moment: Moment, window: Window, verdict: Verdict, since_s: float) -> str:
+def _own_evidence(moment: ClusterMoment, window: SignalWindow, verdict: Suspect, since_s: float) -> str:
     node = next(node for node in moment.nodes if node.name == verdict.node)
     own, others = window.own[node.name], window.others_of(node.name)
-    past = own_of(before) if len(before := moment.past(node, since_s - 1)) > 3 else None
+    past = measure_node(before) if len(before := moment.past(node, since_s - 1)) > 3 else None
     if verdict.cause is Cause.STARVED_CPU:
         was = "" if past is None else f", and it was {past.stalled:.0%} before"
         theirs = typical(other.stalled for other in others)
@@ -146,7 +146,7 @@ def _own_evidence(moment: Moment, window: Window, verdict: Verdict, since_s: flo
     return f"An fsync takes {span(own.fsync_s or 0)}. On the others it takes {span(theirs or 0)}{was}."
 
 
-def _link_evidence(window: Window, verdict: Verdict, only: str) -> str:
+def _link_evidence(window: SignalWindow, verdict: Suspect, only: str) -> str:
     name = verdict.node or next(iter(window.links))[0]
     own = {ends[ends[0] == name]: window.links[ends] for ends in window.links_of(name) if not only or only in ends}
     others = [link for link in window.links.values() if verdict.node and all(link is not bad for bad in own.values())]
@@ -161,11 +161,11 @@ def _link_evidence(window: Window, verdict: Verdict, only: str) -> str:
     return f"A round trip from {name} takes {trips}.{rest}"
 
 
-def _paying(moment: Moment, first_s: float, last_s: float) -> list[Sample]:
+def _paying(moment: ClusterMoment, first_s: float, last_s: float) -> list[Sample]:
     return [sample for node in moment.nodes for sample in node.between(first_s, last_s) if sample.commits]
 
 
-def _effect(moment: Moment, verdict: Verdict, since_s: float) -> str:
+def _effect(moment: ClusterMoment, verdict: Suspect, since_s: float) -> str:
     name, cause = verdict
     now_s = typical(sample.commit_s for sample in _paying(moment, moment.time_s - WINDOW_S / 2, moment.time_s))
     before_s = typical(sample.commit_s for sample in _paying(moment, 0, since_s - 1))
@@ -186,9 +186,11 @@ def _effect(moment: Moment, verdict: Verdict, since_s: float) -> str:
     return f"Payments do not wait for {name}{disk} while a majority is faster; they may if another node fails. {taken}"
 
 
-def slow_cluster(moment: Moment) -> Iterator[Finding]:
+def slow_cluster(moment: ClusterMoment) -> Iterator[Finding]:
     """For when no node stands out: all are slow together, or payments are slower than their load explains."""
-    recent = {node.name: own_of(found) for node in moment.nodes if len(found := moment.recent(node, _SLOW_FOR_S)) > 9}
+    recent = {
+        node.name: measure_node(found) for node in moment.nodes if len(found := moment.recent(node, _SLOW_FOR_S)) > 9
+    }
     if len(recent) < max(2, sum(map(moment.is_up, moment.nodes))):
         return
     stalled = min(own.stalled for own in recent.values())
@@ -214,11 +216,11 @@ def slow_cluster(moment: Moment) -> Iterator[Finding]:
         )
     since_s = min(since_s or moment.time_s, moment.time_s - _SLOW_FOR_S / 2)
     name = "slow_payments" if cause is Cause.UNKNOWN else cause.value
-    title, effect = CONDITIONS[name].title.format(node=where), _effect(moment, Verdict(None, cause), since_s)
+    title, effect = CONDITIONS[name].title.format(node=where), _effect(moment, Suspect(None, cause), since_s)
     yield finding(name, None, evidence, title=title, since_s=since_s, effect=effect, why=explanation)
 
 
-def _try_slower(moment: Moment) -> tuple[float, float] | None:
+def _try_slower(moment: ClusterMoment) -> tuple[float, float] | None:
     """How long a commit takes now and took before, if that is much longer under no more load."""
     border_s = moment.time_s - _SLOW_FOR_S
     now, before = _paying(moment, border_s, moment.time_s), _paying(moment, 0, border_s)
@@ -234,6 +236,6 @@ def _try_slower(moment: Moment) -> tuple[float, float] | None:
     return (now_s, before_s) if now_s > max(before_s * _SLOWER_MIN, before_s + _LONGER_S_MIN) else None
 
 
-def _share_machine(nodes: Sequence[Observed]) -> bool:
+def _share_machine(nodes: Sequence[ObservedNode]) -> bool:
     machines = {node.machine for node in nodes if node.samples}
     return len(machines) == 1 and "" not in machines

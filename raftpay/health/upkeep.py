@@ -8,7 +8,7 @@ from typing import Final
 from raftpay.health import BACKUP_BEHIND_S_MAX, backup_problem
 from raftpay.health.conditions import CLOCK_OFF_S_MAX, finding
 from raftpay.health.findings import Cause, Finding, size, span
-from raftpay.health.observed import Moment, Observed, typical
+from raftpay.health.observed import ClusterMoment, ObservedNode, typical
 from raftpay.indicators import Sample
 from raftpay.wire.tls import EXPIRY_WARNING_S as EXPIRY_WARNING_S
 
@@ -26,7 +26,9 @@ _MEMORY_TRENDS: Final = ((30.0, 7200.0), (600.0, 86_400.0))
 _MEMORY_OUTGROWN: Final = 1.5
 
 
-def _steady_rise(moment: Moment, node: Observed, seconds: float, level: Callable[[Sample], float | None]) -> float:
+def _steady_rise(
+    moment: ClusterMoment, node: ObservedNode, seconds: float, level: Callable[[Sample], float | None]
+) -> float:
     """The slowest rise per second among the thirds of that time, or 0: a step or a burst is no trend."""
     recent = moment.recent(node, seconds)
     if len(recent) < 0.8 * seconds or recent[-1].uptime_s < seconds + 10:
@@ -36,7 +38,7 @@ def _steady_rise(moment: Moment, node: Observed, seconds: float, level: Callable
     return max(0.0, min((new - old) / (new_s - old_s) for (old_s, old), (new_s, new) in pairwise(points)))
 
 
-def disks(moment: Moment) -> Iterator[Finding]:
+def find_disk_problems(moment: ClusterMoment) -> Iterator[Finding]:
     for node in moment.nodes:
         sample, status = moment.latest(node), moment.status(node)
         refusal = status.refusal if status is not None and node is moment.leader else ""
@@ -73,11 +75,11 @@ def disks(moment: Moment) -> Iterator[Finding]:
             yield finding("disk_filling", node.name, evidence, since_s=since_s, why=[why])
 
 
-def _low_since(moment: Moment, node: Observed, indicator: str, low: float) -> float | None:
+def _low_since(moment: ClusterMoment, node: ObservedNode, indicator: str, low: float) -> float | None:
     return moment.since(node, lambda sample: (getattr(sample, indicator) or 0) < low)
 
 
-def memories(moment: Moment) -> Iterator[Finding]:
+def find_memory_problems(moment: ClusterMoment) -> Iterator[Finding]:
     """History makes all nodes grow alike, which is no leak: the growth that counts is a node's beyond the others'."""
     for node in moment.nodes:
         sample = moment.latest(node)
@@ -107,12 +109,12 @@ def memories(moment: Moment) -> Iterator[Finding]:
             yield finding("memory_filling", node.name, evidence, since_s=since_s, why=[why])
 
 
-def _growth(moment: Moment, node: Observed, seconds: float) -> float | None:
+def _growth(moment: ClusterMoment, node: ObservedNode, seconds: float) -> float | None:
     known = [sample.memory_bytes for sample in moment.recent(node, seconds) if sample.memory_bytes is not None]
     return max(0, known[-1] - known[0]) / seconds if known else None
 
 
-def clocks(moment: Moment) -> Iterator[Finding]:
+def find_clock_problems(moment: ClusterMoment) -> Iterator[Finding]:
     """The cluster's time is the leader's clock while that is nearly right, so clocks are held against their median."""
     offsets, doubts = {}, {}
     for node in moment.nodes:
@@ -136,7 +138,7 @@ def clocks(moment: Moment) -> Iterator[Finding]:
             yield finding("clock", node.name, evidence, since_s=since_s, why=[why])
 
 
-def backup(moment: Moment) -> Iterator[Finding]:
+def find_backup_problems(moment: ClusterMoment) -> Iterator[Finding]:
     if (leader := moment.leader) is None:
         return
     ages = {
@@ -159,7 +161,7 @@ def backup(moment: Moment) -> Iterator[Finding]:
         yield finding("backup_stalled", name, evidence, since_s=since_s, why=[why])
 
 
-def damage(moment: Moment) -> Iterator[Finding]:
+def find_damage(moment: ClusterMoment) -> Iterator[Finding]:
     """Repairs are quick, but the disk that needed one deserves a look: they are told for as long as samples last."""
     for node in moment.nodes:
         status, sample = moment.status(node), moment.latest(node)
@@ -184,7 +186,7 @@ def damage(moment: Moment) -> Iterator[Finding]:
         )
 
 
-def certificates(moment: Moment) -> Iterator[Finding]:
+def find_expiring_certificates(moment: ClusterMoment) -> Iterator[Finding]:
     for node in moment.nodes:
         status, sample = moment.status(node), moment.latest(node)
         left_s = None if sample is None else sample.certificate_left_s

@@ -35,8 +35,8 @@ from raftpay.ledger.results import (
     SettingResult,
 )
 from raftpay.ledger.types import (
-    ACTS,
     AMOUNT_MAX,
+    AUDIT_ACCOUNT,
     BATCH_EVENTS_MAX,
     CODE_MAX,
     CURRENCY_LENGTH_MAX,
@@ -48,7 +48,7 @@ from raftpay.ledger.types import (
     Access,
     Account,
     AccountFlag,
-    Act,
+    AuditEvent,
     Command,
     Condition,
     CreateAccounts,

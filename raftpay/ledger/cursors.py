@@ -18,7 +18,7 @@ from raftpay.ledger.records import Loss
 _CURSOR: Final = re.compile(r"([0-9a-f]{1,16})-([0-9]{1,19})-([0-9]{1,19})(@[0-9]{1,19})?")
 
 
-class Position(NamedTuple):
+class LedgerPosition(NamedTuple):
     """A place between two events: the next row, and the next account. Neither ever falls."""
 
     row: int
@@ -29,9 +29,9 @@ def lineage_of(cursor: str) -> str:
     return cursor.partition("-")[0]
 
 
-def try_position(cursor: str) -> Position | None:
+def try_position(cursor: str) -> LedgerPosition | None:
     found = _CURSOR.fullmatch(cursor)
-    return None if found is None else Position(int(found[2]), int(found[3]))
+    return None if found is None else LedgerPosition(int(found[2]), int(found[3]))
 
 
 def order_of(cursor: str) -> int:
@@ -45,10 +45,10 @@ class Lineages(Struct, frozen=True):
     first: str
     losses: tuple[Loss, ...] = ()
 
-    def cursor_at(self, at: Position) -> str:
+    def cursor_at(self, at: LedgerPosition) -> str:
         return f"{self.after(sum(at) - 1)[0]}-{at.row}-{at.account}"
 
-    def after(self, order: int) -> tuple[str, Position | None]:
+    def after(self, order: int) -> tuple[str, LedgerPosition | None]:
         """The lineage of the event after so many, and where that lineage ends; None if it has not."""
         name = self.first
         for loss in self.losses:

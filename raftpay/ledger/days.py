@@ -32,12 +32,12 @@ def date_of(number: int) -> date:
     return date.fromordinal(number + _EPOCH)
 
 
-def closing(day: date) -> SetSetting:
+def close_period_setting(day: date) -> SetSetting:
     """The change that closes all days up to this one."""
     return SetSetting(_CLOSED, b"%d" % day_number(day))
 
 
-def offsetting(minutes: int) -> SetSetting:
+def day_offset_setting(minutes: int) -> SetSetting:
     """The change after which the ledger's days are those of a zone so many minutes ahead of UTC."""
     return SetSetting(_OFFSET, b"%d" % minutes)
 

@@ -7,18 +7,18 @@ transaction if all its legs are. The currency counts too, so no choice of ids hi
 from typing import Final
 
 # No request can name these accounts (acts.py), because an id may not have a space.
-OWN: Final = "raftpay "
+SYSTEM_PREFIX: Final = "raftpay "
 # The register of `raftpay pay` (payments/register.py).
-FILES: Final = "raftpay:files"
-RUNS: Final = "raftpay:runs"
-BENCH: Final = "raftpay:bench:"
+FILES_ACCOUNT: Final = "raftpay:files"
+RUNS_ACCOUNT: Final = "raftpay:runs"
+BENCH_PREFIX: Final = "raftpay:bench:"
 # Failed ids that say who placed a hold (service/hold_owners.py).
-MARK: Final = "raftpay:mark:"
+MARK_PREFIX: Final = "raftpay:mark:"
 # ISO 4217 for "no currency", and for tests.
 NO_CURRENCY: Final = "XXX"
 TEST_CURRENCY: Final = "XTS"
 # How the ids of internal accounts begin, by their currency.
-PREFIXES: Final = {NO_CURRENCY: (OWN, FILES, RUNS), TEST_CURRENCY: (BENCH,)}
+PREFIXES: Final = {NO_CURRENCY: (SYSTEM_PREFIX, FILES_ACCOUNT, RUNS_ACCOUNT), TEST_CURRENCY: (BENCH_PREFIX,)}
 
 
 def are_internal(currency: str, *account_ids: str) -> bool:

@@ -21,15 +21,15 @@ _encode: Final = msgspec.json.Encoder(order="sorted").encode
 _decode: Final = msgspec.json.Decoder(dict[str, str]).decode
 
 
-def text_of(pairs: Mapping[str, str] | None) -> str:
+def encode_metadata(pairs: Mapping[str, str] | None) -> str:
     return _encode(pairs).decode() if pairs else ""
 
 
-def pairs_of(text: str) -> dict[str, str]:
+def decode_metadata(text: str) -> dict[str, str]:
     return _decode(text) if text else {}
 
 
-def is_metadata(pairs: Mapping[str, str] | None) -> bool:
+def is_valid_metadata(pairs: Mapping[str, str] | None) -> bool:
     """Whether the pairs are within the limits."""
     return not pairs or (
         len(pairs) <= METADATA_PAIRS_MAX

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from raftpay.ledger.row import Movement
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.types import Condition
 
 
@@ -29,7 +29,7 @@ class NoteKind(IntEnum):
     TRANSACTION = 5
 
 
-class Details(Struct, frozen=True, omit_defaults=True):
+class NoteDetails(Struct, frozen=True, omit_defaults=True):
     """time: of a change to an account, nanoseconds. overdraft_limit: the new one.
 
     conditions, reverses: those of a transaction.
@@ -41,14 +41,14 @@ class Details(Struct, frozen=True, omit_defaults=True):
     reverses: str = ""
 
 
-_NO_DETAILS: Final = Details()
-_decode: Final = msgspec.json.Decoder(Details).decode
+_NO_DETAILS: Final = NoteDetails()
+_decode: Final = msgspec.json.Decoder(NoteDetails).decode
 
 
-def details(note: Movement) -> Details:
+def note_details(note: LedgerRow) -> NoteDetails:
     return _decode(note.reference) if note.reference else _NO_DETAILS
 
 
-def reference_for(found: Details) -> str:
-    """The inverse of `details`. Digests depend on it, so it must never change."""
+def encode_note_details(found: NoteDetails) -> str:
+    """The inverse of `note_details`. Digests depend on it, so it must never change."""
     return "" if found == _NO_DETAILS else msgspec.json.encode(found).decode()

@@ -7,7 +7,7 @@ from typing import Final
 from msgspec import Struct, field
 
 from raftpay.ledger.days import date_of
-from raftpay.ledger.metadata import pairs_of
+from raftpay.ledger.metadata import decode_metadata
 from raftpay.ledger.records import BalanceRecord, Change, ChangePage, TransferRecord
 
 
@@ -43,7 +43,7 @@ class TransferColumns(Struct, frozen=True, omit_defaults=True):
 
     def changes(self) -> list[Change]:
         statuses = ["pending" if kind == "hold.placed" else "" for kind in self.kind]
-        metadata = [pairs_of(text) if text else {} for text in self.metadata]
+        metadata = [decode_metadata(text) if text else {} for text in self.metadata]
         dates = [date_of(day) if day else None for day in self.value_date] or repeat(None)
         later = metadata, self.by, self.transaction_id, dates, self.hold_total or repeat(0)
         records = map(TransferRecord, *_up_to_status(self), statuses, *later)

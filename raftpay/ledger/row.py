@@ -1,4 +1,4 @@
-"""The row of a transfer, declared once: each field of `Movement` names its column. Blocks, snapshots, digests,
+"""The row of a transfer, declared once: each field of `LedgerRow` names its column. Blocks, snapshots, digests,
 segments, Parquet files, lookup files and the SQL view all follow from that table. No rule lives here.
 
 1. A new column goes at the end, with a default of 0 or "" and with `since`, the command version that can first fill it.
@@ -49,14 +49,14 @@ class Column(Struct, frozen=True):
         return "" if self.type == TEXT else 0
 
 
-class Movement(Struct, frozen=True, array_like=True, gc=False):
+class LedgerRow(Struct, frozen=True, array_like=True, gc=False):
     """One row of the ledger: a transfer, the expiry of a pending one, or a note (notes.py). Never changes.
 
     row: its number.
     id: "" for an expiry.
     debit, credit: account rows.
     amount: minor units; for a void or an expiry, what was released.
-    timestamp: nanoseconds. Ascends from row to row, except for some imports (see Movements.is_overtaken).
+    timestamp: nanoseconds. Ascends from row to row, except for some imports (see Movements.is_out_of_order).
     flags: as sent (bits of TransferFlag; transfers.py has two exceptions), or only EXPIRY, or only NOTE.
     link: for a PENDING row its slot, the number under which Pendings knows it; for a row with a target the target's
         row; otherwise NO_LINK.
@@ -94,7 +94,7 @@ class Movement(Struct, frozen=True, array_like=True, gc=False):
 
 
 COLUMNS: Final[tuple[Column, ...]] = tuple(
-    structs.replace(get_args(field.type)[1], name=field.name) for field in structs.fields(Movement)[1:]
+    structs.replace(get_args(field.type)[1], name=field.name) for field in structs.fields(LedgerRow)[1:]
 )
 LATER_COLUMNS: Final = tuple(column for column in COLUMNS if column.since > FIRST_VERSION)
 VERSIONS: Final = sorted({column.since for column in COLUMNS})
@@ -120,7 +120,7 @@ def joined_texts(parts: Iterable[Sequence[str]]) -> list[str]:
     return whole
 
 
-class Cells:
+class RowColumns:
     """Some rows as a struct of arrays, one attribute for each column. All have the same length."""
 
     __slots__ = tuple(column.plural for column in COLUMNS)
@@ -173,11 +173,11 @@ class Cells:
 
     # at(offset, row): the Movement at an offset, with this row number. Generated like the methods of a dataclass,
     # because a loop over the columns takes twice as long, and every lookup pays for it.
-    at: ClassVar[Callable[["Cells", int, int], Movement]] = eval(  # noqa: S307  (only names from the table)
+    at: ClassVar[Callable[["RowColumns", int, int], LedgerRow]] = eval(  # noqa: S307  (only names from the table)
         f"lambda self, offset, row: Movement(row, {', '.join(f'self.{column.plural}[offset]' for column in COLUMNS)})"
     )
 
-    def extend(self, movements: Sequence[Movement]) -> None:
+    def extend(self, movements: Sequence[LedgerRow]) -> None:
         """Ignores the row numbers."""
         columns = islice(zip(*map(structs.astuple, movements), strict=True), 1, None)
         for cells, values in zip(self.all, columns, strict=bool(movements)):
@@ -192,9 +192,9 @@ class Cells:
             default = [""] if column.type == TEXT else array(column.type, [0])
             cells.extend(default * (len(self.ids) - len(cells)))
 
-    def only(self, is_kept: Sequence[int]) -> "Cells":
+    def only(self, is_kept: Sequence[int]) -> "RowColumns":
         """A copy of the rows whose entry in `is_kept` is 1."""
-        return Cells(selected(cells, is_kept) for cells in self.all)
+        return RowColumns(selected(cells, is_kept) for cells in self.all)
 
 
 def selected(cells: _Cells, is_kept: Sequence[int]) -> _Cells:
@@ -206,9 +206,9 @@ def selected(cells: _Cells, is_kept: Sequence[int]) -> _Cells:
     return kept
 
 
-def joined(parts: Sequence[Cells]) -> Cells:
+def join_columns(parts: Sequence[RowColumns]) -> RowColumns:
     """A copy of the rows of all parts, of which there is at least one."""
-    return Cells(
+    return RowColumns(
         joined_texts(cells) if column.type == TEXT else _joined_numbers(cells)
         for column, cells in zip(COLUMNS, zip(*(part.all for part in parts), strict=True), strict=True)
     )

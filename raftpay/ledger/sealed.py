@@ -21,10 +21,10 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec import Struct
 
-from raftpay.ledger.metadata import pairs_of, text_of
+from raftpay.ledger.metadata import decode_metadata, encode_metadata
 from raftpay.ledger.receipts import NO_REFUSAL, Refusal
 from raftpay.ledger.records import Direction
-from raftpay.ledger.row import Cells, Movement
+from raftpay.ledger.row import LedgerRow, RowColumns
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.transfers import EXPIRY, MOVES_NOTHING, NOTE, TARGETED
 from raftpay.ledger.types import TIME_MAX
@@ -50,7 +50,7 @@ class ValueKey(NamedTuple):
     first_day: int
     days: int
 
-    def is_of(self, row: Movement) -> bool:
+    def is_of(self, row: LedgerRow) -> bool:
         return (
             max(1, self.first_day) <= row.value_date < self.first_day + self.days
             and self.account in (ANY_ACCOUNT, row.debit, row.credit)
@@ -65,14 +65,14 @@ class FailedId(Struct, frozen=True, gc=False):
     refusal: Refusal = NO_REFUSAL
 
 
-class Targeting(Struct, frozen=True, gc=False):
+class TargetTotals(Struct, frozen=True, gc=False):
     """The rows that target one row. flags: of all of them together. amount: their sum."""
 
     flags: int = 0
     amount: int = 0
 
-    def plus(self, flags: int, amount: int) -> "Targeting":
-        return Targeting(self.flags | flags, self.amount + amount)
+    def plus(self, flags: int, amount: int) -> "TargetTotals":
+        return TargetTotals(self.flags | flags, self.amount + amount)
 
 
 class RowQuery(Struct, frozen=True):
@@ -120,9 +120,9 @@ class RowQuery(Struct, frozen=True):
     def pair_text(self) -> str:
         """`metadata` as it stands in a cell."""
         assert self.metadata is not None
-        return text_of(dict((self.metadata,)))[1:-1]
+        return encode_metadata(dict((self.metadata,)))[1:-1]
 
-    def is_met_by(self, row: Movement, currencies: Sequence[str]) -> bool:
+    def is_met_by(self, row: LedgerRow, currencies: Sequence[str]) -> bool:
         """Whether the row matches, wherever it is. currencies: by account."""
         return (
             not row.flags & (EXPIRY | NOTE)
@@ -130,7 +130,7 @@ class RowQuery(Struct, frozen=True):
             and self.code in (None, row.code)
             and (self.currency is None or self.currency == currencies[row.debit])
             and self.time_from <= row.timestamp <= self.time_to
-            and (not self.metadata or self.metadata in pairs_of(row.metadata).items())
+            and (not self.metadata or self.metadata in decode_metadata(row.metadata).items())
             and (self.value_key is None or self.value_key.is_of(row))
             and (self.target is None or (row.link == self.target and bool(row.flags & TARGETED)))
         )
@@ -139,14 +139,14 @@ class RowQuery(Struct, frozen=True):
 class AccountRow(Struct, frozen=True, gc=False):
     """A row that touched an account, and the account's balances right after it."""
 
-    movement: Movement
+    movement: LedgerRow
     balances: Balances
 
 
 class BalancedRow(Struct, frozen=True, gc=False):
     """A row, and the balances of its debit and its credit account right after it. Those of a note mean nothing."""
 
-    movement: Movement
+    movement: LedgerRow
     debit: Balances
     credit: Balances
 
@@ -172,10 +172,10 @@ class BalancedColumns:
 
     def rows(self) -> list[BalancedRow]:
         debits, credits = zip(*self.all[-8:-4], strict=True), zip(*self.all[-4:], strict=True)
-        return list(map(BalancedRow, map(Movement, *self.all[:-8]), debits, credits))
+        return list(map(BalancedRow, map(LedgerRow, *self.all[:-8]), debits, credits))
 
 
-_FIELDS: Final = {name: place for place, name in enumerate(Movement.__struct_fields__)}
+_FIELDS: Final = {name: place for place, name in enumerate(LedgerRow.__struct_fields__)}
 
 
 class AccountRows(Struct, frozen=True):
@@ -208,10 +208,10 @@ class SealedHistory(Protocol):
         entries that are in later segments: all their ids are sealed, and none may be searched for.
         """
 
-    def find(self, ids: Sequence[str]) -> Slices[Mapping[str, Movement | FailedId]]:
+    def find(self, ids: Sequence[str]) -> Slices[Mapping[str, LedgerRow | FailedId]]:
         """What is sealed under these ids; unknown ids are absent. Reads a few files per slice."""
 
-    def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, Targeting]]:
+    def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, TargetTotals]]:
         """For each of the rows, those before row `end` that post, void, expire or reverse it. Rows that have none are
         absent. Asking again for a row with many reversals must read only the new ones.
         """
@@ -221,7 +221,7 @@ class SealedHistory(Protocol):
         while timestamps ascend with the rows.
         """
 
-    def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[Sequence[Movement]]:
+    def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[Sequence[LedgerRow]]:
         """The matching rows. Unless the query is keyed, the ledger never asks for a range of more than some ten
         thousand rows. currencies: of all accounts, by row.
 
@@ -282,7 +282,7 @@ class SegmentRows(Struct, frozen=True):
     first: int
     last: int
     time: int
-    cells: Cells
+    cells: RowColumns
     first_failed: int
     failed: list[str]
     refusals: list[Refusal]

@@ -1,6 +1,6 @@
 """Answers in slices: long work is a generator, and its caller can do other work at each yield.
 
-A slice that would wait for a disk yields a `Job`. An event loop runs that in a thread, and asks for the next slice when
+A slice that would wait for a disk yields a `DiskJob`. An event loop runs that in a thread, and asks for the next slice when
 it is done. Other callers need not look at what is yielded: the next slice runs the job if nobody has.
 """
 
@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 Answer = TypeVar("Answer")
 
 
-class Job:
+class DiskJob:
     """Work that may wait for a disk. steps: do it, once. error: what they raised, set by whoever ran them."""
 
     __slots__ = ("error", "steps")
@@ -22,10 +22,10 @@ class Job:
 
 Slices = Generator[Any, None, Answer]  # Any: a Job or None, with which mypy would refuse a bare `yield`
 # Runs a job off the event loop, then calls the function on the loop.
-RunJob = Callable[[Job, Callable[[], None]], None]
+RunJob = Callable[[DiskJob, Callable[[], None]], None]
 
 
-def waited(work: Callable[[], Answer]) -> Slices[Answer]:
+def as_disk_job(work: Callable[[], Answer]) -> Slices[Answer]:
     """What `work` returns or raises, as a job."""
     answers: list[Answer] = []
 
@@ -33,7 +33,7 @@ def waited(work: Callable[[], Answer]) -> Slices[Answer]:
         answers.append(work())
         yield from ()
 
-    job = Job(steps())
+    job = DiskJob(steps())
     yield job
     if job.error is not None:
         raise job.error
@@ -41,7 +41,7 @@ def waited(work: Callable[[], Answer]) -> Slices[Answer]:
     return answers[0]
 
 
-def at_once(slices: Slices[Answer]) -> Answer:
+def run_slices(slices: Slices[Answer]) -> Answer:
     """Runs all slices without a pause and returns the answer."""
     while True:
         try:

@@ -10,7 +10,7 @@
 from collections.abc import Iterable
 from typing import Final
 
-from raftpay.ledger.row import Movement
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.transfers import ADJUST, CONTINUING, KEEP_REST, PENDING, POST
 from raftpay.ledger.types import Transfer
 
@@ -40,12 +40,12 @@ def successor_id(hold: str, number: int) -> str:
     return f"{hold} {number}"
 
 
-def next_id(row_id: str) -> str:
+def next_successor_id(row_id: str) -> str:
     """That of the successor of this row."""
     hold, _, number = row_id.partition(" ")
     return successor_id(hold, int(number or 0) + 1)
 
 
-def captured_before(hold: Movement) -> int:
+def captured_before(hold: LedgerRow) -> int:
     """How much had been posted of the hold when this row of it was entered."""
     return hold.hold_total - hold.amount if hold.flags & KEEP_REST else 0

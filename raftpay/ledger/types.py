@@ -47,7 +47,7 @@ SETTINGS_OF_KIND_MAX: Final = 4096
 # Who makes every call on a cluster without TLS. No token can have this name.
 LOCAL_CALLER: Final = "(local)"
 # The account whose transfers are the record of acts (acts.py).
-ACTS: Final = "raftpay acts"
+AUDIT_ACCOUNT: Final = "raftpay acts"
 
 # Checked on decoding rather than by a result: a negative number has no meaning in these fields.
 Unsigned = Annotated[int, Meta(ge=0)]
@@ -320,7 +320,7 @@ class SetSetting(Struct, frozen=True, array_like=True, tag=8):
     by: str = ""
 
 
-class Act(Struct, frozen=True, array_like=True, tag=4):
+class AuditEvent(Struct, frozen=True, array_like=True, tag=4):
     """Something other than a payment, done by somebody known by name. It is recorded if it succeeds. Since version 3.
 
     what: the act in words, for the record.
@@ -350,7 +350,7 @@ class Step(Struct, frozen=True, array_like=True):
     day: the number of the day on which its transfers were first booked, or 0.
     """
 
-    request: CreateAccounts | CreateTransfers | CreateTransactions | Operate | UpdateAccount | Act | SpendId
+    request: CreateAccounts | CreateTransfers | CreateTransactions | Operate | UpdateAccount | AuditEvent | SpendId
     time: Unsigned = 0
     expired: list[str] = []
     day: Unsigned = 0
@@ -367,7 +367,7 @@ class Step(Struct, frozen=True, array_like=True):
         return len(self.request.events if isinstance(self.request, CreateAccounts) else self.transfers) or 1
 
 
-class Replay(Struct, frozen=True, array_like=True, tag=9):
+class ReplaySteps(Struct, frozen=True, array_like=True, tag=9):
     """Brings back what a recovery has lost (replays.py). planned_at: ledger time. Since version 5."""
 
     steps: list[Step]
@@ -379,7 +379,16 @@ class Replay(Struct, frozen=True, array_like=True, tag=9):
         return sum(step.weight for step in self.steps)
 
 
-Request = CreateAccounts | CreateTransfers | CreateTransactions | Operate | UpdateAccount | SetSetting | Act | Replay
+Request = (
+    CreateAccounts
+    | CreateTransfers
+    | CreateTransactions
+    | Operate
+    | UpdateAccount
+    | SetSetting
+    | AuditEvent
+    | ReplaySteps
+)
 
 
 class Command(Struct, frozen=True, array_like=True):

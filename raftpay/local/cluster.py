@@ -33,7 +33,7 @@ from raftpay.errors import ConfigError, LocalClusterError
 from raftpay.local.ports import LOOPBACK, fixed_ports, free_pairs, free_ports
 from raftpay.local.sickness import HEALTHY, Sickness, symptoms_of
 from raftpay.operations import Founded
-from raftpay.ops.found import try_found
+from raftpay.ops.found import try_bootstrap
 from raftpay.ops.probe import is_serving, probe
 from raftpay.storage.directory import IDENTITY_NAME
 from raftpay.storage.owners import make_folders, open_or_create
@@ -460,7 +460,9 @@ class LocalCluster:
     def _found_if_new(self, timeout_s: float) -> None:
         if self._new_path.exists():
             complaint = "the nodes of the new cluster have not connected"
-            self.wait(lambda: isinstance(try_found(self.config, settled_s=0.0), Founded) or None, timeout_s, complaint)
+            self.wait(
+                lambda: isinstance(try_bootstrap(self.config, settled_s=0.0), Founded) or None, timeout_s, complaint
+            )
             self._new_path.unlink(missing_ok=True)
 
     def _check_base_port(self, config: ClusterConfig, base_port: int) -> None:

@@ -28,7 +28,7 @@ ANSWER_TIMEOUT_S: Final = 60.0
 Action = Literal["list", "ready", "kill", "stop", "start", "pause", "resume", "slow", "cure", "down"]
 
 
-class Order(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+class ControlRequest(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """A request to the supervisor. node: a name, or "leader"; empty for list, ready and down.
 
     sickness: for slow. It replaces the node's present one. Others leave it out, as an earlier supervisor requires.
@@ -39,7 +39,7 @@ class Order(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
     sickness: Sickness | None = None
 
 
-class NodeLine(Struct, frozen=True):
+class NodeProcess(Struct, frozen=True):
     """One node's process. state: see raftpay.local.cluster.NodeState. pid: None if it is not running."""
 
     name: str
@@ -50,7 +50,7 @@ class NodeLine(Struct, frozen=True):
     sickness: Sickness = HEALTHY
 
 
-class Answer(Struct, frozen=True):
+class ControlReply(Struct, frozen=True):
     """The reply to an order.
 
     error: why it was not done, or None. is_misuse: the order itself was wrong.
@@ -63,19 +63,19 @@ class Answer(Struct, frozen=True):
     node: str = ""
     message: str = ""
     leader: str | None = None
-    nodes: list[NodeLine] = []
+    nodes: list[NodeProcess] = []
 
 
 _encoder: Final = msgspec.json.Encoder()
-_order_decoder: Final = msgspec.json.Decoder(Order)
-_answer_decoder: Final = msgspec.json.Decoder(Answer)
+_order_decoder: Final = msgspec.json.Decoder(ControlRequest)
+_answer_decoder: Final = msgspec.json.Decoder(ControlReply)
 
 
-def encode(message: Order | Answer) -> bytes:
+def encode(message: ControlRequest | ControlReply) -> bytes:
     return _encoder.encode(message) + b"\n"
 
 
-def decode_order(line: bytes) -> Order:
+def decode_control_request(line: bytes) -> ControlRequest:
     """Raises LocalClusterError if the line is not an order."""
     try:
         return _order_decoder.decode(line)
@@ -117,7 +117,7 @@ def listen(directory: Path) -> socket.socket:
     return listener
 
 
-def send(directory: Path, order: Order, *, timeout_s: float = ANSWER_TIMEOUT_S) -> Answer:
+def send(directory: Path, order: ControlRequest, *, timeout_s: float = ANSWER_TIMEOUT_S) -> ControlReply:
     """Send an order to the supervisor of a directory and return its answer.
 
     Raises LocalClusterError if none runs there or it refuses, ConfigError if the order names no node.

@@ -8,7 +8,7 @@ from typing import Final
 
 from raftpay.errors import ConfigError
 from raftpay.gateway import server
-from raftpay.gateway.gateway import Gateway, Options
+from raftpay.gateway.gateway import Gateway, GatewayOptions
 from raftpay.gateway.routes import Route
 from raftpay.local.cluster import GATEWAY_URL_NAME, LocalCluster, create_owned
 from raftpay.local.ports import LOOPBACK, free_ports
@@ -27,7 +27,9 @@ class LocalGateway:
 
     def start(self, more_routes: Sequence[Route]) -> None:
         """Call it once the nodes hold their ports. Raises ConfigError."""
-        options = Options(self._cluster.addresses, server.nodes_ca_of(self._cluster.config.certificate), self._lineage)
+        options = GatewayOptions(
+            self._cluster.addresses, server.nodes_ca_of(self._cluster.config.certificate), self._lineage
+        )
         listener = self._listen(options)
         with open(self._cluster.directory / GATEWAY_URL_NAME, "w", opener=create_owned) as file:
             file.write(f"{server.url_of(listener, has_https=False)}\n")
@@ -38,7 +40,7 @@ class LocalGateway:
         if self._task is not None:
             await self._task
 
-    def _listen(self, options: Options) -> socket.socket:
+    def _listen(self, options: GatewayOptions) -> socket.socket:
         if self._port is None:
             with contextlib.suppress(ConfigError, ValueError, OverflowError):
                 last = int(self._cluster.gateway_url.rpartition(":")[2])

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from raftpay.errors import ConfigError
-from raftpay.wire.sockets import try_hold
+from raftpay.wire.sockets import try_reserve_port
 
 _EPHEMERAL_RANGE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _LOWEST: Final = 10_000
@@ -39,7 +39,7 @@ def free_ports(count: int) -> list[int]:
         # All are held until the last is found, so that none is returned twice.
         found: list[int] = []
         for candidate in candidates:
-            bound = try_hold(LOOPBACK, candidate)
+            bound = try_reserve_port(LOOPBACK, candidate)
             if bound is not None:
                 held.enter_context(bound)
                 found.append(bound.getsockname()[1])
@@ -59,7 +59,7 @@ def fixed_ports(base_port: int, nodes: int) -> list[tuple[int, int]]:
     pairs = [(base_port + number, base_port + 100 + number) for number in range(1, nodes + 1)]
     with ExitStack() as held:
         for port in (port for pair in pairs for port in pair):
-            bound = try_hold(LOOPBACK, port)
+            bound = try_reserve_port(LOOPBACK, port)
             if bound is None:
                 raise ConfigError(f"port {port} on {LOOPBACK} is in use or not allowed: choose another base port")
             held.enter_context(bound)

@@ -38,7 +38,7 @@ _SYNCING, _SYNC_NAMES = (
 _SYNCS: Final = {name: getattr(_SYNCING, name) for name in _SYNC_NAMES}
 
 
-def take_orders(node: Node) -> None:
+def listen_for_faults(node: Node) -> None:
     """Suffer what stdin orders, if that is a pipe. Call this on the node's loop."""
     if stat.S_ISFIFO(os.fstat(_STDIN).st_mode):
         assert isinstance(node.raft.links, PeerTransport)

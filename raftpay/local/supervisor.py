@@ -14,7 +14,16 @@ from typing import Final
 
 from raftpay.errors import ConfigError, LocalClusterError, RaftpayError
 from raftpay.local.cluster import LocalCluster
-from raftpay.local.control import LINE_BYTES_MAX, SOCKET_NAME, Answer, NodeLine, Order, decode_order, encode, listen
+from raftpay.local.control import (
+    LINE_BYTES_MAX,
+    SOCKET_NAME,
+    ControlReply,
+    ControlRequest,
+    NodeProcess,
+    decode_control_request,
+    encode,
+    listen,
+)
 from raftpay.ops.routes import try_status
 
 _LOOK_S: Final = 0.2
@@ -25,7 +34,7 @@ _LAST_ANSWERS_S: Final = 2.0
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 
-class Ending(Enum):
+class SupervisorExit(Enum):
     """How a supervised cluster ended."""
 
     STOPPED = "stopped"
@@ -58,7 +67,7 @@ class Supervisor:
         self._answering: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
 
-    async def run(self) -> Ending:
+    async def run(self) -> SupervisorExit:
         """Start the nodes, wait until they serve, watch them until asked to stop. Leaves nothing running.
 
         Raises LocalClusterError if the directory is taken, or if a node dies before the cluster is ready.
@@ -106,7 +115,7 @@ class Supervisor:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stop_asked.wait(), _LOOK_S)
 
-    async def _stop(self) -> Ending:
+    async def _stop(self) -> SupervisorExit:
         if not self._is_killed:
             self._say("stopping the nodes (Ctrl-C again kills them)")
         self._shut_door()
@@ -120,8 +129,8 @@ class Supervisor:
         self._say(message)
         self._ended.set_result(message)
         if killed or self._is_killed:
-            return Ending.KILLED
-        return Ending.STOPPED if self._ready.is_set() else Ending.EARLY
+            return SupervisorExit.KILLED
+        return SupervisorExit.STOPPED if self._ready.is_set() else SupervisorExit.EARLY
 
     async def _leave(self) -> None:
         """Whatever happened, leave nothing running and nobody waiting for an answer."""
@@ -159,9 +168,9 @@ class Supervisor:
         try:
             line = await reader.readline()
             try:
-                answer = await self._obey(decode_order(line))
+                answer = await self._obey(decode_control_request(line))
             except RaftpayError as error:
-                answer = Answer(error=str(error), is_misuse=isinstance(error, ConfigError))
+                answer = ControlReply(error=str(error), is_misuse=isinstance(error, ConfigError))
             writer.write(encode(answer))
             await writer.drain()
         except (OSError, ValueError):
@@ -171,7 +180,7 @@ class Supervisor:
             self._answering.discard(task)
             writer.close()
 
-    async def _obey(self, order: Order) -> Answer:
+    async def _obey(self, order: ControlRequest) -> ControlReply:
         if order.action == "list":
             return self._answer()
         if order.action == "ready":
@@ -187,7 +196,7 @@ class Supervisor:
         self._say(answer.message)
         return answer
 
-    async def _answer_when_ready(self) -> Answer:
+    async def _answer_when_ready(self) -> ControlReply:
         waits = [asyncio.create_task(event.wait()) for event in (self._ready, self._stop_asked)]
         await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
         for wait in waits:
@@ -196,7 +205,7 @@ class Supervisor:
             raise LocalClusterError("the local cluster is stopping")
         return self._answer(leader=await asyncio.to_thread(self._cluster.leader))
 
-    def _do(self, order: Order) -> Answer:
+    def _do(self, order: ControlRequest) -> ControlReply:
         """Execute an order about one node. Runs in a thread."""
         cluster = self._cluster
         leader = cluster.leader()
@@ -256,10 +265,10 @@ class Supervisor:
             raise
         return f"{name} runs (process {self._cluster.pid(name)}), {answer.role} in term {answer.term}"
 
-    def _answer(self, *, node: str = "", message: str = "", leader: str | None = None) -> Answer:
+    def _answer(self, *, node: str = "", message: str = "", leader: str | None = None) -> ControlReply:
         cluster = self._cluster
         lines = [
-            NodeLine(
+            NodeProcess(
                 name,
                 str(cluster.state(name)),
                 cluster.pid(name),
@@ -269,4 +278,4 @@ class Supervisor:
             )
             for name in cluster.names
         ]
-        return Answer(node=node, message=message, leader=leader, nodes=lines)
+        return ControlReply(node=node, message=message, leader=leader, nodes=lines)

@@ -70,7 +70,7 @@ _NUMBERS: Final = {
 }
 
 
-class Written(NamedTuple):
+class WrittenAmount(NamedTuple):
     """readings: decimal mark -> the number in plain form, if it can be read with that mark. unit: as written, or ""."""
 
     readings: dict[str, str]
@@ -82,7 +82,7 @@ class Written(NamedTuple):
         return len(set(self.readings.values())) > 1
 
 
-def split(text: str) -> Written | None:
+def split_amount(text: str) -> WrittenAmount | None:
     """None if the text is no amount."""
     if len(text) > 2 * money.TEXT_LENGTH_MAX:
         return None
@@ -103,7 +103,7 @@ def split(text: str) -> Written | None:
         if (parts := pattern.fullmatch(number))
     }
     is_negative = is_bracketed or "-" in (found["sign"], found["inner"], found["last"])
-    return Written(readings, unit, is_negative) if readings else None
+    return WrittenAmount(readings, unit, is_negative) if readings else None
 
 
 def currencies_of(unit: str) -> tuple[str, ...]:
@@ -122,7 +122,7 @@ def currency_code(text: str) -> str:
     return meant[0] if len(meant) == 1 and not is_own else text.strip().upper()
 
 
-def plain(written: Written, mark: str, currency: str, places: int) -> str:
+def plain_number(written: WrittenAmount, mark: str, currency: str, places: int) -> str:
     """The number as money.parse takes it, without zeros beyond the currency's decimals.
 
     Raises AmountError if it has the sign of another currency.
@@ -139,7 +139,7 @@ def is_grouped(text: str, currency: str) -> bool:
     return "," in text and money.EXPONENTS.get(currency) == 0
 
 
-def both_ways(text: str, written: Written) -> str:
+def describe_ambiguity(text: str, written: WrittenAmount) -> str:
     """The start of the message about an ambiguous amount."""
     small, large = sorted(written.readings.values(), key=lambda reading: "." not in reading)
     return f"{text.strip()!r} could mean {large} or {small.rstrip('0').rstrip('.')}"

@@ -148,15 +148,15 @@ cdef class View:
         _append[int64](self.deadlines, row.expires_at)
         return 0
 
-    cdef int take_back(self) except -1:
+    cdef int roll_back(self) except -1:
         for column in self.numbers:
             _shorten(<array>column, 1)
-        self.ids.take_back()
-        self.references.take_back()
-        self.callers.take_back()
-        self.metadata.take_back()
-        self.transaction_ids.take_back()
-        return self.target_ids.take_back()
+        self.ids.roll_back()
+        self.references.roll_back()
+        self.callers.roll_back()
+        self.metadata.roll_back()
+        self.transaction_ids.roll_back()
+        return self.target_ids.roll_back()
 
 
 cdef inline Py_ssize_t _last_not_above(list numbers, int64 wanted) except -2:
@@ -242,16 +242,16 @@ cdef inline void _prefetch_history(list histories, int32_t account, int step) no
         prefetch(end_of(rows[0]))
 
 
-def replay(books, block):
+def replay(tables, block):
     """As Histories.replay. Raises IndexError or OverflowError if the block is corrupt."""
-    cdef Balances of = _balances_of(books.accounts)
+    cdef Balances of = _balances_of(tables.accounts)
     cdef View view = View(block, block.first, None)
-    cdef int64 base = books.transfers.base, pending, posted
+    cdef int64 base = tables.transfers.base, pending, posted
     cdef Py_ssize_t place
     cdef Row row
-    cdef dict checkpoints = books.histories.checkpoints
-    cdef list rows = books.histories.rows
-    assert all([len(column) == len(rows) for column in books.accounts.balance_columns()])
+    cdef dict checkpoints = tables.histories.checkpoints
+    cdef list rows = tables.histories.rows
+    assert all([len(column) == len(rows) for column in tables.accounts.balance_columns()])
     for place in range(view.count()):
         view.read(place, &row)
         if not (0 <= row.debit < len(rows) and 0 <= row.credit < len(rows)):
@@ -281,7 +281,7 @@ cdef class Tables:
         Pendings.open_count and Movements.notes.
     """
 
-    cdef object _books, _transfers, _pendings, _remains, _reversed
+    cdef object _tables, _transfers, _pendings, _retained, _reversed
     cdef list _histories, _firsts, _first_slots, _part_rows, _part_slots
     cdef dict _checkpoints, _views
     cdef IdRows _rows, _newest
@@ -292,20 +292,20 @@ cdef class Tables:
     cdef int64 _base, _first_row, _last_timestamp, _opened, _noted
     cdef wide _volume
 
-    def __init__(self, books):
-        transfers = books.transfers
-        self._books, self._transfers, self._pendings = books, transfers, books.pendings
-        self._remains, self._reversed, self._rows = transfers.remains, transfers.reversed_amounts, transfers.rows
+    def __init__(self, tables):
+        transfers = tables.transfers
+        self._tables, self._transfers, self._pendings = tables, transfers, tables.pendings
+        self._retained, self._reversed, self._rows = transfers.retained, transfers.reversed_amounts, transfers.rows
         self._firsts, self._first_slots = transfers.firsts, transfers.first_slots
-        self._part_rows, self._part_slots = transfers.remains.first_rows, transfers.remains.first_slots
-        self._histories, self._checkpoints = books.histories.rows, books.histories.checkpoints
-        self._deadlines, self._newest, self._views = books.pendings.deadlines, transfers.newest, {}
+        self._part_rows, self._part_slots = transfers.retained.first_rows, transfers.retained.first_slots
+        self._histories, self._checkpoints = tables.histories.rows, tables.histories.checkpoints
+        self._deadlines, self._newest, self._views = tables.pendings.deadlines, transfers.newest, {}
 
     cdef int _begin(self) except -1:
         block = self._transfers.open
         if self._open is None or self._open.cells is not block:
             self._open, self._pending_rows = View(block, block.first, None), block.pending_rows
-        self._of = _balances_of(self._books.accounts)
+        self._of = _balances_of(self._tables.accounts)
         self._base, self._first_row = self._transfers.base, self._firsts[0]
         self._last_timestamp = self._transfers.last_timestamp
         return 0
@@ -315,7 +315,7 @@ cdef class Tables:
         if len(self._open.last) != self._open.count():
             self._open.cells.pad()
         self._transfers.last_timestamp = self._last_timestamp
-        self._books.volume += _int_of(self._volume)
+        self._tables.volume += _int_of(self._volume)
         if self._opened:
             self._pendings.open_count += self._opened
         if self._noted:
@@ -324,7 +324,7 @@ cdef class Tables:
         if self._views:
             for view in self._views.values():
                 if view.ended:
-                    self._remains.note_ended(view.links[0], view.ended)
+                    self._retained.note_ended(view.links[0], view.ended)
             self._views.clear()
         return 0
 
@@ -336,7 +336,7 @@ cdef class Tables:
             block = self._transfers.blocks[number]
             view = self._views[number] = View(block, block.first, None)
         elif view is None:
-            part = self._remains.part(-1 - number)
+            part = self._retained.part(-1 - number)
             view = self._views[number] = View(part.cells, 0, part.rows)
         return view
 
@@ -468,7 +468,7 @@ cdef class Tables:
         self._noted += 1
         return self._open.append(&row)
 
-    cdef int _take_back(self, Event *event) except -1:
+    cdef int _roll_back(self, Event *event) except -1:
         """Undoes the last event, which has entered one row or two."""
         cdef Py_ssize_t last = self._open.count() - 1
         cdef Row ending
@@ -477,10 +477,10 @@ cdef class Tables:
             self._newest.remove(event.target_fingerprint, ending.row + 1)
             if ending.target_id.size > event.target_id.size:
                 self._newest.put(event.target_fingerprint, ending.link)
-            self._take_back_row(_fingerprint(self._open.ids.span(last)))
-        return self._take_back_row(event.fingerprint)
+            self._roll_back_row(_fingerprint(self._open.ids.span(last)))
+        return self._roll_back_row(event.fingerprint)
 
-    cdef int _take_back_row(self, uint64 fingerprint) except -1:
+    cdef int _roll_back_row(self, uint64 fingerprint) except -1:
         """Books._take_back. fingerprint: of the last row's id."""
         cdef Row row, target
         self._open.read(self._open.count() - 1, &row)
@@ -491,7 +491,7 @@ cdef class Tables:
         if row.flags & PENDING:
             self._set_closed(&row, False)
             if row.timeout_s:
-                self._deadlines.take_back(row.link)
+                self._deadlines.roll_back(row.link)
             _shorten(self._deadlines._statuses, 1)
             _shorten(self._pending_rows, 1)
             self._opened -= 1
@@ -503,7 +503,7 @@ cdef class Tables:
             if row.flags & VOID:
                 self._set_closed(&target, True)
         self._rows.remove(fingerprint, row.row)
-        return self._open.take_back()
+        return self._open.roll_back()
 
     cdef inline int _count_empty_hold(self, Row *row, int sign) except -1:
         """Keeps Pendings.empty_holds up to date when the row is entered (1) or rolled back (-1)."""

@@ -221,7 +221,7 @@ cdef class Texts:
         self._size += text.size
         return 0
 
-    cdef inline int take_back(self) except -1:
+    cdef inline int roll_back(self) except -1:
         _shorten(self._ends, 1)
         self._size = self.start(Py_SIZE(self._ends))
         return 0
@@ -273,7 +273,7 @@ cdef class Texts:
         if not len(self):
             raise IndexError("pop from an empty column")
         text = self.text(len(self) - 1)
-        self.take_back()
+        self.roll_back()
         return text
 
     def __len__(self):

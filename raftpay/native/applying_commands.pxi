@@ -145,7 +145,7 @@ cdef class TransferCommand:
     """
 
     cdef readonly int64 time
-    cdef readonly list sizes, are_whole
+    cdef readonly list sizes, are_transactions
     cdef list _callers
     cdef Text _last_caller
     cdef bytes _payload
@@ -163,7 +163,7 @@ cdef class TransferCommand:
         """The command in a log entry (a version byte, then a Command); None if it is anything else, or corrupt."""
         cdef TransferCommand command = TransferCommand.__new__(TransferCommand)
         command._payload, command._decode, command._decode_whole = payload, decode, decode_whole
-        command.sizes, command.are_whole, command._callers, command._memory = [], [], [], bytearray()
+        command.sizes, command.are_transactions, command._callers, command._memory = [], [], [], bytearray()
         try:
             return command if command._read() else None
         except ValueError:
@@ -194,7 +194,7 @@ cdef class TransferCommand:
                 return False
             self._size += size
             self.sizes.append(size)
-            self.are_whole.append(tag == CREATE_TRANSACTIONS)
+            self.are_transactions.append(tag == CREATE_TRANSACTIONS)
             self._read_caller(&log, fields > 2)
         if not self._count or log.at != log.end or log.is_odd:
             return False

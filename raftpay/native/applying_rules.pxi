@@ -18,7 +18,7 @@ cdef class Engine(Tables):
     cdef tuple _is_recorded
     cdef list _currencies, _names, _results, _receipts
     cdef bytearray _receipt
-    cdef dict _failed_ids, _recalled, _recalled_newest
+    cdef dict _failed_ids, _prefetched, _prefetched_newest
     cdef TransferCommand _command
     cdef int _version
     cdef Py_ssize_t _next_prefetch, _shift
@@ -28,15 +28,15 @@ cdef class Engine(Tables):
     cdef bytes _caller
     cdef readonly int64 answered
 
-    def __init__(self, books, ask, ask_whole, tuple is_recorded not None):
-        Tables.__init__(self, books)
+    def __init__(self, tables, ask, ask_whole, tuple is_recorded not None):
+        Tables.__init__(self, tables)
         self._ask, self._ask_whole, self._is_recorded = ask, ask_whole, is_recorded
-        self._names, self._receipt = books.accounts.ids, bytearray(RECEIPT_BYTES_MAX)
-        self._accounts, self._currencies = books.accounts, books.accounts.currencies
-        self._failed_ids, self._recalled = books.failed_ids, books.transfers.recalled
-        self._recalled_newest = books.transfers.recalled_newest
+        self._names, self._receipt = tables.accounts.ids, bytearray(RECEIPT_BYTES_MAX)
+        self._accounts, self._currencies = tables.accounts, tables.accounts.currencies
+        self._failed_ids, self._prefetched = tables.failed_ids, tables.transfers.prefetched
+        self._prefetched_newest = tables.transfers.prefetched_newest
 
-    def ids_to_recall(self, TransferCommand command not None):
+    def ids_to_prefetch(self, TransferCommand command not None):
         """The ids of its transfers and transactions, and those of targets that are not in memory. None is empty.
 
         Also returns the `refunded_ids` of History.recall.
@@ -116,8 +116,8 @@ cdef class Engine(Tables):
         self._name, self._uses_cards = None, False
         for number in range(len(command.sizes)):
             size = command.sizes[number]
-            self._serve(command._callers[number])
-            if command.are_whole[number]:
+            self._begin_request(command._callers[number])
+            if command.are_transactions[number]:
                 for place in range(done, done + size):
                     self._create_whole(whole, place)
                     first = whole.end
@@ -131,10 +131,10 @@ cdef class Engine(Tables):
         self._command = self._results = self._receipts = None
         return results, receipts
 
-    cdef inline int _serve(self, str name) except -1:
+    cdef inline int _begin_request(self, str name) except -1:
         if name is not self._name:
-            self._books.serve(name)
-            self._name, self._caller, self._is_limited = name, self._books.caller.encode(), bool(self._books.prefix)
+            self._tables.begin_request(name)
+            self._name, self._caller, self._is_limited = name, self._tables.caller.encode(), bool(self._tables.prefix)
         return 0
 
     cdef int _find_accounts(self) except -1:
@@ -233,7 +233,7 @@ cdef class Engine(Tables):
         else:
             return True
         for place in range(failed - 1, first - 1, -1):
-            self._take_back(&events[place])
+            self._roll_back(&events[place])
         self._last_timestamp = last_timestamp
         if result == ASK or self._is_limited:
             return False
@@ -242,7 +242,7 @@ cdef class Engine(Tables):
         for place in range(first, end):
             self._results[place + self._shift] = result if place == failed else LINKED_EVENT_FAILED
         if self._is_recorded[result]:
-            self._books.record_failure(self._command.text(events[failed].id), result)
+            self._tables.record_failure(self._command.text(events[failed].id), result)
         return True
 
     cdef bint _try_repeated(self, Py_ssize_t first, Py_ssize_t end) except -1:
@@ -299,11 +299,11 @@ cdef class Engine(Tables):
             self._note_transaction(self._command, whole, self._caller_span(), first)
             return CREATED
         for place in range(done - 1, whole.first - 1, -1):
-            self._take_back(&events[place])
+            self._roll_back(&events[place])
         self._last_timestamp = last_timestamp
         if result == ASK or result == EXISTS or result == ID_ALREADY_FAILED or self._is_limited:
             return ASK
-        self._books.record_failure(self._command.text(whole.id), result, index + 1)
+        self._tables.record_failure(self._command.text(whole.id), result, index + 1)
         self._receipts.append(_refusal(room, result, index, done == whole.end))
         return result
 
@@ -318,9 +318,9 @@ cdef class Engine(Tables):
                 return ASK
         if self._find(whole.fingerprint, self._command.span(whole.id), &note):
             return EXISTS if not self._is_limited and self._repeats_whole(whole, &note) else ASK
-        if self._failed_ids or self._recalled:
+        if self._failed_ids or self._prefetched:
             id_ = self._command.text(whole.id)
-            return ASK if id_ in self._recalled else ID_ALREADY_FAILED if id_ in self._failed_ids else CREATED
+            return ASK if id_ in self._prefetched else ID_ALREADY_FAILED if id_ in self._failed_ids else CREATED
         return CREATED
 
     cdef bint _repeats_whole(self, Whole *whole, Row *note) except -1:
@@ -386,9 +386,9 @@ cdef class Engine(Tables):
             return ASK
         if self._find(event.fingerprint, self._command.span(event.id), &row):
             return EXISTS if self._repeats(event, &row) else ASK
-        if self._failed_ids or self._recalled:
+        if self._failed_ids or self._prefetched:
             id_ = self._command.text(event.id)
-            if self._recalled and id_ in self._recalled:
+            if self._prefetched and id_ in self._prefetched:
                 return ASK
             if id_ in self._failed_ids:
                 return ID_ALREADY_FAILED
@@ -402,11 +402,11 @@ cdef class Engine(Tables):
         row.metadata = self._command.span(event.metadata)
         if not event.target_id.size:
             result = self._check_transfer(event, &row)
-        elif self._recalled_newest and self._command.text(event.target_id) in self._recalled_newest:
+        elif self._prefetched_newest and self._command.text(event.target_id) in self._prefetched_newest:
             return ASK
         elif self._find_target(event.target_fingerprint, self._command.span(event.target_id), &target):
             result = self._check_targeted(event, &row, &target)
-        elif self._recalled and self._command.text(event.target_id) in self._recalled:
+        elif self._prefetched and self._command.text(event.target_id) in self._prefetched:
             return ASK
         else:
             return REVERSED_TRANSFER_NOT_FOUND if event.flags & REVERSAL else PENDING_TRANSFER_NOT_FOUND
@@ -419,8 +419,8 @@ cdef class Engine(Tables):
     cdef bint _may_use_cards(self, int day, int64 time) except -1:
         """Books.use_cards. Returns whether the value date, if any, is right."""
         if not self._uses_cards:
-            self._books.use_cards()
-            self._offset_minutes, self._closed = self._books.calendar
+            self._tables.use_cards()
+            self._offset_minutes, self._closed = self._tables.calendar
             self._uses_cards = True
         return not day or self._closed < day <= self._day_of(time)
 
@@ -495,7 +495,7 @@ cdef class Engine(Tables):
             return self._check_settlement(event, row, target)
         row.debit, row.credit = target.credit, target.debit
         # Python keeps the net refunds, which differ from the plain sums once a reversal has been reversed.
-        if target.flags & (PENDING | VOID | REVERSAL) or self._reversed.taken_back.get(target.row):
+        if target.flags & (PENDING | VOID | REVERSAL) or self._reversed.reversed_refunds.get(target.row):
             return ASK
         if row.value_date and row.value_date < (target.value_date or self._day_of(target.timestamp)):
             return ASK

@@ -14,7 +14,7 @@ cdef inline bint _begins_with(str text, str start) noexcept:
 
 
 @cython.final
-cdef class Sums:
+cdef class GroupSums:
     """As in ledger/tables/totals.py.
 
     _lines: by name, then by currency. _name, _named, _currency, _line: the last ones, which the next account is likely

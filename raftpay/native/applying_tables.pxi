@@ -343,7 +343,7 @@ cdef class Deadlines:
         heap[place] = added
         return 0
 
-    cpdef int take_back(self, int64 slot) except -1:
+    cpdef int roll_back(self, int64 slot) except -1:
         _shorten(self._cells, 2)
         cdef Py_ssize_t place = Py_SIZE(self._cells) // 2
         cdef Deadline *heap = self._heap()

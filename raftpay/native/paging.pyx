@@ -54,7 +54,7 @@ cdef class Pager:
     _ended, _ended_by: the holds that the rows so far have ended, and the flags of those rows. _endings: their number.
     """
 
-    cdef object _lookup, _segment_of_row, _Movement, _AccountRow, _AccountRows, _Raw, _encoded_date, _encoded_status
+    cdef object _lookup, _segment_of_row, _LedgerRow, _AccountRow, _AccountRows, _Raw, _encoded_date, _encoded_status
     cdef list _transfer_form, _dated_form, _balance_form
     cdef Cache _cache
     cdef File _file
@@ -65,7 +65,7 @@ cdef class Pager:
 
     def __cinit__(self, lookup, segment_of_row, makers, forms):
         self._lookup, self._segment_of_row = lookup, segment_of_row
-        self._Movement, self._AccountRow, self._AccountRows, self._Raw, self._encoded_date, self._encoded_status = makers
+        self._LedgerRow, self._AccountRow, self._AccountRows, self._Raw, self._encoded_date, self._encoded_status = makers
         self._transfer_form, self._dated_form, self._balance_form = forms
         self._cache, self._text, self._reply = Cache(), Output(), Output()
 
@@ -146,7 +146,7 @@ cdef class Pager:
                 fields.append(self._text.start()[: self._text.size].decode("utf-8"))
             else:
                 fields.append(self._cells[column])
-        return self._AccountRow(self._Movement(*fields), (after[0], after[1], after[2], after[3]))
+        return self._AccountRow(self._LedgerRow(*fields), (after[0], after[1], after[2], after[3]))
 
     # ---- texts
 

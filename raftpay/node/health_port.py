@@ -19,7 +19,7 @@ from typing import Final, cast
 
 import raftpay
 from raftpay.addresses import split_address
-from raftpay.health.signs import unreadiness
+from raftpay.health.signs import why_not_ready
 from raftpay.log import log_line
 from raftpay.node.metrics import Metrics
 from raftpay.node.node import Node
@@ -27,7 +27,7 @@ from raftpay.wire.sockets import family_of
 
 logger = logging.getLogger("raftpay.node")
 
-LOOK_EVERY_S: Final = 1.0
+REFRESH_INTERVAL_S: Final = 1.0
 # A node whose loop has not turned for so long is not ready, or not alive.
 UNREADY_AFTER_S: Final = 5.0
 DEAD_AFTER_S: Final = 30.0
@@ -39,7 +39,7 @@ PAUSE_S: Final = 0.02
 # The text format of Prometheus, which is plain text for people too.
 _CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
-Answer = Callable[[str], tuple[HTTPStatus, bytes]]
+_PathHandler = Callable[[str], tuple[HTTPStatus, bytes]]
 
 
 class HealthPort:
@@ -51,7 +51,7 @@ class HealthPort:
         self._metrics = Metrics(
             {"cluster_id": node.config.cluster_id, "name": node.name, "version": raftpay.__version__}
         )
-        node.sampler.on_sample.append(lambda sample: self._metrics.add(sample, node.raft.vitals))
+        node.sampler.on_sample.append(lambda sample: self._metrics.add(sample, node.raft.health))
         # What the leader had committed at the last look.
         self._due_index: int | None = None
         self._look()
@@ -67,16 +67,18 @@ class HealthPort:
     # ---- on the loop ------------------------------------------------------------------------------------------------
 
     def _look(self) -> None:
-        self._timer = self._loop.call_later(LOOK_EVERY_S, self._look)
+        self._timer = self._loop.call_later(REFRESH_INTERVAL_S, self._look)
         raft, service = self._node.raft, self._node.service
-        status = service.overview.status(service.group_commit.refusal)
-        leader = raft.vitals.peers.get(raft.leader or "")
+        status = service.reporter.status(service.group_commit.refusal)
+        leader = raft.health.peers.get(raft.leader or "")
         # Under load a follower is always a little behind.
         has_all_due = self._due_index is not None and raft.applied_index >= self._due_index
-        unready = unreadiness(
+        unready = why_not_ready(
             status,
             is_current=raft.is_ready if raft.role == "leader" else has_all_due,
-            is_leader_refusing=bool(status.refusal or raft.notes.books.doubt or (leader and leader.is_refusing)),
+            is_leader_refusing=bool(
+                status.refusal or raft.cross_checks.divergence.doubt or (leader and leader.is_refusing)
+            ),
         )
         self._due_index = raft.leader_commit_index
         self._looked = time.monotonic(), unready
@@ -115,9 +117,9 @@ class HealthPort:
 class _Server(socketserver.ThreadingTCPServer):
     allow_reuse_address = daemon_threads = True
     request_queue_size = 64
-    timeout = LOOK_EVERY_S
+    timeout = REFRESH_INTERVAL_S
 
-    def __init__(self, address: str, answer: Answer) -> None:
+    def __init__(self, address: str, answer: _PathHandler) -> None:
         host, port = split_address(address)
         self.address_family = family_of(host)
         self.answer = answer

@@ -16,11 +16,11 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from raftpay.health.conditions import shown_by
-from raftpay.indicators import INDICATORS, PEER_INDICATORS, SAMPLES_MAX, About, Sample
+from raftpay.health.conditions import evidence_in
+from raftpay.indicators import INDICATORS, PEER_INDICATORS, SAMPLES_MAX, IndicatorInfo, Sample
 from raftpay.ledger import CreateTransferResult
 from raftpay.operations import NodeStatus
-from raftpay.raft.vitals import Monitor
+from raftpay.raft.vitals import HealthMonitor
 from raftpay.service import calls
 
 _EDGES_S: Final = (0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, inf)
@@ -60,10 +60,10 @@ class Metrics(Collector):
         self._registry = CollectorRegistry()
         self._registry.register(self)
 
-    def add(self, sample: Sample, vitals: Monitor) -> None:
+    def add(self, sample: Sample, health: HealthMonitor) -> None:
         """A second has ended."""
-        timings = {("fsync", ""): vitals.fsyncs, ("commit", ""): vitals.commits, ("loop_delay", ""): vitals.loop_delays}
-        timings |= {("peer_round_trip", peer): vitals.round_trips[peer] for peer in sample.peers}
+        timings = {("fsync", ""): health.fsyncs, ("commit", ""): health.commits, ("loop_delay", ""): health.loop_delays}
+        timings |= {("peer_round_trip", peer): health.round_trips[peer] for peer in sample.peers}
         self._added.append((sample, {series: each.last for series, each in timings.items()}))
         self._added_s = time.monotonic()
 
@@ -99,13 +99,13 @@ class Metrics(Collector):
         yield GaugeMetricFamily("raftpay_sample_age_seconds", "Grows while the event loop hangs", age_s)
         yield CounterMetricFamily("raftpay_leader_changes", "New leaders that this node has seen", self._leader_changes)
         if (state := self.state) is not None:
-            yield from of_status(state[0], is_ready=state[1])
+            yield from status_metrics(state[0], is_ready=state[1])
         for name, about, labels, values in _values(self._latest):
             yield self._indicator(name, about, labels, values)
         for name, meaning in HISTOGRAMS.items():
             yield self._histogram(name, meaning)
 
-    def _indicator(self, name: str, about: About, labels: Sequence[str], values: Mapping[str, float]) -> Metric:
+    def _indicator(self, name: str, about: IndicatorInfo, labels: Sequence[str], values: Mapping[str, float]) -> Metric:
         ending = {"seconds": "_seconds", "ratio": "_ratio"}.get(about.unit, "")
         kind = CounterMetricFamily if about.unit == "count" else GaugeMetricFamily
         family = kind(f"raftpay_{name.removesuffix('_s')}{ending}", about.meaning, labels=labels)
@@ -125,7 +125,7 @@ class Metrics(Collector):
         return family
 
 
-def of_status(status: NodeStatus, *, is_ready: bool) -> Iterator[Metric]:
+def status_metrics(status: NodeStatus, *, is_ready: bool) -> Iterator[Metric]:
     shipping = status.shipping
     for name, meaning, flag in (
         ("is_ready", "Whether /ready succeeds", is_ready),
@@ -144,12 +144,12 @@ def of_status(status: NodeStatus, *, is_ready: bool) -> Iterator[Metric]:
     if shipping and shipping.verified_ns is not None and status.epoch.is_open:
         tested.add_metric([], max(0.0, time.time() - shipping.verified_ns / 1e9) if shipping.verified_ns else inf)
     conditions = GaugeMetricFamily("raftpay_condition", "Whether this node finds that it holds", labels=["condition"])
-    for name, evidence in shown_by(status).items():
+    for name, evidence in evidence_in(status).items():
         conditions.add_metric([name], bool(evidence))
     yield from (ledger, behind, tested, conditions)
 
 
-def _values(sample: Sample) -> Iterator[tuple[str, About, list[str], dict[str, float]]]:
+def _values(sample: Sample) -> Iterator[tuple[str, IndicatorInfo, list[str], dict[str, float]]]:
     """Each indicator with its label's name, if it has one, and its measured values by that label."""
     for name, about in INDICATORS.items():
         value = getattr(sample, name)

@@ -16,33 +16,33 @@ from typing import TYPE_CHECKING, Any, Final
 from raftpay import __version__, native
 from raftpay.config import KIB, MIB, ClusterConfig, StandbyConfig
 from raftpay.errors import ConfigError
-from raftpay.fronts.rpc import ClientFront
-from raftpay.fronts.rpc_calls import Begin
+from raftpay.fronts.rpc import RpcServer
+from raftpay.fronts.rpc_calls import BeginRequest
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.log import log_line
 from raftpay.node.sampler import Sampler
 from raftpay.raft import RaftOptions, SnapshotOptions
 from raftpay.raft.node import RaftParts
-from raftpay.recovery.outside import REAL, Outside
+from raftpay.recovery.outside import REAL_ENVIRONMENT, BackupEnvironment
 from raftpay.replica.machine import COMMAND_VERSION
 from raftpay.replica.replica import Replica, ReplicaOptions
 from raftpay.service.protection import Protection
 from raftpay.service.service import Service
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal import JournalOptions
-from raftpay.storage.leased_targets import note_leased
-from raftpay.storage.restore_point import may_follow
-from raftpay.storage.standby_note import follows, noted_key
+from raftpay.storage.leased_targets import record_leased_target
+from raftpay.storage.restore_point import may_be_standby
+from raftpay.storage.standby_note import is_standby_of, standby_key_path
 from raftpay.wire.file_limit import spare_files
 from raftpay.wire.tls import NodeTls
 
 # Imported only where they are configured: their libraries take time and memory.
 if TYPE_CHECKING:
-    from raftpay.recovery.live.following import Following
-    from raftpay.recovery.live.inheriting import Inheriting
-    from raftpay.recovery.live.lanes import Lane
-    from raftpay.recovery.live.promoting import Promoting
-    from raftpay.recovery.live.shipping import Shipping
+    from raftpay.recovery.live.following import StandbyFollower
+    from raftpay.recovery.live.inheriting import Takeover
+    from raftpay.recovery.live.lanes import StoreWorker
+    from raftpay.recovery.live.promoting import AutoPromoter
+    from raftpay.recovery.live.shipping import LogShipper
     from raftpay.recovery.live.succession import Fence
 
 logger = logging.getLogger("raftpay.node")
@@ -59,8 +59,8 @@ _HELD_VERSIONS: Final = {"0.3.0": 4, "0.4.0": 5}
 class NodeParts:
     """What the simulator replaces, besides the parts of the replica. watched: wraps the start of each request."""
 
-    outside: Outside = REAL
-    watched: Callable[[Begin], Begin] = lambda begin: begin
+    environment: BackupEnvironment = REAL_ENVIRONMENT
+    watched: Callable[[BeginRequest], BeginRequest] = lambda begin: begin
 
 
 class Node:
@@ -78,30 +78,30 @@ class Node:
         self.config, self.name = config, name
         self.node_config = config.node(name)
         self.replica, self.raft, self.tls = replica, replica.raft, replica.raft.options.tls
-        self.shipping: Shipping | None = None
+        self.shipping: LogShipper | None = None
         self.fence: Fence | None = None
-        self.inheriting: Inheriting | None = None
-        self.following: Following | None = None
-        self.promoting: Promoting | None = None
-        self._leaving: list[Lane] = []
+        self.inheriting: Takeover | None = None
+        self.following: StandbyFollower | None = None
+        self.promoting: AutoPromoter | None = None
+        self._leaving: list[StoreWorker] = []
         # Only a real node has one.
         self.sampler: Sampler | None = None
         if config.backup is not None:
             from raftpay.recovery.live import inheriting, shipping, succession, target  # noqa: PLC0415 - slow to load
 
-            place = target.Target(replica, config.cluster_id, config.backup, parts.outside)
-            self.shipping, self.inheriting = shipping.Shipping(place, name), inheriting.Inheriting(place)
+            place = target.BackupTarget(replica, config.cluster_id, config.backup, parts.environment)
+            self.shipping, self.inheriting = shipping.LogShipper(place, name), inheriting.Takeover(place)
             self.fence = succession.Fence(place, self.shipping)
         if config.standby is not None:
             from raftpay.recovery.live import following, promoting  # noqa: PLC0415
 
-            self.following = following.Following(replica, config.cluster_id, config.standby, parts.outside)
-            self.promoting = promoting.Promoting(replica, config.cluster_id, self.following, parts.outside)
+            self.following = following.StandbyFollower(replica, config.cluster_id, config.standby, parts.environment)
+            self.promoting = promoting.AutoPromoter(replica, config.cluster_id, self.following, parts.environment)
         protection = Protection(
-            self.shipping, self.fence, self.inheriting, self.following, self.promoting, parts.outside.lease_clock()
+            self.shipping, self.fence, self.inheriting, self.following, self.promoting, parts.environment.lease_clock()
         )
         self.service = Service(config, name, replica, protection)
-        self.front = ClientFront(config.limits, parts.watched(self.service.begin))
+        self.rpc_server = RpcServer(config.limits, parts.watched(self.service.begin))
         self._opened = opened.pop_all()
 
     @classmethod
@@ -122,19 +122,19 @@ class Node:
         with ExitStack() as opened:
             directory = DataDirectory.open(node_config.data, cluster_id=config.cluster_id, node_name=name)
             opened.callback(directory.close)
-            was_standby = config.standby is not None and not may_follow(directory.disk)
-            if not may_follow(directory.disk):
+            was_standby = config.standby is not None and not may_be_standby(directory.disk)
+            if not may_be_standby(directory.disk):
                 config = replace(config, standby=None)
-            elif config.standby is None and config.backup and follows(directory.disk, config.backup.target):
-                config = replace(config, standby=StandbyConfig(config.backup.target, noted_key(directory.disk)))
+            elif config.standby is None and config.backup and is_standby_of(directory.disk, config.backup.target):
+                config = replace(config, standby=StandbyConfig(config.backup.target, standby_key_path(directory.disk)))
             replica = Replica.open(directory.disk, _replica_options(config, sizes))
             opened.callback(replica.close)
             replica.archive.open_max += spare_files(config.limits.connections_max)
             replica.join(options, RaftParts(clock_ns=clock_ns))
             node = cls(config, name, replica, NodeParts(), opened)
-            node.service.openings.was_standby = was_standby
+            node.service.epochs.was_standby = was_standby
         try:
-            node.sampler = Sampler(node_config.data, node.raft, node.service, node.front.refused)
+            node.sampler = Sampler(node_config.data, node.raft, node.service, node.rpc_server.refused)
             node.service.samples = node.sampler.samples
             node._leave_earlier_targets()
             await node.take_part()
@@ -150,7 +150,7 @@ class Node:
         """Listen to peers and clients, then ship, fence and follow. Raises ConfigError if a port is taken."""
         await self.replica.start()
         address = self.node_config.client_listen or self.node_config.client
-        await self.front.start(address, self.tls, access=lambda: self.replica.ledger.access)
+        await self.rpc_server.start(address, self.tls, access=lambda: self.replica.ledger.access)
         if self.shipping is not None:
             self.shipping.start()
         if self.fence is not None:
@@ -158,14 +158,14 @@ class Node:
         if self.following is not None:
             self.following.start()
         if self.promoting is not None:
-            self.promoting.start(self.service.openings.open_unasked)
+            self.promoting.start(self.service.epochs.open_automatically)
 
     def _leave_earlier_targets(self) -> None:
         backup = None if self.replica.machine.epoch.is_copy else self.config.backup
-        for url in note_leased(self.replica.disk, backup.target if backup and backup.lease_s else ""):
-            from raftpay.recovery.live.leaving import leave  # noqa: PLC0415 - slow to load
+        for url in record_leased_target(self.replica.disk, backup.target if backup and backup.lease_s else ""):
+            from raftpay.recovery.live.leaving import withdraw_lease  # noqa: PLC0415 - slow to load
 
-            self._leaving.append(leave(self.replica, self.config.cluster_id, url))
+            self._leaving.append(withdraw_lease(self.replica, self.config.cluster_id, url))
 
     def _log_start(self) -> None:
         journal = self.replica.journal
@@ -199,7 +199,7 @@ class Node:
     async def stop(self) -> None:
         """Stop gracefully: no new writes, finish those accepted, hand over leadership, take a snapshot, close."""
         limits = self.config.limits
-        self.front.stop_listening()
+        self.rpc_server.stop_listening()
         self.service.group_commit.close()
         if not await self.service.group_commit.drain(limits.stop_timeout_s):
             log_line(logger, logging.WARNING, "writes unfinished at the stop", stop_timeout_s=limits.stop_timeout_s)
@@ -212,15 +212,15 @@ class Node:
 
     async def close(self) -> None:
         """Close at once: requests in flight are answered as unknown. The journal keeps everything acknowledged."""
-        self.service.tails.close()
+        self.service.change_waiters.close()
         await self.service.reads.close()
         self.service.group_commit.abandon()
-        await self.front.stop()
+        await self.rpc_server.stop()
         for task in (self.shipping, self.promoting, self.following, self.fence, self.inheriting, self.sampler):
             if task is not None:
                 await task.stop()
-        for lane in self._leaving:
-            await lane.stop()
+        for worker in self._leaving:
+            await worker.stop()
         await self.replica.stop()
         self._opened.close()
 

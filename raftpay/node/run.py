@@ -22,11 +22,11 @@ from raftpay.errors import ConfigError, EngineStoppedError, RaftpayError, Storag
 from raftpay.log import BackgroundHandler, log_line, log_through
 from raftpay.node.machine import memory_free_bytes
 from raftpay.node.node import Node
-from raftpay.node.systemd import tell_started
+from raftpay.node.systemd import notify_systemd_started
 from raftpay.node.watch import DataWatch
-from raftpay.storage.swap import Swap
+from raftpay.storage.swap import DirectorySwap
 from raftpay.storage.watch import check_files_are_back
-from raftpay.wire.file_limit import allow_files, clients_max
+from raftpay.wire.file_limit import clients_max, raise_file_limit
 
 logger = logging.getLogger("raftpay.node")
 
@@ -126,7 +126,7 @@ async def _run(config: ClusterConfig, name: str, log: BackgroundHandler, on_star
     # would block the loop for longer the more there are.
     gc.freeze()
     gc.set_threshold(50_000, 50, 1_000)
-    keep_memory()
+    tune_allocator()
     config = _within_file_limit(config)
     while not stop.done():
         await _run_once(config, name, on_start, hung_up, stop=stop, broken=broken)
@@ -145,10 +145,10 @@ async def _run_once(
 ) -> None:
     """Returns after a graceful stop: for good, or to go on with the data that `raftpay standby rejoin` has made."""
     loop = asyncio.get_running_loop()
-    Swap(config.node(name).data).finish()
+    DirectorySwap(config.node(name).data).finish()
     check_files_are_back(config.node(name).data)
     if may_rejoin := config.backup is not None or config.standby is not None:
-        from raftpay.recovery.live.rejoining import Rejoining  # noqa: PLC0415 - slow to load
+        from raftpay.recovery.live.rejoining import NodeRejoin  # noqa: PLC0415 - slow to load
     if metrics := config.node(name).metrics:
         # Only where it is configured, and before the node takes part: the import would hold up its loop.
         from raftpay.node.health_port import HealthPort  # noqa: PLC0415
@@ -163,7 +163,7 @@ async def _run_once(
         if metrics:
             port = opened.enter_context(contextlib.closing(HealthPort(node, metrics)))
         if may_rejoin:
-            node.service.openings.rejoining = rejoining = Rejoining(node.replica, config, name)
+            node.service.epochs.rejoining = rejoining = NodeRejoin(node.replica, config, name)
             opened.push_async_callback(rejoining.stop)
             stops.append(rejoining.restart)
         error = await _serve(node, stops, broken)
@@ -192,7 +192,7 @@ async def _serve(
     with contextlib.closing(watch):
         node.service.group_commit.host_refusal = watch.refusal
         node.service.group_commit.pacing.memory_free_bytes = memory_free_bytes
-        tell_started(asyncio.get_running_loop())
+        notify_systemd_started(asyncio.get_running_loop())
         failure, failed = node.raft.failure, asyncio.create_task(node.wait_failed(), name="wait for a failure")
         ends: list[asyncio.Future[Any]] = [*stops, broken, failed]  # Any: their results differ in type
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
@@ -217,7 +217,7 @@ def _reload(node: Node) -> None:
 
 def _within_file_limit(config: ClusterConfig) -> ClusterConfig:
     """The configuration, with no more clients than the limit of open files leaves room for. Raises ConfigError."""
-    files_max = allow_files()
+    files_max = raise_file_limit()
     room = clients_max(files_max, has_tls=config.tls is not None)
     if room >= config.limits.connections_max:
         return config
@@ -226,7 +226,7 @@ def _within_file_limit(config: ClusterConfig) -> ClusterConfig:
     return dataclasses.replace(config, limits=dataclasses.replace(config.limits, connections_max=room))
 
 
-def keep_memory() -> None:
+def tune_allocator() -> None:
     """Keep freed blocks of the size of a log entry, or of a segment that is sealed: they are needed again soon, and
     fresh pages from the system cost more than what is done with them. Larger ones are returned.
     """

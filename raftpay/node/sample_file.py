@@ -16,7 +16,7 @@ import msgspec
 from raftpay.indicators import SAMPLES_MAX, Sample
 from raftpay.storage.owners import open_or_create
 
-NAME: Final = "indicators"
+FILE_NAME: Final = "indicators"
 SLOT_BYTES: Final = 1024
 # The crc of the rest, a running number, the length of the sample.
 _HEADER: Final = struct.Struct("<IQH")
@@ -30,7 +30,7 @@ class SampleFile:
         self._descriptor: int | None = None
         data = b""
         with suppress(OSError):
-            self._descriptor = open_or_create(folder / NAME, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK)
+            self._descriptor = open_or_create(folder / FILE_NAME, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK)
             data = os.pread(self._descriptor, SAMPLES_MAX * SLOT_BYTES, 0)
         slots = dict(filter(None, (_try_decode(data[at : at + SLOT_BYTES]) for at in range(0, len(data), SLOT_BYTES))))
         self._next = max(slots, default=-1) + 1

@@ -30,7 +30,7 @@ from raftpay.service.service import Service
 _STOP_WAIT_S: Final = 1.0
 
 
-class _Room(NamedTuple):
+class _ResourceUsage(NamedTuple):
     memory_bytes: int | None = None
     memory_free_bytes: int | None = None
     disk_bytes: int | None = None
@@ -61,8 +61,8 @@ class Sampler:
         self.on_sample: list[Callable[[Sample], None]] = []
         self._machine = machine.machine_id()
         self._epoch_s = time.time() - time.monotonic()
-        self._totals = self._read_totals(service.overview.status())
-        self._room = _Room()
+        self._totals = self._read_totals(service.reporter.status())
+        self._room = _ResourceUsage()
         # When the running probe of the disk began.
         self._probing_s: float | None = None
         file = SampleFile(folder)
@@ -71,11 +71,11 @@ class Sampler:
         self._unwritten: queue.Queue[tuple[Sample, bool] | None] = queue.Queue(SAMPLES_MAX)
         self._thread = threading.Thread(target=self._keep, args=(file,), name="raftpay indicators", daemon=True)
         self._thread.start()
-        raft.vitals.on_second.append(self._second_ended)
+        raft.health.on_second.append(self._second_ended)
 
     async def stop(self) -> None:
         with suppress(ValueError):
-            self._raft.vitals.on_second.remove(self._second_ended)
+            self._raft.health.on_second.remove(self._second_ended)
         with suppress(queue.Full):
             self._unwritten.put_nowait(None)
         await asyncio.to_thread(self._thread.join, _STOP_WAIT_S)
@@ -91,7 +91,7 @@ class Sampler:
     # ---- on the loop ------------------------------------------------------------------------------------------------
 
     def _second_ended(self) -> None:
-        sample = self._take(self._service.overview.status())
+        sample = self._take(self._service.reporter.status())
         self._samples.append(sample)
         with suppress(queue.Full):
             # The last probe is among the fsyncs.
@@ -113,8 +113,8 @@ class Sampler:
 
     def _take(self, status: NodeStatus) -> Sample:
         old, new = self._totals, self._read_totals(status)
-        span_s, vitals = new.steady_s - old.steady_s, self._raft.vitals
-        fsyncs, commits, delays = vitals.fsyncs.last, vitals.commits.last, vitals.loop_delays.last
+        span_s, health = new.steady_s - old.steady_s, self._raft.health
+        fsyncs, commits, delays = health.fsyncs.last, health.commits.last, health.loop_delays.last
         unfinished_s = max(self._raft.syncing_s, new.steady_s - (self._probing_s or new.steady_s))
         shipping, expires_s = status.shipping, status.certificate_expires_s
         declined = self._service.group_commit.declined
@@ -139,9 +139,9 @@ class Sampler:
             fsync_mean_s=fmean(fsyncs) if fsyncs else None,
             fsync_max_s=max([*fsyncs[-1:], unfinished_s]) or None,
             written_bytes=new.written_bytes - old.written_bytes,
-            cpu=vitals.own.busy,
+            cpu=health.own.busy,
             cpu_wait=_share(old.cpu_wait_s, new.cpu_wait_s, span_s),
-            stalled=min(1.0, vitals.own.stalled),
+            stalled=min(1.0, health.own.stalled),
             loop_delay_s=_median(delays) or 0.0,
             loop_delay_max_s=max(delays, default=0.0),
             cpu_pressure=_share(old.cpu_pressure_s, new.cpu_pressure_s, span_s),
@@ -159,9 +159,9 @@ class Sampler:
         return sample
 
     def _take_peers(self, status: NodeStatus, old: _Totals, new: _Totals) -> dict[str, PeerSample]:
-        peers, vitals = {}, self._raft.vitals
+        peers, health = {}, self._raft.health
         for peer in status.peers:
-            trips, link = vitals.round_trips[peer.name].last, vitals.own.links.get(peer.name)
+            trips, link = health.round_trips[peer.name].last, health.own.links.get(peer.name)
             peers[peer.name] = PeerSample(
                 is_connected=peer.connected,
                 replies=len(trips),
@@ -186,17 +186,17 @@ class Sampler:
                 file.sync()
                 self._probing_s = None
                 with suppress(RuntimeError):  # Behind a disk that hangs, this thread may outlive the loop.
-                    self._loop.call_soon_threadsafe(self._raft.vitals.fsyncs.add, time.monotonic() - began_s)
+                    self._loop.call_soon_threadsafe(self._raft.health.fsyncs.add, time.monotonic() - began_s)
             self._room = self._read_room()
         file.close()
 
-    def _read_room(self) -> _Room:
+    def _read_room(self) -> _ResourceUsage:
         memory = machine.memory_bytes(), machine.memory_free_bytes()
         try:
             volume = os.statvfs(self._folder)
         except OSError:
-            return _Room(*memory)
-        return _Room(*memory, volume.f_blocks * volume.f_frsize, volume.f_bavail * volume.f_frsize)
+            return _ResourceUsage(*memory)
+        return _ResourceUsage(*memory, volume.f_blocks * volume.f_frsize, volume.f_bavail * volume.f_frsize)
 
 
 def _rising(found: Sequence[Sample], now_s: float) -> deque[Sample]:

@@ -23,7 +23,7 @@ from raftpay.storage.snapshots import FOLDER as SNAPSHOTS_FOLDER
 from raftpay.storage.state_files import StateFile
 from raftpay.storage.watch import DirectoryWatch
 
-LOOK_EVERY_S: Final = 0.25
+CHECK_INTERVAL_S: Final = 0.25
 # History only grows, so each look takes the next few segments: its cost stays the same.
 _SEGMENTS_PER_LOOK: Final = 8
 _RETRY_S: Final = 5.0
@@ -38,7 +38,7 @@ class DataWatch:
         self._path, self._path_of, self._replica = replica.disk.root, replica.disk.path_of, replica
         self._files = DirectoryWatch(replica.disk, replica.journal, replica.hard_state)
         self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(LOOK_EVERY_S, self._look)
+        self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._look)
         self._next_segment = 0
         # Sealed files waiting to be fetched, by name, and those of them that no peer has supplied.
         self._lost: dict[str, StateFile] = {}
@@ -86,7 +86,7 @@ class DataWatch:
         if (error := self.look()) is not None:
             self._replica.raft.fail(error)
         else:
-            self._timer = self._loop.call_later(LOOK_EVERY_S, self._look)
+            self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._look)
 
     def _look_at_snapshots(self) -> None:
         snapshots = self._replica.raft.snapshots
@@ -117,7 +117,7 @@ class DataWatch:
                 name, file = next(iter(self._lost.items()))
                 if not self._is_here(name, file.size_bytes):
                     self._replica.disk.make_folder(ARCHIVE_FOLDER)
-                    await self._replica.scrubbing.look_at(name)
+                    await self._replica.scrubber.check_now(name)
                 # A peer of another release may have packed the same rows into another size.
                 if not self._replica.archive.has(file) or self._is_here(name, file.size_bytes):
                     self._forget(name)

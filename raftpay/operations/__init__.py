@@ -71,7 +71,7 @@ PAUSE_REASON_LENGTH_MAX: Final = 80
 # What one event came to: a number of its result enum.
 ResultNumber = Annotated[int, Meta(ge=0, le=255)]
 # Of a write that is no batch: its time and its result.
-Outcome: Final[type[tuple[int, int]]] = tuple[int, ResultNumber]
+WriteReply: Final[type[tuple[int, int]]] = tuple[int, ResultNumber]
 
 
 class Role(Enum):
@@ -89,7 +89,7 @@ class Role(Enum):
     """Decides which nodes belong to the cluster, and who has access; moves no money."""
 
 
-class Kind(Enum):
+class RetryKind(Enum):
     """What happens if a request is sent again."""
 
     QUESTION = "question"
@@ -107,7 +107,7 @@ class Request(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """The parameters of an operation, by position. This one has none."""
 
 
-class Question(Request, kw_only=True, frozen=True):
+class ReadRequest(Request, kw_only=True, frozen=True):
     """A query on the books. read: always the last parameter."""
 
     read: Read = "linearizable"
@@ -127,7 +127,7 @@ class NewTransfers(Request, frozen=True):
     after: Unsigned | None = None
 
 
-class LostEvents(Request, frozen=True):
+class ReplayRequest(Request, frozen=True):
     """planned_at: ledger time. All steps together may have 8,190 events."""
 
     steps: Annotated[list[Step], Meta(min_length=1, max_length=BATCH_EVENTS_MAX)]
@@ -148,7 +148,7 @@ class AccountUpdate(Request, frozen=True):
     metadata: dict[str, str | None]
 
 
-class AccountAct(Request, frozen=True):
+class OperateRequest(Request, frozen=True):
     action: OperatorAction
     account_id: str
     overdraft_limit: int = 0
@@ -159,35 +159,35 @@ class NewUnit(Request, frozen=True):
     decimals: Annotated[int, Meta(ge=0, le=18)]
 
 
-class Lookup(Question, frozen=True):
+class LookupRequest(ReadRequest, frozen=True):
     ids: Annotated[list[str], Meta(max_length=QUERY_LIMIT_MAX)]
 
 
-class OfAccount(Question, frozen=True):
+class HistoryRequest(ReadRequest, frozen=True):
     query: AccountQuery
 
 
-class OfTransfers(Question, frozen=True):
+class TransfersRequest(ReadRequest, frozen=True):
     query: TransferQuery
 
 
-class OfAccounts(Question, frozen=True):
+class AccountsRequest(ReadRequest, frozen=True):
     query: AccountsQuery
 
 
-class OfHolds(Question, frozen=True):
+class HoldsRequest(ReadRequest, frozen=True):
     query: HoldsQuery
 
 
-class OfValueDates(Question, frozen=True):
+class ValueDatesRequest(ReadRequest, frozen=True):
     query: ValueQuery
 
 
-class OfPayment(Question, frozen=True):
+class RelatedRequest(ReadRequest, frozen=True):
     transfer_id: str
 
 
-class OfBalances(Question, frozen=True):
+class BalancesRequest(ReadRequest, frozen=True):
     """after, until: only the groups in (after, until]. They stand for the query's limit and cursor."""
 
     query: BalancesQuery
@@ -197,20 +197,20 @@ class OfBalances(Question, frozen=True):
     work_max: Annotated[int, Meta(ge=1, le=PART_WORK_MAX)] = PART_WORK_MAX
 
 
-class PeriodEnd(Request, frozen=True):
+class ClosePeriodRequest(Request, frozen=True):
     through: date
 
 
-class DayOffset(Request, frozen=True):
+class DayOffsetRequest(Request, frozen=True):
     minutes: Annotated[int, Meta(ge=-OFFSET_MINUTES_MAX, le=OFFSET_MINUTES_MAX)]
 
 
-class BalanceAt(Question, frozen=True):
+class BalanceAt(ReadRequest, frozen=True):
     account_id: str
     time: Unsigned
 
 
-class ChangesAfter(Question, frozen=True):
+class ChangesRequest(ReadRequest, frozen=True):
     """after: a cursor, "start", "end" or "@NANOSECONDS". wait_s: how long the node may wait if there is no event."""
 
     after: str = "start"
@@ -218,7 +218,7 @@ class ChangesAfter(Question, frozen=True):
     wait_s: Annotated[float, Meta(ge=0, le=10)] = 0.0
 
 
-class PackedAfter(ChangesAfter, frozen=True):
+class PackedChangesRequest(ChangesRequest, frozen=True):
     """The same. rewinds: the cursor of an event that has survived a loss stays valid."""
 
     rewinds: bool = False
@@ -236,7 +236,7 @@ class SamplesAfter(Request, frozen=True):
     after_s: float = 0.0
 
 
-class Founders(Request, frozen=True):
+class BootstrapRequest(Request, frozen=True):
     founders: list[str]
 
 
@@ -261,7 +261,7 @@ class Pause(Request, frozen=True):
     reason: Annotated[str, Meta(max_length=PAUSE_REASON_LENGTH_MAX)] = ""
 
 
-class OldMember(Request, frozen=True):
+class MemberName(Request, frozen=True):
     name: str
 
 
@@ -275,7 +275,7 @@ class Greeting(Request, frozen=True):
     lineage: Unsigned | None = None
 
 
-class OpenBooks(Request, frozen=True):
+class OpenLedgerRequest(Request, frozen=True):
     """replaces: the bootstrap id of the cluster that this closes for good; needed if it cannot be seen to be down."""
 
     replaces: Unsigned | None = None
@@ -295,7 +295,7 @@ class ArmStandby(Request, frozen=True):
 
 
 class Rejoin(Request, frozen=True):
-    """identity: the backup's key file. live, index: what to restore. members, founding_id: of the new cluster."""
+    """identity: the backup's key file. live, index: what to restore. members, bootstrap_id: of the new cluster."""
 
     step: Literal["look", "prepare", "commit"]
     identity: Annotated[bytes, Meta(max_length=4096)] = b""
@@ -327,15 +327,15 @@ class NarrowAccess(NewAccess, frozen=True):
     extra: Annotated[tuple[ExtraRight, ...], Meta(max_length=1)] = ()
 
 
-class OldAccess(Request, frozen=True):
+class AccessName(Request, frozen=True):
     name: str
 
 
-class OfRelay(Request, frozen=True):
+class RelayRequest(Request, frozen=True):
     report: RelayReport
 
 
-class RelayAct(Request, frozen=True):
+class SteerRelayRequest(Request, frozen=True):
     action: RelayAction
     endpoint: Word
     event: Word = ""
@@ -344,21 +344,21 @@ class RelayAct(Request, frozen=True):
 
 # ---- the table ------------------------------------------------------------------------------------------------------
 
-Asked = TypeVar("Asked", bound=Request)
+RequestType = TypeVar("RequestType", bound=Request)
 Reply = TypeVar("Reply")
 
 
-class Operation(Generic[Asked, Reply]):
+class Operation(Generic[RequestType, Reply]):
     """A row: a Query or a Write. role: required of the caller. sentence: for the reference. Its name is also that of
     the client's method.
     """
 
     name: str
-    kind: Kind
+    kind: RetryKind
     look_at = ""
 
     # `X | None` is a UnionType, from which the type checker cannot infer X: such a row spells out its type.
-    def __init__(self, request: type[Asked], reply: type[Reply] | UnionType, role: Role, sentence: str) -> None:
+    def __init__(self, request: type[RequestType], reply: type[Reply] | UnionType, role: Role, sentence: str) -> None:
         self.request, self.reply, self.role, self.sentence = request, reply, role, sentence
 
     def __set_name__(self, table: type, name: str) -> None:
@@ -367,10 +367,10 @@ class Operation(Generic[Asked, Reply]):
     @property
     def is_about_books(self) -> bool:
         """Whether its caller chooses how to read."""
-        return issubclass(self.request, Question)
+        return issubclass(self.request, ReadRequest)
 
     @cached_property
-    def request_decoder(self) -> msgspec.msgpack.Decoder[Asked]:
+    def request_decoder(self) -> msgspec.msgpack.Decoder[RequestType]:
         return msgspec.msgpack.Decoder(self.request)
 
     @cached_property
@@ -379,22 +379,28 @@ class Operation(Generic[Asked, Reply]):
         return msgspec.msgpack.Decoder(self.reply, strict=False)
 
 
-class Query(Operation[Asked, Reply]):
-    kind = Kind.QUESTION
+class Query(Operation[RequestType, Reply]):
+    kind = RetryKind.QUESTION
 
 
-class Scan(Query[Asked, Reply]):
+class Scan(Query[RequestType, Reply]):
     """A query that goes through history or many accounts. Clients send it to followers."""
 
 
-class Write(Operation[Asked, Reply]):
+class Write(Operation[RequestType, Reply]):
     """look_at: None if it is safe to send again. Otherwise, where a caller in doubt sees whether it happened."""
 
     def __init__(
-        self, request: type[Asked], reply: type[Reply] | UnionType, role: Role, sentence: str, *, look_at: str | None
+        self,
+        request: type[RequestType],
+        reply: type[Reply] | UnionType,
+        role: Role,
+        sentence: str,
+        *,
+        look_at: str | None,
     ) -> None:
         super().__init__(request, reply, role, sentence)
-        self.kind, self.look_at = Kind.ACT if look_at else Kind.ONCE, look_at or ""
+        self.kind, self.look_at = RetryKind.ACT if look_at else RetryKind.ONCE, look_at or ""
 
 
 class Operations:
@@ -405,57 +411,85 @@ class Operations:
     create_transactions = Write(
         NewTransactions, tuple[int, bytes, list[Receipt]], Role.PAYER, "Moves money, all legs or none.", look_at=None
     )
-    update_account = Write(AccountUpdate, Outcome, Role.PAYER, "Changes an account's metadata.", look_at="the account")
+    update_account = Write(
+        AccountUpdate, WriteReply, Role.PAYER, "Changes an account's metadata.", look_at="the account"
+    )
     operate = Write(
-        AccountAct,
-        Outcome,
+        OperateRequest,
+        WriteReply,
         Role.CONTROLLER,
         "Freezes an account, unfreezes it, or sets its overdraft limit.",
         look_at="the account",
     )
-    set_unit = Write(NewUnit, Outcome, Role.CONTROLLER, "Records a unit's decimals, for good.", look_at=None)
-    units = Query(Question, dict[str, int], Role.READER, "The recorded decimals of units, by code.")
+    set_unit = Write(NewUnit, WriteReply, Role.CONTROLLER, "Records a unit's decimals, for good.", look_at=None)
+    units = Query(ReadRequest, dict[str, int], Role.READER, "The recorded decimals of units, by code.")
     lookup_accounts = Query(
-        Lookup, list[AccountRecord | None], Role.READER, "The account of each id, in order; null if there is none."
+        LookupRequest,
+        list[AccountRecord | None],
+        Role.READER,
+        "The account of each id, in order; null if there is none.",
     )
     lookup_transfers = Query(
-        Lookup, list[TransferRecord | None], Role.READER, "The transfer of each id, in order; null if there is none."
+        LookupRequest,
+        list[TransferRecord | None],
+        Role.READER,
+        "The transfer of each id, in order; null if there is none.",
     )
     lookup_transactions = Query(
-        Lookup, list[TransactionRecord | None], Role.READER, "The transaction of each id; null if there is none."
+        LookupRequest, list[TransactionRecord | None], Role.READER, "The transaction of each id; null if there is none."
     )
     lookup_refusals = Query(
-        Lookup, list[ResultNumber], Role.READER, "The result that spent each id (`id_already_failed`); 0 if unknown."
+        LookupRequest,
+        list[ResultNumber],
+        Role.READER,
+        "The result that spent each id (`id_already_failed`); 0 if unknown.",
     )
-    account_transfers = Scan(OfAccount, Page[TransferRecord], Role.READER, "A page of the transfers of one account.")
+    account_transfers = Scan(
+        HistoryRequest, Page[TransferRecord], Role.READER, "A page of the transfers of one account."
+    )
     account_balances = Scan(
-        OfAccount, Page[BalanceRecord], Role.READER, "A page of the balances of an account after each of its transfers."
+        HistoryRequest,
+        Page[BalanceRecord],
+        Role.READER,
+        "A page of the balances of an account after each of its transfers.",
     )
     balance_at: Operation[BalanceAt, BalanceRecord | None] = Scan(
         BalanceAt, BalanceRecord | None, Role.READER, "The balances of an account at a time, or null."
     )
     query_transfers = Scan(
-        OfTransfers, Page[TransferRecord], Role.READER, "A page of the transfers that match the query."
+        TransfersRequest, Page[TransferRecord], Role.READER, "A page of the transfers that match the query."
     )
-    open_holds = Scan(OfHolds, Page[TransferRecord], Role.READER, "A page of the open holds, as a lookup shows them.")
-    list_accounts = Scan(OfAccounts, Page[AccountRecord], Role.READER, "A page of the accounts, in order of creation.")
+    open_holds = Scan(
+        HoldsRequest, Page[TransferRecord], Role.READER, "A page of the open holds, as a lookup shows them."
+    )
+    list_accounts = Scan(
+        AccountsRequest, Page[AccountRecord], Role.READER, "A page of the accounts, in order of creation."
+    )
     changes = Query(
-        ChangesAfter,
+        ChangesRequest,
         ChangePage,
         Role.READER,
         "The events after a cursor, `start`, `end` or `@NANOSECONDS`. Waits up to 10 s.",
     )
-    packed_changes = Query(PackedAfter, PackedPage, Role.READER, "The same with transfers as columns, which is faster.")
-    trial_balance = Query(
-        Question, TrialBalance, Role.READER, "The totals over all accounts by currency. Amounts are decimal text."
+    packed_changes = Query(
+        PackedChangesRequest, PackedPage, Role.READER, "The same with transfers as columns, which is faster."
     )
-    balances = Scan(OfBalances, SumPart, Role.READER, "One part of the sums by prefix. Amounts are decimal text.")
-    value_transfers = Scan(OfValueDates, Page[TransferRecord], Role.READER, "A page of a statement by value date.")
-    related_transfers = Scan(OfPayment, list[TransferRecord], Role.READER, "A payment from its hold to its refunds.")
-    clock = Query(Question, LedgerClock, Role.READER, "The ledger's present time, and where days end.")
-    period = Query(Question, PeriodLock, Role.READER, "The last closed day, and where days end.")
-    close_period = Write(PeriodEnd, Outcome, Role.CONTROLLER, "Closes all days up to one, for good.", look_at=None)
-    set_day_offset = Write(DayOffset, Outcome, Role.CONTROLLER, "Sets where days end.", look_at="`raftpay period show`")
+    trial_balance = Query(
+        ReadRequest, TrialBalance, Role.READER, "The totals over all accounts by currency. Amounts are decimal text."
+    )
+    balances = Scan(BalancesRequest, SumPart, Role.READER, "One part of the sums by prefix. Amounts are decimal text.")
+    value_transfers = Scan(ValueDatesRequest, Page[TransferRecord], Role.READER, "A page of a statement by value date.")
+    related_transfers = Scan(
+        RelatedRequest, list[TransferRecord], Role.READER, "A payment from its hold to its refunds."
+    )
+    clock = Query(ReadRequest, LedgerClock, Role.READER, "The ledger's present time, and where days end.")
+    period = Query(ReadRequest, PeriodLock, Role.READER, "The last closed day, and where days end.")
+    close_period = Write(
+        ClosePeriodRequest, WriteReply, Role.CONTROLLER, "Closes all days up to one, for good.", look_at=None
+    )
+    set_day_offset = Write(
+        DayOffsetRequest, WriteReply, Role.CONTROLLER, "Sets where days end.", look_at="`raftpay period show`"
+    )
     state_digest = Query(
         DigestAt, StateDigest, Role.MONITOR, "A digest of the ledger for comparing nodes, once `index` is applied."
     )
@@ -463,19 +497,23 @@ class Operations:
     indicators = Query(SamplesAfter, Samples, Role.MONITOR, "The node's indicators: each second of 15 minutes.")
     members = Query(Request, MemberList, Role.MONITOR, "Who belongs to the cluster, as the node sees it.")
     found = Write(
-        Founders, Founded, Role.ADMIN, "Bootstraps the cluster with a new, empty ledger. Safe to repeat.", look_at=None
+        BootstrapRequest,
+        Founded,
+        Role.ADMIN,
+        "Bootstraps the cluster with a new, empty ledger. Safe to repeat.",
+        look_at=None,
     )
     opening = Query(Request, Opening, Role.ADMIN, "What opening a restored ledger will do.")
     open_books = Write(
-        OpenBooks,
-        Outcome,
+        OpenLedgerRequest,
+        WriteReply,
         Role.ADMIN,
         "Opens a restored ledger for writes. Safe to repeat. Replies with the time and 0.",
         look_at=None,
     )
     take_over = Write(
         TakeOver,
-        Outcome,
+        WriteReply,
         Role.ADMIN,
         "Lets a standby replace the cluster that it follows, whose ledger becomes read-only for good. `unknown` "
         "while that is under way: send it again. Replies with the time and 0.",
@@ -486,11 +524,15 @@ class Operations:
         Rejoin, RejoinState | None, Role.ADMIN, "This node's step of `standby rejoin`. Nil: ask again.", look_at=None
     )
     replay = Write(
-        LostEvents, tuple[int, bytes], Role.ADMIN, "Brings back lost events. Needs all other roles too.", look_at=None
+        ReplayRequest,
+        tuple[int, bytes],
+        Role.ADMIN,
+        "Brings back lost events. Needs all other roles too.",
+        look_at=None,
     )
-    admit_writes = Write(Request, Outcome, Role.ADMIN, "Lets gateways write again after a loss.", look_at=None)
+    admit_writes = Write(Request, WriteReply, Role.ADMIN, "Lets gateways write again after a loss.", look_at=None)
     pause_automation = Write(
-        Pause, Outcome, Role.ADMIN, "Holds back automatic steps for a time, for maintenance.", look_at="the status"
+        Pause, WriteReply, Role.ADMIN, "Holds back automatic steps for a time, for maintenance.", look_at="the status"
     )
     add_member = Write(
         PlacedMember,
@@ -500,10 +542,10 @@ class Operations:
         look_at="the members",
     )
     remove_member = Write(
-        OldMember, MembersChanged, Role.ADMIN, "Removes a node, alive or dead.", look_at="the members"
+        MemberName, MembersChanged, Role.ADMIN, "Removes a node, alive or dead.", look_at="the members"
     )
     hand_over = Write(
-        OldMember, int, Role.ADMIN, "Makes a voter the leader. Replies with its term.", look_at="the status"
+        MemberName, int, Role.ADMIN, "Makes a voter the leader. Replies with its term.", look_at="the status"
     )
     finish_upgrade = Write(Request, int, Role.ADMIN, "Ends a hold. Replies with the command version.", look_at=None)
     log_in = Query(
@@ -520,19 +562,23 @@ class Operations:
         "Sends the lineage that the client knows, and returns that of this ledger. If they differ, writes on this "
         "connection are refused (`restored`).",
     )
-    report_relay = Write(OfRelay, RelayReply, Role.READER, "Stores a relay's position, with that right.", look_at=None)
-    steer_relay = Write(RelayAct, str, Role.ADMIN, "Steers a relay's endpoint.", look_at="`raftpay relay status`")
-    list_access = Query(Question, list[AccessInfo], Role.ADMIN, "The access list.")
+    report_relay = Write(
+        RelayRequest, RelayReply, Role.READER, "Stores a relay's position, with that right.", look_at=None
+    )
+    steer_relay = Write(
+        SteerRelayRequest, str, Role.ADMIN, "Steers a relay's endpoint.", look_at="`raftpay relay status`"
+    )
+    list_access = Query(ReadRequest, list[AccessInfo], Role.ADMIN, "The access list.")
     add_access = Write(
         NarrowAccess,
-        Outcome,
+        WriteReply,
         Role.ADMIN,
         "Grants a role to a new name. Replies with the time and a result number.",
         look_at=None,
     )
     remove_access = Write(
-        OldAccess,
-        Outcome,
+        AccessName,
+        WriteReply,
         Role.ADMIN,
         "Revokes a name, for tokens and certificates, for ever. Replies as `add_access`.",
         look_at=None,

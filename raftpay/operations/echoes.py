@@ -7,8 +7,8 @@ from typing import Final, Generic, TypeVar
 
 from msgspec import Struct
 
-SUFFIX: Final = "+echo"
-ECHOED: Final = (
+RECORDS_SUFFIX: Final = "+echo"
+RECORD_RETURNING_METHODS: Final = (
     "create_accounts",
     "create_transfers",
     "create_transactions",
@@ -20,7 +20,7 @@ ECHOED: Final = (
 Record = TypeVar("Record")
 
 
-class Echo(Struct, Generic[Record], array_like=True, frozen=True, gc=False):
+class ReturnedRecords(Struct, Generic[Record], array_like=True, frozen=True, gc=False):
     """by: the caller's name in the rows. units: the recorded decimals of the items' currencies.
 
     items: for each event that is in effect, its record. For a new transfer or transaction without flags, only the

@@ -57,7 +57,7 @@ class EpochInfo(Struct, frozen=True):
 class Welcome(EpochInfo, frozen=True):
     """The reply to a greeting: the fields of EpochInfo, and what a client needs to find the live ledger.
 
-    standing, founding_id, members_index: as in NodeStatus. members: their client addresses.
+    standing, bootstrap_id, members_index: as in NodeStatus. members: their client addresses.
     roles: those whose operations the caller may call.
     ancestors: the bootstrap ids of the clusters that its ledger comes from. An older release sends none of these.
     """
@@ -71,7 +71,7 @@ class Welcome(EpochInfo, frozen=True):
 
 
 class Predecessor(Struct, frozen=True, kw_only=True):
-    """The cluster that opening a restored ledger closes for good. founding_id: its bootstrap id.
+    """The cluster that opening a restored ledger closes for good. bootstrap_id: its bootstrap id.
 
     nodes: their peer addresses by name, if its backup names them. time: of its last backup, 0 if there is none.
     is_fenced: whether it watches this backup target; if not, opening cannot stop it.
@@ -127,7 +127,7 @@ class FollowingInfo(Struct, frozen=True):
 
 
 class RejoinState(Struct, frozen=True, kw_only=True):
-    """A node in `raftpay standby rejoin`. founding_id, ready: the bootstrap ids of its data and of new data beside it.
+    """A node in `raftpay standby rejoin`. bootstrap_id, ready: the bootstrap ids of its data and of new data beside it.
 
     live, index: the bootstrap id of the live ledger, and its last entry in the backup at `source`.
     is_standby: its data was restored from that ledger. follows: it also knows the source. aside: its old data, or "".

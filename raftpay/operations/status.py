@@ -87,7 +87,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     clock_offset_s: how far its machine's clock is ahead of the cluster's time; None if unknown.
     ledger_ahead_s: how far ledger_time is ahead of the cluster's time; 0 if it is not, or that is unknown.
     clock_error_max_s: from the cluster file; a clock that is off by more than half of it is wrong.
-    scrub: the damage found on its disk. founding_id: the bootstrap id of its data, 0 for none.
+    scrub: the damage found on its disk. bootstrap_id: the bootstrap id of its data, 0 for none.
     standing: of its ledger: `live`, `unconfirmed` (the backup target may name a successor), `unopened`, `fenced` (its
         lease has ended), `leaderless`, `standby` or `closed`; "" from a node of an older release.
     waits_for: what keeps it from taking part and what to do, "" if nothing does.

@@ -7,12 +7,12 @@ from typing import Final
 
 from raftpay.archive.chain import FOLDER, Manifest, segments_in
 from raftpay.archive.columns import SegmentColumns
-from raftpay.archive.parquet.parquet import ColumnStore
-from raftpay.archive.shelf import Shelf
+from raftpay.archive.parquet.parquet import ParquetStore
+from raftpay.archive.shelf import ChainReader
 from raftpay.archive.sql.sql import DAMAGE_ADVICE
 from raftpay.errors import ConfigError, CorruptionError, DataDirectoryError
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.ops.members import ClusterView
+from raftpay.ops.members import ClusterSurvey
 from raftpay.replica.replay import last_entry, replay
 from raftpay.storage.directory import read_identity
 from raftpay.storage.disk import RealDisk
@@ -41,7 +41,7 @@ class KnownHistory:
         return sum(len(segment.transfers) for segment in self.recent)
 
 
-def data_directory(view: ClusterView, in_file: Mapping[str, Path], node: str | None) -> Path:
+def data_directory(view: ClusterSurvey, in_file: Mapping[str, Path], node: str | None) -> Path:
     """The directory on this machine to read: that of `node`, or else that of the member with the most history.
 
     That is the leader; if its directory is not here, the member whose journal reaches furthest. A removed node is read
@@ -53,7 +53,7 @@ def data_directory(view: ClusterView, in_file: Mapping[str, Path], node: str | N
         raise ConfigError(f"there is no node {node!r} in the cluster; there are {', '.join(known)}")
     wanted = known if node is None else {node: known[node]}
     # All nodes may use the same path, each on its own machine.
-    here = {name: path for name, path in wanted.items() if is_of(path, name)}
+    here = {name: path for name, path in wanted.items() if is_directory_of(path, name)}
     if not here:
         raise ConfigError(
             f"no member's data directory is on this machine: {', '.join(map(str, wanted.values()))}. "
@@ -64,7 +64,7 @@ def data_directory(view: ClusterView, in_file: Mapping[str, Path], node: str | N
     return max(here.values(), key=lambda path: last_entry(path, read_identity(path)[0]))
 
 
-def is_of(path: Path, name: str) -> bool:
+def is_directory_of(path: Path, name: str) -> bool:
     try:
         return read_identity(path)[1] == name
     except DataDirectoryError:
@@ -80,7 +80,7 @@ def sealed_manifests(path: Path) -> list[Manifest]:
     disk = RealDisk(path)
     # List them first: a running node may seal more meanwhile, and some files of its newest segment may exist already.
     newest = max(segments_in(f"{FOLDER}/{name}" for name in disk.list(FOLDER)), default=0)
-    manifests = Shelf(disk, ColumnStore()).manifests(cluster_id)
+    manifests = ChainReader(disk, ParquetStore()).manifests(cluster_id)
     if newest > len(manifests):
         raise CorruptionError(
             f"{path / FOLDER}: segment {len(manifests)} is incomplete, or not the one that the next segment continues, "
@@ -103,7 +103,7 @@ def known_history(path: Path, committed_index: int | None, sizes: WindowSizes = 
     """
     cluster_id, _ = read_identity(path)
     for _ in range(_TRIES_MAX):
-        made = replay(path, cluster_id, ColumnStore(), sizes, last_index=committed_index)
+        made = replay(path, cluster_id, ParquetStore(), sizes, last_index=committed_index)
         if not made.problems:
             break
     if made.ledger is None:

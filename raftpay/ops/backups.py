@@ -6,18 +6,18 @@ from pathlib import Path
 
 from raftpay.errors import ConfigError, NotCommitted, Rejected
 from raftpay.operations import DigestAt, NodeStatus, Operations
-from raftpay.ops.archives import is_of
+from raftpay.ops.archives import is_directory_of
 from raftpay.ops.check import ANSWER_TIMEOUT_S
-from raftpay.ops.members import ClusterView, SeenNode
-from raftpay.ops.probe import ask, doubt_of, probe, wait_for
-from raftpay.recovery.backups import Backups, SavedState
-from raftpay.recovery.taking import AppliedBooks, take
+from raftpay.ops.members import ClusterSurvey, SurveyedNode
+from raftpay.ops.probe import ask, catch_up_problem, probe, wait_for
+from raftpay.recovery.backups import BackupRepository, SavedState
+from raftpay.recovery.taking import AppliedState, take_backup
 
 
 def back_up(
-    view: ClusterView,
+    view: ClusterSurvey,
     in_file: Mapping[str, Path],
-    open_target: Callable[[], Backups],
+    open_target: Callable[[], BackupRepository],
     *,
     node: str | None,
     deadline_s: float,
@@ -31,15 +31,15 @@ def back_up(
     """
     seen, path = _source(view, in_file, node)
 
-    def applied() -> AppliedBooks:
+    def applied() -> AppliedState:
         return _applied(seen, peers, deadline_s, certificate)
 
     peers = {member.name: member.peer for member in (view.members.members if view.members else ())}
-    if problem := wait_for(doubt_of, seen.address, deadline_s=deadline_s, certificate=certificate):
+    if problem := wait_for(catch_up_problem, seen.address, deadline_s=deadline_s, certificate=certificate):
         raise NotCommitted(f"{seen.name} ({seen.address}): {problem}. No backup was made")
     if (status := probe(seen.address, certificate=certificate)) is not None:
         _check_is_no_copy(status)
-    return take(path, open_target(), applied)
+    return take_backup(path, open_target(), applied)
 
 
 def _check_is_no_copy(status: NodeStatus) -> None:
@@ -47,13 +47,13 @@ def _check_is_no_copy(status: NodeStatus) -> None:
         raise Rejected("this is a test copy, and its backup could be mistaken for the real one. Nothing was written")
 
 
-def _source(view: ClusterView, in_file: Mapping[str, Path], wanted: str | None) -> tuple[SeenNode, Path]:
+def _source(view: ClusterSurvey, in_file: Mapping[str, Path], wanted: str | None) -> tuple[SurveyedNode, Path]:
     """The follower that has applied most, or else the leader: a backup reads much, and the leader has most to do."""
     paths = view.data_directories(in_file)
     here = [
         (node.status.role != "leader", node.status.applied_index, node.name, node)
         for node in view.nodes
-        if node.status is not None and node.name in paths and is_of(paths[node.name], node.name)
+        if node.status is not None and node.name in paths and is_directory_of(paths[node.name], node.name)
         if wanted in (None, node.name)
     ]
     if not here:
@@ -65,10 +65,10 @@ def _source(view: ClusterView, in_file: Mapping[str, Path], wanted: str | None) 
     return node, paths[name]
 
 
-def _applied(node: SeenNode, peers: Mapping[str, str], deadline_s: float, certificate: Path | None) -> AppliedBooks:
+def _applied(node: SurveyedNode, peers: Mapping[str, str], deadline_s: float, certificate: Path | None) -> AppliedState:
     started_s = time.monotonic()
     # Without doubt the node has applied everything that was acknowledged before the question.
-    problem = wait_for(doubt_of, node.address, deadline_s=deadline_s, certificate=certificate)
+    problem = wait_for(catch_up_problem, node.address, deadline_s=deadline_s, certificate=certificate)
     if not problem:
         left_s = max(ANSWER_TIMEOUT_S, deadline_s - (time.monotonic() - started_s))
         digest = ask(node.address, Operations.state_digest, DigestAt(), timeout_s=left_s, certificate=certificate)
@@ -76,6 +76,6 @@ def _applied(node: SeenNode, peers: Mapping[str, str], deadline_s: float, certif
         if digest is not None and status is not None:
             _check_is_no_copy(status)
             is_unopened = not status.epoch.is_open and not status.epoch.is_ended
-            return AppliedBooks(status.founding_id, digest.index, digest.digest, peers, is_unopened)
+            return AppliedState(status.founding_id, digest.index, digest.digest, peers, is_unopened)
         problem = "it stopped answering"
     raise NotCommitted(f"{node.name} ({node.address}): {problem}. No backup was made")

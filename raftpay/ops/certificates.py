@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from raftpay.drafts import replacing
+from raftpay.drafts import replace_atomically
 from raftpay.errors import ConfigError
 from raftpay.operations import Role
 from raftpay.storage.owners import inherit_owner, make_folders
@@ -283,7 +283,7 @@ def _replace(path: Path, data: bytes, *, mode: int) -> None:
     """Write to a temporary file and rename it: nobody reads half a file, and nobody else reads a key."""
     try:
         make_folders(path.parent)
-        with replacing(path, mode=mode) as file:
+        with replace_atomically(path, mode=mode) as file:
             inherit_owner(file.fileno(), path.parent)
             file.write(data)
     except OSError as error:

@@ -13,7 +13,7 @@ from typing import Final
 
 from raftpay.errors import NotCommitted, ProtocolError
 from raftpay.ledger.records import CurrencyTotals
-from raftpay.operations import DigestAt, Operations, Question, StateDigest, TrialBalance
+from raftpay.operations import DigestAt, Operations, ReadRequest, StateDigest, TrialBalance
 from raftpay.ops.probe import ask, ask_all
 
 # Summing the accounts of a large ledger takes a while.
@@ -23,7 +23,7 @@ _PAUSE_MAX_S: Final = 0.5
 
 
 @dataclass(slots=True)
-class NodeBooks:
+class NodeCheck:
     """What one node said. digests: by applied index, over all rounds. problem: why it could not be asked, or None."""
 
     name: str
@@ -40,10 +40,10 @@ class NodeBooks:
 
 
 @dataclass(frozen=True, slots=True)
-class Check:
+class ClusterCheck:
     """The outcome. index: the applied index at which the nodes in `digests` (by name) were compared."""
 
-    nodes: list[NodeBooks]
+    nodes: list[NodeCheck]
     index: int
     digests: dict[str, str]
 
@@ -64,7 +64,7 @@ class Check:
         return self.is_balanced and self.has_equal_digests
 
 
-def check_books(addresses: Mapping[str, str], *, deadline_s: float, certificate: Path | None = None) -> Check:
+def check_ledgers(addresses: Mapping[str, str], *, deadline_s: float, certificate: Path | None = None) -> ClusterCheck:
     """Compare the books of the nodes at these client addresses (by name).
 
     certificate: see probe.py. Nodes that do not answer are left out and reported. Raises NotCommitted if no node
@@ -72,7 +72,7 @@ def check_books(addresses: Mapping[str, str], *, deadline_s: float, certificate:
     """
     deadline = time.monotonic() + deadline_s
     pause_s = _PAUSE_MIN_S
-    nodes = {name: NodeBooks(name, address) for name, address in addresses.items()}
+    nodes = {name: NodeCheck(name, address) for name, address in addresses.items()}
     while True:
         _look(nodes, min(ANSWER_TIMEOUT_S, deadline_s), certificate)
         reached = [node for node in nodes.values() if node.problem is None]
@@ -81,7 +81,7 @@ def check_books(addresses: Mapping[str, str], *, deadline_s: float, certificate:
             raise NotCommitted(f"no node can be checked: {problems}")
         if common := set.intersection(*(set(node.digests) for node in reached)):
             index = max(common)
-            return Check(list(nodes.values()), index, {node.name: node.digests[index] for node in reached})
+            return ClusterCheck(list(nodes.values()), index, {node.name: node.digests[index] for node in reached})
         if time.monotonic() >= deadline:
             seen = ", ".join(f"{node.name} {max(node.digests)}" for node in reached)
             raise NotCommitted(
@@ -92,14 +92,14 @@ def check_books(addresses: Mapping[str, str], *, deadline_s: float, certificate:
         pause_s = min(_PAUSE_MAX_S, pause_s * 2)
 
 
-def _look(nodes: Mapping[str, NodeBooks], timeout_s: float, certificate: Path | None) -> None:
+def _look(nodes: Mapping[str, NodeCheck], timeout_s: float, certificate: Path | None) -> None:
     """Ask all nodes once. A node that stops answering becomes unreachable."""
 
     def look(address: str) -> tuple[StateDigest, TrialBalance] | str:
         try:
             # The digests first: they are to be of about the same moment.
             digest = ask(address, Operations.state_digest, DigestAt(), timeout_s=timeout_s, certificate=certificate)
-            local = Question(read="local")
+            local = ReadRequest(read="local")
             totals = ask(address, Operations.trial_balance, local, timeout_s=timeout_s, certificate=certificate)
         except ProtocolError as error:
             return str(error)

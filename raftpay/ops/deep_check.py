@@ -12,12 +12,12 @@ from itertools import combinations
 from pathlib import Path
 from typing import Final
 
-from raftpay.archive.deep import Finding, check_archive, knows_nothing, no_rows
-from raftpay.archive.parquet.parquet import ColumnStore, Store
+from raftpay.archive.deep import SegmentFinding, check_archive, no_cross_check, no_rows
+from raftpay.archive.parquet.parquet import ParquetStore, TableStore
 from raftpay.errors import StorageError
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.replica.replay import Replay, last_entry, replay
-from raftpay.storage.directory import held_unused, read_identity
+from raftpay.replica.replay import ReplayResult, last_entry, replay
+from raftpay.storage.directory import lock_if_unused, read_identity
 from raftpay.storage.disk import RealDisk
 
 _SIZES: Final = WindowSizes()
@@ -38,9 +38,9 @@ class ArchiveCheck:
     node: str
     path: Path
     cluster_id: str = ""
-    findings: list[Finding] = field(default_factory=list)
-    unsealed: list[Finding] = field(default_factory=list)
-    replay: Replay | None = None
+    findings: list[SegmentFinding] = field(default_factory=list)
+    unsealed: list[SegmentFinding] = field(default_factory=list)
+    replay: ReplayResult | None = None
     problem: str | None = None
 
     @property
@@ -57,7 +57,7 @@ class ArchiveCheck:
 
 
 @dataclass(frozen=True, slots=True)
-class SeenBooks:
+class StateDigests:
     """The books that running nodes have in memory. digests: by node, of the state after the entry `index`."""
 
     index: int
@@ -72,7 +72,7 @@ class DeepCheck:
 
     archives: list[ArchiveCheck]
     elsewhere: list[str]
-    common: SeenBooks
+    common: StateDigests
 
     @property
     def differences(self) -> list[str]:
@@ -85,7 +85,7 @@ class DeepCheck:
             *self._in_memory(replays),
         ]
 
-    def _in_memory(self, replays: Mapping[str, Replay]) -> list[str]:
+    def _in_memory(self, replays: Mapping[str, ReplayResult]) -> list[str]:
         """Running nodes whose books differ from those on their disks."""
         return [
             (
@@ -118,20 +118,20 @@ def check_deeply(
     directories: Mapping[str, Path],
     *,
     told: Callable[[str], None],
-    running: SeenBooks | None = None,
+    running: StateDigests | None = None,
     sizes: WindowSizes = _SIZES,
 ) -> DeepCheck:
     """Check those of the data directories that are on this machine, by node.
 
     told: receives progress messages. running: what the nodes have just answered. sizes: those of the cluster.
     """
-    store = ColumnStore()
+    store = ParquetStore()
     archives = [_opened(node, path) for node, path in directories.items() if path.is_dir()]
     known = [archive for archive in archives if archive.cluster_id]
     with ExitStack() as held:
-        in_use = [archive.node for archive in known if not held.enter_context(held_unused(archive.path))]
+        in_use = [archive.node for archive in known if not held.enter_context(lock_if_unused(archive.path))]
         ends = (last_entry(archive.path, archive.cluster_id)[1] for archive in known)
-        common = SeenBooks(min(ends, default=0)) if running is None else running
+        common = StateDigests(min(ends, default=0)) if running is None else running
         for archive in known:
             told(f"{archive.node}: replaying snapshot and journal")
             for _ in range(_TRIES_MAX if archive.node in in_use else 1):
@@ -149,10 +149,10 @@ def _opened(node: str, path: Path) -> ArchiveCheck:
         return ArchiveCheck(node, path, problem=str(error))
 
 
-def _check_sealed(archive: ArchiveCheck, store: Store, told: Callable[[str], None]) -> None:
+def _check_sealed(archive: ArchiveCheck, store: TableStore, told: Callable[[str], None]) -> None:
     disk, made = RealDisk(archive.path), archive.replay
     told(f"{archive.node}: reading sealed history")
-    witness, unsealed = (knows_nothing, no_rows) if made is None else (made.beside, made.unsealed)
+    witness, unsealed = (no_cross_check, no_rows) if made is None else (made.beside, made.unsealed)
     try:
         for finding in check_archive(disk, archive.cluster_id, store, witness, unsealed):
             (archive.findings if finding.is_sealed else archive.unsealed).append(finding)
@@ -164,7 +164,7 @@ def _check_sealed(archive: ArchiveCheck, store: Store, told: Callable[[str], Non
         made.ledger = None  # Free it before the next replay.
 
 
-def _different_entries(replays: dict[str, Replay]) -> Iterator[str]:
+def _different_entries(replays: dict[str, ReplayResult]) -> Iterator[str]:
     """If two logs have an entry with the same index and term, it is the same (log matching, Raft paper 5.3)."""
     for (name, one), (other_name, other) in combinations(replays.items(), 2):
         first = max(one.first_index, other.first_index)
@@ -180,13 +180,13 @@ def _different_entries(replays: dict[str, Replay]) -> Iterator[str]:
             )
 
 
-def _entries(made: Replay, first: int, count: int) -> Iterator[tuple[int, int]]:
+def _entries(made: ReplayResult, first: int, count: int) -> Iterator[tuple[int, int]]:
     """Term and hash of each entry."""
     place = first - made.first_index
     return zip(made.terms[place : place + count], made.prints[place : place + count], strict=True)
 
 
-def _different_states(replays: dict[str, Replay], common_index: int) -> Iterator[str]:
+def _different_states(replays: dict[str, ReplayResult], common_index: int) -> Iterator[str]:
     """Up to an entry with the same index and term the logs are equal, and so must be the books (Raft paper 5.3)."""
     digests: dict[int, dict[str, list[str]]] = {}
     for name, each in replays.items():

@@ -13,25 +13,25 @@ import msgspec
 import raftpay
 from raftpay.errors import ProtocolError
 from raftpay.health.findings import Diagnosis
-from raftpay.health.judge import episodes, judge
-from raftpay.health.observed import Observed
+from raftpay.health.judge import diagnose_cluster, past_findings
+from raftpay.health.observed import ObservedNode
 from raftpay.indicators import INDICATORS, PEER_INDICATORS, Sample
 from raftpay.operations import Operations, SamplesAfter
 from raftpay.operations.status import AutomaticStep
-from raftpay.ops.members import ClusterView, SeenNode, view_cluster
+from raftpay.ops.members import ClusterSurvey, SurveyedNode, survey_cluster
 from raftpay.ops.probe import ask, ask_all
 
 ANSWER_TIMEOUT_S: Final = 1.5
 
 
-def observe(view: ClusterView, certificate: Path | None, known: Sequence[Observed] = ()) -> list[Observed]:
+def observe(view: ClusterSurvey, certificate: Path | None, known: Sequence[ObservedNode] = ()) -> list[ObservedNode]:
     """The members of this view with their samples. known: an earlier result, to fetch only what is new."""
     before = {node.name: node for node in known}
     members = {member.name: member for member in view.members.members} if view.members is not None else {}
     seen = {node.name: node for node in view.nodes if node.is_member}
 
-    def observe_one(name: str) -> Observed:
-        node = before.get(name) or Observed(name=name)
+    def observe_one(name: str) -> ObservedNode:
+        node = before.get(name) or ObservedNode(name=name)
         if (member := members.get(name)) is not None:
             node = replace(node, zone=member.zone, is_voter=member.is_voter, is_spare=member.is_spare)
         return _with_samples(node, seen[name], certificate)
@@ -39,7 +39,7 @@ def observe(view: ClusterView, certificate: Path | None, known: Sequence[Observe
     return list(ask_all({name: name for name in seen}, observe_one).values())
 
 
-def _with_samples(known: Observed, seen: SeenNode, certificate: Path | None) -> Observed:
+def _with_samples(known: ObservedNode, seen: SurveyedNode, certificate: Path | None) -> ObservedNode:
     node = replace(known, address=seen.address).with_status(
         seen.status, "" if seen.is_down else seen.problem, time.time()
     )
@@ -53,7 +53,7 @@ def _with_samples(known: Observed, seen: SeenNode, certificate: Path | None) -> 
     return node
 
 
-def automatic_steps(nodes: Sequence[Observed]) -> list[AutomaticStep]:
+def automatic_steps(nodes: Sequence[ObservedNode]) -> list[AutomaticStep]:
     """The latest that any of them knows of, the oldest first."""
     return sorted({step for node in nodes if node.status is not None for step in node.status.automatic})
 
@@ -61,17 +61,17 @@ def automatic_steps(nodes: Sequence[Observed]) -> list[AutomaticStep]:
 def diagnose(
     addresses: Mapping[str, str], *, cluster_id: str | None = None, certificate: Path | None = None
 ) -> Diagnosis:
-    """Ask the nodes once, and judge. The arguments are those of `view_cluster`."""
-    view = view_cluster(addresses, cluster_id=cluster_id, timeout_s=ANSWER_TIMEOUT_S, certificate=certificate)
-    return judge(observe(view, certificate), time.time())
+    """Ask the nodes once, and judge. The arguments are those of `survey_cluster`."""
+    view = survey_cluster(addresses, cluster_id=cluster_id, timeout_s=ANSWER_TIMEOUT_S, certificate=certificate)
+    return diagnose_cluster(observe(view, certificate), time.time())
 
 
-def bundle(nodes: Sequence[Observed], diagnosis: Diagnosis) -> dict[str, Any]:  # Any: what JSON carries
+def bundle(nodes: Sequence[ObservedNode], diagnosis: Diagnosis) -> dict[str, Any]:  # Any: what JSON carries
     """All that the doctor knows, for a bug report.
 
     Only what a `monitor` may see, and of that no free text, which can name an id, a path or a backup's URL.
     """
-    findings = episodes(nodes, diagnosis.time_s)
+    findings = past_findings(nodes, diagnosis.time_s)
     return {
         "raftpay": raftpay.__version__,
         "python": platform.python_version(),
@@ -111,6 +111,6 @@ def _without_text(value: object, key: str = "") -> object:
     return value
 
 
-def _named(sample: Sample, node: Observed) -> dict[str, object]:
+def _named(sample: Sample, node: ObservedNode) -> dict[str, object]:
     peers = {name: msgspec.structs.asdict(peer) for name, peer in sample.peers.items()}
     return msgspec.structs.asdict(sample) | {"time_s": node.time_of(sample), "peers": peers}

@@ -24,7 +24,7 @@ from msgspec import Struct
 from raftpay.archive.columns import ACCOUNTS, SegmentColumns
 from raftpay.archive.sql.export_tables import (
     EXPORTED_TABLES,
-    Layout,
+    ExportLayout,
     day_files,
     day_of,
     empty_files,
@@ -33,9 +33,9 @@ from raftpay.archive.sql.export_tables import (
 )
 from raftpay.errors import ConfigError, CorruptionError, FormatVersionError, Rejected
 from raftpay.ledger.types import TIME_MAX
-from raftpay.ops.export_sources import Source
-from raftpay.recovery.blocks import listed
-from raftpay.recovery.stores.store import FolderStore, Store, check_put_new, left_over, open_store
+from raftpay.ops.export_sources import ExportSource
+from raftpay.recovery.blocks import list_paged
+from raftpay.recovery.stores.store import FolderStore, ObjectStore, abandoned_parts, check_put_new, open_store
 from raftpay.times import utc_text
 
 FORMAT_VERSION: Final = 2
@@ -50,12 +50,12 @@ _EMPTY: Final = "000000000000-empty.parquet"
 _ELSEWHERE: Final = "Export to a new folder or prefix"
 
 
-class Step(Struct, frozen=True, kw_only=True):
-    """cluster_id, first_founding, lineage: as in `Source`. rows, accounts: the first number, and that after the last.
+class ExportStep(Struct, frozen=True, kw_only=True):
+    """cluster_id, first_bootstrap_id, lineage: as in `ExportSource`. rows, accounts: the first number, and that after the last.
 
     fingerprint: of the segment up to there. until_ns: once the step is done, the export has everything that was entered
     before this time. until: the same for people, rounded down to microseconds. source_ns: how far its source reached.
-    version, internal: as in `Layout`.
+    version, internal: as in `ExportLayout`.
     """
 
     version: int = FORMAT_VERSION
@@ -74,15 +74,15 @@ class Step(Struct, frozen=True, kw_only=True):
 
 
 @dataclass(slots=True)
-class Exported:
-    """until_ns: as in `Step`; 0 if nothing is exported. files, rows: what this run has added; the rows by table."""
+class ExportResult:
+    """until_ns: as in `ExportStep`; 0 if nothing is exported. files, rows: what this run has added; the rows by table."""
 
     until_ns: int = 0
     files: int = 0
     rows: dict[str, int] = field(default_factory=lambda: dict.fromkeys(EXPORTED_TABLES, 0))
 
 
-def open_target(target: str) -> Store:
+def open_target(target: str) -> ObjectStore:
     """target: a folder, which is created if its parent exists, or a URL. Raises ConfigError."""
     if re.match("s3://[^/]|file:///", target):
         return open_store(target)
@@ -99,23 +99,23 @@ def open_target(target: str) -> Store:
 
 
 def export(
-    source: Source,
-    store: Store,
+    source: ExportSource,
+    store: ObjectStore,
     until_ns: int = TIME_MAX + 1,
-    on_step: Callable[[Exported], None] = lambda _: None,
+    on_step: Callable[[ExportResult], None] = lambda _: None,
     *,
     internal: bool = True,
-) -> Exported:
+) -> ExportResult:
     """Add what the store lacks of the history before that time. on_step: told the result so far.
 
     internal: False leaves out raftpay's own rows. The first run decides that for all.
     Raises Rejected if the store has anything but this ledger's export; ConfigError, StorageError.
     """
-    run = _Run(source, store, Layout(FORMAT_VERSION, internal))
+    run = _Run(source, store, ExportLayout(FORMAT_VERSION, internal))
     step = _newest_step(store)
     if step is None or run.has_rows_of(step):
         check_put_new(store)
-        for name in left_over(store, time.time_ns()):
+        for name in abandoned_parts(store, time.time_ns()):
             store.remove(name)
         if step is not None:
             run.finish(step)
@@ -131,9 +131,9 @@ def export(
 class _Run:
     """Holds one segment at a time."""
 
-    def __init__(self, source: Source, store: Store, layout: Layout) -> None:
+    def __init__(self, source: ExportSource, store: ObjectStore, layout: ExportLayout) -> None:
         self._layout = layout
-        self._source, self._store, self.exported = source, store, Exported()
+        self._source, self._store, self.exported = source, store, ExportResult()
         self._held: SegmentColumns | None = None
 
     def _segment(self, number: int) -> SegmentColumns:
@@ -142,19 +142,19 @@ class _Run:
             self._held = self._source.segment(number)
         return self._held
 
-    def has_rows_of(self, step: Step) -> bool:
+    def has_rows_of(self, step: ExportStep) -> bool:
         """False if the source is too old for the step. Raises Rejected if it has another history."""
         source = self._source
-        if step.cluster_id != source.cluster_id or len({step.first_founding, source.first_founding} - {0}) > 1:
+        if step.cluster_id != source.cluster_id or len({step.first_founding, source.first_bootstrap_id} - {0}) > 1:
             raise Rejected(
                 f"the target has the export of another ledger: {step.cluster_id} with the bootstrap id "
-                f"{step.first_founding:x}, not {source.cluster_id} with {source.first_founding:x}. {_ELSEWHERE}"
+                f"{step.first_founding:x}, not {source.cluster_id} with {source.first_bootstrap_id:x}. {_ELSEWHERE}"
             )
         if step.lineage not in source.lineages:
             raise _lost()
         if step.internal and not self._layout.internal:
             raise Rejected(f"the export in the target has raftpay's own rows, and none is ever removed. {_ELSEWHERE}")
-        self._layout = Layout(step.version, step.internal)
+        self._layout = ExportLayout(step.version, step.internal)
         if step.segment <= source.last_segment:
             segment = self._segment(step.segment)
             rows_end, accounts_end = _ends(segment)
@@ -168,7 +168,7 @@ class _Run:
             raise _forked(step)
         return False
 
-    def try_begin(self, last: Step | None, until_ns: int) -> Step | None:
+    def try_begin(self, last: ExportStep | None, until_ns: int) -> ExportStep | None:
         """Record the step after the last one, or find that of another run. None if this source has nothing to add."""
         step = self._next(last, until_ns)
         if step is None or self._store.put_new(_name(_STEPS, step.number), msgspec.json.encode(step)):
@@ -176,7 +176,7 @@ class _Run:
         step = _read(self._store, _name(_STEPS, step.number))
         return step if self.has_rows_of(step) else None
 
-    def _next(self, last: Step | None, until_ns: int) -> Step | None:
+    def _next(self, last: ExportStep | None, until_ns: int) -> ExportStep | None:
         source, reached_ns = self._source, 0 if last is None else last.until_ns
         segment = self._segment(0 if last is None else last.segment)
         row, account = _firsts(segment) if last is None else (last.rows[1], last.accounts[1])
@@ -187,12 +187,12 @@ class _Run:
         until_ns = max(reached_ns, min(until_ns, segment.time + 1, source.until))
         if (rows_end, accounts_end, until_ns) == (row, account, reached_ns):
             return None
-        return Step(
+        return ExportStep(
             version=self._layout.version,
             internal=self._layout.internal,
             number=0 if last is None else last.number + 1,
             cluster_id=source.cluster_id,
-            first_founding=source.first_founding,
+            first_founding=source.first_bootstrap_id,
             lineage=source.lineage,
             segment=segment.number,
             rows=(row, rows_end),
@@ -203,7 +203,7 @@ class _Run:
             source_ns=source.until,
         )
 
-    def finish(self, step: Step) -> None:
+    def finish(self, step: ExportStep) -> None:
         """Write the files that the step lacks."""
         source, store, exported = self._source, self._store, self.exported
         if not store.has(_name(_DONE, step.number)):
@@ -239,7 +239,7 @@ def _lost() -> Rejected:
     )
 
 
-def _forked(step: Step) -> Rejected:
+def _forked(step: ExportStep) -> Rejected:
     return Rejected(
         f"the export in the target has other rows up to {step.until} than this ledger: one of them comes from older "
         f"copies or clones of the disks. Find out which has the real payments. {_ELSEWHERE}"
@@ -254,7 +254,7 @@ def _name(folder: str, number: int) -> str:
     return f"{folder}/{_NUMBER_MAX - number:012d}.json"
 
 
-def _newest_step(store: Store) -> Step | None:
+def _newest_step(store: ObjectStore) -> ExportStep | None:
     """Raises Rejected if there are tables without a record of their rows."""
     # Before the records, because another run may be beginning.
     found = [f"{table}/{name}" for table in EXPORTED_TABLES for name in store.list(table, limit=4)]
@@ -268,12 +268,12 @@ def _newest_step(store: Store) -> Step | None:
     return step
 
 
-def _newest(store: Store, folder: str) -> Step | None:
-    name = next((name for name, _ in listed(store, folder, page=8) if _RECORD.fullmatch(name)), None)
+def _newest(store: ObjectStore, folder: str) -> ExportStep | None:
+    name = next((name for name, _ in list_paged(store, folder, page=8) if _RECORD.fullmatch(name)), None)
     return None if name is None else _read(store, f"{folder}/{name}")
 
 
-def _read(store: Store, name: str) -> Step:
+def _read(store: ObjectStore, name: str) -> ExportStep:
     try:
         record = msgspec.json.decode(store.get(name) or b"", type=dict[str, object])
         if (version := record.get("version")) not in range(1, FORMAT_VERSION + 1):
@@ -281,6 +281,6 @@ def _read(store: Store, name: str) -> Step:
                 f"{name} in the target: format version {version} found, {FORMAT_VERSION} expected. Use the release "
                 "that wrote it, or a newer one"
             )
-        return msgspec.convert(record, Step)
+        return msgspec.convert(record, ExportStep)
     except msgspec.DecodeError as error:
         raise CorruptionError(f"{name} in the target is damaged: {error}. {_ELSEWHERE}") from error

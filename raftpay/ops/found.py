@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from raftpay.config import ClusterConfig
 from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
-from raftpay.operations import Founded, Founders, Operations
+from raftpay.operations import BootstrapRequest, Founded, Operations
 from raftpay.ops.probe import ask_all, call, probe
 from raftpay.wire.rpc import decode_value
 
@@ -28,7 +28,7 @@ class Unanswered(Struct, frozen=True):
     """The request was sent but not answered: the cluster may have been founded."""
 
 
-def found(config: ClusterConfig, *, deadline_s: float, settled_s: float = SETTLED_S) -> Founded:
+def bootstrap_cluster(config: ClusterConfig, *, deadline_s: float, settled_s: float = SETTLED_S) -> Founded:
     """Found the cluster of this file once all its founders are up. Asks again after a lost answer.
 
     settled_s: how long every founder must have run; 0 only for a cluster whose directories were created just now.
@@ -36,7 +36,7 @@ def found(config: ClusterConfig, *, deadline_s: float, settled_s: float = SETTLE
     """
     deadline, may_be_ours = time.monotonic() + deadline_s, False
     while True:
-        answer = try_found(config, settled_s=settled_s)
+        answer = try_bootstrap(config, settled_s=settled_s)
         if isinstance(answer, Founded):
             return Founded(is_new=answer.is_new or may_be_ours, members=answer.members)
         may_be_ours = may_be_ours or isinstance(answer, Unanswered)
@@ -49,7 +49,7 @@ def found(config: ClusterConfig, *, deadline_s: float, settled_s: float = SETTLE
         time.sleep(_PAUSE_S)
 
 
-def try_found(config: ClusterConfig, *, settled_s: float) -> Founded | Unanswered | str:
+def try_bootstrap(config: ClusterConfig, *, settled_s: float) -> Founded | Unanswered | str:
     """Ask once. Returns a string with the reason if the cluster cannot be founded yet.
 
     Raises Rejected if it must not be founded.
@@ -70,7 +70,7 @@ def try_found(config: ClusterConfig, *, settled_s: float) -> Founded | Unanswere
         return f"{', '.join(young)} started less than {settled_s:g} s ago, and may not have met other nodes yet"
     first = config.nodes[founders[0]].client
     answer = call(
-        first, Operations.found, Founders(founders), timeout_s=ANSWER_TIMEOUT_S, certificate=config.certificate
+        first, Operations.found, BootstrapRequest(founders), timeout_s=ANSWER_TIMEOUT_S, certificate=config.certificate
     )
     if answer is None:
         return Unanswered()

@@ -22,7 +22,7 @@ _NOBODY: Final = MemberList(0, None, [])
 
 
 @dataclass(frozen=True, slots=True)
-class SeenNode:
+class SurveyedNode:
     """A node, and what it said.
 
     address: of its client port. is_member: it belongs to the cluster, as far as anyone knows.
@@ -44,7 +44,7 @@ class SeenNode:
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterView:
+class ClusterSurvey:
     """All nodes at one moment.
 
     nodes: all members, then others that answered. leader: the status of the node that leads with a majority.
@@ -52,7 +52,7 @@ class ClusterView:
         None.
     """
 
-    nodes: Sequence[SeenNode]
+    nodes: Sequence[SurveyedNode]
     leader: NodeStatus | None
     members: MemberList | None
 
@@ -83,7 +83,7 @@ class ClusterView:
 
 @dataclass(frozen=True, slots=True)
 class _Answer:
-    """The answer from one address; for the fields see SeenNode."""
+    """The answer from one address; for the fields see SurveyedNode."""
 
     status: NodeStatus | None
     members: MemberList = _NOBODY
@@ -95,13 +95,13 @@ class _Answer:
         return 0 if self.status is None else self.status.term
 
 
-def view_cluster(
+def survey_cluster(
     addresses: Mapping[str, str],
     *,
     cluster_id: str | None = None,
     timeout_s: float = TIMEOUT_S,
     certificate: Path | None = None,
-) -> ClusterView:
+) -> ClusterSurvey:
     """Ask the nodes at these client addresses (by name), and all nodes that they name.
 
     cluster_id: from the cluster file; a node of another cluster counts as not answering.
@@ -118,7 +118,7 @@ def view_cluster(
     leading = [answer for answer in answers.values() if answer.status is not None and answer.status.leads]
     leader = max(leading, key=lambda answer: answer.term, default=None)
     members = leader or max(answers.values(), key=lambda answer: answer.members.index)
-    return ClusterView(
+    return ClusterSurvey(
         _nodes(names, answers, members.members),
         None if leader is None else leader.status,
         members.members if members.members.members else None,
@@ -133,7 +133,7 @@ def reachable_addresses(
     The node with the newest books comes first, and those that do not answer last.
     Raises ConfigError if only nodes of other clusters answer, or if there are two ledgers under one name.
     """
-    view = view_cluster(addresses, cluster_id=cluster_id, timeout_s=_QUICK_TIMEOUT_S, certificate=certificate)
+    view = survey_cluster(addresses, cluster_id=cluster_id, timeout_s=_QUICK_TIMEOUT_S, certificate=certificate)
     foreign = [node for node in view.nodes if node.is_foreign]
     if foreign and all(node.status is None for node in view.nodes):
         raise ConfigError(
@@ -171,13 +171,13 @@ def _ask(address: str, cluster_id: str | None, timeout_s: float, certificate: Pa
         return _Answer(None, problem=str(error))
 
 
-def _progress(node: SeenNode) -> int:
+def _progress(node: SurveyedNode) -> int:
     return -1 if node.status is None else node.status.applied_index
 
 
-def _nodes(names: Mapping[str, str], answers: Mapping[str, _Answer], members: MemberList) -> list[SeenNode]:
+def _nodes(names: Mapping[str, str], answers: Mapping[str, _Answer], members: MemberList) -> list[SurveyedNode]:
     """The members, then other nodes that answered. If nobody knows any members yet, all nodes count as members."""
-    found: dict[str, SeenNode] = {}
+    found: dict[str, SurveyedNode] = {}
     in_force = {member.name: member.client for member in members.members}
     for address, answer in answers.items():
         name = names[address] if answer.status is None else answer.status.name
@@ -185,8 +185,8 @@ def _nodes(names: Mapping[str, str], answers: Mapping[str, _Answer], members: Me
         # A member's address may have changed since the file or the log entry was written; the one that answers is
         # right.
         if name not in found or found[name].status is None:
-            found[name] = SeenNode(name, address, is_member, answer.status, answer.problem, answer.is_foreign)
+            found[name] = SurveyedNode(name, address, is_member, answer.status, answer.problem, answer.is_foreign)
     for name, address in in_force.items():
-        found.setdefault(name, SeenNode(name, address, True, None, "its client address is not known"))
+        found.setdefault(name, SurveyedNode(name, address, True, None, "its client address is not known"))
     shown = [node for node in found.values() if node.is_member or node.status is not None]
     return sorted(shown, key=lambda node: not node.is_member)

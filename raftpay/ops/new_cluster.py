@@ -16,7 +16,7 @@ from raftpay.addresses import is_loopback
 from raftpay.config import ClusterConfig, parse
 from raftpay.errors import ConfigError
 from raftpay.ops.certificates import make_authorities, make_client_certificate, make_node_certificate
-from raftpay.recovery.keys import Keys
+from raftpay.recovery.keys import BackupKeys
 from raftpay.wire.tls import CLIENTS_CA, NODES_CA
 
 PEER_PORT: Final = 7101
@@ -27,7 +27,7 @@ IDENTITY_NAME: Final = "backup.identity"
 
 
 @dataclass(frozen=True, slots=True)
-class Inherited:
+class PrimarySettings:
     """What a standby takes from the cluster that it follows.
 
     head: the lines of its file between the id and the nodes. sections: what follows these. addresses: those in use.
@@ -41,7 +41,7 @@ class Inherited:
     certificates: dict[str, Path]
 
 
-def inherit(first: ClusterConfig, identity: Path | None) -> Inherited:
+def read_primary_settings(first: ClusterConfig, identity: Path | None) -> PrimarySettings:
     """identity: the key file that reads its backup. Raises ConfigError if no standby could follow it with these."""
     if first.backup is None:
         raise ConfigError(
@@ -59,7 +59,7 @@ def inherit(first: ClusterConfig, identity: Path | None) -> Inherited:
     if "replace_after_s" in document["cluster"]:
         head = [f"replace_after_s = {first.replace_after_s}", *head]
     addresses = {address for node in first.nodes.values() for address in (node.peer, node.client)}
-    return Inherited(head, sections, addresses, keys, _certificates(first))
+    return PrimarySettings(head, sections, addresses, keys, _certificates(first))
 
 
 def _backup_keys(first: ClusterConfig, identity: Path | None) -> dict[str, Path]:
@@ -73,8 +73,8 @@ def _backup_keys(first: ClusterConfig, identity: Path | None) -> dict[str, Path]
             f"the backup of {first.cluster_id} is encrypted, and a standby's nodes must read it. Add --identity "
             f"{IDENTITY_NAME}: each of their folders gets a copy"
         )
-    reads = Keys.load(identity)
-    if reads.identity is None or reads.signed_by != Keys.load(first.backup.key).signed_by:
+    reads = BackupKeys.load(identity)
+    if reads.identity is None or reads.signed_by != BackupKeys.load(first.backup.key).signed_by:
         raise ConfigError(
             f"{identity} does not read what {first.backup.key} writes: expected the {IDENTITY_NAME} made with that key"
         )
@@ -104,7 +104,7 @@ def make_cluster(
     peer_port: int = PEER_PORT,
     client_port: int = CLIENT_PORT,
     metrics_port: int = 0,
-    standby_of: Inherited | None = None,
+    standby_of: PrimarySettings | None = None,
     spares: Container[str] = (),
 ) -> dict[str, Path]:
     """Make a new cluster's files in a new folder; returns what is to be copied to the host of each node.
@@ -112,7 +112,7 @@ def make_cluster(
     hosts: by node, the name or address under which clients and the other nodes reach it. Several nodes on one host get
     the next ports. metrics_port: 0 for none. Raises ConfigError where they make no cluster, or the folder exists.
     """
-    inherited = standby_of or Inherited(["", "[tls]"], "", set(), {}, {})
+    inherited = standby_of or PrimarySettings(["", "[tls]"], "", set(), {}, {})
     text = _render(cluster_id, hosts, (peer_port, client_port, metrics_port), inherited.head, spares)
     text += inherited.sections
     config = parse(text, folder / "cluster.toml")
@@ -135,7 +135,7 @@ def make_cluster(
         raise
 
 
-def _fill(config: ClusterConfig, text: str, inherited: Inherited) -> dict[str, Path]:
+def _fill(config: ClusterConfig, text: str, inherited: PrimarySettings) -> dict[str, Path]:
     config.path.write_text(text, encoding="utf-8")
     _copy(inherited.keys, config.path.parent)
     _copy(inherited.certificates, config.path.parent / "tls")

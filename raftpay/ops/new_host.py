@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from raftpay.addresses import split_address
 from raftpay.config import ClusterConfig, NodeConfig, name_complaint, parse
-from raftpay.drafts import replacing
+from raftpay.drafts import replace_atomically
 from raftpay.errors import ConfigError
 from raftpay.operations import MemberInfo
 from raftpay.ops.new_cluster import IDENTITY_NAME, KEY_NAME, make_host, node_table, section
@@ -23,7 +23,7 @@ from raftpay.wire.tls import NODES_CA
 Table = dict[str, Any]  # Any: what TOML carries
 
 
-class Successor(NamedTuple):
+class ReplacementNode(NamedTuple):
     """A node with a new name. Where its zone or a port is None, it has that of the node that it replaces."""
 
     name: str
@@ -39,7 +39,9 @@ class NewHost:
     node: the new one. is_member: the cluster knows it already. folder: what is to be copied to its host.
     """
 
-    def __init__(self, config: ClusterConfig, members: Sequence[MemberInfo], old: str, new: Successor | None) -> None:
+    def __init__(
+        self, config: ClusterConfig, members: Sequence[MemberInfo], old: str, new: ReplacementNode | None
+    ) -> None:
         by_name = {member.name: member for member in members}
         if old not in by_name:
             raise ConfigError(f"{old} is not a member; the members are {', '.join(by_name)}")
@@ -57,7 +59,7 @@ class NewHost:
             tables[successor]["spare"] = by_name[replaced].is_spare and not is_voter
         name = old if new is None else new.name
         self._document["nodes"] = {other: table for other, table in tables.items() if other not in places.values()}
-        self._config = parse(_render(self._document), config.path)
+        self._config = parse(_render_document(self._document), config.path)
         self._keys = _secrets(config)
         self.node: NodeConfig = self._config.node(name)
         self.is_member, self.folder = name in by_name, config.path.parent / name
@@ -73,7 +75,7 @@ class NewHost:
         try:
             self.folder.mkdir(mode=0o700, exist_ok=True)
             self.folder.chmod(0o700)
-            make_host(self._config, self.node.name, _render(document), self._keys)
+            make_host(self._config, self.node.name, _render_document(document), self._keys)
         except OSError as error:
             raise ConfigError(
                 f"{self.folder} cannot be filled: {error.strerror}. Mend that, and run this again"
@@ -86,8 +88,8 @@ class NewHost:
         try:
             if not before.exists():
                 shutil.copy(path, before)
-            with replacing(path.resolve(), mode=path.stat().st_mode & 0o777) as file:
-                file.write(_render(self._document).encode())
+            with replace_atomically(path.resolve(), mode=path.stat().st_mode & 0o777) as file:
+                file.write(_render_document(self._document).encode())
         except OSError as error:
             raise ConfigError(f"{path} cannot be updated: {error.strerror}. Mend that, and run this again") from error
         return before
@@ -100,7 +102,7 @@ def _table_of(member: MemberInfo, in_file: dict[str, Table]) -> Table:
     return table | {"spare": member.is_spare, "zone": table.get("zone", member.zone)}
 
 
-def _successor_table(new: Successor, like: Table) -> Table:
+def _successor_table(new: ReplacementNode, like: Table) -> Table:
     if complaint := name_complaint(new.name):
         raise ConfigError(f"--with: {complaint}")
     usual = (split_address(like[key])[1] if key in like else 0 for key in ("peer", "client", "metrics"))
@@ -149,7 +151,7 @@ def _secrets(config: ClusterConfig) -> dict[str, Path]:
     return keys
 
 
-def _render(document: Table) -> str:
+def _render_document(document: Table) -> str:
     parts = [section(name, table) for name, table in document.items() if name != "nodes"]
     for name, table in document["nodes"].items():
         parts.append(section(f"nodes.{name}", {key: value for key, value in table.items() if value}))

@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from raftpay.errors import ConfigError, NotCommitted, ProtocolError
-from raftpay.health.signs import unreadiness
-from raftpay.operations import Asked, Lookup, NodeStatus, Operation, Operations, Reply, Request, Token
+from raftpay.health.signs import why_not_ready
+from raftpay.operations import LookupRequest, NodeStatus, Operation, Operations, Reply, Request, RequestType, Token
 from raftpay.wire.rpc import RpcDecoder, RpcResponse, decode_value, encode_request
 from raftpay.wire.sockets import connect
-from raftpay.wire.tls import call_any_node, explain
+from raftpay.wire.tls import client_tls, explain
 
 TIMEOUT_S: Final = 1.0
-PATIENCE_S: Final = 10.0
+LONG_TIMEOUT_S: Final = 10.0
 ANSWER_BYTES_MAX: Final = 8 * 1024 * 1024
 _RECEIVE_BYTES: Final = 64 * 1024
 _MESSAGE_ID: Final = 1
@@ -40,7 +40,7 @@ def probe(address: str, *, timeout_s: float = TIMEOUT_S, certificate: Path | Non
 
 def is_serving(address: str, *, timeout_s: float = TIMEOUT_S, certificate: Path | None = None) -> bool:
     """Whether the node at this address answers a linearizable read, so there is a leader with a majority."""
-    answer = ask(address, Operations.lookup_accounts, Lookup([]), timeout_s=timeout_s, certificate=certificate)
+    answer = ask(address, Operations.lookup_accounts, LookupRequest([]), timeout_s=timeout_s, certificate=certificate)
     return answer is not None
 
 
@@ -53,7 +53,7 @@ def is_listening(address: str) -> bool:
     return True
 
 
-def silence_of(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
+def liveness_problem(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
     """Why the node at this address cannot be called alive: it does not answer. "" if it does.
 
     Any answer will do, also a refusal of the connection or of our certificate. Nor need that certificate be usable: a
@@ -69,7 +69,7 @@ def silence_of(address: str, *, timeout_s: float, certificate: Path | None = Non
     return _SILENT if answer is None else ""
 
 
-def doubt_of(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
+def catch_up_problem(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
     """Why the node at this address has not caught up. "" if it votes, knows a leader, and has applied all commits."""
     try:
         status = probe(address, timeout_s=timeout_s, certificate=certificate)
@@ -80,13 +80,13 @@ def doubt_of(address: str, *, timeout_s: float, certificate: Path | None = None)
         is_current = is_member and is_serving(address, timeout_s=timeout_s, certificate=certificate)
     except ProtocolError as error:
         return str(error)
-    why = unreadiness(status, is_current=is_current)
+    why = why_not_ready(status, is_current=is_current)
     return why and (status.waits_for or f"{why}. Wait, with --deadline, or run `raftpay status`")
 
 
-def unreadiness_of(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
-    """Like `doubt_of`; and if the ledger is open, why the leader takes no payments."""
-    if doubt := doubt_of(address, timeout_s=timeout_s, certificate=certificate):
+def readiness_problem(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
+    """Like `catch_up_problem`; and if the ledger is open, why the leader takes no payments."""
+    if doubt := catch_up_problem(address, timeout_s=timeout_s, certificate=certificate):
         return doubt
     try:
         status = probe(address, timeout_s=timeout_s, certificate=certificate)
@@ -119,8 +119,8 @@ def wait_for(
 
 def ask(
     address: str,
-    operation: Operation[Asked, Reply],
-    request: Asked,
+    operation: Operation[RequestType, Reply],
+    request: RequestType,
     *,
     timeout_s: float,
     certificate: Path | None = None,
@@ -139,25 +139,30 @@ def ask(
     return decode_value(operation.reply_decoder, answer.result)
 
 
-def ask_patiently(
-    address: str, operation: Operation[Asked, Reply], request: Asked, *, certificate: Path | None = None
+def ask_or_raise(
+    address: str, operation: Operation[RequestType, Reply], request: RequestType, *, certificate: Path | None = None
 ) -> Reply:
     """Like `ask`, for long answers that a check cannot do without. Raises NotCommitted if there is none."""
-    answer = ask(address, operation, request, timeout_s=PATIENCE_S, certificate=certificate)
+    answer = ask(address, operation, request, timeout_s=LONG_TIMEOUT_S, certificate=certificate)
     if answer is None:
-        raise NotCommitted(f"the node at {address} gave no answer to {operation.name} within {PATIENCE_S:g} s")
+        raise NotCommitted(f"the node at {address} gave no answer to {operation.name} within {LONG_TIMEOUT_S:g} s")
     return answer
 
 
 def call(
-    address: str, operation: Operation[Asked, Any], request: Asked, *, timeout_s: float, certificate: Path | None = None
+    address: str,
+    operation: Operation[RequestType, Any],
+    request: RequestType,
+    *,
+    timeout_s: float,
+    certificate: Path | None = None,
 ) -> RpcResponse | None:  # Any: the reply stays encoded
     """The response, or None: no connection, or no answer in time.
 
     Raises ProtocolError if something other than a node of this release listens there, or one side refuses the other's
     certificate or token; ConfigError if ours cannot be used.
     """
-    tls = None if certificate is None else call_any_node(certificate)
+    tls = None if certificate is None else client_tls(certificate)
     deadline = time.monotonic() + timeout_s
     try:
         with connect(address, timeout_s=timeout_s, tls=tls) as connection:
@@ -177,7 +182,7 @@ def call(
 
 
 def _response(
-    connection: socket.socket, operation: Operation[Asked, Any], request: Asked, deadline: float
+    connection: socket.socket, operation: Operation[RequestType, Any], request: RequestType, deadline: float
 ) -> RpcResponse | None:  # Any: as in `call`
     """The response, or None if the connection is closed first."""
     received = RpcDecoder(ANSWER_BYTES_MAX)

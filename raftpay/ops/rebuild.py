@@ -14,8 +14,8 @@ from typing import Final
 
 from raftpay.config import ClusterConfig
 from raftpay.errors import DataDirectoryError, LocalClusterError
-from raftpay.ops.members import view_cluster
-from raftpay.storage.directory import ASIDE_PREFIX, IDENTITY_NAME, contents, held_unused, take_lock
+from raftpay.ops.members import survey_cluster
+from raftpay.storage.directory import ASIDE_PREFIX, IDENTITY_NAME, contents, lock_if_unused, take_lock
 from raftpay.storage.disk import RealDisk, storage_error
 
 _PAUSE_S: Final = 0.1
@@ -31,7 +31,7 @@ def put_aside(config: ClusterConfig, name: str, *, leader_within_s: float | None
     Raises LocalClusterError if none leads by then, DataDirectoryError if the node is running, StorageError.
     """
     path = config.node(name).data
-    with held_unused(path) as is_unused:
+    with lock_if_unused(path) as is_unused:
         if not is_unused:
             raise DataDirectoryError(f"{name} is running: stop it first. Nothing was put aside")
     if leader_within_s is not None:
@@ -97,7 +97,7 @@ def _wait_served(config: ClusterConfig, name: str, within_s: float) -> None:
     addresses = {node.name: node.client for node in config.nodes.values()}
     deadline = time.monotonic() + within_s
     while True:
-        view = view_cluster(addresses, cluster_id=config.cluster_id, certificate=config.certificate)
+        view = survey_cluster(addresses, cluster_id=config.cluster_id, certificate=config.certificate)
         if view.leader is not None and view.leader.name != name:
             return
         if time.monotonic() >= deadline:

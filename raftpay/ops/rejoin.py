@@ -15,8 +15,8 @@ from raftpay.config import ClusterConfig
 from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
 from raftpay.operations import Operations, Rejoin
 from raftpay.operations.recovery import RejoinState
-from raftpay.ops.probe import PATIENCE_S, ask_all, call, is_listening, probe
-from raftpay.raft.members import encode_members, founding_id
+from raftpay.ops.probe import LONG_TIMEOUT_S, ask_all, call, is_listening, probe
+from raftpay.raft.members import bootstrap_id, encode_members
 from raftpay.recovery.restoring import first_members
 from raftpay.service.calls import METHOD_NOT_FOUND, UNAVAILABLE, UNKNOWN
 from raftpay.wire.rpc import decode_value
@@ -27,7 +27,7 @@ _SILENT: Final = "it does not answer. Start it, with its old data or with none: 
 States = Mapping[str, RejoinState]
 
 
-class Site:
+class SiteRejoin:
     """The nodes of a cluster file. deadline_s: how long each may be silent; its restore may take any time."""
 
     def __init__(self, config: ClusterConfig, certificate: Path | None, deadline_s: float) -> None:
@@ -43,13 +43,13 @@ class Site:
     def rejoin(self, states: States, identity: bytes, say: Callable[[str], None]) -> States:
         """identity: the key file that reads the backup. Raises like `look`, and OutcomeUnknown: then run it again."""
         live, index = min((one.live, one.index) for one in states.values())
-        if not (founding := self._begun(states)):
+        if not (bootstrap := self._begun(states)):
             say(f"Each node restores the ledger up to log entry {index:,}, beside its old data.")
             members = encode_members(first_members(self._config))
             self._ask_all(Rejoin("prepare", identity, live, index, members))
-            founding = founding_id(members)
+            bootstrap = bootstrap_id(members)
         try:
-            return self._ask_all(Rejoin("commit", identity, live, founding_id=founding))
+            return self._ask_all(Rejoin("commit", identity, live, founding_id=bootstrap))
         except (NotCommitted, Rejected) as error:
             raise OutcomeUnknown(f"{error}. Other nodes may have rejoined: run this again") from error
 
@@ -66,8 +66,8 @@ class Site:
         """The founding that a node runs with already, if most voters have its data; else 0."""
         running = {one.founding_id for one in states.values() if one.is_standby}
         voters = [states[name] for name, member in first_members(self._config).items() if member.is_voter]
-        have = Counter(founding for one in voters for founding in {one.founding_id, one.ready} & running)
-        return next((founding for founding, count in have.items() if 2 * count > len(voters)), 0)
+        have = Counter(bootstrap for one in voters for bootstrap in {one.founding_id, one.ready} & running)
+        return next((bootstrap for bootstrap, count in have.items() if 2 * count > len(voters)), 0)
 
     def _ask_all(self, asked: Rejoin) -> States:
         return ask_all({name: name for name in self._config.nodes}, lambda name: self._ask(name, asked))
@@ -76,7 +76,7 @@ class Site:
         """A commit is repeated until the node is back, and follows."""
         address, heard_s = self._config.node(name).client, time.monotonic()
         while True:
-            answer = call(address, Operations.rejoin, asked, timeout_s=PATIENCE_S, certificate=self._certificate)
+            answer = call(address, Operations.rejoin, asked, timeout_s=LONG_TIMEOUT_S, certificate=self._certificate)
             why = _SILENT
             if answer is not None and answer.error is None:
                 if (state := decode_value(Operations.rejoin.reply_decoder, answer.result)) is None:

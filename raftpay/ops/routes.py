@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from raftpay.client.live import Clusters, greeting_of
+from raftpay.client.live import KnownClusters, greeting_of
 from raftpay.errors import ConfigError, ProtocolError
 from raftpay.operations import NodeStatus
 from raftpay.ops.members import reachable_addresses
@@ -45,7 +45,7 @@ def live_addresses(given: Sequence[str], *, certificate: Path | None = None) -> 
 
 def choose_clusters(statuses: Mapping[str, NodeStatus]) -> list[list[str]]:
     """The addresses, by cluster: the active one, then its standbys. Raises ConfigError."""
-    known, nodes = Clusters(), {address: greeting_of(status) for address, status in statuses.items()}
+    known, nodes = KnownClusters(), {address: greeting_of(status) for address, status in statuses.items()}
     for address, node in nodes.items():
         known.meet(address, node)
     clusters: dict[int, list[str]] = {}

@@ -13,16 +13,16 @@ from typing import Final, NamedTuple, cast
 from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError
 from raftpay.ledger import CreateTransferResult, Transfer, TransferRecord
-from raftpay.payments.derived import DerivedIds
-from raftpay.payments.earlier import SHOWN_MAX, words
-from raftpay.payments.formats.source import Source
+from raftpay.payments.derived import LegacyIds
+from raftpay.payments.earlier import SHOWN_MAX, describe_payment
+from raftpay.payments.formats.source import LineSource
 from raftpay.payments.ids import digest
-from raftpay.payments.lines import Batch
-from raftpay.payments.register import ASKED_AT_A_TIME, FILES, Register, Run, before_payments, moment
-from raftpay.payments.teller import question
+from raftpay.payments.lines import LineBatch
+from raftpay.payments.register import FILES, ITEMS_PER_REQUEST, FileRegister, FileRun, before_payments, moment
+from raftpay.payments.teller import id_probe
 
 # Returns the lines of the file, from its start. Those that give no id have an empty one, or one made by `pay`.
-Read = Callable[[], Iterable[Batch]]
+ReadBatches = Callable[[], Iterable[LineBatch]]
 
 _KEY_DIGITS: Final = 8
 
@@ -35,7 +35,7 @@ class _Line(NamedTuple):
 
 
 @dataclass(slots=True)
-class Trace:
+class LegacyProgress:
     """What the old release did with the lines of a file, under that name.
 
     paid, refused, unsent: numbers of lines. paid_at: ledger time of its last payment.
@@ -66,10 +66,10 @@ def key_of(name: str) -> str:
     return digest(name)[:_KEY_DIGITS]
 
 
-class Adoption:
+class LegacyAdoption:
     """The old release's view of one file."""
 
-    def __init__(self, source: Source, client: AsyncClient, register: Register) -> None:
+    def __init__(self, source: LineSource, client: AsyncClient, register: FileRegister) -> None:
         self._options, self._client, self._register = source.options, client, register
         # The old release allowed empty fields in an id column.
         self._has_ids, self._line_count = source.has_ids, source.lines
@@ -79,11 +79,11 @@ class Adoption:
             dict.fromkeys([name, unicodedata.normalize("NFC", name), unicodedata.normalize("NFD", name)])
         )
 
-    def is_own(self, run: Run) -> bool:
+    def is_own(self, run: FileRun) -> bool:
         """Whether the run was adopted under the name that this command gives."""
         return run.adopted in map(key_of, self._names)
 
-    def name_of(self, run: Run) -> str | None:
+    def name_of(self, run: FileRun) -> str | None:
         """The name from which the run's ids are derived; None if it was not adopted. Raises ConfigError."""
         if not run.adopted:
             return None
@@ -95,24 +95,24 @@ class Adoption:
             "depend on that name in full. Nothing was sent. Run it with the file name and the --run that it had then"
         )
 
-    async def find(self, read: Read) -> Trace | None:
+    async def find(self, read: ReadBatches) -> LegacyProgress | None:
         """What the old release did with the file; None if it paid none of its lines."""
         for name in self._names:
-            ids = DerivedIds(name, self._line_count)
+            ids = LegacyIds(name, self._line_count)
             events = cast("Iterator[Transfer]", chain.from_iterable(batch.events for batch in read()))
             derived = map(ids.id_of, (each for each in events if not each.id) if self._has_ids else events)
-            while some := list(islice(derived, ASKED_AT_A_TIME)):
+            while some := list(islice(derived, ITEMS_PER_REQUEST)):
                 with before_payments():
                     found = await self._client.lookup_transfers(some)
                 if any(found):
                     return await self._trace(read, name)
-        return Trace(self._names[0]) if self._options.is_lenient else None
+        return LegacyProgress(self._names[0]) if self._options.is_lenient else None
 
-    def was_interrupted(self, trace: Trace) -> bool:
+    def was_interrupted(self, trace: LegacyProgress) -> bool:
         """Whether this very command, if it was interrupted, leaves such a trace."""
         return not trace.has_split_batch and (self._options.workers > 1 or not trace.has_gap)
 
-    async def check(self, trace: Trace, run: Run) -> None:
+    async def check(self, trace: LegacyProgress, run: FileRun) -> None:
         """Raises ConfigError if a person has to say whether this is the file that was begun.
 
         Next month's file may share lines with it: to continue would leave those unpaid.
@@ -133,10 +133,10 @@ class Adoption:
         ]
         raise ConfigError("\n".join(parts))
 
-    async def adopt(self, trace: Trace, run: Run, read: Read) -> None:
+    async def adopt(self, trace: LegacyProgress, run: FileRun, read: ReadBatches) -> None:
         """Record the run, which has not begun, as the one that continues. Another command may be first."""
         run = replace(run, base=run.number, adopted=key_of(trace.name))
-        await self._register.note_ids(run, (line.id for line in self._lines(read, trace.name)))
+        await self._register.record_ids(run, (line.id for line in self._lines(read, trace.name)))
         begun = await self._register.begin(run)
         # Given ids may have been paid with another content, which only sending them shows.
         if begun is not None and trace.paid and not (trace.unsent or self._has_ids):
@@ -144,8 +144,8 @@ class Adoption:
             with before_payments():
                 await self._register.finish(begun, has_refused=has_refused, has_pending=trace.has_pending)
 
-    async def _trace(self, read: Read, name: str) -> Trace:
-        trace, before = Trace(name), (0, True)
+    async def _trace(self, read: ReadBatches, name: str) -> LegacyProgress:
+        trace, before = LegacyProgress(name), (0, True)
         async for lines, found in self._look_up(self._lines(read, name)):
             unused = await self._unused([line.id for line, record in zip(lines, found, strict=True) if record is None])
             for line, record in zip(lines, found, strict=True):
@@ -162,7 +162,7 @@ class Adoption:
                 else:
                     trace.unsent += 1
                     if len(trace.shown) < SHOWN_MAX:
-                        text = words(line.payment, "", self._options.exponents)
+                        text = describe_payment(line.payment, "", self._options.exponents)
                         trace.shown.append(f"line {line.number}, not paid: {text}")
         return trace
 
@@ -171,18 +171,18 @@ class Adoption:
         if not ids:
             return set()
         with before_payments():
-            numbers = (await self._client.create_transfers([question(each) for each in ids])).numbers
+            numbers = (await self._client.create_transfers([id_probe(each) for each in ids])).numbers
         unused = CreateTransferResult.AMOUNT_INVALID
         return {each for each, number in zip(ids, numbers, strict=True) if number == unused}
 
     async def _look_up(self, lines: Iterator[_Line]) -> AsyncIterator[tuple[list[_Line], list[TransferRecord | None]]]:
-        while some := list(islice(lines, ASKED_AT_A_TIME)):
+        while some := list(islice(lines, ITEMS_PER_REQUEST)):
             with before_payments():
                 found = await self._client.lookup_transfers([line.id for line in some])
             yield some, found
 
-    def _lines(self, read: Read, name: str) -> Iterator[_Line]:
-        ids = DerivedIds(name, self._line_count)
+    def _lines(self, read: ReadBatches, name: str) -> Iterator[_Line]:
+        ids = LegacyIds(name, self._line_count)
         for batch in read():
             for number, payment in zip(batch.lines, batch.events, strict=True):
                 assert isinstance(payment, Transfer)

@@ -4,10 +4,10 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from raftpay.errors import ConfigError
-from raftpay.payments.choice import Version
-from raftpay.payments.earlier import Difference
+from raftpay.payments.choice import FileVersion
+from raftpay.payments.earlier import VersionDifference
 from raftpay.payments.overlap import Overlap
-from raftpay.payments.register import Run, moment
+from raftpay.payments.register import FileRun, moment
 
 _FILES_SHOWN_MAX: Final = 10
 _RESTORE: Final = (
@@ -18,8 +18,14 @@ _RESTORE: Final = (
 )
 
 
-def check_answer(
-    version: Version, earlier: Sequence[Run], difference: Difference, overlap: Overlap, *, rest: str, hint: str
+def check_confirmed(
+    version: FileVersion,
+    earlier: Sequence[FileRun],
+    difference: VersionDifference,
+    overlap: Overlap,
+    *,
+    rest: str,
+    hint: str,
 ) -> None:
     """Raises ConfigError asking a person what this file means, unless --rest has answered.
 
@@ -60,7 +66,9 @@ def check_answer(
     raise ConfigError("\n".join(parts))
 
 
-def _findings(version: Version, earlier: Sequence[Run], difference: Difference, overlap: Overlap) -> Iterator[str]:
+def _findings(
+    version: FileVersion, earlier: Sequence[FileRun], difference: VersionDifference, overlap: Overlap
+) -> Iterator[str]:
     counts = f"Nothing was sent. Payments already made: {difference.paid + len(overlap.paid):,}; left:"
     shares = f"shares payments with {_named(overlap.related)}"
     if earlier:
@@ -74,6 +82,6 @@ def _findings(version: Version, earlier: Sequence[Run], difference: Difference, 
     yield from (f"  {text}" for text in (*overlap.shown, *(difference.shown if earlier else overlap.shown_left)))
 
 
-def _named(runs: Sequence[Run]) -> str:
+def _named(runs: Sequence[FileRun]) -> str:
     names = [f"{run.file}, started at {moment(run.begun_at)}" for run in runs[:_FILES_SHOWN_MAX]]
     return "; ".join(names) + (f"; and {len(runs) - len(names):,} more" if len(runs) > len(names) else "")

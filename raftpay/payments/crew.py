@@ -21,14 +21,14 @@ from typing import Final
 import msgspec
 
 from raftpay.errors import OutcomeUnknown
-from raftpay.payments.lines import Batch
-from raftpay.payments.register import after_loss
-from raftpay.payments.teller import LINK_BYTES_MAX, Start
+from raftpay.payments.lines import LineBatch
+from raftpay.payments.register import data_loss_error
+from raftpay.payments.teller import LINK_BYTES_MAX, WorkerSetup
 from raftpay.wire.rpc import RpcDecoder, RpcError, RpcResponse, encode_request
 
 WORKERS_MAX: Final = 64
 # Batches per worker if there are several workers: one in flight, one to continue with.
-BATCHES_A_WORKER: Final = 2
+BATCHES_PER_WORKER: Final = 2
 # If a batch takes this much longer than the client's own deadline, its worker is stuck and gets killed.
 STUCK_AFTER_S: Final = 15.0
 # A process that has not started by then never will, however busy the machine.
@@ -39,7 +39,7 @@ DEATHS_IN_ROW_MAX: Final = 10
 RETRY_PAUSE_S: Final = 0.25
 # How long to wait for batches in flight once the run is to stop.
 STOP_GRACE_S: Final = 3.0
-TROUBLE_TOLD_EVERY_S: Final = 5.0
+NOTICE_INTERVAL_S: Final = 5.0
 DEADLINE_MIN_S: Final = 0.05
 _TICK_S: Final = 0.1
 EXIT_TIMEOUT_S: Final = 5.0
@@ -49,7 +49,7 @@ _START_NUMBER: Final = 0
 _RESULTS: Final = msgspec.msgpack.Decoder(bytes)
 
 
-class Ending(Enum):
+class PoolEnding(Enum):
     """Why a crew stopped."""
 
     DONE = auto()
@@ -60,30 +60,30 @@ class Ending(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class CrewOptions:
+class WorkerPoolOptions:
     """start: the first message to each worker. workers: how many. deadline_s: for one attempt to have a batch answered.
     patience_s: how long to continue without any answer.
 
     A single worker has one batch at a time, so that the lines take effect in the order of the file.
     """
 
-    start: Start
+    start: WorkerSetup
     workers: int
     deadline_s: float
     patience_s: float
 
     @property
-    def batches_a_worker(self) -> int:
-        return 1 if self.workers == 1 else BATCHES_A_WORKER
+    def batches_per_worker(self) -> int:
+        return 1 if self.workers == 1 else BATCHES_PER_WORKER
 
     @property
     def window(self) -> int:
         """How many batches may be read ahead of the oldest unanswered one."""
-        return 4 * self.workers * self.batches_a_worker + 4
+        return 4 * self.workers * self.batches_per_worker + 4
 
 
 @dataclass(slots=True, eq=False)
-class Worker(asyncio.Protocol):
+class WorkerHandle(asyncio.Protocol):
     """One process and our end of its stream. Received bytes go to `events`; at the end of the stream, b"" once.
 
     started_at: by the event loop's clock. is_ready: it has said so, and may be given batches.
@@ -91,11 +91,11 @@ class Worker(asyncio.Protocol):
     """
 
     process: subprocess.Popen[bytes]
-    events: "asyncio.Queue[tuple[Worker, bytes] | None]"
+    events: "asyncio.Queue[tuple[WorkerHandle, bytes] | None]"
     started_at: float
     is_ready: bool = False
     transport: asyncio.Transport | None = None
-    held: dict[int, tuple[Batch, float]] = field(default_factory=dict)
+    held: dict[int, tuple[LineBatch, float]] = field(default_factory=dict)
     decoder: RpcDecoder = field(default_factory=lambda: RpcDecoder(LINK_BYTES_MAX))
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -124,7 +124,7 @@ def launch_worker(link: socket.socket) -> subprocess.Popen[bytes]:
     )
 
 
-class Crew:
+class WorkerPool:
     """Brings batches into the ledger through worker processes.
 
     source: the batches, read one at a time as there is room.
@@ -134,10 +134,10 @@ class Crew:
 
     def __init__(
         self,
-        options: CrewOptions,
-        source: Iterator[Batch],
+        options: WorkerPoolOptions,
+        source: Iterator[LineBatch],
         *,
-        on_answer: Callable[[Batch, bytes], None],
+        on_answer: Callable[[LineBatch, bytes], None],
         on_notice: Callable[[str], None],
     ) -> None:
         self._options = options
@@ -146,12 +146,12 @@ class Crew:
         self._on_notice = on_notice
         self._loop = asyncio.get_running_loop()
         # What has arrived from the workers; None only wakes the run.
-        self._events: asyncio.Queue[tuple[Worker, bytes] | None] = asyncio.Queue()
-        self._workers: list[Worker] = []
+        self._events: asyncio.Queue[tuple[WorkerHandle, bytes] | None] = asyncio.Queue()
+        self._workers: list[WorkerHandle] = []
         # Batches to hand out again, lowest number first.
-        self._again: list[tuple[int, Batch]] = []
+        self._again: list[tuple[int, LineBatch]] = []
         # The next batch of the source, read while the workers are busy.
-        self._ready: Batch | None = None
+        self._ready: LineBatch | None = None
         # Batches read but not answered, by number, and the highest number read.
         self._open: set[int] = set()
         self._newest = 0
@@ -183,7 +183,7 @@ class Crew:
             self._stop_at = self._loop.time() + STOP_GRACE_S
             self._events.put_nowait(None)
 
-    async def run(self) -> Ending:
+    async def run(self) -> PoolEnding:
         """Work until the source is empty and everything is answered, or until there is another reason to end.
 
         Raises OutcomeUnknown if workers cannot be kept alive, and whatever the source raises. Leaves no process behind,
@@ -202,18 +202,18 @@ class Crew:
         finally:
             await self._dismiss()
 
-    def _ending(self) -> Ending | None:
+    def _ending(self) -> PoolEnding | None:
         now = self._loop.time()
         if self._is_source_empty and not self._open:
-            return Ending.DONE
+            return PoolEnding.DONE
         is_idle = not any(worker.held for worker in self._workers)
         if self._stop_at is not None and (is_idle or now >= self._stop_at):
-            return Ending.REFUSED if self._refusal else Ending.STOPPED
-        if self._is_out_of_patience(now) and (is_idle or self._is_out_of_patience(now - STOP_GRACE_S)):
-            return Ending.NO_MAJORITY
+            return PoolEnding.REFUSED if self._refusal else PoolEnding.STOPPED
+        if self._has_timed_out(now) and (is_idle or self._has_timed_out(now - STOP_GRACE_S)):
+            return PoolEnding.NO_MAJORITY
         return None
 
-    def _is_out_of_patience(self, now: float) -> bool:
+    def _has_timed_out(self, now: float) -> bool:
         return bool(self._trouble) and now - self._answered_at >= self._options.patience_s
 
     def _note_ending(self) -> None:
@@ -247,7 +247,7 @@ class Crew:
             else:
                 self._fail(batch, message.error)
 
-    def _settle(self, batch: Batch, results: bytes) -> None:
+    def _settle(self, batch: LineBatch, results: bytes) -> None:
         assert len(results) == len(batch.events), f"batch {batch.number} and its answer differ in length"
         self._open.remove(batch.number)
         self._answered_at = self._loop.time()
@@ -255,10 +255,10 @@ class Crew:
         self._trouble = ""
         self._on_answer(batch, results)
 
-    def _fail(self, batch: Batch, failure: RpcError) -> None:
+    def _fail(self, batch: LineBatch, failure: RpcError) -> None:
         batch.may_have_happened |= failure.code == "unknown"
         if failure.code == "restored":
-            raise after_loss(failure.message)
+            raise data_loss_error(failure.message)
         heapq.heappush(self._again, (batch.number, batch))
         if failure.code == "invalid":
             self._refusal = f"lines {batch.lines[0]}-{batch.lines[-1]}: {failure.message}"
@@ -270,7 +270,7 @@ class Crew:
 
     def _tell_trouble(self) -> None:
         now = self._loop.time()
-        if self._trouble and now - self._trouble_told_at >= TROUBLE_TOLD_EVERY_S:
+        if self._trouble and now - self._trouble_told_at >= NOTICE_INTERVAL_S:
             self._trouble_told_at = now
             self._on_notice(
                 f"the cluster has accepted nothing for {now - self._answered_at:.0f} s ({self._trouble}); "
@@ -282,12 +282,12 @@ class Crew:
         ours.setblocking(False)
         with theirs:
             process = launch_worker(theirs)
-        worker = Worker(process, self._events, self._loop.time())
+        worker = WorkerHandle(process, self._events, self._loop.time())
         self._workers.append(worker)
         await self._loop.create_unix_connection(lambda: worker, sock=ours)
         worker.send(_START_NUMBER, "start", self._options.start)
 
-    async def _replace(self, worker: Worker) -> None:
+    async def _replace(self, worker: WorkerHandle) -> None:
         """A worker's stream has ended: its process is gone, or as good as gone."""
         self._workers.remove(worker)
         worker.process.kill()
@@ -312,13 +312,13 @@ class Crew:
     def _hand_out(self) -> None:
         """Give batches to workers with room, and prepare the next one."""
         now = self._loop.time()
-        if self._stop_at is not None or now < self._pause_until or self._is_out_of_patience(now):
+        if self._stop_at is not None or now < self._pause_until or self._has_timed_out(now):
             return
         # No attempt outlasts the patience, so at the end it is known of each batch whether it may have happened.
         patience_s = self._options.patience_s - (now - self._answered_at if self._trouble else 0.0)
         deadline_s = max(min(self._options.deadline_s, patience_s), DEADLINE_MIN_S)
         # In rounds, so that each worker has its first batch before any has its second.
-        for held in range(self._options.batches_a_worker):
+        for held in range(self._options.batches_per_worker):
             for worker in self._workers:
                 if not worker.is_ready or len(worker.held) > held:
                     continue
@@ -331,13 +331,13 @@ class Crew:
         if self._ready is None:
             self._ready = self._read_batch()
 
-    def _next_batch(self) -> Batch | None:
+    def _next_batch(self) -> LineBatch | None:
         if self._again:
             return heapq.heappop(self._again)[1]
         batch, self._ready = self._ready or self._read_batch(), None
         return batch
 
-    def _read_batch(self) -> Batch | None:
+    def _read_batch(self) -> LineBatch | None:
         """The next batch of the source that has events, or None at its end or when enough is in flight."""
         # One slow batch must not let an unlimited number pile up behind it, read or answered.
         while not self._is_source_empty and self._newest - min(self._open, default=self._newest) < self._options.window:

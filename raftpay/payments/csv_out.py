@@ -1,4 +1,4 @@
-"""The one writer of CSV files. Users' text stays text in a spreadsheet, and `plain` gives it back unchanged.
+"""The one writer of CSV files. Users' text stays text in a spreadsheet, and `unescape_cell` gives it back unchanged.
 
 A spreadsheet runs a cell that starts with = + - or @ as a formula, also after blanks. Such a cell gets a leading
 apostrophe, the spreadsheets' own mark for text. Control characters could end a row or drive a terminal: a cell that has
@@ -26,19 +26,19 @@ _NUMBER: Final = re.compile(r"-[0-9]+(\.[0-9]+)?")
 _AFTER_SEMICOLON: Final = re.compile(rf";(?=[\s\"]*[{_SIGNS}])")
 
 
-def text(cell: str) -> str:
+def escape_cell(cell: str) -> str:
     """The cell as it is written. A negative number is no formula, and stays a number."""
     if not (_RISKY.search(cell) or _AFTER_SEMICOLON.search(cell)) or _NUMBER.fullmatch(cell):
         return cell
     return "'" + _AFTER_SEMICOLON.sub(f"{_ESCAPE}003b", _HIDDEN.sub(_picture, cell))
 
 
-def plain(cell: str) -> str:
-    """The reverse of `text`. A cell that `text` cannot have written, such as 't Hooft, is returned as it is."""
+def unescape_cell(cell: str) -> str:
+    """The reverse of `escape_cell`. A cell that `escape_cell` cannot have written, such as 't Hooft, is returned as it is."""
     if not cell.startswith("'"):
         return cell
     meant = _SHOWN.sub(_character, cell[1:])
-    return meant if text(meant) == cell else cell
+    return meant if escape_cell(meant) == cell else cell
 
 
 def _picture(found: re.Match[str]) -> str:
@@ -50,14 +50,14 @@ def _character(found: re.Match[str]) -> str:
     return chr(int(found[0][1:], 16) if found[0][0] == _ESCAPE else ord(found[0]) - 0x2400)
 
 
-class Writer:
+class CsvWriter:
     """As `csv.writer`, for a file opened with newline="". None is an empty cell."""
 
     def __init__(self, file: TextIO, *, line_end: str = "\r\n") -> None:
         self._writer = csv.writer(file, lineterminator=line_end)
 
     def writerow(self, cells: Iterable[object]) -> None:
-        self._writer.writerow([text(cell) if isinstance(cell, str) else cell for cell in cells])
+        self._writer.writerow([escape_cell(cell) if isinstance(cell, str) else cell for cell in cells])
 
     def writerows(self, rows: Iterable[Iterable[object]]) -> None:
         for cells in rows:

@@ -37,7 +37,7 @@ def contents_of(payments: Iterable[Transfer]) -> list[bytes]:
     return list(map(_encode, map(_content, payments)))
 
 
-class DerivedIds:
+class LegacyIds:
     """Gives ids to the lines of one file, in their order. lines: about how many there are, if that is known."""
 
     def __init__(self, name: str, lines: int = 0) -> None:

@@ -19,17 +19,17 @@ from raftpay import money
 from raftpay.client import AsyncClient
 from raftpay.ledger import Transfer, TransferFlag, TransferRecord
 from raftpay.payments.derived import content_of
-from raftpay.payments.register import ASKED_AT_A_TIME, FILES, Register, Run, before_payments, note
-from raftpay.payments.teller import Teller, question
+from raftpay.payments.register import FILES, ITEMS_PER_REQUEST, FileRegister, FileRun, before_payments, register_record
+from raftpay.payments.teller import PaymentSubmitter, id_probe
 
 # Differences kept for display; all are counted.
 SHOWN_MAX: Final = 50
-MARKS_MAX: Final = 16
-_MARK_BYTES: Final = 12
+MIN_HASHES_MAX: Final = 16
+_MIN_HASH_BYTES: Final = 12
 
 
 @dataclass(slots=True)
-class Difference:
+class VersionDifference:
     """The file compared with what its earlier versions paid.
 
     paid: lines that are paid as they are. unpaid: lines that are not. gone: payments for which there is no line any
@@ -57,7 +57,7 @@ class Difference:
         return self.repeated > 0 and 2 * self.repeated >= min(self.unpaid, self.gone)
 
 
-class Marks:
+class MinHashes:
     """The few payments by which a copy finds the history of its file, for --run and for older releases.
 
     They are those with the smallest digests, so a copy with a few changes still has most of them.
@@ -65,24 +65,24 @@ class Marks:
 
     def __init__(self) -> None:
         self._smallest: list[bytes] = []
-        self._empty = blake2b(digest_size=_MARK_BYTES)
+        self._empty = blake2b(digest_size=_MIN_HASH_BYTES)
 
     def see(self, contents: Iterable[bytes]) -> None:
         """contents: of payments, see `content_of`."""
         marks, new_hasher = self._smallest, self._empty.copy
-        limit = marks[-1] if len(marks) == MARKS_MAX else b"\xff" * _MARK_BYTES
+        limit = marks[-1] if len(marks) == MIN_HASHES_MAX else b"\xff" * _MIN_HASH_BYTES
         for content in contents:
             hasher = new_hasher()
             hasher.update(content)
             if (mark := hasher.digest()) < limit:
                 marks.append(mark)
-        self._smallest = sorted(set(marks))[:MARKS_MAX]
+        self._smallest = sorted(set(marks))[:MIN_HASHES_MAX]
 
     def __iter__(self) -> Iterator[str]:
         return (mark.hex() for mark in self._smallest)
 
 
-class Earlier:
+class EarlierPayments:
     """The payments of earlier versions, in a temporary SQLite database, because they may not fit into memory."""
 
     def __init__(self, exponents: Mapping[str, int], *, has_ids: bool) -> None:
@@ -101,7 +101,7 @@ class Earlier:
         self._base.execute("CREATE TABLE unpaid (given TEXT PRIMARY KEY)")
         # One transaction for everything: nobody needs this after a crash.
         self._base.execute("BEGIN")
-        self._difference = Difference()
+        self._difference = VersionDifference()
         # Unpaid lines to show: those that look like a payment in another form, by its row, and the others.
         self._altered: dict[int, tuple[int, str]] = {}
         self._unpaid: list[tuple[int, str]] = []
@@ -109,7 +109,7 @@ class Earlier:
         self._shift = 0
 
     async def read(
-        self, client: AsyncClient, register: Register, runs: Sequence[Run], *, deadline_s: float, is_final: bool
+        self, client: AsyncClient, register: FileRegister, runs: Sequence[FileRun], *, deadline_s: float, is_final: bool
     ) -> None:
         """Ask the ledger for everything that the runs have paid.
 
@@ -119,14 +119,22 @@ class Earlier:
         for run in runs:
             since = 0 if run.listed else runs[0].since
             takes = is_final and not run.has_ids
-            teller, line = Teller(client, is_retry=takes), 2
+            submitter, line = PaymentSubmitter(client, is_retry=takes), 2
             async for ids in register.ids(run):
-                asked = [note(each, "replaced by a later version") if takes else question(each) for each in ids]
+                asked = [
+                    register_record(each, "replaced by a later version") if takes else id_probe(each) for each in ids
+                ]
                 with before_payments():
-                    _, living = await teller.pay(asked, deadline_s=deadline_s)
+                    _, living = await submitter.pay(asked, deadline_s=deadline_s)
                     found = await client.lookup_transfers(living, deadline_s=deadline_s)
                 rows = [
-                    (line + place, given, content_of(record), record.id, words(record, given, self._exponents))
+                    (
+                        line + place,
+                        given,
+                        content_of(record),
+                        record.id,
+                        describe_payment(record, given, self._exponents),
+                    )
                     for place, (given, record) in enumerate(
                         zip(ids if run.has_ids else [""] * len(ids), found, strict=True)
                     )
@@ -144,11 +152,11 @@ class Earlier:
 
         Returns False if one of them has been paid since `read`: the difference is another one then.
         """
-        teller, ids = Teller(client, is_retry=True), self._base.execute("SELECT given FROM unpaid")
-        while some := ids.fetchmany(ASKED_AT_A_TIME):
-            notes = [note(given, "replaced by a later version") for (given,) in some]
+        submitter, ids = PaymentSubmitter(client, is_retry=True), self._base.execute("SELECT given FROM unpaid")
+        while some := ids.fetchmany(ITEMS_PER_REQUEST):
+            notes = [register_record(given, "replaced by a later version") for (given,) in some]
             with before_payments():
-                _, living = await teller.pay(notes, deadline_s=deadline_s)
+                _, living = await submitter.pay(notes, deadline_s=deadline_s)
                 found = await client.lookup_transfers(living, deadline_s=deadline_s)
             if any(record is not None and record.debit_account != FILES for record in found):
                 return False
@@ -187,13 +195,13 @@ class Earlier:
 
     def _miss(self, line: int, payment: Transfer, rowid: int | None) -> None:
         self._difference.unpaid += 1
-        text = words(payment, payment.id if self._has_ids else "", self._exponents)
+        text = describe_payment(payment, payment.id if self._has_ids else "", self._exponents)
         if rowid is not None and rowid not in self._altered and len(self._altered) < SHOWN_MAX:
             self._altered[rowid] = (line, text)
         elif len(self._unpaid) < SHOWN_MAX:
             self._unpaid.append((line, text))
 
-    def difference(self) -> Difference:
+    def difference(self) -> VersionDifference:
         """How the file differs. Call this after `take` for each of its lines."""
         difference = self._difference
         (difference.gone,) = self._base.execute("SELECT count(*) FROM payment WHERE taken = 0").fetchone()
@@ -221,7 +229,7 @@ class Earlier:
         self._base.close()
 
 
-def words(payment: Transfer | TransferRecord, given_id: str, exponents: Mapping[str, int]) -> str:
+def describe_payment(payment: Transfer | TransferRecord, given_id: str, exponents: Mapping[str, int]) -> str:
     """A payment, for people. exponents: as in PayOptions."""
     currency = payment.currency
     amount = f"{money.format(payment.amount or 0, currency, exponent=exponents.get(currency))} {currency}"

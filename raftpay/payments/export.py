@@ -22,7 +22,7 @@ PAYMENT_COLUMNS: Final = (
 ACCOUNT_COLUMNS: Final = ("id", "currency", "code", "reference", "flags", "overdraft_limit")
 
 
-def has_line(payment: Transfer) -> bool:
+def fits_in_line(payment: Transfer) -> bool:
     """Whether a line can mean exactly this transfer, so that whoever sends the original again is told `exists`."""
     return payment.flags in (0, _PENDING) and payment.timeout_s <= TIMEOUT_S_MAX
 

@@ -28,8 +28,8 @@ from raftpay.ledger import (
     ResultClass,
     Transfer,
 )
-from raftpay.ledger.metadata import is_metadata
-from raftpay.payments.teller import Strange
+from raftpay.ledger.metadata import is_valid_metadata
+from raftpay.payments.teller import FileResult
 
 # Given the transfer of a line without an id: its id.
 MakeId = Callable[[Transfer], str]
@@ -59,7 +59,7 @@ _TRANSFER_RESULTS: Final = tuple(CreateTransferResult)
 _ACCOUNT_RESULTS: Final = tuple(CreateAccountResult)
 
 
-class Why(NamedTuple):
+class RejectionReason(NamedTuple):
     """Why a line is not in the ledger. result: a name for programs. reason: a sentence that is safe to follow."""
 
     result: str
@@ -77,28 +77,28 @@ _PAID_OTHERWISE: Final = (
     "the line as it was paid, and pay only the difference, with a new id; if it means another one, give it a new id"
 )
 # For results whose own sentence does not fit a file.
-_WHY: Final = {
-    int(CreateTransferResult.ID_ALREADY_FAILED): Why(
+_REASONS: Final = {
+    int(CreateTransferResult.ID_ALREADY_FAILED): RejectionReason(
         "id_already_failed", "AM05", f"The ledger refused this payment in an earlier run. {_RETRY}"
     ),
-    int(CreateTransferResult.PENDING_TRANSFER_EXPIRED): Why(
+    int(CreateTransferResult.PENDING_TRANSFER_EXPIRED): RejectionReason(
         "pending_transfer_expired",
         "TM01",
         "The hold has expired. To reserve the amount again, run the file with --retry-refused",
     ),
-    int(CreateTransferResult.PENDING_TRANSFER_ALREADY_VOIDED): Why(
+    int(CreateTransferResult.PENDING_TRANSFER_ALREADY_VOIDED): RejectionReason(
         "pending_transfer_already_voided",
         "ARDT",
         "The amount was reserved, and somebody has voided the hold since. To reserve the amount again, put the line "
         "in another file, with a new id if it has one",
     ),
-    int(Strange.REPLACED): Why(
+    int(FileResult.REPLACED): RejectionReason(
         "replaced",
         None,
         "A later version of this file, or another file with its payments, was started and may have paid this line: "
         "run that one. Only if it does not have the line, give the line a new id",
     ),
-    int(Strange.PAID_BY_ANOTHER_FILE): Why(
+    int(FileResult.PAID_BY_ANOTHER_FILE): RejectionReason(
         "id_paid_before",
         "AM05",
         "A payment like this was made with this id before this file was first run, and was not made again. If the line "
@@ -145,11 +145,11 @@ class Form(Protocol):
         """The ledger's event for a line, given by column name. Raises LineError. Called once per line, in order."""
         ...
 
-    def why(self, number: int) -> "Why":
+    def why(self, number: int) -> "RejectionReason":
         """What a result other than created and exists means for a line, and what to do."""
         ...
 
-    def worth(self, events: Sequence[Transfer | Account]) -> int:
+    def total_minor(self, events: Sequence[Transfer | Account]) -> int:
         """The minor units that they move."""
         ...
 
@@ -209,20 +209,20 @@ class PaymentForm:
                 payment = replace(payment, id=self.make_id(payment))
         return payment
 
-    def why(self, number: int) -> "Why":
-        if number in _WHY:
-            return _WHY[number]
+    def why(self, number: int) -> "RejectionReason":
+        if number in _REASONS:
+            return _REASONS[number]
         result = _TRANSFER_RESULTS[number]
         if result.result_class is ResultClass.STATE:
             # Not the ledger's own advice (a new id): the line could be paid with that id and, by a retry, with its next
             # one.
             cause = result.sentence.partition(":")[0]
-            return Why(result.wire_name, result.iso_reason, f"{cause}. {_RETRY}")
+            return RejectionReason(result.wire_name, result.iso_reason, f"{cause}. {_RETRY}")
         if result.wire_name.startswith("exists_with"):
-            return Why(result.wire_name, result.iso_reason, _PAID_OTHERWISE)
-        return Why(result.wire_name, result.iso_reason, result.sentence)
+            return RejectionReason(result.wire_name, result.iso_reason, _PAID_OTHERWISE)
+        return RejectionReason(result.wire_name, result.iso_reason, result.sentence)
 
-    def worth(self, events: Sequence[Transfer | Account]) -> int:
+    def total_minor(self, events: Sequence[Transfer | Account]) -> int:
         return sum(filter(None, map(attrgetter("amount"), events)))
 
 
@@ -258,11 +258,11 @@ class AccountForm:
         }
         return account_of({"id": account_id, "currency": currency, "overdraft_limit": minor, **read}, is_from_file=True)
 
-    def why(self, number: int) -> "Why":
+    def why(self, number: int) -> "RejectionReason":
         result = _ACCOUNT_RESULTS[number]
-        return Why(result.wire_name, result.iso_reason, result.sentence)
+        return RejectionReason(result.wire_name, result.iso_reason, result.sentence)
 
-    def worth(self, events: Sequence[Transfer | Account]) -> int:
+    def total_minor(self, events: Sequence[Transfer | Account]) -> int:
         return 0
 
 
@@ -342,6 +342,6 @@ def is_metadata_column(name: str) -> bool:
 def _metadata(fields: Mapping[str, str], result: Result) -> dict[str, str] | None:
     """An empty cell is no pair."""
     pairs = {name.removeprefix(METADATA): text for name, text in fields.items() if text and is_metadata_column(name)}
-    if not is_metadata(pairs):
+    if not is_valid_metadata(pairs):
         refuse(result, result.sentence)
     return pairs or None

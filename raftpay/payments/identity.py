@@ -12,17 +12,17 @@ from typing import Final
 
 _DIGEST_BYTES: Final = 16
 # The line of the first payment, below a header.
-_FIRST: Final = 2
+_FIRST_LINE: Final = 2
 
 
-class Fingerprint:
+class FileFingerprint:
     """The digest of a file's payments, in their order, and the lines on which they are."""
 
     def __init__(self) -> None:
         self._hash = blake2b(digest_size=_DIGEST_BYTES)
         # For each payment that is not on the line after the one before: how many came before it, and its line.
         self._jumps = array("Q")
-        self._next = _FIRST
+        self._next = _FIRST_LINE
         self.count = 0
 
     def see(self, lines: Iterable[int], contents: Sequence[bytes]) -> None:
@@ -44,7 +44,7 @@ class Fingerprint:
 
 
 @dataclass(frozen=True, slots=True)
-class Original:
+class OriginalFile:
     """The first file that had some payments. content, lines: as of Run. jumps: as of Fingerprint."""
 
     content: str
@@ -53,7 +53,7 @@ class Original:
 
     def numbers(self) -> Iterator[int]:
         """The line of each of its payments."""
-        line, seen = _FIRST, 0
+        line, seen = _FIRST_LINE, 0
         for before, following in zip(self.jumps[::2], self.jumps[1::2], strict=True):
             yield from range(line, line + before - seen)
             line, seen = following, before

@@ -14,7 +14,7 @@ from hashlib import blake2b
 from typing import Final
 
 # How the ids of payments begin that `--retry-refused` has made.
-RETRIED: Final = "again:"
+RETRY_PREFIX: Final = "again:"
 _DIGEST_BYTES: Final = 16
 _BUCKETS: Final = 256
 
@@ -26,7 +26,7 @@ def digest(text: str) -> str:
 
 def next_id(dead_id: str) -> str:
     """The next id for a payment whose id the ledger refused."""
-    return RETRIED + digest(dead_id)
+    return RETRY_PREFIX + digest(dead_id)
 
 
 class SeenIds:

@@ -19,7 +19,7 @@ import msgspec
 
 from raftpay.errors import ConfigError
 from raftpay.ledger import Account, Transfer
-from raftpay.payments.lines import Batch, Rejection
+from raftpay.payments.lines import LineBatch, Rejection
 from raftpay.payments.sketch import Sketch
 
 SIZE_BYTES_MAX: Final = 4 << 30
@@ -31,18 +31,18 @@ _PIECE_BYTES: Final = 1 << 20
 _LENGTH_BYTES: Final = 4
 _DIGEST_BYTES: Final = 16
 
-_Kept = (
+_SpooledBatch = (
     tuple[int, list[Transfer], list[int], list[Rejection], int]
     | tuple[int, list[Account], list[int], list[Rejection], int]
 )
-_DECODERS: Final[dict[str, msgspec.msgpack.Decoder[_Kept]]] = {
+_DECODERS: Final[dict[str, msgspec.msgpack.Decoder[_SpooledBatch]]] = {
     "payments": msgspec.msgpack.Decoder(tuple[int, list[Transfer], list[int], list[Rejection], int]),
     "accounts": msgspec.msgpack.Decoder(tuple[int, list[Account], list[int], list[Rejection], int]),
 }
 
 
 @dataclass(frozen=True, slots=True)
-class Copy:
+class FileCopy:
     """A file as it was when it was read. content: the digest of its bytes. lines, size: how many lines and bytes.
 
     is_pipe: it came from a stream. folder: where unnamed files go.
@@ -74,7 +74,7 @@ def is_stream(path: Path) -> bool:
     return str(path) == "-" or str(path.parent) in ("/dev", "/dev/fd", "/proc/self/fd")
 
 
-def copy_file(path: Path, folder: Path) -> Copy:
+def copy_file(path: Path, folder: Path) -> FileCopy:
     """Read the whole file. folder: for the unnamed copy; if it is not writable, the system's temporary folder is used.
 
     Raises ConfigError if the file cannot be read, is being written, or is beyond the limits.
@@ -105,7 +105,7 @@ def copy_file(path: Path, folder: Path) -> Copy:
                 f"{path} is being written to: run the command again when it is complete. Nothing was sent"
             )
         unless_whole.pop_all()
-        return Copy(copy, digest.hexdigest(), lines + (last != b"\n"), size, is_pipe or is_stream(path), folder)
+        return FileCopy(copy, digest.hexdigest(), lines + (last != b"\n"), size, is_pipe or is_stream(path), folder)
 
 
 def _pieces(source: BinaryIO, path: Path, announced: int) -> Iterator[bytes]:
@@ -138,7 +138,7 @@ def _temporary(folder: Path) -> BinaryIO:
     return file
 
 
-class Checked:
+class CheckedBatches:
     """Checked batches, in the order of the file. They are written first, then read.
 
     malformed: how many lines are. made_ids: how many gave no id. sketch: of the payments of a table.
@@ -151,7 +151,7 @@ class Checked:
         self.malformed = self.made_ids = 0
         self.sketch = Sketch()
 
-    def add(self, batch: Batch) -> None:
+    def add(self, batch: LineBatch) -> None:
         """Raises ConfigError if there is no space."""
         data = msgspec.msgpack.encode((batch.number, batch.events, batch.lines, batch.rejections, batch.position))
         try:
@@ -161,11 +161,11 @@ class Checked:
             message = f"the checked lines cannot be kept in {self._folder}, and nothing was sent: {error.strerror}"
             raise ConfigError(message) from error
 
-    def __iter__(self) -> Iterator[Batch]:
+    def __iter__(self) -> Iterator[LineBatch]:
         self._file.seek(0)
         while head := self._file.read(_LENGTH_BYTES):
             number, events, lines, rejections, position = self._decoder.decode(self._file.read(int.from_bytes(head)))
-            yield Batch(number, list(events), lines, rejections, position)
+            yield LineBatch(number, list(events), lines, rejections, position)
 
     def close(self) -> None:
         _close(self._file)

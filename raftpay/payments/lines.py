@@ -19,11 +19,11 @@ class Rejection(NamedTuple):
 
 
 # The number of a line, and what it says.
-Line = tuple[int, Transfer | Account | Rejection]
+ParsedLine = tuple[int, Transfer | Account | Rejection]
 
 
 @dataclass(slots=True)
-class Batch:
+class LineBatch:
     """Consecutive lines of the file. `lines` has the line number of each of `events`.
 
     number: 1, 2, … in the order of the file.
@@ -44,10 +44,10 @@ class Batch:
         return len(self.events) + len(self.rejections)
 
 
-def batches(lines: Iterator[Line], size: int, position: Callable[[], int]) -> Iterator[Batch]:
+def batches(lines: Iterator[ParsedLine], size: int, position: Callable[[], int]) -> Iterator[LineBatch]:
     """size: lines per batch. position: tells how many bytes of the file are read."""
     for number in count(1):
-        batch = Batch(number)
+        batch = LineBatch(number)
         for line, event in islice(lines, size):
             if isinstance(event, Rejection):
                 batch.rejections.append(event)

@@ -1,7 +1,7 @@
 """All that opening.py has to know of older releases, whose payments must not be made again.
 
 a4edf80        kept no register, and derived ids from the lines (derived.py, adopting.py)
-up to 0.2.0    read one dialect of CSV, and so took ="101" for the id (`Source.as_before`)
+up to 0.2.0    read one dialect of CSV, and so took ="101" for the id (`LineSource.legacy_reading`)
 up to 0.3.0    recorded no sketch, and know a copy by its marks alone (earlier.py)
 """
 
@@ -14,16 +14,16 @@ from typing import cast
 
 from raftpay.client import AsyncClient
 from raftpay.ledger import Transfer
-from raftpay.payments.adopting import Adoption, Read, Trace
-from raftpay.payments.choice import Choice
-from raftpay.payments.derived import DerivedIds, content_of, contents_of
-from raftpay.payments.earlier import Difference, Marks
-from raftpay.payments.formats.source import Source
+from raftpay.payments.adopting import LegacyAdoption, LegacyProgress, ReadBatches
+from raftpay.payments.choice import RunChoice
+from raftpay.payments.derived import LegacyIds, content_of, contents_of
+from raftpay.payments.earlier import MinHashes, VersionDifference
+from raftpay.payments.formats.source import LineSource
 from raftpay.payments.forms import Form, MakeId, PaymentForm
-from raftpay.payments.kept import Checked
-from raftpay.payments.lines import Batch
-from raftpay.payments.recent import paid_with
-from raftpay.payments.register import ASKED_AT_A_TIME, Register, Run, recorded_name
+from raftpay.payments.kept import CheckedBatches
+from raftpay.payments.lines import LineBatch
+from raftpay.payments.recent import lookup_payments
+from raftpay.payments.register import ITEMS_PER_REQUEST, FileRegister, FileRun, recorded_name
 from raftpay.payments.teller import is_same_payment
 
 
@@ -34,24 +34,29 @@ class OlderReleases:
     """
 
     def __init__(
-        self, given: Source, form: Form, client: AsyncClient, register: Register, on_notice: Callable[[str], None]
+        self,
+        given: LineSource,
+        form: Form,
+        client: AsyncClient,
+        register: FileRegister,
+        on_notice: Callable[[str], None],
     ) -> None:
         self._given, self._form, self._options = given, form, given.options
         self._client, self._register, self._on_notice = client, register, on_notice
-        self._adoption = Adoption(given, client, register)
+        self._adoption = LegacyAdoption(given, client, register)
         # The ledger has some of its lines, under their own ids, as they were read then.
         self._was_paid_as_before = False
         self.hint = ""
 
-    async def is_known_by_marks(self, run: Run) -> bool:
+    async def is_known_by_min_hashes(self, run: FileRun) -> bool:
         """A file with one of its marks is a version of it if its unpaid lines are unknown, or it read otherwise."""
         if run.adopted or not (run.sketch or run.done_at):
             return True
         return self._given.is_read_differently and not await self._register.reads_dialects(run)
 
-    async def reading(self, choice: Choice) -> Source:
+    async def reading(self, choice: RunChoice) -> LineSource:
         """What an older release began is read as it did, so that each line means what it meant then."""
-        given, before = self._given, self._given.as_before()
+        given, before = self._given, self._given.legacy_reading()
         if before is None:
             return given
         if choice.run.begun_at:
@@ -62,17 +67,19 @@ class OlderReleases:
             return before if given.is_read_differently else given
         return before if self._was_paid_as_before else given
 
-    async def paid_ids(self, source: Source) -> dict[str, str]:
+    async def paid_ids(self, source: LineSource) -> dict[str, str]:
         """For a file that was just read: the id of a line -> its id in the other reading, if that one has paid it.
 
         A file may have lines that were paid before an upgrade, and others that were paid after it.
         """
-        given, before = self._given, self._given.as_before()
+        given, before = self._given, self._given.legacy_reading()
         if not (before and given.has_ids and (given.is_read_differently or source is not given)):
             return {}
         ids, changed = dict[str, str](), self._changed(before)
-        while some := list(islice(changed, ASKED_AT_A_TIME // 2)):
-            found = await paid_with(self._client, [one.id for pair in some for one in pair], self._options.patience_s)
+        while some := list(islice(changed, ITEMS_PER_REQUEST // 2)):
+            found = await lookup_payments(
+                self._client, [one.id for pair in some for one in pair], self._options.patience_s
+            )
             for (then, now), old, new in zip(some, found[::2], found[1::2], strict=True):
                 self._was_paid_as_before |= old is not None and content_of(old) == content_of(then)
                 own, other, paid = (now, then, old) if source is given else (then, now, new)
@@ -80,7 +87,7 @@ class OlderReleases:
                     ids[own.id] = other.id
         return ids
 
-    def _changed(self, before: Source) -> Iterator[tuple[Transfer, Transfer]]:
+    def _changed(self, before: LineSource) -> Iterator[tuple[Transfer, Transfer]]:
         """The lines that have another id or content today: as they were read then, and as they are now."""
         number, now, today = 0, None, self._given.read(self._form)
         for line, then in before.read(self._form):
@@ -90,23 +97,25 @@ class OlderReleases:
                 if (then.id, content_of(then)) != (now.id, content_of(now)):
                     yield then, now
 
-    async def keep_from_paying(self, ids: Iterable[str]) -> None:
+    async def spend_ids(self, ids: Iterable[str]) -> None:
         """ca7468e would resume a listed run with the lines' own ids. Spend those of lines that other files paid."""
         await self._register.record((each, "paid by another file") for each in ids)
 
-    def marks(self) -> Marks:
+    def marks(self) -> MinHashes:
         """Those that they would have recorded, if they are others than today's."""
-        marks = Marks()
+        marks = MinHashes()
         for batch in self._read_leniently() if self._given.is_read_differently else ():
             marks.see(contents_of(cast("list[Transfer]", batch.events)))
         return marks
 
-    def make_id(self, run: Run) -> MakeId | None:
+    def make_id(self, run: FileRun) -> MakeId | None:
         """How an adopted run gives ids. Raises ConfigError."""
         name = self._adoption.name_of(run)
-        return None if name is None else DerivedIds(name, self._given.lines).id_of
+        return None if name is None else LegacyIds(name, self._given.lines).id_of
 
-    async def adopts(self, choice: Choice, difference: Difference, checked: Checked | None, marks: Marks) -> bool:
+    async def adopts(
+        self, choice: RunChoice, difference: VersionDifference, checked: CheckedBatches | None, marks: MinHashes
+    ) -> bool:
         """If a4edf80 began the file, record the run as its continuation. Raises ConfigError to ask a person.
 
         checked: None if malformed lines stop the file.
@@ -115,7 +124,7 @@ class OlderReleases:
         # It paid lines whose id is empty. With an id filled in they would be paid again.
         if not (has_ids if checked is None else checked.malformed or checked.made_ids or is_lenient):
             return False
-        read: Read = self._read_leniently
+        read: ReadBatches = self._read_leniently
         if checked is not None and not (checked.malformed or self._given.is_read_differently):
             read = checked.__iter__
         trace = await self._adoption.find(read)
@@ -138,7 +147,7 @@ class OlderReleases:
         await self._adopt(trace, choice.run, read)
         return True
 
-    async def adopts_twin(self, run: Run, number: int) -> bool:
+    async def adopts_duplicate(self, run: FileRun, number: int) -> bool:
         """To a4edf80 the same bytes under two names were two files. It may have begun this one, too.
 
         number: of the next run in the history.
@@ -153,12 +162,12 @@ class OlderReleases:
         await self._adopt(trace, twin, self._read_leniently)
         return True
 
-    async def _adopt(self, trace: Trace, run: Run, read: Read) -> None:
+    async def _adopt(self, trace: LegacyProgress, run: FileRun, read: ReadBatches) -> None:
         await self._adoption.adopt(trace, run, read)
         if trace.paid:
             self._on_notice(f"{trace.sentence}. They are not paid again")
 
-    def _read_leniently(self) -> Iterator[Batch]:
+    def _read_leniently(self) -> Iterator[LineBatch]:
         """The lines that a4edf80 would have sent."""
         form = PaymentForm("", None, exponents=self._options.exponents, make_id=lambda _: "")
-        return (self._given.as_before() or self._given).batches(form)
+        return (self._given.legacy_reading() or self._given).batches(form)

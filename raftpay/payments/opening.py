@@ -15,25 +15,25 @@ from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError, OutcomeUnknown
 from raftpay.ledger import Transfer
 from raftpay.operations import LedgerClock
-from raftpay.payments.asking import check_answer
-from raftpay.payments.choice import Choice, Version, choose
-from raftpay.payments.derived import DerivedIds, contents_of
-from raftpay.payments.earlier import Difference, Earlier, Marks
+from raftpay.payments.asking import check_confirmed
+from raftpay.payments.choice import FileVersion, RunChoice, choose_run
+from raftpay.payments.derived import LegacyIds, contents_of
+from raftpay.payments.earlier import EarlierPayments, MinHashes, VersionDifference
 from raftpay.payments.formats import source_of
-from raftpay.payments.formats.source import Source
+from raftpay.payments.formats.source import LineSource
 from raftpay.payments.forms import AccountForm, Form, MakeId, PaymentForm
-from raftpay.payments.identity import Fingerprint, Original
+from raftpay.payments.identity import FileFingerprint, OriginalFile
 from raftpay.payments.ids import SeenIds
 from raftpay.payments.iso20022.source import MessageSource
-from raftpay.payments.kept import Checked, Copy, copy_file
-from raftpay.payments.lines import Batch
+from raftpay.payments.kept import CheckedBatches, FileCopy, copy_file
+from raftpay.payments.lines import LineBatch
 from raftpay.payments.older import OlderReleases
 from raftpay.payments.options import Noun, PayOptions
-from raftpay.payments.overlap import Comparison, Overlap
-from raftpay.payments.recent import Recent
-from raftpay.payments.register import Register, Run, before_payments, moment, recorded_name
+from raftpay.payments.overlap import Overlap, OverlapSearch
+from raftpay.payments.recent import RecentFiles
+from raftpay.payments.register import FileRegister, FileRun, before_payments, moment, recorded_name
 from raftpay.payments.summary import Summary
-from raftpay.payments.zeros import check_zeros
+from raftpay.payments.zeros import check_leading_zeros
 
 # How often another command may be first to start a version of the same file.
 _RACES_MAX: Final = 20
@@ -44,16 +44,16 @@ class _MalformedError(ConfigError):
 
 
 @dataclass(frozen=True, slots=True)
-class Opened:
+class PreparedFile:
     """batches: what to send. run: the run that pays it, None for accounts and for files that are already paid.
 
     since: ledger time before which no payment belongs to this file, whatever its id.
     is_resumed: an earlier command started it, and may still have a request in flight.
     """
 
-    batches: Checked
+    batches: CheckedBatches
     size: int
-    run: Run | None = None
+    run: FileRun | None = None
     since: int = 0
     is_resumed: bool = False
 
@@ -69,28 +69,28 @@ def form_of(
         return AccountForm(own_currencies, options.exponents)
     if options.is_lenient and not run:
         # The file is only checked, and its ids may be empty.
-        make_id = DerivedIds("").id_of
+        make_id = LegacyIds("").id_of
     return PaymentForm(run, own_currencies, options.exponents, make_id, number)
 
 
-def copy_of(options: PayOptions) -> Copy:
+def copy_of(options: PayOptions) -> FileCopy:
     return copy_file(options.path, options.report_path.parent)
 
 
-async def open_file(source: Source, client: AsyncClient, on_notice: Callable[[str], None]) -> Opened:
+async def prepare_file(source: LineSource, client: AsyncClient, on_notice: Callable[[str], None]) -> PreparedFile:
     """Read, check and store the whole file, and record in the ledger that its run begins.
 
     Raises ConfigError if a person has to act first, OutcomeUnknown if no majority answers: nothing was sent then, but
     an earlier run may have paid some or all of it.
     """
     if source.options.noun is Noun.ACCOUNTS:
-        return Opened(await _check(source, form_of(source.options)), source.copy.size)
+        return PreparedFile(await _check(source, form_of(source.options)), source.copy.size)
     if isinstance(source, MessageSource):
-        return await _open_message(source, client)
+        return await _prepare_message(source, client)
     if source.options.clock is None:
         # The cluster was slow to answer, so the table's dates have only been judged by this machine's clock.
         source_of(source.copy, replace(source.options, clock=await _clock_of(client)))
-    return await _Payments(source, client, on_notice).open()
+    return await _PaymentIntake(source, client, on_notice).open()
 
 
 async def _clock_of(client: AsyncClient) -> LedgerClock:
@@ -98,7 +98,7 @@ async def _clock_of(client: AsyncClient) -> LedgerClock:
         return await client.clock()
 
 
-async def _open_message(source: MessageSource, client: AsyncClient) -> Opened:
+async def _prepare_message(source: MessageSource, client: AsyncClient) -> PreparedFile:
     """A message has no other versions, and a record of its own instead of a run."""
     if source.options.clock is None:
         # The cluster is slow to answer. A first reading reports flaws at once, and gives an answer if it stays away.
@@ -110,16 +110,16 @@ async def _open_message(source: MessageSource, client: AsyncClient) -> Opened:
     except BaseException:
         checked.close()
         raise
-    return Opened(checked, source.copy.size, is_resumed=not source.record.is_new)
+    return PreparedFile(checked, source.copy.size, is_resumed=not source.record.is_new)
 
 
-async def _check(source: Source, form: Form, see: Callable[[Batch], None] | None = None) -> Checked:
+async def _check(source: LineSource, form: Form, see: Callable[[LineBatch], None] | None = None) -> CheckedBatches:
     """The lines as events. Raises ConfigError if some are malformed, unless they are to be skipped.
 
     see: is given each batch of a table of payments, and may change its ids.
     """
     options = source.options
-    checked, malformed, seen = Checked(options.noun, options.report_path.parent), Summary(), SeenIds()
+    checked, malformed, seen = CheckedBatches(options.noun, options.report_path.parent), Summary(), SeenIds()
     try:
         for batch in source.batches(form):
             if see is not None:
@@ -147,7 +147,7 @@ async def _check(source: Source, form: Form, see: Callable[[Batch], None] | None
     return checked
 
 
-def refuse_repeated(batches: Iterable[Batch], options: PayOptions) -> None:
+def refuse_repeated(batches: Iterable[LineBatch], options: PayOptions) -> None:
     """Two lines with one id would be a single payment, but both would be reported as paid."""
     lines: dict[str, int] = {}
     for batch in batches:
@@ -160,37 +160,37 @@ def refuse_repeated(batches: Iterable[Batch], options: PayOptions) -> None:
                 )
 
 
-class _Payments:
+class _PaymentIntake:
     """Finds out what a file of payments is, and opens it."""
 
-    def __init__(self, source: Source, client: AsyncClient, on_notice: Callable[[str], None]) -> None:
+    def __init__(self, source: LineSource, client: AsyncClient, on_notice: Callable[[str], None]) -> None:
         options = self._options = source.options
         self._run_name = recorded_name(options.run)
         self._on_notice = on_notice
         self._client = client
         # The file as it is read today, and as it is read for the run at hand.
         self._given = self._source = source
-        self._fingerprint = Fingerprint()
+        self._fingerprint = FileFingerprint()
         # The file that had the same payments first, if this one takes its place.
-        self._original: Original | None = None
-        self._version = Version(source.name, source.content, source.lines, source.has_ids)
-        self._marks = Marks()
-        self._history: Sequence[Run] = ()
+        self._original: OriginalFile | None = None
+        self._version = FileVersion(source.name, source.content, source.lines, source.has_ids)
+        self._marks = MinHashes()
+        self._history: Sequence[FileRun] = ()
         # All batches of lines checked so far. The last is returned, the others are closed.
-        self._checked: list[Checked] = []
+        self._checked: list[CheckedBatches] = []
         # What earlier versions have paid, while the lines are compared with it.
-        self._earlier: Earlier | None = None
+        self._earlier: EarlierPayments | None = None
         # The id that a line would get -> the id with which another file, or another reading of this one, has paid it.
         self._paid: dict[str, str] = {}
         self._use_register(source.content)
 
     def _use_register(self, content: str) -> None:
         source, as_bytes = self._given, "" if self._original else self._given.copy.content
-        self._register = Register(self._client, content=content, name=source.name, as_bytes=as_bytes)
+        self._register = FileRegister(self._client, content=content, name=source.name, as_bytes=as_bytes)
         self._older = OlderReleases(source, form_of(self._options), self._client, self._register, self._on_notice)
 
-    async def open(self) -> Opened:
-        opened: Opened | None = None
+    async def open(self) -> PreparedFile:
+        opened: PreparedFile | None = None
         try:
             for _ in range(_RACES_MAX):
                 opened = await self._try_open()
@@ -202,11 +202,11 @@ class _Payments:
                 if opened is None or checked is not opened.batches:
                     checked.close()
 
-    async def _try_open(self) -> Opened | None:
+    async def _try_open(self) -> PreparedFile | None:
         """None if a run was adopted, or another command was first to start something else: then choose again."""
         self._history, self._paid = await self._register.runs(), {}
-        found = choose(self._history, self._version, run_name=self._run_name)
-        if await self._older.adopts_twin(found.run, len(self._history) + 1):
+        found = choose_run(self._history, self._version, run_name=self._run_name)
+        if await self._older.adopts_duplicate(found.run, len(self._history) + 1):
             return None
         is_resumed = found.run.begun_at > 0
         if is_resumed:
@@ -216,23 +216,23 @@ class _Payments:
             return None
         run, earlier = choice.run, choice.earlier
         if run.is_over and not self._options.is_lenient:
-            return Opened(Checked(Noun.PAYMENTS, self._options.report_path.parent), 0, run)
+            return PreparedFile(CheckedBatches(Noun.PAYMENTS, self._options.report_path.parent), 0, run)
         if is_resumed or earlier or run.listed:
             self._paid = await self._register.paid(run) if run.listed else {}
-            await self._older.keep_from_paying(self._paid)
+            await self._older.spend_ids(self._paid)
             difference = await self._compare(choice, is_final=True)
             if difference.gone and difference.unpaid:
                 # An earlier version has paid a line since the person was asked.
                 self._check_answer(earlier, difference, Overlap())
         since = (earlier[0] if earlier else run).since if run.has_ids else 0
-        return Opened(self._checked[-1], self._source.copy.size, run, since, is_resumed)
+        return PreparedFile(self._checked[-1], self._source.copy.size, run, since, is_resumed)
 
-    async def _begin(self, choice: Choice) -> Choice | None:
+    async def _begin(self, choice: RunChoice) -> RunChoice | None:
         """Check everything, and record that the run begins. None: as for `_try_open`."""
         try:
             difference = await self._compare(choice, is_final=False)
         except _MalformedError:
-            if await self._older.adopts(choice, Difference(), None, self._marks):
+            if await self._older.adopts(choice, VersionDifference(), None, self._marks):
                 return None
             raise
         checked = self._checked[-1]
@@ -246,18 +246,20 @@ class _Payments:
         if choice.run.has_ids:
             return await self._begin_with_ids(choice, difference, is_original=is_original)
         like = await self._register.runs_like([*self._marks, *self._older.marks()])
-        run, other = choice.run, choose(like, self._version, run_name=self._run_name)
+        run, other = choice.run, choose_run(like, self._version, run_name=self._run_name)
         if other.run.begun_at:
             # By another command, since the history was read.
             return None
         # A copy under another name has started these payments, or another file under this name.
         is_copy = like and not choice.earlier and other.run != run and (other.earlier or run.number == 1)
-        if is_copy and (self._run_name or await self._older.is_known_by_marks(like[-1])):
+        if is_copy and (self._run_name or await self._older.is_known_by_min_hashes(like[-1])):
             self._history = like
             return await self._begin(other)
         return await self._begin_in_turn(choice, difference, repeats=bool(like), is_original=is_original)
 
-    async def _begin_with_ids(self, choice: Choice, difference: Difference, *, is_original: bool) -> Choice | None:
+    async def _begin_with_ids(
+        self, choice: RunChoice, difference: VersionDifference, *, is_original: bool
+    ) -> RunChoice | None:
         run, earlier, checked = choice.run, choice.earlier, self._checked[-1]
         if (
             earlier
@@ -272,19 +274,19 @@ class _Payments:
         else:
             self._check_new(repeats=False)
         if not self._run_name:
-            await check_zeros(checked, self._client, str(self._options.path))
-        await self._register.note_ids(run, (event.id for batch in checked for event in batch.events))
+            await check_leading_zeros(checked, self._client, str(self._options.path))
+        await self._register.record_ids(run, (event.id for batch in checked for event in batch.events))
         begun = await self._register.begin(run, await self._notes(run, is_original=is_original))
-        return Choice(begun, earlier) if begun else None
+        return RunChoice(begun, earlier) if begun else None
 
     async def _begin_in_turn(
-        self, choice: Choice, difference: Difference, *, repeats: bool, is_original: bool
-    ) -> Choice | None:
+        self, choice: RunChoice, difference: VersionDifference, *, repeats: bool, is_original: bool
+    ) -> RunChoice | None:
         """Compare with the files of the last days, and begin before any other does. See recent.py."""
         run, earlier = choice.run, choice.earlier
         since = earlier[-1].replaced_at if earlier else 0
-        recent = Recent(self._client, self._register, deadline_s=self._options.patience_s, since=since)
-        comparison = Comparison(recent, self._checked[-1], choice, self._options)
+        recent = RecentFiles(self._client, self._register, deadline_s=self._options.patience_s, since=since)
+        comparison = OverlapSearch(recent, self._checked[-1], choice, self._options)
         turn, notes = None, None
         while True:
             await recent.read()
@@ -301,11 +303,11 @@ class _Payments:
                 if (overlap.paid, overlap.altered) != (before.paid, before.altered):
                     await self._ask(choice, difference, overlap, repeats=repeats)
             notes = notes or await self._notes(run, is_original=is_original)
-            listed = await self._register.note_paid(run, overlap.paid) if overlap.paid else run
+            listed = await self._register.record_paid(run, overlap.paid) if overlap.paid else run
             if begun := await self._register.begin(listed, [*notes, *turn]):
-                return Choice(begun, earlier)
+                return RunChoice(begun, earlier)
 
-    async def _ask(self, choice: Choice, difference: Difference, overlap: Overlap, *, repeats: bool) -> None:
+    async def _ask(self, choice: RunChoice, difference: VersionDifference, overlap: Overlap, *, repeats: bool) -> None:
         """Raises ConfigError if a person has to decide."""
         if choice.earlier and overlap.paid:
             self._paid = overlap.paid
@@ -315,16 +317,16 @@ class _Payments:
         else:
             self._check_new(repeats=repeats)
 
-    async def _notes(self, run: Run, *, is_original: bool) -> list[tuple[str, str]]:
+    async def _notes(self, run: FileRun, *, is_original: bool) -> list[tuple[str, str]]:
         """What to record with the run. is_original: no other file is known to have the same payments."""
-        notes = [await self._register.note_sketch(run, self._checked[-1].sketch)]
+        notes = [await self._register.record_sketch(run, self._checked[-1].sketch)]
         if self._source is self._given:
-            notes.append((run.dialects_note, ""))
+            notes.append((run.dialects_record_id, ""))
         if is_original:
-            notes.append(await self._register.note_original(run, self._fingerprint))
+            notes.append(await self._register.record_original(run, self._fingerprint))
         return notes
 
-    def _takes_place_of(self, original: Original) -> bool:
+    def _takes_place_of(self, original: OriginalFile) -> bool:
         """A file whose own bytes have begun a run keeps the ids that it had there."""
         known = {original.content, *(run.content for run in self._history)}
         if self._original or self._version.content in known or self._options.is_lenient:
@@ -363,7 +365,7 @@ class _Payments:
                 "pays what is missing. Another --run can start when nothing is missing, but not within the hour"
             )
 
-    async def _compare(self, choice: Choice, *, is_final: bool) -> Difference:
+    async def _compare(self, choice: RunChoice, *, is_final: bool) -> VersionDifference:
         """Check the lines. Those that earlier versions have paid get the ids with which they were paid."""
         self._source = await self._reading(choice)
         difference = await self._compare_versions(choice, is_final=is_final)
@@ -376,19 +378,19 @@ class _Payments:
                 return await self._compare_versions(choice, is_final=is_final)
         return difference
 
-    async def _reading(self, choice: Choice) -> Source:
+    async def _reading(self, choice: RunChoice) -> LineSource:
         return self._given if self._original else await self._older.reading(choice)
 
-    async def _compare_versions(self, choice: Choice, *, is_final: bool) -> Difference:
+    async def _compare_versions(self, choice: RunChoice, *, is_final: bool) -> VersionDifference:
         if not choice.earlier:
             await self._lines(choice.run)
-            return Difference()
+            return VersionDifference()
         if choice.earlier[-1].has_ids and not self._version.has_ids:
             raise ConfigError(
                 "an earlier version of this file had ids, and this one does not, so nobody can tell which payments "
                 "have been made. Put the id column back; nothing was sent"
             )
-        paid = self._earlier = Earlier(self._options.exponents, has_ids=self._version.has_ids)
+        paid = self._earlier = EarlierPayments(self._options.exponents, has_ids=self._version.has_ids)
         try:
             await paid.read(
                 self._client, self._register, choice.earlier, deadline_s=self._options.patience_s, is_final=is_final
@@ -401,16 +403,16 @@ class _Payments:
             paid.close()
         return await self._compare_versions(choice, is_final=True)
 
-    async def _lines(self, run: Run) -> Checked:
+    async def _lines(self, run: FileRun) -> CheckedBatches:
         make_id = self._older.make_id(run)
-        self._fingerprint, shift = Fingerprint(), self._source.shift
+        self._fingerprint, shift = FileFingerprint(), self._source.shift
         numbers = self._original.numbers() if self._original else None
         number = (lambda _: next(numbers)) if numbers else shift.__add__
         checked = await _check(self._source, form_of(self._options, run.prefix, make_id, number), self._see)
         self._checked.append(checked)
         return checked
 
-    def _see(self, batch: Batch) -> None:
+    def _see(self, batch: LineBatch) -> None:
         payments, encode = cast("list[Transfer]", batch.events), msgspec.msgpack.encode
         contents = contents_of(payments)
         if self._version.has_ids:
@@ -431,5 +433,5 @@ class _Payments:
             return paid_id
         return self._earlier.take(line, msgspec.structs.replace(payment, id=paid_id) if paid_id else payment) or paid_id
 
-    def _check_answer(self, earlier: Sequence[Run], difference: Difference, overlap: Overlap) -> None:
-        check_answer(self._version, earlier, difference, overlap, rest=self._options.rest, hint=self._older.hint)
+    def _check_answer(self, earlier: Sequence[FileRun], difference: VersionDifference, overlap: Overlap) -> None:
+        check_confirmed(self._version, earlier, difference, overlap, rest=self._options.rest, hint=self._older.hint)

@@ -26,15 +26,15 @@ from typing import Final, NamedTuple, cast
 from raftpay.errors import ConfigError
 from raftpay.ledger import Transfer, TransferRecord
 from raftpay.payments import csv_out
-from raftpay.payments.choice import Choice
+from raftpay.payments.choice import RunChoice
 from raftpay.payments.dates import dates_in
-from raftpay.payments.earlier import SHOWN_MAX, words
-from raftpay.payments.kept import Checked
+from raftpay.payments.earlier import SHOWN_MAX, describe_payment
+from raftpay.payments.kept import CheckedBatches
 from raftpay.payments.options import PayOptions
-from raftpay.payments.recent import File, Recent
-from raftpay.payments.register import Run, before_payments, note
-from raftpay.payments.sketch import Sketch, bare
-from raftpay.payments.teller import Teller
+from raftpay.payments.recent import RecentFile, RecentFiles
+from raftpay.payments.register import FileRun, before_payments, register_record
+from raftpay.payments.sketch import Sketch, normal_reference
+from raftpay.payments.teller import PaymentSubmitter
 
 # Of rule 2. In long files it is one line in a hundred, and in short ones less than a third.
 _FEW: Final = 5
@@ -61,7 +61,7 @@ class Overlap:
     shown, shown_left: messages about the lines that are altered or paid, and about those that are left.
     """
 
-    related: list[Run] = field(default_factory=list)
+    related: list[FileRun] = field(default_factory=list)
     paid: dict[str, str] = field(default_factory=dict)
     left: int = 0
     altered: int = 0
@@ -69,7 +69,7 @@ class Overlap:
     shown_left: list[str] = field(default_factory=list)
 
     @property
-    def unfinished(self) -> list[Run]:
+    def unfinished(self) -> list[FileRun]:
         """The related files that could pay more if they were run again."""
         return [run for run in self.related if not run.done_at]
 
@@ -82,7 +82,7 @@ class Overlap:
 class _Related(NamedTuple):
     """is_copied: this file has half of it or more. is_certain: not just by rule 3, which tags may meet by chance."""
 
-    file: File
+    file: RecentFile
     is_copied: bool
     is_certain: bool
 
@@ -95,13 +95,13 @@ class _Line(NamedTuple):
 
 
 def _values(payment: Transfer | TransferRecord) -> tuple[str, str, str]:
-    return f"{payment.debit_account} {payment.credit_account}", str(payment.amount), bare(payment.reference)
+    return f"{payment.debit_account} {payment.credit_account}", str(payment.amount), normal_reference(payment.reference)
 
 
-class Comparison:
+class OverlapSearch:
     """checked: the lines, with the ids of the chosen run or of what its earlier versions paid."""
 
-    def __init__(self, recent: Recent, checked: Checked, choice: Choice, options: PayOptions) -> None:
+    def __init__(self, recent: RecentFiles, checked: CheckedBatches, choice: RunChoice, options: PayOptions) -> None:
         self._recent, self._checked, self._options = recent, checked, options
         self._run, self._last = choice.run, choice.earlier[-1] if choice.earlier else None
         self._own_prefix = f"{choice.run.prefix}:"
@@ -131,14 +131,14 @@ class Comparison:
             await self._describe(base, overlap, self._checked.sketch.shared_with(each.file.sketch for each in related))
         return overlap
 
-    async def take_over(self, runs: Sequence[Run]) -> None:
+    async def take_over(self, runs: Sequence[FileRun]) -> None:
         """Spend the ids that these runs have not paid with, so that no late request or retry can pay a line again.
 
         Such a file is compared anew when it comes back. One with ids of its own is not, and keeps its other lines.
         """
-        recent, teller = self._recent, Teller(self._recent.client, is_retry=True)
+        recent, submitter = self._recent, PaymentSubmitter(self._recent.client, is_retry=True)
         for last in runs:
-            await recent.register.record([(last.replaced_note, "")])
+            await recent.register.record([(last.replaced_record_id, "")])
             for run in await recent.versions(last):
                 sketch = await recent.register.sketch(run) if run.has_ids else None
                 keys = iter(sketch.keys if sketch else ())
@@ -146,17 +146,17 @@ class Comparison:
                     ours = [each for each in ids if (key := next(keys, None)) is None or key in self._shared]
                     if ours:
                         with before_payments():
-                            notes = [note(each, "replaced by another file") for each in ours]
-                            await teller.pay(notes, deadline_s=recent.deadline_s)
+                            notes = [register_record(each, "replaced by another file") for each in ours]
+                            await submitter.pay(notes, deadline_s=recent.deadline_s)
 
-    def _concerns(self, other: Run) -> bool:
+    def _concerns(self, other: FileRun) -> bool:
         if self._last is None:
             # --run says that the payments are new, but for those that were made under the same name.
             return not self._run.name or other.is_named(self._run.name)
         was_compared = self._last.content == self._run.content and other.begun_at < self._last.begun_at
         return other.family != self._run.family and not was_compared
 
-    async def _is_for_another_day(self, other: File) -> bool:
+    async def _is_for_another_day(self, other: RecentFile) -> bool:
         own_dates, their_dates = dates_in(self._run.file), dates_in(other.run.file)
         # A file that has taken over from this one pays its lines, whatever their dates.
         if not own_dates or not their_dates or own_dates & their_dates or (self._last and self._last.replaced_at):
@@ -181,7 +181,7 @@ class Comparison:
                 is_dated |= key in shared
         return is_dated
 
-    async def _related(self, files: Sequence[File]) -> list[_Related]:
+    async def _related(self, files: Sequence[RecentFile]) -> list[_Related]:
         own = await self._new_lines()
         keys, pairs = own.count(self._shared)
         counts = [file.sketch.count(self._shared) for file in files]
@@ -223,7 +223,7 @@ class Comparison:
         """Those of the keys and tags whose reference meets rule 3."""
         tags, uses, references = {tag for _, tag in pairs}, Counter[str](), dict[tuple[int, int], str]()
         async for _, payment, key, tag in self._lines():
-            if tag in tags and (reference := bare(payment.reference)):
+            if tag in tags and (reference := normal_reference(payment.reference)):
                 uses[reference] += 1
                 if (key, tag) in pairs:
                     references[key, tag] = reference
@@ -247,11 +247,14 @@ class Comparison:
             else:
                 yield line
 
-    async def _load(self, base: sqlite3.Connection, related: _Related) -> Run:
+    async def _load(self, base: sqlite3.Connection, related: _Related) -> FileRun:
         versions = await self._recent.versions(related.file.run)
         name, exponents = versions[-1].file, self._options.exponents
         async for payments in self._recent.payments(versions):
-            rows = [(each.id, *_values(each), words(each, "", exponents), name, related.is_copied) for each in payments]
+            rows = [
+                (each.id, *_values(each), describe_payment(each, "", exponents), name, related.is_copied)
+                for each in payments
+            ]
             base.executemany("INSERT OR IGNORE INTO payment VALUES (?, ?, ?, ?, ?, ?, ?, 0, NULL)", rows)
         return versions[-1]
 
@@ -276,7 +279,7 @@ class Comparison:
             shown = overlap.shown if row else overlap.shown_left
             if len(shown) < SHOWN_MAX:
                 state = f"altered: paid as {row[0]} by {row[1]}; now" if row else "not paid:"
-                shown.append(f"line {number}, {state} {words(payment, '', self._options.exponents)}")
+                shown.append(f"line {number}, {state} {describe_payment(payment, '', self._options.exponents)}")
         if more := overlap.left - len(overlap.shown) - len(overlap.shown_left):
             overlap.shown_left.append(f"and {more:,} more")
         query = "SELECT line, file, text, differs, id FROM payment WHERE line ORDER BY differs IS NULL, line"
@@ -291,7 +294,7 @@ class Comparison:
         path = report.with_name(f"{report.stem.removesuffix('.rejected')}.paid-before.csv")
         try:
             with path.open("w", encoding="utf-8", newline="") as file:
-                writer = csv_out.Writer(file)
+                writer = csv_out.CsvWriter(file)
                 writer.writerow(("line", "paid_by", "paid_as", "reference_now", "id"))
                 writer.writerows(rows)
         except OSError as error:

@@ -13,49 +13,60 @@ from typing import Final, NamedTuple
 from raftpay.client import AsyncClient
 from raftpay.ledger import AccountQuery, TransferRecord
 from raftpay.payments.ids import digest
-from raftpay.payments.register import ASKED_AT_A_TIME, DAY_NS, DAYS, FILES, Register, Run, before_payments, run_of
+from raftpay.payments.register import (
+    DAY_NS,
+    FILES,
+    ITEMS_PER_REQUEST,
+    RECENT_DAYS,
+    FileRegister,
+    FileRun,
+    before_payments,
+    run_of,
+)
 from raftpay.payments.sketch import Sketch
-from raftpay.payments.teller import Teller, question, status_of
+from raftpay.payments.teller import PaymentSubmitter, hold_status, id_probe
 
 _RECORD: Final = re.compile(r"(run|through|done|file):([0-9a-f]{32}):([0-9]+)(:sketch)?").fullmatch
 _TURN: Final = re.compile(r"like:([0-9]+):0{16}([0-9]{8})").fullmatch
 
 
-class File(NamedTuple):
+class RecentFile(NamedTuple):
     """run: of its latest version, as it began. sketch: of its lines; if the run recorded none, of what it has paid."""
 
-    run: Run
+    run: FileRun
     sketch: Sketch
 
 
-async def paid_with(client: AsyncClient, ids: Sequence[str], deadline_s: float) -> list[TransferRecord | None]:
+async def lookup_payments(client: AsyncClient, ids: Sequence[str], deadline_s: float) -> list[TransferRecord | None]:
     """The payment that each id stands for, also if it was refused at first and made by a retry."""
     with before_payments():
         found = list(await client.lookup_transfers(ids))
-        places = [place for place, record in enumerate(found) if record is None or status_of(record) == "expired"]
+        places = [place for place, record in enumerate(found) if record is None or hold_status(record) == "expired"]
         if places:
-            _, living = await Teller(client).pay([question(ids[place]) for place in places], deadline_s=deadline_s)
+            _, living = await PaymentSubmitter(client).pay(
+                [id_probe(ids[place]) for place in places], deadline_s=deadline_s
+            )
             for place, record in zip(places, await client.lookup_transfers(living), strict=True):
                 found[place] = record
     return [record if record and record.debit_account != FILES else None for record in found]
 
 
-class Recent:
+class RecentFiles:
     """since: also the files from this ledger time on, if it is before the remembered days."""
 
-    def __init__(self, client: AsyncClient, register: Register, *, deadline_s: float, since: int = 0) -> None:
+    def __init__(self, client: AsyncClient, register: FileRegister, *, deadline_s: float, since: int = 0) -> None:
         self.client, self.register, self.deadline_s = client, register, deadline_s
         # By history and base.
-        self.files: dict[tuple[str, int], File] = {}
+        self.files: dict[tuple[str, int], RecentFile] = {}
         self._today = register.today
-        first = (self._today - DAYS + 1) * DAY_NS
+        first = (self._today - RECENT_DAYS + 1) * DAY_NS
         self._unread_from = min(first, since or first)
         # The last turn that was taken, by day.
         self._turns = defaultdict[int, int](int)
 
     @property
     def turn(self) -> list[tuple[str, str]]:
-        """Notes for `Register.begin`. Yesterday's turn is taken too, for a command that started before midnight."""
+        """Notes for `FileRegister.begin`. Yesterday's turn is taken too, for a command that started before midnight."""
         return [(f"like:{day}:{self._turns[day] + 1:024}", "") for day in (self._today - 1, self._today)]
 
     async def read(self) -> None:
@@ -66,13 +77,13 @@ class Recent:
             if known is None or known.run.number < run.number:
                 text = "".join(parts.get(run.sketch, ()))
                 sketch = Sketch.decode(text) if digest(text) == run.sketch else await self.sketch_of(run)
-                self.files[run.family] = File(run, sketch)
+                self.files[run.family] = RecentFile(run, sketch)
 
-    async def _read_records(self) -> tuple[list[Run], dict[str, list[str]]]:
+    async def _read_records(self) -> tuple[list[FileRun], dict[str, list[str]]]:
         """The runs that began or ended, and the parts of sketches."""
-        begun, ended, sketches = dict[tuple[str, int], Run](), set[tuple[str, int]](), dict[tuple[str, int], str]()
+        begun, ended, sketches = dict[tuple[str, int], FileRun](), set[tuple[str, int]](), dict[tuple[str, int], str]()
         parts = defaultdict[str, list[str]](list)
-        query = AccountQuery(FILES, time_from=self._unread_from, direction="debit", limit=ASKED_AT_A_TIME)
+        query = AccountQuery(FILES, time_from=self._unread_from, direction="debit", limit=ITEMS_PER_REQUEST)
         with before_payments():
             async for record in self.client.iter_account_transfers(query):
                 self._unread_from = record.timestamp + 1
@@ -94,7 +105,7 @@ class Recent:
             runs += (await self.register.runs_of(history))[number - 1 : number]
         return runs, parts
 
-    async def sketch_of(self, run: Run) -> Sketch:
+    async def sketch_of(self, run: FileRun) -> Sketch:
         """A run of an older release has none. It is made from its payments, and kept once no more can come."""
         if sketch := await self.register.sketch(run):
             return sketch
@@ -102,16 +113,16 @@ class Recent:
         async for payments in self.payments(versions):
             sketch.add(payments)
         if versions[-1].done_at:
-            await self.register.record([await self.register.note_sketch(versions[-1], sketch)])
+            await self.register.record([await self.register.record_sketch(versions[-1], sketch)])
         return sketch
 
-    async def versions(self, run: Run) -> list[Run]:
+    async def versions(self, run: FileRun) -> list[FileRun]:
         """The runs of all versions of its file, as they are now."""
         return [each for each in await self.register.runs_of(run.history) if each.base == run.base] or [run]
 
-    async def payments(self, versions: Sequence[Run]) -> AsyncIterator[list[TransferRecord]]:
+    async def payments(self, versions: Sequence[FileRun]) -> AsyncIterator[list[TransferRecord]]:
         """What they have paid, or still hold."""
         for run in versions:
             async for ids in self.register.ids(run):
-                found = await paid_with(self.client, ids, self.deadline_s)
-                yield [record for record in found if record and status_of(record) not in ("expired", "voided")]
+                found = await lookup_payments(self.client, ids, self.deadline_s)
+                yield [record for record in found if record and hold_status(record) not in ("expired", "voided")]

@@ -38,37 +38,37 @@ from typing import Final
 from raftpay.client import AsyncClient
 from raftpay.errors import BooksRestored, ClientError, ConfigError, OutcomeUnknown, Rejected
 from raftpay.ledger import REFERENCE_LENGTH_MAX, Account, Transfer, TransferFlag, TransferRecord, internal
-from raftpay.payments.identity import Fingerprint, Original
+from raftpay.payments.identity import FileFingerprint, OriginalFile
 from raftpay.payments.ids import digest
 from raftpay.payments.sketch import Sketch
 from raftpay.times import utc_text
 
-FILES: Final = internal.FILES
-RUNS: Final = internal.RUNS
+FILES: Final = internal.FILES_ACCOUNT
+RUNS: Final = internal.RUNS_ACCOUNT
 CURRENCY: Final = internal.NO_CURRENCY
 # Both must fit into a reference, together with the rest.
 RUN_NAME_MAX: Final = 30
 _FILE_NAME_MAX: Final = 40
 # Runs of one history per request.
-_RUNS_ASKED: Final = 200
+_RUNS_PER_REQUEST: Final = 200
 # Payments looked up, or records written, per request.
-ASKED_AT_A_TIME: Final = 2000
+ITEMS_PER_REQUEST: Final = 2000
 DAY_NS: Final = 24 * 3600 * 10**9
 # A file is compared with those of today and the days before. Next week's wages are new payments.
-DAYS: Final = 6
+RECENT_DAYS: Final = 6
 _REFUSED: Final = "refused"
 _PENDING: Final = "pending"
 _RUN: Final = "run:"
-_OF_RUN: Final = ("run:{}", "through:{}", "done:{}", "file:{}:sketch", "file:{}:replaced")
+_RUN_RECORD_IDS: Final = ("run:{}", "through:{}", "done:{}", "file:{}:sketch", "file:{}:replaced")
 # The ledger cannot know what was done elsewhere on the strength of a payment that it has lost.
-AFTER_LOSS: Final = (
+DATA_LOSS_ADVICE: Final = (
     "Before you go on, ask the operator whether `raftpay reconcile` will bring lost payments back. One that is sent "
     "again is booked once, but do not pay out again what was already paid out"
 )
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class FileRun:
     """One reading of a file. number: its place in the history, from 1. content: the digest of its bytes.
 
     lines: how many the file has. has_ids: it gives its payments their ids.
@@ -134,11 +134,11 @@ class Run:
         return f":+{self.listed}" if self.listed else self.adopted and f":{self.adopted}"
 
     @property
-    def replaced_note(self) -> str:
+    def replaced_record_id(self) -> str:
         return f"file:{self.prefix}:replaced"
 
     @property
-    def dialects_note(self) -> str:
+    def dialects_record_id(self) -> str:
         return f"file:{self.prefix}:dialects"
 
     @property
@@ -162,14 +162,14 @@ def moment(time_ns: int) -> str:
     return f"{utc_text(time_ns)}Z"
 
 
-def run_of(history: str, number: int, begun: TransferRecord, later: Sequence[TransferRecord | None] = ()) -> Run:
-    """later: its other records, as in _OF_RUN."""
+def run_of(history: str, number: int, begun: TransferRecord, later: Sequence[TransferRecord | None] = ()) -> FileRun:
+    """later: its other records, as in _RUN_RECORD_IDS."""
     through, done, sketch, replaced = later or (None, None, None, None)
     content, lines, ids, base, names = begun.reference.split(" ", 4)
     has_ids, _, key = ids.partition(":")
     adopted, _, listed = key.partition("+")
     name, _, file = names.partition("/")
-    return Run(
+    return FileRun(
         history,
         number,
         content,
@@ -190,7 +190,7 @@ def run_of(history: str, number: int, begun: TransferRecord, later: Sequence[Tra
     )
 
 
-def _line_ids(run: Run) -> Iterator[str]:
+def _line_ids(run: FileRun) -> Iterator[str]:
     return (f"{run.prefix}:{line}" for line in range(2, run.lines + 1))
 
 
@@ -204,7 +204,7 @@ def is_run(record: TransferRecord) -> bool:
 
 
 def run_name(record: TransferRecord) -> str:
-    """NAME/FILE, as in `Run.text`."""
+    """NAME/FILE, as in `FileRun.text`."""
     return record.reference.split(" ", 4)[-1]
 
 
@@ -225,12 +225,12 @@ def _packed(ids: Iterable[str]) -> Iterator[str]:
         yield text
 
 
-def note(note_id: str, text: str = "", *, flags: int = 0) -> Transfer:
+def register_record(note_id: str, text: str = "", *, flags: int = 0) -> Transfer:
     """An entry of the register: a transfer that moves nothing."""
     return Transfer(note_id, FILES, RUNS, 0, reference=text, flags=flags, currency=CURRENCY)
 
 
-class Register:
+class FileRegister:
     """The records about one file. Raises OutcomeUnknown if no majority answers, ConfigError if requests are refused.
 
     content: the digest of its bytes. name: the file's, without its folder.
@@ -252,25 +252,25 @@ class Register:
         """By ledger time, in days since 1970. Known after `runs_like`."""
         return self._now_ns // DAY_NS
 
-    async def runs(self) -> list[Run]:
+    async def runs(self) -> list[FileRun]:
         """The history that the file belongs to, oldest first; empty if neither its bytes nor its name are known."""
         self._missing.clear()
         return await self._runs_at(self._pointers, self._pointers)
 
-    async def runs_like(self, marks: Iterable[str]) -> list[Run]:
+    async def runs_like(self, marks: Iterable[str]) -> list[FileRun]:
         """The history of a file of the last days with some of the same payments; empty if there is none."""
         await self._open_accounts()
         today = self.today
-        pointers = [f"like:{today - ago}:{mark}" for ago in range(DAYS) for mark in marks]
+        pointers = [f"like:{today - ago}:{mark}" for ago in range(RECENT_DAYS) for mark in marks]
         own = [pointer for pointer in pointers if pointer.startswith(f"like:{today}:")]
         return await self._runs_at(pointers, own)
 
     async def is_recent(self, time_ns: int) -> bool:
         """Whether payments of that time are so recent that the same ones are hardly new payments."""
         await self._open_accounts()
-        return self._now_ns - time_ns < DAYS * DAY_NS
+        return self._now_ns - time_ns < RECENT_DAYS * DAY_NS
 
-    def is_under_way(self, run: Run) -> bool:
+    def is_under_way(self, run: FileRun) -> bool:
         """Whether somebody may still be working on the run, so that new payments beside it would be a mistake.
 
         That is so if it is not through, or if payments were refused and may be retried. It is also so if it has a name
@@ -280,26 +280,28 @@ class Register:
         is_missing_some = not run.through_at or run.has_refused
         return (is_missing_some and age_ns < DAY_NS // 2) or (run.name != "" and age_ns < DAY_NS // 24)
 
-    async def _runs_at(self, pointers: Sequence[str], own: Sequence[str]) -> list[Run]:
+    async def _runs_at(self, pointers: Sequence[str], own: Sequence[str]) -> list[FileRun]:
         """The runs of the first history that a pointer leads to. own: the pointers that this file should have."""
         found = dict(zip(pointers, await self._look(pointers), strict=True))
         self._missing |= dict.fromkeys(pointer for pointer in own if found[pointer] is None)
         history = next((record.reference for record in found.values() if record is not None), "")
         return await self.runs_of(history) if history else []
 
-    async def runs_of(self, history: str) -> list[Run]:
-        runs = list[Run]()
+    async def runs_of(self, history: str) -> list[FileRun]:
+        runs = list[FileRun]()
         while True:
             # Most histories have one run.
-            numbers = range(len(runs) + 1, len(runs) + 1 + (_RUNS_ASKED if runs else 8))
-            found = await self._look([each.format(f"{history}:{number}") for number in numbers for each in _OF_RUN])
+            numbers = range(len(runs) + 1, len(runs) + 1 + (_RUNS_PER_REQUEST if runs else 8))
+            found = await self._look(
+                [each.format(f"{history}:{number}") for number in numbers for each in _RUN_RECORD_IDS]
+            )
             for place, number in enumerate(numbers):
-                begun, *later = found[place * len(_OF_RUN) : (place + 1) * len(_OF_RUN)]
+                begun, *later = found[place * len(_RUN_RECORD_IDS) : (place + 1) * len(_RUN_RECORD_IDS)]
                 if begun is None:
                     return runs
                 runs.append(run_of(history, number, begun, later))
 
-    async def begin(self, run: Run, notes: Sequence[tuple[str, str]] = ()) -> Run | None:
+    async def begin(self, run: FileRun, notes: Sequence[tuple[str, str]] = ()) -> FileRun | None:
         """Record that the run begins. Returns it with its time, or None if another command was first.
 
         Two commands that start the same file in the same way are one run. notes: ids and texts to record with it.
@@ -307,52 +309,52 @@ class Register:
         await self._open_accounts()
         # A chain, all or nothing: if a pointer exists by now, the run was chosen without knowing it. The results do not
         # matter; what counts is what is recorded afterwards.
-        chain = [note(pointer, run.history, flags=TransferFlag.LINKED) for pointer in self._missing]
-        chain += [note(note_id, text, flags=TransferFlag.LINKED) for note_id, text in notes]
-        await self._write([*chain, note(f"run:{run.history}:{run.number}", run.text)])
+        chain = [register_record(pointer, run.history, flags=TransferFlag.LINKED) for pointer in self._missing]
+        chain += [register_record(note_id, text, flags=TransferFlag.LINKED) for note_id, text in notes]
+        await self._write([*chain, register_record(f"run:{run.history}:{run.number}", run.text)])
         runs = await self.runs_of(run.history)
         found = runs[run.number - 1] if len(runs) >= run.number else None
         return found if found is not None and found.text == run.text else None
 
-    async def note_ids(self, run: Run, ids: Iterable[str]) -> None:
+    async def record_ids(self, run: FileRun, ids: Iterable[str]) -> None:
         """Record the ids that a file gives its payments, to compare a later version with them."""
         await self._note_list(run.ids_prefix, ids)
 
-    async def note_paid(self, run: Run, paid: Mapping[str, str]) -> Run:
+    async def record_paid(self, run: FileRun, paid: Mapping[str, str]) -> FileRun:
         """Prepare a run some of whose lines other files have paid. paid: a line's id -> that of its payment."""
         run = replace(run, listed=digest(" ".join(map(" ".join, paid.items())))[:12])
-        await self.note_ids(run, (paid.get(each, each) for each in _line_ids(run)))
+        await self.record_ids(run, (paid.get(each, each) for each in _line_ids(run)))
         return run
 
-    async def paid(self, run: Run) -> dict[str, str]:
-        """What `note_paid` was given."""
+    async def paid(self, run: FileRun) -> dict[str, str]:
+        """What `record_paid` was given."""
         paid, own = dict[str, str](), _line_ids(run)
         async for some in self._list(run.ids_prefix):
             paid |= {its: listed for listed, its in zip(some, own, strict=False) if listed != its}
         if next(own, None):
             raise ConfigError(
-                f"nothing was sent: the ledger has lost which lines of {run.file} other files paid. {AFTER_LOSS}"
+                f"nothing was sent: the ledger has lost which lines of {run.file} other files paid. {DATA_LOSS_ADVICE}"
             )
         return paid
 
-    async def note_sketch(self, run: Run, sketch: Sketch) -> tuple[str, str]:
+    async def record_sketch(self, run: FileRun, sketch: Sketch) -> tuple[str, str]:
         """Record the sketch. Returns the note that makes it the run's."""
         text, step = sketch.encode(), REFERENCE_LENGTH_MAX
         name = digest(text)
         await self._note_list(f"ids:{name}:sketch", (text[at : at + step] for at in range(0, len(text), step)))
         return f"file:{run.prefix}:sketch", name
 
-    async def sketch(self, run: Run) -> Sketch | None:
+    async def sketch(self, run: FileRun) -> Sketch | None:
         text = "".join(["".join(some) async for some in self._list(f"ids:{run.sketch}:sketch")]) if run.sketch else ""
         return Sketch.decode(text) if digest(text) == run.sketch else None
 
     async def record(self, notes: Iterable[tuple[str, str]]) -> None:
         """notes: ids and texts."""
-        left = (note(note_id, text) for note_id, text in notes)
-        while some := list(islice(left, ASKED_AT_A_TIME)):
+        left = (register_record(note_id, text) for note_id, text in notes)
+        while some := list(islice(left, ITEMS_PER_REQUEST)):
             await self._write(some)
 
-    async def original(self, payments: Fingerprint) -> Original | None:
+    async def original(self, payments: FileFingerprint) -> OriginalFile | None:
         """The first file that had these payments."""
         (found,) = await self._look([f"file:{payments.digest}:same"])
         if found is None:
@@ -362,55 +364,55 @@ class Register:
         if has_jumps == "1":
             async for some in self._list(f"ids:{content}:at:{payments.digest[:12]}"):
                 jumps.extend(map(int, some))
-        return Original(content, int(lines), jumps)
+        return OriginalFile(content, int(lines), jumps)
 
-    async def note_original(self, run: Run, payments: Fingerprint) -> tuple[str, str]:
+    async def record_original(self, run: FileRun, payments: FileFingerprint) -> tuple[str, str]:
         """Prepare the run's file to be the first with these payments. Returns a note for `begin`."""
         has_jumps = any(payments.jumps) and not run.has_ids
         if has_jumps:
             await self._note_list(f"ids:{run.content}:at:{payments.digest[:12]}", map(str, payments.jumps))
         return f"file:{payments.digest}:same", f"{run.content} {run.lines} {has_jumps:d}"
 
-    async def reads_dialects(self, run: Run) -> bool:
+    async def reads_dialects(self, run: FileRun) -> bool:
         """False for a run that an earlier release began, and for those that continue it."""
-        return (await self._look([run.dialects_note]))[0] is not None
+        return (await self._look([run.dialects_record_id]))[0] is not None
 
     async def _note_list(self, prefix: str, items: Iterable[str]) -> None:
         await self._open_accounts()
         await self.record((f"{prefix}:{number}", text) for number, text in enumerate(_packed(items), 1))
 
-    async def ids(self, run: Run) -> AsyncIterator[list[str]]:
+    async def ids(self, run: FileRun) -> AsyncIterator[list[str]]:
         """The ids of the run's payments, in the order of the file, some at a time."""
         if not (run.has_ids or run.adopted or run.listed):
             computed = _line_ids(run)
-            while some := list(islice(computed, ASKED_AT_A_TIME)):
+            while some := list(islice(computed, ITEMS_PER_REQUEST)):
                 yield some
             return
         async for some in self._list(run.ids_prefix):
             yield some
 
     async def _list(self, prefix: str) -> AsyncIterator[list[str]]:
-        for first in count(1, _RUNS_ASKED):
-            found = await self._look([f"{prefix}:{number}" for number in range(first, first + _RUNS_ASKED)])
+        for first in count(1, _RUNS_PER_REQUEST):
+            found = await self._look([f"{prefix}:{number}" for number in range(first, first + _RUNS_PER_REQUEST)])
             given = (each for record in found if record is not None for each in record.reference.split(" "))
-            while some := list(islice(given, ASKED_AT_A_TIME)):
+            while some := list(islice(given, ITEMS_PER_REQUEST)):
                 yield some
             if found[-1] is None:
                 return
 
-    async def resume(self, run: Run) -> None:
+    async def resume(self, run: FileRun) -> None:
         """Record the other name under which the file is known."""
         if self._missing:
-            await self._write([note(pointer, run.history) for pointer in self._missing])
+            await self._write([register_record(pointer, run.history) for pointer in self._missing])
 
-    async def finish(self, run: Run, *, has_refused: bool, has_pending: bool) -> None:
+    async def finish(self, run: FileRun, *, has_refused: bool, has_pending: bool) -> None:
         """Record that every line of the run was answered. has_refused, has_pending: as of Run.
 
         Raises ClientError: then the ledger may have lost some of the answered lines.
         """
-        notes = [note(f"through:{run.history}:{run.number}", _REFUSED if has_refused else "")]
+        notes = [register_record(f"through:{run.history}:{run.number}", _REFUSED if has_refused else "")]
         if not has_refused:
-            notes.append(note(f"done:{run.history}:{run.number}", _PENDING if has_pending else ""))
+            notes.append(register_record(f"done:{run.history}:{run.number}", _PENDING if has_pending else ""))
         await self._client.create_transfers(notes)
 
     async def _open_accounts(self) -> None:
@@ -442,11 +444,11 @@ def is_restored(error: BaseException | None) -> bool:
     return error is not None and (isinstance(error, BooksRestored) or is_restored(error.__cause__))
 
 
-def after_loss(found: str) -> OutcomeUnknown:
+def data_loss_error(found: str) -> OutcomeUnknown:
     """The error for a run during which the ledger was restored or a standby promoted. found: what showed it."""
     return OutcomeUnknown(
         f"the ledger was restored or a standby was promoted while this file was sent, so lines that were confirmed may "
-        f"be missing ({found}). {AFTER_LOSS}. Then run the same command again: it sends the missing lines"
+        f"be missing ({found}). {DATA_LOSS_ADVICE}. Then run the same command again: it sends the missing lines"
     )
 
 
@@ -457,7 +459,7 @@ def before_payments() -> Iterator[None]:
         yield
     except ClientError as error:
         if is_restored(error):
-            raise after_loss(error.args[0]) from error
+            raise data_loss_error(error.args[0]) from error
         if isinstance(error, Rejected):
             raise ConfigError(f"nothing was sent now: the cluster refused {error}") from error
         raise OutcomeUnknown(

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, TextIO
 
-from raftpay.drafts import replacing
+from raftpay.drafts import replace_atomically
 from raftpay.errors import ConfigError
 from raftpay.ledger import CreateTransferResult
 from raftpay.payments import csv_out
@@ -29,7 +29,7 @@ _TAIL_BYTES: Final = 64 * 1024
 _FAILED_BEFORE: Final = CreateTransferResult.ID_ALREADY_FAILED.wire_name
 
 
-class Report:
+class RejectionReport:
     """The report of one run. Raises ConfigError if a file that is not such a report is in its place.
 
     path: where the report goes.
@@ -68,7 +68,7 @@ class Report:
             return
         try:
             file = self._file or self._open()
-            csv_out.Writer(file).writerows(row._replace(iso_reason=row.iso_reason or "") for row in rows)
+            csv_out.CsvWriter(file).writerows(row._replace(iso_reason=row.iso_reason or "") for row in rows)
             file.flush()
         except OSError as error:
             self.trouble = f"{self.partial_path} cannot be written: {error.strerror}"
@@ -79,7 +79,7 @@ class Report:
         _cut_torn_line(self.partial_path)
         self._file = self.partial_path.open("a", encoding="utf-8", newline="")
         if self._file.tell() == 0:
-            csv_out.Writer(self._file).writerow(COLUMNS)
+            csv_out.CsvWriter(self._file).writerow(COLUMNS)
             self._file.flush()
         self._start = self._file.tell()
         return self._file
@@ -100,7 +100,7 @@ class Report:
             self.path.unlink(missing_ok=True)
             self.partial_path.unlink(missing_ok=True)
             return None
-        with self.partial_path.open("rb") as partial, replacing(self.path) as new:
+        with self.partial_path.open("rb") as partial, replace_atomically(self.path) as new:
             new.write((",".join(COLUMNS) + "\r\n").encode())
             partial.seek(self._start)
             shutil.copyfileobj(partial, new)
@@ -135,7 +135,7 @@ class Report:
                 for row in rows:
                     # The last line may be truncated if a run was killed.
                     if len(row) == len(COLUMNS) and len(self._earlier) < EARLIER_MAX and row[2] != _FAILED_BEFORE:
-                        _, given_id, result, iso_reason, reason = map(csv_out.plain, row)
+                        _, given_id, result, iso_reason, reason = map(csv_out.unescape_cell, row)
                         self._earlier[given_id] = Rejection(0, given_id, result, iso_reason or None, reason)
 
 

@@ -8,9 +8,9 @@ import msgspec
 
 from raftpay import money
 from raftpay.app.periods import Period
-from raftpay.app.statement import Line
+from raftpay.app.statement import StatementLine
 from raftpay.ledger import GroupTotals
-from raftpay.payments.csv_out import Writer
+from raftpay.payments.csv_out import CsvWriter
 from raftpay.payments.iso20022.values import END_TO_END_ID, time_text
 
 # From id to reference they are those of a file for `raftpay pay`.
@@ -27,7 +27,7 @@ def line_columns(period: Period) -> tuple[str, ...]:
     return (*_LINE_COLUMNS, "value_date") if period.days else _LINE_COLUMNS
 
 
-def line_cells(line: Line, period: Period, decimals: int) -> tuple[object, ...]:
+def line_cells(line: StatementLine, period: Period, decimals: int) -> tuple[object, ...]:
     transfer, currency = line.transfer, line.transfer.currency
     amount, change, balance = (
         money.format(minor, currency, exponent=decimals) for minor in (transfer.amount, line.change, line.balance)
@@ -49,6 +49,6 @@ def pairs_text(metadata: dict[str, str]) -> str:
     return msgspec.json.encode(metadata).decode() if metadata else ""
 
 
-def encoded(rows: Iterable[Iterable[object]]) -> bytes:
-    Writer(text := io.StringIO(newline="")).writerows(rows)
+def encode_csv(rows: Iterable[Iterable[object]]) -> bytes:
+    CsvWriter(text := io.StringIO(newline="")).writerows(rows)
     return text.getvalue().encode()

@@ -20,20 +20,20 @@ from raftpay.errors import ClientError, ConfigError, OutcomeUnknown, Rejected
 from raftpay.ledger import TransferFlag
 from raftpay.money.units import FIXED, Units
 from raftpay.operations import LedgerClock
-from raftpay.payments.crew import TROUBLE_TOLD_EVERY_S, Crew, CrewOptions, Ending
+from raftpay.payments.crew import NOTICE_INTERVAL_S, PoolEnding, WorkerPool, WorkerPoolOptions
 from raftpay.payments.formats import source_of
-from raftpay.payments.formats.source import Source
+from raftpay.payments.formats.source import LineSource
 from raftpay.payments.forms import PaymentForm
 from raftpay.payments.ids import SeenIds
 from raftpay.payments.iso20022 import status
 from raftpay.payments.iso20022.source import MessageSource
-from raftpay.payments.lines import Batch, Rejection
-from raftpay.payments.opening import Opened, copy_of, form_of, open_file, refuse_repeated
+from raftpay.payments.lines import LineBatch, Rejection
+from raftpay.payments.opening import PreparedFile, copy_of, form_of, prepare_file, refuse_repeated
 from raftpay.payments.options import Noun, PayOptions
-from raftpay.payments.register import Register, after_loss, is_restored
-from raftpay.payments.report import Report
+from raftpay.payments.register import FileRegister, data_loss_error, is_restored
+from raftpay.payments.report import RejectionReport
 from raftpay.payments.summary import Acknowledgement, Summary
-from raftpay.payments.teller import MESSAGE, Start
+from raftpay.payments.teller import MESSAGE, WorkerSetup
 
 _UNITS_S_MAX: Final = 3.0
 _PENDING: Final = int(TransferFlag.PENDING)
@@ -58,7 +58,7 @@ def check_file(options: PayOptions) -> Summary:
     options.check()
     summary, form, seen = Summary(), form_of(options), SeenIds()
     with copy_of(options) as copy:
-        report = Report(options.report) if options.report else None
+        report = RejectionReport(options.report) if options.report else None
         source = source_of(copy, options)
         summary.understood = source.understood
         for batch in source.batches(form):
@@ -91,7 +91,7 @@ def pay_file(
     async def pay() -> Summary:
         return await PayRun(options, on_acknowledged=on_acknowledged, on_notice=on_notice).pay()
 
-    with _interrupts_put_off():
+    with _interrupts_deferred():
         # A runner that is interrupted while it is created prints a traceback when it is garbage collected.
         runner = asyncio.Runner()
         runner.get_loop()
@@ -100,7 +100,7 @@ def pay_file(
 
 
 @contextmanager
-def _interrupts_put_off() -> Iterator[None]:
+def _interrupts_deferred() -> Iterator[None]:
     """Postpones a Ctrl-C to the end of the body. Only the main thread receives any."""
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -128,7 +128,7 @@ async def _finish(recording: Awaitable[None]) -> None:
         # If the books were restored meanwhile, they may lack payments that were answered before. Only this client has
         # been there from the beginning to notice: a worker that replaced another knows no other books.
         if is_restored(error):
-            raise after_loss(error.args[0]) from error
+            raise data_loss_error(error.args[0]) from error
         raise OutcomeUnknown(
             f"every line was answered, but the ledger does not confirm that this file is done: {error.args[0]}. "
             "Run the same command again: what is missing is paid, and nothing twice"
@@ -155,16 +155,16 @@ class PayRun:
         self._form = form_of(options)
         self._on_acknowledged = on_acknowledged
         self._on_notice = on_notice or (lambda _: None)
-        self._opening: asyncio.Task[Opened] | None = None
-        self._crew: Crew | None = None
+        self._opening: asyncio.Task[PreparedFile] | None = None
+        self._pool: WorkerPool | None = None
         # `stop` was called, possibly before there was a crew.
         self._is_stopping = False
-        self._report = Report(options.report_path)
+        self._report = RejectionReport(options.report_path)
         self.summary = Summary()
         # Only for a message, which is answered line by line.
         self._message: MessageSource | None = None
         # Answered batches waiting for earlier ones, so that the report is in the order of the file.
-        self._unordered: dict[int, tuple[Batch, list[Rejection]]] = {}
+        self._unordered: dict[int, tuple[LineBatch, list[Rejection]]] = {}
         self._next_number = 1
         # How far the file is answered without a gap, in bytes, and its size.
         self._position = 0
@@ -181,13 +181,13 @@ class PayRun:
     @property
     def processes(self) -> Sequence[subprocess.Popen[bytes]]:
         """The handles of the living worker processes. Any may be killed at any moment."""
-        return () if self._crew is None else self._crew.processes
+        return () if self._pool is None else self._pool.processes
 
     def stop(self) -> None:
         """Stop soon: send nothing more, and wait a few seconds for outstanding answers."""
         self._is_stopping = True
-        if self._crew is not None:
-            self._crew.stop()
+        if self._pool is not None:
+            self._pool.stop()
         elif self._opening is not None:
             self._opening.cancel()
 
@@ -224,7 +224,7 @@ class PayRun:
         with source.answering(self.summary, self._on_notice):
             await self._open_and_pay(source)
 
-    async def _open(self, source: Source, client: AsyncClient) -> Opened:
+    async def _open(self, source: LineSource, client: AsyncClient) -> PreparedFile:
         if not self._knows_units and (self._options.exponents or self._options.own_currencies):
             try:
                 self._options.with_units(await client.units())
@@ -234,9 +234,9 @@ class PayRun:
                 raise OutcomeUnknown(
                     error.args[0], "An earlier run may have paid: run the same command again"
                 ) from error
-        return await open_file(source, client, self._on_notice)
+        return await prepare_file(source, client, self._on_notice)
 
-    async def _open_and_pay(self, source: Source) -> None:
+    async def _open_and_pay(self, source: LineSource) -> None:
         options = self._options
         async with AsyncClient(
             options.addresses, deadline_s=options.patience_s, certificate=options.certificate
@@ -245,7 +245,7 @@ class PayRun:
             if self._is_stopping:
                 self._opening.cancel()
             try:
-                await asyncio.wait([self._opening], timeout=TROUBLE_TOLD_EVERY_S)
+                await asyncio.wait([self._opening], timeout=NOTICE_INTERVAL_S)
                 if not self._opening.done():
                     self._on_notice("still checking the file, and asking the ledger what it knows of it")
                 opened = await self._opening
@@ -261,7 +261,7 @@ class PayRun:
                 opened.batches.close()
                 self._report.close()
 
-    async def _pay(self, opened: Opened, client: AsyncClient) -> None:
+    async def _pay(self, opened: PreparedFile, client: AsyncClient) -> None:
         summary, run = self.summary, opened.run
         summary.made_ids, is_lenient = opened.batches.made_ids, self._options.is_lenient
         if run is not None:
@@ -285,7 +285,7 @@ class PayRun:
             if summary.ending == "done" and summary.is_repeat and not (summary.rejected or is_lenient):
                 summary.ending = "done_before"
         if run is not None and summary.ending == "done":
-            register = Register(client, content=run.content, name=run.file)
+            register = FileRegister(client, content=run.content, name=run.file)
             await _finish(register.finish(run, has_refused=summary.rejected > 0, has_pending=summary.has_pending))
         elif summary.ending == "done" and summary.workers_replaced:
             await self._check_accounts(opened, client)
@@ -300,7 +300,7 @@ class PayRun:
             if summary.is_repeat and not summary.rejected:
                 summary.ending = "done_before"
 
-    async def _check_accounts(self, opened: Opened, client: AsyncClient) -> None:
+    async def _check_accounts(self, opened: PreparedFile, client: AsyncClient) -> None:
         """A worker that replaced another does not notice that the ledger has lost accounts meanwhile."""
         count, confirmed = 0, self.summary.created + self.summary.exists
         try:
@@ -313,39 +313,39 @@ class PayRun:
                 "Run the same command again"
             ) from error
         if count < confirmed:
-            raise after_loss(f"{confirmed - count:,} accounts are gone")
+            raise data_loss_error(f"{confirmed - count:,} accounts are gone")
 
-    async def _work(self, opened: Opened) -> None:
+    async def _work(self, opened: PreparedFile) -> None:
         options, summary = self._options, self.summary
         certificate = "" if options.certificate is None else str(options.certificate)
         noun = MESSAGE if self._message else options.noun.value
         may_differ = bool(opened.run and opened.run.listed)
-        start = Start(noun, list(options.addresses), opened.since, options.is_retry, certificate, may_differ)
+        start = WorkerSetup(noun, list(options.addresses), opened.since, options.is_retry, certificate, may_differ)
         loop = asyncio.get_running_loop()
         self._started_at = self._answered_at = loop.time()
-        self._crew = Crew(
-            CrewOptions(start, options.workers, deadline_s=options.deadline_s, patience_s=options.patience_s),
+        self._pool = WorkerPool(
+            WorkerPoolOptions(start, options.workers, deadline_s=options.deadline_s, patience_s=options.patience_s),
             iter(opened.batches),
             on_answer=self._answered,
             on_notice=self._on_notice,
         )
         if self._is_stopping:
-            self._crew.stop()
+            self._pool.stop()
         try:
-            ending = await self._crew.run()
+            ending = await self._pool.run()
         except asyncio.CancelledError:
-            summary.ending, summary.may_have_happened = Ending.STOPPED.name.lower(), True
+            summary.ending, summary.may_have_happened = PoolEnding.STOPPED.name.lower(), True
             raise
         finally:
             summary.seconds = loop.time() - self._started_at
-            summary.workers_replaced = self._crew.replaced
+            summary.workers_replaced = self._pool.replaced
         summary.ending = ending.name.lower()
         # In a resumed run, even lines that this command never sent may be in flight.
-        is_resumed = opened.is_resumed and ending is not Ending.DONE
-        summary.may_have_happened = self._crew.may_have_happened or is_resumed
-        summary.trouble = self._crew.trouble_at_end
-        self._close_report(is_whole=ending is Ending.DONE)
-        if ending is Ending.REFUSED and not (summary.created or summary.exists or summary.may_have_happened):
+        is_resumed = opened.is_resumed and ending is not PoolEnding.DONE
+        summary.may_have_happened = self._pool.may_have_happened or is_resumed
+        summary.trouble = self._pool.trouble_at_end
+        self._close_report(is_whole=ending is PoolEnding.DONE)
+        if ending is PoolEnding.REFUSED and not (summary.created or summary.exists or summary.may_have_happened):
             raise ConfigError(f"nothing was sent to the ledger: the cluster refused {summary.trouble}")
 
     def _close_report(self, *, is_whole: bool) -> None:
@@ -359,7 +359,7 @@ class PayRun:
             self.summary.report = self._report.partial_path
         self.summary.report_trouble = self._report.trouble
 
-    def _answered(self, batch: Batch, results: bytes) -> None:
+    def _answered(self, batch: LineBatch, results: bytes) -> None:
         now = asyncio.get_running_loop().time()
         summary, form = self.summary, self._form
         created, exists = results.count(form.created), results.count(form.exists)
@@ -369,7 +369,7 @@ class PayRun:
         paid = batch.events
         if created + exists < len(results):
             pairs = list(zip(batch.events, batch.lines, results, strict=True))
-            in_ledger, why = (form.created, form.exists), status.why if self._message else form.why
+            in_ledger, why = (form.created, form.exists), status.rejection_reason if self._message else form.why
             paid = [event for event, _, number in pairs if number in in_ledger]
             refused = [
                 self._report.explain(Rejection(line, event.id, *why(number)))

@@ -20,7 +20,7 @@ from raftpay import money
 from raftpay.errors import ConfigError
 from raftpay.payments.ids import digest
 from raftpay.payments.iso20022.message import PAYMENTS_MAX
-from raftpay.payments.iso20022.sample import order
+from raftpay.payments.iso20022.sample import pain001_pieces
 
 ACCOUNTS_MIN: Final = 40
 ACCOUNT_COLUMNS: Final = ("id", "currency", "code", "reference", "flags", "overdraft_limit")
@@ -97,14 +97,14 @@ class SampleOptions:
             raise ConfigError(f"flawed is {self.flawed}: expected 0 to the number of payments, {self.payments}")
 
 
-class Sample(NamedTuple):
+class SamplePaths(NamedTuple):
     """Where the two files are."""
 
     accounts: Path
     payments: Path
 
 
-def write_sample(folder: Path, options: SampleOptions | None = None) -> Sample:
+def write_sample(folder: Path, options: SampleOptions | None = None) -> SamplePaths:
     """Write accounts.csv and payments.csv (or payments.xml) into a folder, creating it if necessary.
 
     An existing file with such a name but other content is kept: it may be somebody's payments. Raises ConfigError for
@@ -112,9 +112,9 @@ def write_sample(folder: Path, options: SampleOptions | None = None) -> Sample:
     """
     options = options or SampleOptions()
     options.check()
-    sample = Sample(folder / "accounts.csv", folder / ("payments.xml" if options.is_iso else "payments.csv"))
+    sample = SamplePaths(folder / "accounts.csv", folder / ("payments.xml" if options.is_iso else "payments.csv"))
     drafts = [path.with_name(path.name + ".part") for path in sample]
-    town = Town(options)
+    town = SampleTown(options)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         try:
@@ -146,17 +146,17 @@ def _write(path: Path, columns: tuple[str, ...], rows: Iterator[tuple[str, ...]]
 def _write_order(path: Path, options: SampleOptions) -> None:
     message_id = "sample-" + digest(f"{options.accounts} {options.payments} {options.seed} {options.flawed}")[:12]
     with path.open("w", encoding="utf-8", newline="") as file:
-        file.writelines(order(message_id, lambda: Town(options).payment_rows()))
+        file.writelines(pain001_pieces(message_id, lambda: SampleTown(options).payment_rows()))
 
 
-class _Quarter(NamedTuple):
+class _MarketAccounts(NamedTuple):
     """The accounts of one market by kind, as positions in the town's list."""
 
     market: Market
     members: dict[int, list[int]]
 
 
-class Town:
+class SampleTown:
     """The accounts in memory, and the two streams of rows made from them."""
 
     def __init__(self, options: SampleOptions) -> None:
@@ -165,7 +165,7 @@ class Town:
         self._kinds = bytearray()
         self._ids: list[str] = []
         self._left = array("q")
-        self._quarters: list[_Quarter] = []
+        self._quarters: list[_MarketAccounts] = []
         self._settle()
 
     def _settle(self) -> None:
@@ -179,7 +179,7 @@ class Town:
                 self._kinds.append(kind)
                 self._ids.append(_iban(market.country, dice.randrange(10**18)))
                 self._left.append(self._limit(market) if kind == PERSON else 0)
-            self._quarters.append(_Quarter(market, members))
+            self._quarters.append(_MarketAccounts(market, members))
             first += count
 
     def _market_counts(self) -> list[int]:
@@ -218,7 +218,7 @@ class Town:
             fault = 1 + number % 3 if options.is_iso else number % 4
             yield _flawed(row, fault) if is_flawed else row
 
-    def _payment(self, dice: random.Random, quarter: _Quarter, payment_id: str) -> tuple[str, ...]:
+    def _payment(self, dice: random.Random, quarter: _MarketAccounts, payment_id: str) -> tuple[str, ...]:
         market, members = quarter
         kind = _payment_kind(dice)
         person, shop = dice.choice(members[PERSON]), dice.choice(members[SHOP])

@@ -21,7 +21,7 @@ _PART_KEYS_MIN: Final = 150_000
 _PARTS_MAX: Final = 8
 
 
-def bare(reference: str) -> str:
+def normal_reference(reference: str) -> str:
     """What a spreadsheet leaves of a reference."""
     return reference.strip().lstrip("0").lower()
 
@@ -35,7 +35,7 @@ class Sketch:
 
     def add(self, payments: Sequence[Transfer | TransferRecord]) -> Self:
         self.keys.extend([crc32(f"{one.debit_account} {one.credit_account} {one.amount}".encode()) for one in payments])
-        self.tags.extend([crc32(bare(one.reference).encode()) & 0xFFFF for one in payments])
+        self.tags.extend([crc32(normal_reference(one.reference).encode()) & 0xFFFF for one in payments])
         return self
 
     def shared_with(self, others: Iterable["Sketch"]) -> set[int]:

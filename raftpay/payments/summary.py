@@ -10,7 +10,7 @@ from typing import Final
 
 from raftpay.ledger import Account, Transfer
 from raftpay.payments.forms import Form
-from raftpay.payments.lines import Batch, Rejection
+from raftpay.payments.lines import LineBatch, Rejection
 
 # Rejections kept in a summary; the report has all of them.
 FIRST_REJECTIONS_MAX: Final = 20
@@ -104,7 +104,7 @@ class Summary:
         """Lines answered per second."""
         return self.lines / self.seconds if self.seconds > 0 else 0.0
 
-    def note_first(self, batch: Batch) -> None:
+    def note_first(self, batch: LineBatch) -> None:
         room = FIRST_EVENTS_MAX - len(self.first_events)
         self.first_events.extend(zip(batch.lines[:room], batch.events[:room], strict=True))
 
@@ -119,4 +119,4 @@ class Summary:
         for currency, group in groupby(sorted(events, key=_currency_of), _currency_of):
             paid, own = self.totals.setdefault(currency, CurrencyTotal()), list(group)
             paid.lines += len(own)
-            paid.amount_minor += form.worth(own)
+            paid.amount_minor += form.total_minor(own)

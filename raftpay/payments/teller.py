@@ -24,12 +24,12 @@ MESSAGE: Final = "message"
 
 _CREATED: Final = int(CreateTransferResult.CREATED)
 _EXISTS: Final = int(CreateTransferResult.EXISTS)
-_DEAD: Final = (int(CreateTransferResult.ID_ALREADY_FAILED), int(CreateTransferResult.PENDING_TRANSFER_EXPIRED))
+_SPENT: Final = (int(CreateTransferResult.ID_ALREADY_FAILED), int(CreateTransferResult.PENDING_TRANSFER_EXPIRED))
 _EXISTS_OTHERWISE: Final = {int(one) for one in CreateTransferResult if one.wire_name.startswith("exists_with")}
 _UNUSED: Final = int(CreateTransferResult.AMOUNT_INVALID)
 
 
-class Start(Struct, frozen=True, array_like=True):
+class WorkerSetup(Struct, frozen=True, array_like=True):
     """What a worker is told first. noun: "payments", "accounts" or MESSAGE, what its batches hold.
 
     since, is_retry, may_differ: as of Teller. certificate: a path, "" for none.
@@ -43,14 +43,14 @@ class Start(Struct, frozen=True, array_like=True):
     may_differ: bool = False
 
 
-class Strange(IntEnum):
+class FileResult(IntEnum):
     """Results unknown to the ledger, with numbers that it will never use."""
 
     PAID_BY_ANOTHER_FILE = 255
     REPLACED = 254
 
 
-def question(transfer_id: str) -> Transfer:
+def id_probe(transfer_id: str) -> Transfer:
     """A transfer that can never be made: the ledger says what it knows of the id, and the id stays unused.
 
     Its amount is missing, which is checked only after the id: `amount_invalid` means that the id is unused.
@@ -58,7 +58,7 @@ def question(transfer_id: str) -> Transfer:
     return Transfer(transfer_id, FILES, RUNS, None)
 
 
-def status_of(hold: TransferRecord) -> str:
+def hold_status(hold: TransferRecord) -> str:
     """One that was captured in part has paid its line, however the rest of it has ended."""
     return "posted" if hold.captured else hold.pending_status
 
@@ -71,7 +71,7 @@ def is_same_payment(paid: TransferRecord, line: Transfer) -> bool:
     )
 
 
-class Teller:
+class PaymentSubmitter:
     """since: ledger time; payments made before it do not belong to this file, whatever their id. is_retry: see
     above. may_differ: a line counts as paid if its id has paid the same payer, payee and amount.
     """
@@ -101,7 +101,7 @@ class Teller:
     ) -> tuple[list[int], list[str]]:
         """Follow up the first answers until each payment has its result and its id."""
         numbers, ids = [_CREATED] * len(payments), [payment.id for payment in payments]
-        # What to send next, by the payment's place; a `question` where only the state is asked.
+        # What to send next, by the payment's place; a `id_probe` where only the state is asked.
         open_ = {} if answers == numbers else dict(enumerate(payments))
         asked: set[int] = set()
         while open_:
@@ -111,16 +111,16 @@ class Teller:
                 if place in asked and number == _UNUSED:
                     # Nobody has retried it: it stays refused.
                     continue
-                if place in asked and number not in _DEAD:
+                if place in asked and number not in _SPENT:
                     asked.remove(place)
                     following[place] = replace(payments[place], id=sent.id)
                     continue
                 numbers[place], ids[place] = number, sent.id
-                if number in _DEAD:
+                if number in _SPENT:
                     later = next_id(sent.id)
                     if not self._is_retry:
                         asked.add(place)
-                    following[place] = replace(payments[place], id=later) if self._is_retry else question(later)
+                    following[place] = replace(payments[place], id=later) if self._is_retry else id_probe(later)
             open_ = following
             if open_:
                 outcomes = await self._client.create_transfers(list(open_.values()), deadline_s=deadline_s)
@@ -147,9 +147,9 @@ class Teller:
 
     def _second_look(self, record: TransferRecord, number: int) -> int:
         if record.debit_account == FILES and number != _EXISTS:
-            return int(Strange.REPLACED)
-        if status_of(record) == "expired":
+            return int(FileResult.REPLACED)
+        if hold_status(record) == "expired":
             return int(CreateTransferResult.PENDING_TRANSFER_EXPIRED)
-        if status_of(record) == "voided":
+        if hold_status(record) == "voided":
             return int(CreateTransferResult.PENDING_TRANSFER_ALREADY_VOIDED)
-        return int(Strange.PAID_BY_ANOTHER_FILE) if record.timestamp < self._since else number
+        return int(FileResult.PAID_BY_ANOTHER_FILE) if record.timestamp < self._since else number

@@ -21,25 +21,27 @@ from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
 from raftpay.ledger import Account, Transfer
 from raftpay.payments.iso20022 import booking
 from raftpay.payments.register import is_restored
-from raftpay.payments.teller import LINK_BYTES_MAX, MESSAGE, Start, Teller
+from raftpay.payments.teller import LINK_BYTES_MAX, MESSAGE, PaymentSubmitter, WorkerSetup
 from raftpay.wire.rpc import RpcDecoder, RpcRequest, encode_error, encode_response
 
 _READ_BYTES: Final = 256 * 1024
 
-_START: Final = msgspec.msgpack.Decoder(tuple[Start])
+_START: Final = msgspec.msgpack.Decoder(tuple[WorkerSetup])
 # A batch: its events as msgpack, and the deadline in seconds.
 _BATCH: Final = msgspec.msgpack.Decoder(tuple[bytes, float])
 _TRANSFERS: Final = msgspec.msgpack.Decoder(list[Transfer])
 _ACCOUNTS: Final = msgspec.msgpack.Decoder(list[Account])
 
 
-class Worker:
+class BatchWorker:
     """One connection to the cluster, and the batches in flight through it."""
 
-    def __init__(self, start: Start, client: AsyncClient) -> None:
+    def __init__(self, start: WorkerSetup, client: AsyncClient) -> None:
         self._start = start
         self._client = client
-        self._teller = Teller(client, since=start.since, is_retry=start.is_retry, may_differ=start.may_differ)
+        self._submitter = PaymentSubmitter(
+            client, since=start.since, is_retry=start.is_retry, may_differ=start.may_differ
+        )
 
     async def answer(self, batch: RpcRequest) -> bytes:
         """The response: a byte for each event, the number of its result. The codes of errors are those of a node."""
@@ -58,7 +60,7 @@ class Worker:
             return (await self._client.create_accounts(_ACCOUNTS.decode(events), deadline_s=deadline_s)).numbers
         if self._start.noun == MESSAGE:
             return await booking.send(self._client, _TRANSFERS.decode(events), deadline_s=deadline_s)
-        numbers, _ = await self._teller.pay(_TRANSFERS.decode(events), deadline_s=deadline_s)
+        numbers, _ = await self._submitter.pay(_TRANSFERS.decode(events), deadline_s=deadline_s)
         return bytes(numbers)
 
 
@@ -74,7 +76,7 @@ async def serve(link: socket.socket) -> None:
         AsyncClient(start.addresses, certificate=start.certificate or None) as client,
         asyncio.TaskGroup() as tasks,
     ):
-        worker = Worker(start, client)
+        worker = BatchWorker(start, client)
         writer.write(encode_response(first.message_id, None))
 
         async def handle(batch: RpcRequest) -> None:

@@ -8,7 +8,7 @@ from typing import Final
 from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError
 from raftpay.ledger import Transfer
-from raftpay.payments.lines import Batch
+from raftpay.payments.lines import LineBatch
 from raftpay.payments.register import before_payments, moment
 
 # So many lines are tried, from all parts of the file, and as many from its start, where trial lines come from;
@@ -17,7 +17,7 @@ _LINES_MAX: Final = 100
 _WIDTH_MAX: Final = 24
 
 
-async def check_zeros(batches: Iterable[Batch], client: AsyncClient, name: str) -> None:
+async def check_leading_zeros(batches: Iterable[LineBatch], client: AsyncClient, name: str) -> None:
     """Raises ConfigError if a line was paid under an id that differs from its own only in such zeros."""
     sample, step, count = list[tuple[int, Transfer]](), 1, 0
     first = list[tuple[int, Transfer]]()

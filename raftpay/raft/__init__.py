@@ -2,6 +2,6 @@
 
 from raftpay.raft.node import PeerStatus, RaftNode
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.state_machine import Image, SnapshotOptions, SnapshotParts, StateMachine
+from raftpay.raft.state_machine import SnapshotOptions, SnapshotParts, StateMachine, StateSnapshot
 
-__all__ = ["Image", "PeerStatus", "RaftNode", "RaftOptions", "SnapshotOptions", "SnapshotParts", "StateMachine"]
+__all__ = ["PeerStatus", "RaftNode", "RaftOptions", "SnapshotOptions", "SnapshotParts", "StateMachine", "StateSnapshot"]

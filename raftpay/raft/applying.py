@@ -10,10 +10,10 @@ from collections.abc import Callable
 from raftpay.errors import EngineStoppedError, EntryFailedError, LeadershipLostError, RaftpayError
 from raftpay.raft.entries import MEMBERS, NO_OP, REGULAR
 from raftpay.raft.log import RaftLog
-from raftpay.raft.stock_engine import StockEngine
+from raftpay.raft.stock_engine import RaftState
 
 # Called once with a proposal's result: what apply returned, or why this node will not learn it.
-Done = Callable[[object, Exception | None], None]
+ProposalDone = Callable[[object, Exception | None], None]
 
 
 class Applier:
@@ -22,11 +22,11 @@ class Applier:
     def __init__(
         self,
         log: RaftLog,
-        stock: StockEngine,
+        state: RaftState,
         prepare: Callable[[int, bytes], bool],
         apply: Callable[[int, bytes], object],
     ) -> None:
-        self._log, self._stock, self.prepare, self.apply = log, stock, prepare, apply
+        self._log, self._state, self.prepare, self.apply = log, state, prepare, apply
         # Applying has begun up to here, and goes on slice by slice.
         self.due_index = 0
         # The next entry is not ready yet; each slice prepares it a bit further.
@@ -34,9 +34,9 @@ class Applier:
         # The preparation waits for something else than its turn.
         self.is_paused = False
         # Entries proposed here and not answered yet.
-        self._proposals: dict[int, Done] = {}
+        self._proposals: dict[int, ProposalDone] = {}
 
-    def proposed(self, index: int, done: Done) -> None:
+    def proposed(self, index: int, done: ProposalDone) -> None:
         """Remember the proposer of an entry that was appended."""
         self._proposals[index] = done
 
@@ -54,8 +54,8 @@ class Applier:
 
     def advance(self) -> None:
         """Apply some of what is committed. Raises EngineStoppedError if that is impossible (S8, S18)."""
-        stock = self._stock
-        first, last = stock.applied_index + 1, stock.commit_index
+        state = self._state
+        first, last = state.applied_index + 1, state.commit_index
         if first > last or self.is_paused:
             return
         self.due_index = last
@@ -75,7 +75,7 @@ class Applier:
                 raise EngineStoppedError(f"entry {entry.index} could not be applied: {error}") from error
             except Exception as error:  # the engine's outermost frame: it stops for good
                 raise EntryFailedError(entry.index, entry.payload, error) from error
-            stock.applied_index = entry.index
+            state.applied_index = entry.index
             done = self._proposals.pop(entry.index, None)
             if done is not None:
                 done(result, None)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from raftpay.errors import WrongBooksError
+from raftpay.errors import DivergedLedgerError
 from raftpay.raft.determinism import now
 
 _KEPT: Final = 64
@@ -20,7 +20,7 @@ IsMajority = Callable[[Iterable[str]], bool]
 
 
 @dataclass(slots=True)
-class Doubt:
+class DigestDispute:
     """Members differ, and no majority agrees. left: how many later samples must agree, so that everything is
     compared. replaced: those of them that have lost their disks since.
     """
@@ -32,7 +32,7 @@ class Doubt:
     replaced: set[str] = field(default_factory=set)
 
 
-class Books:
+class DivergenceDetector:
     """What one node knows of the samples, by index of their entry; the newest _KEPT. name: this node."""
 
     def __init__(self, name: str, is_majority: IsMajority) -> None:
@@ -43,10 +43,10 @@ class Books:
         self._told: dict[int, dict[str, int]] = {}
         # How many samples it takes to cover everything once.
         self._turns = 1
-        self._doubt: Doubt | None = None
+        self._doubt: DigestDispute | None = None
         self._is_leader_in_doubt = False
 
-    def sampled(self, index: int, digest: int, turns: int = 1) -> None:
+    def record_sample(self, index: int, digest: int, turns: int = 1) -> None:
         """This node has applied that entry. The sample is compared with the next heartbeat sent or received."""
         self._turns = turns
         _keep(self._own, index, digest)
@@ -56,7 +56,7 @@ class Books:
         return *next(reversed(self._right.items()), (0, 0)), self._doubt is not None
 
     def from_leader(self, index: int, digest: int, is_in_doubt: bool) -> None:
-        """Raises WrongBooksError if a majority has other books than this node."""
+        """Raises DivergedLedgerError if a majority has other books than this node."""
         self._doubt, self._is_leader_in_doubt = None, is_in_doubt
         self._told.clear()
         if index:
@@ -68,7 +68,7 @@ class Books:
         return next(reversed(self._own.items()), (0, 0))
 
     def from_follower(self, peer: str, index: int, digest: int) -> None:
-        """Raises WrongBooksError if a majority has other books than this node."""
+        """Raises DivergedLedgerError if a majority has other books than this node."""
         self._is_leader_in_doubt = False
         if index in self._own and index not in self._right:
             told = self._told.setdefault(index, {})
@@ -94,25 +94,25 @@ class Books:
                 return
         if len(set(digests.values())) > 1 and (doubt is None or index > doubt.index):
             since_s = now() if doubt is None else doubt.since_s
-            self._doubt = Doubt(index, sorted(digests), since_s, self._turns)
+            self._doubt = DigestDispute(index, sorted(digests), since_s, self._turns)
 
     def _check(self) -> None:
         for index, digest in self._right.items():
             if self._own.get(index, digest) != digest:
-                raise WrongBooksError(
+                raise DivergedLedgerError(
                     f"the ledger of {self._name} has diverged from the majority after entry {index}, so the node "
                     f"stops. Test its memory and disk, then run `raftpay node rebuild --name {self._name}`"
                 )
 
     @property
-    def may_be_wrong(self) -> bool:
+    def may_have_diverged(self) -> bool:
         """Whether members differ and this node may be the wrong one: then it must not write its state into a
         snapshot.
         """
         return self._doubt is not None or self._is_leader_in_doubt
 
     @property
-    def is_left_alone(self) -> bool:
+    def has_last_disputed_copy(self) -> bool:
         """Whether of all the books that differed, only this leader's still exist."""
         return self._doubt is not None and set(self._doubt.names) <= {self._name, *self._doubt.replaced}
 

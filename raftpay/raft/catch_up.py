@@ -12,7 +12,7 @@ from raftpay.errors import CorruptionError
 from raftpay.storage.journal import Journal
 from raftpay.storage.records import REBUILD_ADVICE, without_advice
 from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore
-from raftpay.storage.state_files import with_listed
+from raftpay.storage.state_files import expand_file_lists
 
 
 class Restorable(Protocol):
@@ -26,7 +26,7 @@ def holds_entry(journal: Journal, index: int, term: int) -> bool:
     return journal.first_index - 1 <= index <= journal.last_index and journal.term_at(index) == term
 
 
-def reconcile(journal: Journal, snapshots: SnapshotStore) -> SnapshotInfo | None:
+def align_journal(journal: Journal, snapshots: SnapshotStore) -> SnapshotInfo | None:
     """The snapshot to start from, None for the beginning of the log. The journal continues after it.
 
     Raises CorruptionError if neither yields the whole state (D8): an empty state would be taken for the truth.
@@ -48,18 +48,18 @@ def reconcile(journal: Journal, snapshots: SnapshotStore) -> SnapshotInfo | None
     return newest
 
 
-def restore(journal: Journal, snapshots: SnapshotStore, machine: Restorable) -> None:
-    """Restore the machine to the state at which the log continues. Raises like `reconcile`, and the machine's
+def restore_state_machine(journal: Journal, snapshots: SnapshotStore, machine: Restorable) -> None:
+    """Restore the machine to the state at which the log continues. Raises like `align_journal`, and the machine's
     errors.
     """
-    info = reconcile(journal, snapshots)
+    info = align_journal(journal, snapshots)
     if info is None:
         return
     try:
         become = machine.load(snapshots.chunks(info))
     except CorruptionError as error:
         # Checked only now: a missing file does no harm if the state contains everything that was in it.
-        files = with_listed(snapshots.disk, info.header.files)
+        files = expand_file_lists(snapshots.disk, info.header.files)
         lacking = [file.name for file, is_here in files if not is_here]
         if not lacking:
             raise

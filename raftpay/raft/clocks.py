@@ -21,7 +21,7 @@ _CLOCK_MAX: Final = 2**63 - 1
 IsMajority = Callable[[Iterable[str]], bool]
 
 
-class Reading(NamedTuple):
+class ClockOffset(NamedTuple):
     """How far a peer's clock is ahead of our monotonic one: between low and high, at that moment of the latter."""
 
     low: int
@@ -50,12 +50,12 @@ def agreed_time(own: int, clocks: Mapping[str, tuple[int, int]], reach: int, is_
     return agreed[len(agreed) // 2] if agreed else None
 
 
-class Clocks:
+class ClusterClock:
     """What one node knows of all members' clocks. name: this node."""
 
     def __init__(self, name: str, reach_ns: int, wall_ns: Callable[[], int], steady_ns: Callable[[], int]) -> None:
         self._name, self.reach_ns, self._wall_ns, self._steady_ns = name, reach_ns, wall_ns, steady_ns
-        self._readings: dict[str, Reading] = {}
+        self._readings: dict[str, ClockOffset] = {}
         # The cluster's time minus our monotonic clock when a majority last agreed, as far as this node has heard.
         self._agreed: int | None = None
 
@@ -74,11 +74,11 @@ class Clocks:
         now_ns = self._steady_ns()
         if not 0 < sent_ns <= now_ns:
             return
-        reading = Reading(clock_ns - now_ns, clock_ns - sent_ns, now_ns)
+        reading = ClockOffset(clock_ns - now_ns, clock_ns - sent_ns, now_ns)
         if peer in self._readings:
             # Both readings hold, unless the clock was set in between.
             low, high = self._readings[peer].at(now_ns)
-            both = Reading(max(low, reading.low), min(high, reading.high), now_ns)
+            both = ClockOffset(max(low, reading.low), min(high, reading.high), now_ns)
             reading = both if both.low <= both.high else reading
         self._readings[peer] = reading
 

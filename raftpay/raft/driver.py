@@ -17,7 +17,7 @@ from raftpay.storage.journal import Journal, SyncJob
 logger = logging.getLogger("raftpay.raft")
 
 
-class Syncs(Protocol):
+class FsyncRunner(Protocol):
     """Runs fsyncs off the event loop: SyncThread, or a simulated one."""
 
     def submit(self, job: SyncJob) -> None: ...
@@ -25,7 +25,7 @@ class Syncs(Protocol):
     def stop(self) -> None: ...
 
 
-SyncsOf = Callable[[asyncio.AbstractEventLoop, Callable[[SyncJob, StorageError | None], None]], Syncs]
+FsyncRunnerFactory = Callable[[asyncio.AbstractEventLoop, Callable[[SyncJob, StorageError | None], None]], FsyncRunner]
 
 
 class Driver:
@@ -40,7 +40,7 @@ class Driver:
         self._sync_begun_s = 0.0
         self._loop = asyncio.get_running_loop()
         self.failure: asyncio.Future[Exception] = self._loop.create_future()
-        self._syncs: Syncs | None = None
+        self._syncs: FsyncRunner | None = None
         self._is_syncing = False
         # An fsync has started that has not postponed a step yet.
         self._is_acknowledging = False
@@ -50,7 +50,7 @@ class Driver:
         self._stepped = asyncio.Event()
         self._waiters = 0
 
-    def start(self, syncs: SyncsOf) -> None:
+    def start(self, syncs: FsyncRunnerFactory) -> None:
         self._syncs = syncs(self._loop, self._sync_done)
         self._tick()
 
@@ -102,7 +102,7 @@ class Driver:
                 self._engine.tick()
                 self._on_tick()
                 self.sync()
-            elif self._is_acknowledging and self._engine.stock.role == FOLLOWER:
+            elif self._is_acknowledging and self._engine.state.role == FOLLOWER:
                 # Applying now would delay the fsync thread (the GIL), and thus the leader's reply. The end of this
                 # fsync triggers another step.
                 self._is_acknowledging = False

@@ -14,8 +14,8 @@ from raftpay.raft.determinism import now
 from raftpay.raft.log import RaftLog
 from raftpay.raft.membership import Membership
 from raftpay.raft.messages import HeartbeatReply, Outgoing, PreVote, PreVoteReply, RequestVote, TimeoutNow, Vote
-from raftpay.raft.reads import Reads
-from raftpay.raft.stock_engine import CANDIDATE, FOLLOWER, LEADER, StockEngine
+from raftpay.raft.reads import PendingReads
+from raftpay.raft.stock_engine import CANDIDATE, FOLLOWER, LEADER, RaftState
 
 # Voters have so many tries before a learner stands.
 REFUSALS_MIN: Final = 4
@@ -27,10 +27,10 @@ class Elections:
     """Terms and votes. reads: those waiting for a leader are abandoned when it is gone or replaced."""
 
     def __init__(
-        self, stock: StockEngine, log: RaftLog, membership: Membership, reads: Reads, rng: random.Random
+        self, state: RaftState, log: RaftLog, membership: Membership, reads: PendingReads, rng: random.Random
     ) -> None:
-        self._stock, self._log, self._membership, self._reads = stock, log, membership, reads
-        self._pace, self._rng = membership.pace, rng
+        self._state, self._log, self._membership, self._reads = state, log, membership, reads
+        self._timeouts, self._rng = membership.timeouts, rng
         # The term whose leader, this node or another, has said in its last heartbeat that it is busy; else None.
         self._busy_term: int | None = None
         # When this node stands for election, unless it hears a leader. After a start it waits a whole timeout, because
@@ -50,49 +50,49 @@ class Elections:
 
     def _wait(self) -> None:
         """Give others a whole timeout to speak as leader, drawn anew each time (Raft paper 5.2)."""
-        pace = self._pace
-        timeout_s = self._rng.uniform(pace.election_timeout_min_s, pace.election_timeout_max_s)
+        timeouts = self._timeouts
+        timeout_s = self._rng.uniform(timeouts.election_timeout_min_s, timeouts.election_timeout_max_s)
         self.deadline_s = now() + timeout_s + self._grace_s
 
     # ---- long work, which strikes all nodes alike and which no other leader would do faster -------------------------
 
     @property
     def _grace_s(self) -> float:
-        is_busy = self._busy_term == self._stock.term and self._stock.leader is not None
-        return BUSY_PATIENCE * self._pace.election_timeout_max_s if is_busy else 0.0
+        is_busy = self._busy_term == self._state.term and self._state.leader is not None
+        return BUSY_PATIENCE * self._timeouts.election_timeout_max_s if is_busy else 0.0
 
     def note_busy(self, *, is_busy: bool) -> None:
         """What a heartbeat of the current term says. It holds until the next one."""
-        grace_s, self._busy_term = self._grace_s, self._stock.term if is_busy else None
+        grace_s, self._busy_term = self._grace_s, self._state.term if is_busy else None
         self.deadline_s += self._grace_s - grace_s
 
     def working(self) -> Outgoing:
         """This follower is applying a long entry: a sign of life for its leader, whose heartbeats are unread."""
-        leader = self._stock.leader
-        is_late = now() - self._leader_contact_s > 2 * self._pace.heartbeat_s
+        leader = self._state.leader
+        is_late = now() - self._leader_contact_s > 2 * self._timeouts.heartbeat_s
         return [(leader, self._sign_of_life())] if leader is not None and is_late else []
 
     def _sign_of_life(self) -> HeartbeatReply:
-        return HeartbeatReply(self._stock.term, 0, 0, is_full=self._log.journal.is_full)
+        return HeartbeatReply(self._state.term, 0, 0, is_full=self._log.journal.is_full)
 
     # ---- who leads --------------------------------------------------------------------------------------------------
 
     def is_led_by(self, peer: str, term: int) -> bool:
         """Whether a peer that speaks as leader is the leader. If so, follow it and note the contact."""
-        stock = self._stock
-        if term < stock.term:
+        state = self._state
+        if term < state.term:
             return False
-        if term > stock.term and not self.adopt_term(term):
+        if term > state.term and not self.adopt_term(term):
             # It leads, but there is no room to save its term: neither stand against it nor help another to.
             self._leader_contact_s = now()
             self._wait()
             return False
-        if stock.role == LEADER:
+        if state.role == LEADER:
             raise EngineStoppedError(f"{peer} also leads in term {term}: two nodes were elected in one term")
-        if stock.leader != peer:
+        if state.leader != peer:
             self._reads.abandon(peer)
-            self._membership.promises.note(peer, term=term)
-            stock.follow(peer)
+            self._membership.watermarks.note(peer, term=term)
+            state.follow(peer)
         self._leader_contact_s, self._pre_vote, self._refusals = now(), None, 0
         self._wait()
         return True
@@ -103,14 +103,14 @@ class Elections:
 
         The leader gets one in return, because it is waiting for replies to these heartbeats.
         """
-        term = self._stock.term
-        is_led = peer == self._stock.leader and self._stock.role == FOLLOWER
-        if not is_led or now() - self._leader_contact_s < self._pace.heartbeat_s:
+        term = self._state.term
+        is_led = peer == self._state.leader and self._state.role == FOLLOWER
+        if not is_led or now() - self._leader_contact_s < self._timeouts.heartbeat_s:
             return []
         self.is_led_by(peer, term)
         return [(peer, self._sign_of_life())]
 
-    def leader_hung_up(self, *, may_stand: bool) -> None:
+    def leader_hung_up(self, *, may_campaign: bool) -> None:
         """The leader has closed its connection: stand for election soon, or leave the first try to others.
 
         This is only a hint, and safe: in a pre-vote the others say whether they still hear the leader.
@@ -118,22 +118,22 @@ class Elections:
         self._reads.abandon(None)
         self._leader_contact_s = float("-inf")
         self.note_busy(is_busy=False)
-        self._stock.forget_leader()  # It cannot answer questions until it is back.
-        if may_stand:
-            self.deadline_s = min(self.deadline_s, now() + self._rng.uniform(0.1, 1.0) * self._pace.heartbeat_s)
+        self._state.forget_leader()  # It cannot answer questions until it is back.
+        if may_campaign:
+            self.deadline_s = min(self.deadline_s, now() + self._rng.uniform(0.1, 1.0) * self._timeouts.heartbeat_s)
 
     def is_followed_by(self, peer: str, term: int) -> bool:
         """Whether a reply was meant for this leader in this term. If so, note that the peer was heard."""
-        stock, membership = self._stock, self._membership
+        state, membership = self._state, self._membership
         if not membership.is_member(peer):
             return False  # Raft thesis 4.2.3: a removed node must not depose anyone.
-        if term > stock.term:
+        if term > state.term:
             self.adopt_term(term)
-        if stock.role != LEADER or term != stock.term:
+        if state.role != LEADER or term != state.term:
             return False  # S2: an acknowledgement from another term means nothing in this one.
         if membership.counts(peer):
-            stock.heard(peer)  # Members that do not count do not keep a leader in office.
-        membership.promises.note(peer, term=term)
+            state.heard(peer)  # Members that do not count do not keep a leader in office.
+        membership.watermarks.note(peer, term=term)
         return True
 
     def adopt_term(self, term: int) -> bool:
@@ -143,10 +143,10 @@ class Elections:
         been lost, until a later one finds room.
         """
         try:
-            self._stock.save_term(term)
+            self._state.save_term(term)
         except DiskFullError:
             return False
-        self._stock.step_down()
+        self._state.step_down()
         self._pre_vote = None
         return True
 
@@ -154,15 +154,15 @@ class Elections:
 
     def tick(self) -> Outgoing:
         """Ask whether to stand, once no leader has been heard for a whole timeout."""
-        if self._stock.role == LEADER or self.deadline_s >= now():
+        if self._state.role == LEADER or self.deadline_s >= now():
             return []
         # Clients must not be redirected to a leader that may be gone.
-        self._stock.forget_leader()
+        self._state.forget_leader()
         self._reads.abandon(None)
         self._wait()
-        return self._ask_for_pre_votes() if self._may_stand() else []
+        return self._ask_for_pre_votes() if self._may_campaign() else []
 
-    def _may_stand(self) -> bool:
+    def _may_campaign(self) -> bool:
         """A voter may; and a learner, without a vote of its own, if it keeps others from winning (Raft thesis 4.2.2).
 
         They take it for a voter by an entry that was never committed, and only its newer log can replace that entry.
@@ -171,13 +171,13 @@ class Elections:
 
     def _ask_for_pre_votes(self) -> Outgoing:
         """S16: a node that merely lost touch must not depose a leader that others hear."""
-        term, journal = self._stock.term + 1, self._log.journal
+        term, journal = self._state.term + 1, self._log.journal
         self._pre_vote = (term, set())
         question = PreVote(term, journal.last_index, journal.last_term)
-        return [(peer, question) for peer in self._membership.other_voters if peer in self._stock.reached]
+        return [(peer, question) for peer in self._membership.other_voters if peer in self._state.reached]
 
     def answer_pre_vote(self, message: PreVote) -> PreVoteReply:
-        term, journal = self._stock.term, self._log.journal
+        term, journal = self._state.term, self._log.journal
         is_up_to_date = (message.last_log_term, message.last_log_index) >= (journal.last_term, journal.last_index)
         self._refusals += not is_up_to_date
         granted = message.term > term and is_up_to_date and not self._has_leader()
@@ -185,29 +185,29 @@ class Elections:
 
     def _has_leader(self) -> bool:
         """Whether a leader is heard here, or this node leads and a majority answers it: nobody else should stand."""
-        horizon_s = now() - self._pace.election_timeout_min_s - self._grace_s
-        is_leading = self._stock.role == LEADER and self._membership.is_majority(self._stock.heard_since(horizon_s))
+        horizon_s = now() - self._timeouts.election_timeout_min_s - self._grace_s
+        is_leading = self._state.role == LEADER and self._membership.is_majority(self._state.heard_since(horizon_s))
         return is_leading or self._leader_contact_s > horizon_s
 
     def on_pre_vote_reply(self, peer: str, reply: PreVoteReply) -> Outgoing:
         if not reply.granted:
-            if reply.term > self._stock.term and self._membership.is_member(peer):
+            if reply.term > self._state.term and self._membership.is_member(peer):
                 self.adopt_term(reply.term)
             return []
-        if self._pre_vote is None or not reply.term == self._pre_vote[0] == self._stock.term + 1:
+        if self._pre_vote is None or not reply.term == self._pre_vote[0] == self._state.term + 1:
             return []
         self._pre_vote[1].add(peer)
-        return self._stand() if self._membership.is_majority(self._pre_vote[1]) else []
+        return self._campaign() if self._membership.is_majority(self._pre_vote[1]) else []
 
     # ---- standing ---------------------------------------------------------------------------------------------------
 
-    def _stand(self) -> Outgoing:
+    def _campaign(self) -> Outgoing:
         """Ask for votes, now or not at all: a node that cannot reach a majority would only raise the term."""
         self._pre_vote, self._votes = None, set()
         requests: Outgoing = []
-        if self._stock.hasQuorum and self._may_stand():
+        if self._state.hasQuorum and self._may_campaign():
             self._wait()
-            self._unless_full(lambda: requests.extend(self._stock.stand()))
+            self._unless_full(lambda: requests.extend(self._state.campaign()))
         return requests
 
     def _unless_full(self, act: Callable[[], None]) -> None:
@@ -215,23 +215,23 @@ class Elections:
         try:
             act()
         except DiskFullError:
-            self._stock.step_down()
-            self.deadline_s = now() + 2 * self._pace.election_timeout_max_s
+            self._state.step_down()
+            self.deadline_s = now() + 2 * self._timeouts.election_timeout_max_s
 
     def on_timeout_now(self, peer: str, message: TimeoutNow) -> Outgoing:
         """The leader asks to be replaced (Raft thesis 3.10), which needs no pre-vote.
 
         Stock remembers the request until it reaches a majority (line 635), and then deposes a leader that leads again.
         """
-        is_asked = peer == self._stock.leader and message.term >= self._stock.term
-        return self._stand() if is_asked else []
+        is_asked = peer == self._state.leader and message.term >= self._state.term
+        return self._campaign() if is_asked else []
 
     def vote(self, peer: str, message: RequestVote) -> Outgoing:
-        self._membership.promises.note(peer, term=message.term)
+        self._membership.watermarks.note(peer, term=message.term)
         votes: Outgoing = []
-        if message.term <= self._stock.term or self.adopt_term(message.term):
+        if message.term <= self._state.term or self.adopt_term(message.term):
             with contextlib.suppress(DiskFullError):  # A vote that cannot be saved is not given.
-                votes = self._stock.vote(peer, message)
+                votes = self._state.vote(peer, message)
         if votes:
             self._wait()
         return votes
@@ -241,12 +241,12 @@ class Elections:
 
         S17: counted by voter; stock's own count (line 1065) knows no learners and no replaced disks.
         """
-        stock = self._stock
-        if message.term != stock.term or stock.role != CANDIDATE:
+        state = self._state
+        if message.term != state.term or state.role != CANDIDATE:
             return False
         self._votes.add(peer)
-        self._membership.promises.note(peer, term=message.term)
+        self._membership.watermarks.note(peer, term=message.term)
         if self._membership.is_majority(self._votes):
             self._pre_vote = None
-            self._unless_full(stock.lead)
-        return stock.role == LEADER
+            self._unless_full(state.lead)
+        return state.role == LEADER

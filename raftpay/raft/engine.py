@@ -14,13 +14,13 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftpay.errors import EngineStoppedError, NotLeaderError
-from raftpay.raft.applying import Applier, Done
+from raftpay.raft.applying import Applier, ProposalDone
 from raftpay.raft.catch_up import holds_entry
 from raftpay.raft.determinism import now
 from raftpay.raft.elections import BUSY_PATIENCE, Elections
 from raftpay.raft.entries import REGULAR
-from raftpay.raft.following import Following
-from raftpay.raft.foundation import Foundation
+from raftpay.raft.following import FollowerLog
+from raftpay.raft.foundation import Bootstrapper
 from raftpay.raft.full_disks import FullDisks
 from raftpay.raft.log import RaftLog
 from raftpay.raft.member_changes import MemberChanges
@@ -28,7 +28,7 @@ from raftpay.raft.membership import Membership
 from raftpay.raft.messages import (
     AppendEntries,
     AppendReply,
-    Founding,
+    BootstrapNotice,
     Heartbeat,
     HeartbeatReply,
     Hello,
@@ -43,19 +43,19 @@ from raftpay.raft.messages import (
     TimeoutNow,
     Vote,
 )
-from raftpay.raft.notes import Notes
+from raftpay.raft.notes import CrossChecks
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.reads import ReadDone, Reads
+from raftpay.raft.reads import PendingReads, ReadDone
 from raftpay.raft.replication import Replication
-from raftpay.raft.snapshots import Snapshots
-from raftpay.raft.spares import Spares
-from raftpay.raft.stock_engine import CANDIDATE, FOLLOWER, LEADER, StockEngine
+from raftpay.raft.snapshots import Snapshotter
+from raftpay.raft.spares import SparePolicy
+from raftpay.raft.stock_engine import CANDIDATE, FOLLOWER, LEADER, RaftState
 from raftpay.storage.snapshots import SnapshotInfo
 
 __all__ = ["CANDIDATE", "FOLLOWER", "LEADER", "Engine"]
 
 # So much log is applied in a few milliseconds.
-LITTLE_BYTES: Final = 64 * 1024
+SMALL_BACKLOG_BYTES: Final = 64 * 1024
 
 
 class Engine:
@@ -67,7 +67,7 @@ class Engine:
     send: takes a message for a connected peer.
     on_role: called with the role after each change.
     on_members: called when another configuration is in force, and when it is committed.
-    on_renewed: called when `hello` describes this node's directory differently: all peers must be greeted again.
+    on_hello_changed: called when `hello` describes this node's directory differently: all peers must be greeted again.
     rng: draws the election timeouts. snapshots: the machine has been restored from the newest; None to keep the whole
         log.
     clock_ns: the wall clock, used only by notes.py.
@@ -83,28 +83,33 @@ class Engine:
         send: Callable[[str, Message], None],
         on_role: Callable[[int], None],
         on_members: Callable[[], None] = lambda: None,
-        on_renewed: Callable[[], None] = lambda: None,
+        on_hello_changed: Callable[[], None] = lambda: None,
         rng: random.Random | None = None,
-        snapshots: Snapshots | None = None,
+        snapshots: Snapshotter | None = None,
         clock_ns: Callable[[], int] = time.time_ns,
     ) -> None:
         rng = rng or random.Random()
         self.options, self.log, self.snapshots = options, log, snapshots
-        self._send, self._on_role, self._on_members, self._on_renewed = send, on_role, on_members, on_renewed
-        self.stock = StockEngine(options, log, self._role_changed)
+        self._send, self._on_role, self._on_members, self._on_hello_changed = (
+            send,
+            on_role,
+            on_members,
+            on_hello_changed,
+        )
+        self.state = RaftState(options, log, self._role_changed)
         self.membership = Membership(options, log)
-        self.pace = self.membership.pace
-        self.reads = Reads(first_number=rng.getrandbits(48))
-        self.elections = Elections(self.stock, log, self.membership, self.reads, rng)
-        self.replication = Replication(options, log, self.stock, self.membership)
-        self.following = Following(log, self.stock)
-        self.full_disks = FullDisks(options.name, log.journal, self.stock, self.membership)
-        self.applier = Applier(log, self.stock, prepare, apply)
-        self.notes = Notes(options, self.membership, clock_ns)
-        self.spares = Spares(options, self.membership, self.notes.clocks)
-        self.changes = MemberChanges(log, self.stock, self.membership, self.replication, self._add, spares=self.spares)
-        self.foundation = Foundation(
-            options, log, self.membership, send=send, on_members=self._check_members, on_renewed=on_renewed
+        self.timeouts = self.membership.timeouts
+        self.reads = PendingReads(first_number=rng.getrandbits(48))
+        self.elections = Elections(self.state, log, self.membership, self.reads, rng)
+        self.replication = Replication(options, log, self.state, self.membership)
+        self.follower_log = FollowerLog(log, self.state)
+        self.full_disks = FullDisks(options.name, log.journal, self.state, self.membership)
+        self.applier = Applier(log, self.state, prepare, apply)
+        self.cross_checks = CrossChecks(options, self.membership, clock_ns)
+        self.spares = SparePolicy(options, self.membership, self.cross_checks.clocks)
+        self.changes = MemberChanges(log, self.state, self.membership, self.replication, self._add, spares=self.spares)
+        self.bootstrapper = Bootstrapper(
+            options, log, self.membership, send=send, on_members=self._check_members, on_hello_changed=on_hello_changed
         )
         # From the latest heartbeat; None before the first. This node's own commit index stops where its log does.
         self.leader_commit_index: int | None = None
@@ -113,31 +118,31 @@ class Engine:
         self._kept_alive_s = float("-inf")
         if snapshots is not None and snapshots.index > 0:
             # Everything in the snapshot is committed and applied. Stock loads its dump on the first tick (line 623).
-            self.stock.applied_index = self.stock.commit_index = snapshots.index
+            self.state.applied_index = self.state.commit_index = snapshots.index
         self.membership.has_changed()
-        self.stock.set_other_voters(self.membership.other_voters)
+        self.state.set_other_voters(self.membership.other_voters)
 
     # ---- state ------------------------------------------------------------------------------------------------------
 
     @property
     def role(self) -> int:
-        return self.stock.role
+        return self.state.role
 
     @property
     def term(self) -> int:
-        return self.stock.term
+        return self.state.term
 
     @property
     def leader(self) -> str | None:
-        return self.stock.leader
+        return self.state.leader
 
     @property
     def commit_index(self) -> int:
-        return self.stock.commit_index
+        return self.state.commit_index
 
     @property
     def applied_index(self) -> int:
-        return self.stock.applied_index
+        return self.state.applied_index
 
     @property
     def last_index(self) -> int:
@@ -149,28 +154,28 @@ class Engine:
 
         A follower leaves a few to the next tick, unless a read waits for them: together they take less time.
         """
-        stock = self.stock
-        if stock.applied_index >= stock.commit_index or self.applier.is_paused:
+        state = self.state
+        if state.applied_index >= state.commit_index or self.applier.is_paused:
             return False
         return (
-            stock.role == LEADER
-            or stock.applied_index < self.applier.due_index
+            state.role == LEADER
+            or state.applied_index < self.applier.due_index
             or self.reads.is_waiting
             or not self._is_little_left()
         )
 
     def _is_little_left(self) -> bool:
-        return self.log.journal.bytes_after(self.stock.applied_index) <= LITTLE_BYTES
+        return self.log.journal.bytes_after(self.state.applied_index) <= SMALL_BACKLOG_BYTES
 
     @property
     def is_ready(self) -> bool:
         """Leads, and has applied everything from earlier terms."""
-        return self.stock.is_ready
+        return self.state.is_ready
 
     @property
     def may_answer(self) -> bool:
         """Leads, has all that was committed, and no other member's books raise a doubt (books.py)."""
-        return (self.stock.is_ready or self.full_disks.needs_no_commit) and not self.notes.books.doubt
+        return (self.state.is_ready or self.full_disks.needs_no_commit) and not self.cross_checks.divergence.doubt
 
     def match_index(self, peer: str) -> int | None:
         """How far a follower's journal is known to equal ours; None if this node does not lead."""
@@ -182,35 +187,35 @@ class Engine:
     def hello(self, receiver: str) -> Hello:
         """What to tell a peer when dialling it."""
         # A machine that lost its power has not hung up.
-        self.replication.note_promises()
+        self.replication.record_watermarks()
         return self.membership.hello(receiver)
 
-    def introduced(self, hello: Hello) -> None:
+    def hello_received(self, hello: Hello) -> None:
         """A peer has opened its connection to us, and said who it is."""
-        self.replication.note_promises()
+        self.replication.record_watermarks()
         is_replaced = self.membership.met(hello)
         self.replication.met(hello, is_replaced=is_replaced)
         if is_replaced:
-            self.notes.books.note_replaced(hello.sender)
-        if self.membership.promises.is_broken(hello.known):
+            self.cross_checks.divergence.note_replaced(hello.sender)
+        if self.membership.watermarks.is_broken(hello.known):
             # This node's disk used to hold more. It takes a new incarnation, and starts over as a learner.
             self.membership.renew()
-            self.stock.step_down()
-            self._on_renewed()
-        self.foundation.introduced(hello)
+            self.state.step_down()
+            self._on_hello_changed()
+        self.bootstrapper.hello_received(hello)
 
     def connected(self, peer: str) -> None:
         """From now on messages to the peer are sent."""
-        self.stock.connected(peer)
+        self.state.connected(peer)
         if peer in self.replication.followers:
             self.replication.followers[peer].reset_connection()
             self._speak_to([peer])
-        self.foundation.tell(peer)
+        self.bootstrapper.tell(peer)
 
     def disconnected(self, peer: str) -> None:
         """From now on messages to the peer are lost, and some earlier ones may be."""
-        self.stock.disconnected(peer)
-        self.notes.clocks.forget(peer)
+        self.state.disconnected(peer)
+        self.cross_checks.clocks.forget(peer)
         if peer == self.leader:
             self.reads.abandon(peer)
 
@@ -222,10 +227,10 @@ class Engine:
         self.membership.heard.discard(peer)
         is_led = self.leader == peer
         if is_led or self.role == LEADER:
-            self.replication.note_promises()
-            self.membership.promises.save()
+            self.replication.record_watermarks()
+            self.membership.watermarks.save()
         if is_led:
-            self.elections.leader_hung_up(may_stand=not self.is_behind)
+            self.elections.leader_hung_up(may_campaign=not self.is_behind)
 
     def receiving(self, peer: str) -> None:
         """Part of a long message has arrived."""
@@ -236,31 +241,33 @@ class Engine:
     def tick(self) -> None:
         """Let time pass: elections, heartbeats, commit, apply. Raises EngineStoppedError on a fatal error."""
         self.full_disks.tick()
-        if self.stock.role == LEADER:
+        if self.state.role == LEADER:
             self._tick_as_leader()
         else:
             self._send_all(self.elections.tick())
             self.applier.advance()
         self._advance_reads()
-        books, snapshots = self.notes.books, self.snapshots
+        divergence, snapshots = self.cross_checks.divergence, self.snapshots
         # Books in doubt are written only if they are the last there are. Whoever loads them checks that they add up.
-        if snapshots is not None and (not books.may_be_wrong or (books.is_left_alone and snapshots.has_gap)):
+        if snapshots is not None and (
+            not divergence.may_have_diverged or (divergence.has_last_disputed_copy and snapshots.has_gap)
+        ):
             snapshots.tick(self.applied_index, now())
 
     def _tick_as_leader(self) -> None:
         self._commit()
         # After long work the replies are still unread, and the followers have the same work to do.
         patience = BUSY_PATIENCE if self._is_busy else 1
-        self.stock.tick_as_leader(fallback_timeout_s=patience * 2 * self.pace.election_timeout_max_s)
+        self.state.tick_as_leader(fallback_timeout_s=patience * 2 * self.timeouts.election_timeout_max_s)
         self.applier.advance()
-        if self.stock.role == LEADER and now() > self._heartbeat_due_s:
+        if self.state.role == LEADER and now() > self._heartbeat_due_s:
             self._speak()
         self.changes.tick()
 
     @property
     def _is_busy(self) -> bool:
         """This leader has just done long work, and more may follow."""
-        return now() - self._kept_alive_s < BUSY_PATIENCE * self.pace.election_timeout_max_s
+        return now() - self._kept_alive_s < BUSY_PATIENCE * self.timeouts.election_timeout_max_s
 
     def keep_alive(self, *, expects_work: bool = False) -> None:
         """Long work is making progress: send the heartbeats or replies that are overdue. Changes nothing else, so it
@@ -268,11 +275,11 @@ class Engine:
 
         expects_work: the next step may be long, and cannot call this. A leader tells its followers now.
         """
-        if self.stock.role != LEADER:
-            if now() > self._kept_alive_s + self.pace.heartbeat_s and (replies := self.elections.working()):
+        if self.state.role != LEADER:
+            if now() > self._kept_alive_s + self.timeouts.heartbeat_s and (replies := self.elections.working()):
                 self._kept_alive_s = now()
                 self._send_all(replies)
-        elif expects_work or now() > max(self._heartbeat_due_s, self._kept_alive_s) + self.pace.heartbeat_s:
+        elif expects_work or now() > max(self._heartbeat_due_s, self._kept_alive_s) + self.timeouts.heartbeat_s:
             self._kept_alive_s = now()
             self._send_heartbeats(self.replication.connected())
 
@@ -284,43 +291,43 @@ class Engine:
 
     def synced(self) -> None:
         """An fsync of the journal has ended: count it, or send the acknowledgement that waited for it (D1)."""
-        if self.stock.role == LEADER:
+        if self.state.role == LEADER:
             self._commit()
-        elif (reply := self.following.synced()) is not None:
-            self._send(self.following.leader, reply)
+        elif (reply := self.follower_log.synced()) is not None:
+            self._send(self.follower_log.leader, reply)
 
     def _commit(self) -> None:
         """Stock's own loop (lines 658-672) reads every entry from the commit index on, after a restart the whole log;
         without match indexes it ends at once.
         """
-        if self.stock.role == LEADER and self.stock.commit_index < self.log.journal.last_index:
+        if self.state.role == LEADER and self.state.commit_index < self.log.journal.last_index:
             self._commit_to(self.replication.committed())
-            if self.stock.applied_index < self.stock.commit_index and self._is_little_left():
+            if self.state.applied_index < self.state.commit_index and self._is_little_left():
                 self.applier.advance()  # Clients wait: before whatever else has arrived.
 
     def _commit_to(self, commit_index: int) -> None:
-        before = self.stock.commit_index
+        before = self.state.commit_index
         if commit_index > before:
-            self.stock.commit_index = self.log.journal.committed_index = commit_index
+            self.state.commit_index = self.log.journal.committed_index = commit_index
             if before < self.log.configurations.index <= commit_index:
                 self._on_members()  # Members of earlier configurations are disconnected now.
 
     # ---- proposals --------------------------------------------------------------------------------------------------
 
-    def propose(self, payload: bytes, done: Done) -> int:
+    def propose(self, payload: bytes, done: ProposalDone) -> int:
         """Append an entry and send it to the followers; the caller fsyncs. Returns its index.
 
         done is called once, with the result of apply, or with LeadershipLostError if this node will not learn it.
         Raises NotLeaderError or DiskFullError with nothing written.
         """
-        if not self.stock.is_ready:
+        if not self.state.is_ready:
             raise NotLeaderError(self.leader)
         return self._add(REGULAR + payload, done)
 
-    def _add(self, entry: bytes, done: Done) -> int:
+    def _add(self, entry: bytes, done: ProposalDone) -> int:
         index = self.log.journal.last_index + 1
         # Not through stock's queue: if the process is delayed for a heartbeat, the command is stuck there (line 510).
-        self.log.add(entry, index, self.stock.term)
+        self.log.add(entry, index, self.state.term)
         self.applier.proposed(index, done)
         self._check_members()
         for peer in self.replication.connected():
@@ -340,7 +347,7 @@ class Engine:
             self._confirm_read(
                 lambda index: self.reads.wait_applied(index, done) if index else done(NotLeaderError(self.leader))
             )
-        elif self.role == FOLLOWER and leader is not None and leader in self.stock.reached:
+        elif self.role == FOLLOWER and leader is not None and leader in self.state.reached:
             self._send(leader, ReadIndex(self.reads.ask(done)))
         else:
             done(NotLeaderError(leader))
@@ -372,7 +379,7 @@ class Engine:
                 if self.elections.is_followed_by(peer, message.term):
                     if outgoing := self.replication.answered(peer, message):
                         self._send_all(outgoing)
-                    if message.match_index > self.stock.commit_index:
+                    if message.match_index > self.state.commit_index:
                         self._commit()
             case Heartbeat():
                 self._on_heartbeat(peer, message)
@@ -395,8 +402,8 @@ class Engine:
                 self.reads.answered(message.number, message.read_index, self.applied_index, is_fenced=message.is_fenced)
             case SnapshotOffer():
                 self._on_snapshot_offer(peer, message)
-            case Founding():
-                self.foundation.told(message)
+            case BootstrapNotice():
+                self.bootstrapper.told(message)
             case _:
                 raise EngineStoppedError(f"the transport passed a {type(message).__name__} to the engine")
 
@@ -405,9 +412,9 @@ class Engine:
             # S16: stock says nothing, and a leader of an old term goes on believing that it leads.
             self._send(peer, AppendReply(self.term, False, 0, message.prev_index))
             return
-        reply = self.following.append(message)
+        reply = self.follower_log.append(message)
         self._check_members()
-        self._commit_to(self.following.committed(message.commit_index))
+        self._commit_to(self.follower_log.committed(message.commit_index))
         if self.log.journal.is_full:
             self._send(peer, HeartbeatReply(self.term, 0, 0, is_full=True))
         if reply is not None:
@@ -417,19 +424,19 @@ class Engine:
         """It may have overtaken entries, so it says nothing about the log. An old leader gets a reply, too (S16)."""
         if self.elections.is_led_by(peer, message.term):
             self.leader_commit_index = message.commit_index
-            self.pace.follow(message.round_trip_us)
+            self.timeouts.follow(message.round_trip_us)
             self.elections.note_busy(is_busy=message.is_busy)
-            self.notes.from_leader(message.note)
-            self.membership.promises.note(peer, index=message.held_index)
-            self._commit_to(self.following.committed(message.commit_index))
+            self.cross_checks.from_leader(message.note)
+            self.membership.watermarks.note(peer, index=message.held_index)
+            self._commit_to(self.follower_log.committed(message.commit_index))
         self._send(
-            peer, HeartbeatReply(self.term, message.round, message.sent_us, self.notes.to_leader(), self.is_full)
+            peer, HeartbeatReply(self.term, message.round, message.sent_us, self.cross_checks.to_leader(), self.is_full)
         )
 
     @property
     def is_full(self) -> bool:
         """This node has no room for entries, or for the snapshot that it needs first."""
-        return self.log.journal.is_full or (self.snapshots is not None and self.snapshots.fetching.lacks_room)
+        return self.log.journal.is_full or (self.snapshots is not None and self.snapshots.fetcher.is_out_of_space)
 
     def _on_heartbeat_reply(self, peer: str, reply: HeartbeatReply) -> None:
         if self.elections.is_followed_by(peer, reply.term):
@@ -439,7 +446,7 @@ class Engine:
             self.full_disks.told(peer, is_full=reply.is_full)
             if reply.sent_us:  # 0 if it answers entries, or a part of them (`receiving`): no time to measure.
                 self.membership.measured(peer, int(now() * 1e6) - reply.sent_us)
-                self.notes.from_follower(peer, reply)
+                self.cross_checks.from_follower(peer, reply)
 
     # ---- messages of a leader ---------------------------------------------------------------------------------------
 
@@ -448,19 +455,19 @@ class Engine:
         self._send(peer, TimeoutNow(self.term))
 
     def _speak(self) -> None:
-        self._heartbeat_due_s = now() + self.pace.heartbeat_s
+        self._heartbeat_due_s = now() + self.timeouts.heartbeat_s
         self._speak_to(self.replication.connected())
 
     def _speak_to(self, peers: Iterable[str]) -> None:
         """Send heartbeats, and what each follower lacks, or ask how far it is. S21: stock spins without a snapshot."""
         self._send_heartbeats(peers)
         for peer in peers:
-            self._send_all(self.replication.entries_for(peer) or self.replication.question_for(peer))
+            self._send_all(self.replication.entries_for(peer) or self.replication.probe_for(peer))
             if self.snapshots is not None and self.replication.needs_snapshot(peer):
                 self.snapshots.compaction.offer_to(peer, self.term, self._send)
 
     def _send_heartbeats(self, peers: Iterable[str]) -> None:
-        heartbeat = self.replication.heartbeat(self.notes.to_followers(), is_busy=self._is_busy)
+        heartbeat = self.replication.heartbeat(self.cross_checks.to_followers(), is_busy=self._is_busy)
         self.elections.note_busy(is_busy=heartbeat.is_busy)
         for peer in peers:
             self._send(peer, heartbeat)
@@ -476,7 +483,7 @@ class Engine:
             self.replication.begin()
             self.changes.begin_term()
             if self.snapshots is not None:
-                self.snapshots.fetching.abandon()
+                self.snapshots.fetcher.abandon()
         else:
             self.applier.abandon()
             self.replication.end()
@@ -493,7 +500,7 @@ class Engine:
         is_of_leader = self.role == FOLLOWER and self.leader == peer and offer.term == self.term
         # S4: a snapshot older than the state is not even fetched.
         if self.snapshots is not None and is_of_leader and not self._has_applied(offer.index):
-            self.snapshots.fetching.offered(peer, offer)
+            self.snapshots.fetcher.offered(peer, offer)
 
     def _has_applied(self, index: int) -> bool:
         """Whether a snapshot of that entry would bring nothing new, or take the state back (S4)."""
@@ -515,19 +522,19 @@ class Engine:
         self.log.install(info, keeps_log=holds_entry(self.log.journal, info.index, info.term))
         self._check_members()
         become()
-        self.stock.applied_index = info.index
+        self.state.applied_index = info.index
         self._commit_to(info.index)
         self.applier.abandon()  # S14: proposals covered by the snapshot are answered as unknown.
         self.reads.advance(0, self.applied_index)
         if self.leader is not None and self.role == FOLLOWER:
-            self.following.verify(info.index)
-            self._send(self.leader, self.following.acknowledge())
+            self.follower_log.verify(info.index)
+            self._send(self.leader, self.follower_log.acknowledge())
         return True
 
     def _check_members(self) -> None:
         """Switch to the configuration now in force, if it has changed."""
         if self.membership.has_changed():
-            self.stock.set_other_voters(self.membership.other_voters)
+            self.state.set_other_voters(self.membership.other_voters)
             if self.role == LEADER:
                 self.replication.members_changed()
             self._on_members()

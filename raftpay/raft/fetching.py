@@ -14,12 +14,12 @@ from typing import Final
 
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.raft.determinism import now
-from raftpay.raft.files import Download, Files, write_chunk
+from raftpay.raft.files import Download, FileTransfers, write_chunk
 from raftpay.raft.messages import FileDamaged, SnapshotOffer
 from raftpay.raft.state_machine import RETRY_S, StateMachine
-from raftpay.storage.background import Done, Steps
+from raftpay.storage.background import Steps, StepsDone
 from raftpay.storage.records import without_advice
-from raftpay.storage.snapshots import FOLDER, SnapshotInfo, SnapshotStore, Written, part_name, snapshot_name
+from raftpay.storage.snapshots import FOLDER, SnapshotInfo, SnapshotResult, SnapshotStore, part_name, snapshot_name
 from raftpay.storage.state_files import StateFile, first_to_fetch
 
 logger = logging.getLogger("raftpay.raft")
@@ -54,7 +54,7 @@ class _Loaded:
 
 
 @dataclass(slots=True)
-class Fetching:
+class SnapshotFetcher:
     """Fetches a snapshot and its files for one node. run: from storage's Background.
 
     offer: what is being fetched, from this leader; None for nothing. is_reading: the snapshot is here, and being read
@@ -66,8 +66,8 @@ class Fetching:
 
     store: SnapshotStore
     machine: StateMachine
-    files: Files
-    run: Callable[[Steps, Done], None]
+    files: FileTransfers
+    run: Callable[[Steps, StepsDone], None]
     install: Install
     leader: str = ""
     offer: SnapshotOffer | None = None
@@ -81,7 +81,7 @@ class Fetching:
     full_until_s: float = float("-inf")
 
     @property
-    def lacks_room(self) -> bool:
+    def is_out_of_space(self) -> bool:
         """The journal may have room all the same, but this node can store no entry before it has the snapshot."""
         return now() < self.full_until_s
 
@@ -116,7 +116,7 @@ class Fetching:
         self.lacking.clear()
         self.offer = None
 
-    def forget_parts(self) -> None:
+    def remove_partial_files(self) -> None:
         """Remove what given-up fetches have left, unless it is still being read."""
         if self.offer is None and not self.is_reading and not self.downloads:
             self.store.forget(part for part in self.store.parts() if part not in self.verifying)
@@ -209,7 +209,7 @@ class Fetching:
 
     def _read(self) -> None:
         """Read which files belong to the snapshot; if all are here, build the state."""
-        offer, lacking, written, loaded = self.offer, list[StateFile](), Written(), _Loaded()
+        offer, lacking, written, loaded = self.offer, list[StateFile](), SnapshotResult(), _Loaded()
         assert offer is not None
         self.is_reading = True
 
@@ -237,7 +237,9 @@ class Fetching:
 
         self.run(self._take_in(offer, lacking, written, loaded), done)
 
-    def _take_in(self, offer: SnapshotOffer, lacking: list[StateFile], written: Written, loaded: _Loaded) -> Steps:
+    def _take_in(
+        self, offer: SnapshotOffer, lacking: list[StateFile], written: SnapshotResult, loaded: _Loaded
+    ) -> Steps:
         part = part_name(offer.digest)
         yield from self.store.lacking(part, lacking)
         if not lacking:
@@ -246,7 +248,7 @@ class Fetching:
             yield from self.store.receive(part, offer.index, offer.snapshot_term, written)
             yield from self._load(written, loaded)
 
-    def _load(self, written: Written, loaded: _Loaded) -> Steps:
+    def _load(self, written: SnapshotResult, loaded: _Loaded) -> Steps:
         """Build the state from the snapshot."""
         info = written.info
         assert info is not None

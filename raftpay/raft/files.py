@@ -19,7 +19,7 @@ from raftpay.raft.state_machine import Send, SnapshotOptions
 from raftpay.storage.disk import Disk
 from raftpay.storage.journal import Journal
 
-# Messages for `Files`; all others are for the engine.
+# Messages for `FileTransfers`; all others are for the engine.
 FILE_MESSAGES: Final = (FileFetch, FileChunk, FileDamaged)
 
 # In flight to one node: 32 MiB/s over a round trip of 100 ms need 3.2 MiB.
@@ -49,7 +49,7 @@ def write_chunk(disk: Disk, name: str, data: bytes, offset: int) -> None:
 
 
 @dataclass(slots=True)
-class Rate:
+class ByteRateLimit:
     """A limit in bytes per second."""
 
     bytes_s: float
@@ -89,7 +89,7 @@ class Download:
 
 
 @dataclass(slots=True)
-class Files:
+class FileTransfers:
     """The files that one node fetches and serves. disk: None if there is only a journal. connected: peers that can be
     asked now.
 
@@ -111,10 +111,10 @@ class Files:
     # Requests that came while the way back was closed, and when. A peer asks as soon as it has accepted our call, which
     # may be before we learn that it has.
     early: dict[str, deque[tuple[float, FileFetch]]] = field(default_factory=dict)
-    rate: Rate = field(init=False)
+    rate: ByteRateLimit = field(init=False)
 
     def __post_init__(self) -> None:
-        self.rate = Rate(self.options.rate_bytes_s)
+        self.rate = ByteRateLimit(self.options.rate_bytes_s)
 
     def tick(self) -> None:
         """Ask the next peer if one is silent, and send what the rate limit held back."""

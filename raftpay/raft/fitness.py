@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from math import ceil, inf
 from typing import Final
 
-from raftpay.raft.messages import Link, Vitals
+from raftpay.raft.messages import HealthStats, LinkStats
 
 STARVED: Final = "it gets too little processor time"
 SLOW_LINKS: Final = "its links have become slow"
@@ -40,7 +40,7 @@ BULK_BYTES_S: Final = 256 * 1024
 MOST: Final = 0.75
 # As multiples of `step_aside_s`: the gap of rule 3, and the first wait of rule 4 and rest of rule 5.
 GAP: Final = 2.5
-PATIENCE: Final = 15
+SICK_BACKOFF_FACTOR: Final = 15
 REST: Final = 4
 # Waits and rests grow by this factor with each time that the node has stepped aside in the last two hours.
 GROWTH: Final = 4
@@ -51,16 +51,16 @@ WELL_S: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Survey:
+class HealthSurvey:
     """One second of the cluster. vitals: by name, of those members whose figures are known."""
 
-    vitals: Mapping[str, Vitals]
+    health: Mapping[str, HealthStats]
     voters: Sequence[str]
 
     def sickness(self, name: str) -> str:
         """What is wrong with a member; "" if nothing is known to be."""
-        others = [other for other in self.voters if other != name and other in self.vitals]
-        if name not in self.vitals:
+        others = [other for other in self.voters if other != name and other in self.health]
+        if name not in self.health:
             return ""
         if any(self._is_starved(name, beside=other) for other in others):
             return STARVED
@@ -74,7 +74,7 @@ class Survey:
         sickness = self.sickness(name)
         if not sickness:
             return []
-        well = [other for other in self.voters if other in self.vitals and not self.sickness(other)]
+        well = [other for other in self.voters if other in self.health and not self.sickness(other)]
         if sickness == STARVED:
             return [other for other in well if self._is_starved(name, beside=other)]
         if sickness == SLOW_DISK:
@@ -92,10 +92,10 @@ class Survey:
     def _to_majority(self, times_s: list[float]) -> float:
         return sorted([0.0, *times_s])[len(self.voters) // 2]
 
-    def _ends(self, one: str, other: str) -> list[Link]:
+    def _ends(self, one: str, other: str) -> list[LinkStats]:
         """A link as both of its ends see it; empty unless both do."""
         ways = (one, other), (other, one)
-        links = [self.vitals[a].links[b] for a, b in ways if a in self.vitals and b in self.vitals[a].links]
+        links = [self.health[a].links[b] for a, b in ways if a in self.health and b in self.health[a].links]
         return links if len(links) == len(ways) else []
 
     def _delay_s(self, one: str, other: str) -> float:
@@ -103,21 +103,21 @@ class Survey:
         ends = self._ends(one, other)
         if not ends:
             return inf
-        late_s = self.vitals[one].late_s + self.vitals[other].late_s
+        late_s = self.health[one].late_s + self.health[other].late_s
         shortest_s, answer_s = min(link.round_trip_s for link in ends), min(link.answer_s for link in ends)
         return max(0.0, shortest_s - late_s, answer_s - 3 * late_s - JITTER_S)
 
     def _is_starved(self, name: str, *, beside: str) -> bool:
-        own, other = self.vitals[name], self.vitals[beside]
+        own, other = self.health[name], self.health[beside]
         return own.stalled >= max(STALLED_MIN, STALLED_TIMES_BUSY * own.busy, STALLED_TIMES_PEER * other.stalled)
 
     def _has_slower_disk(self, name: str, *, beside: str) -> bool:
-        own, other = self.vitals[name], self.vitals[beside]
+        own, other = self.health[name], self.health[beside]
         is_comparable = other.fsync_s > 0 and own.sent_bytes_s < BULK_BYTES_S
         return is_comparable and own.fsync_s - own.late_s >= max(FSYNC_MIN_S, FSYNC_TIMES_PEER * other.fsync_s)
 
 
-class Fitness:
+class StepAsidePolicy:
     """Rules 2 to 5 for one node. sick_s: for how long it is sick before it steps aside. Times are monotonic."""
 
     def __init__(self, name: str, sick_s: float) -> None:
@@ -140,11 +140,11 @@ class Fitness:
         self._better.clear()
         self._led_since_s, self._well_s, self._has_asked = now_s, 0, False
 
-    def successors(self, survey: Survey, now_s: float) -> list[str]:
+    def successors(self, survey: HealthSurvey, now_s: float) -> list[str]:
         """For whom this leader should step aside now, the best first. Call it once a second."""
-        for vitals in survey.vitals.values():
-            if vitals.aside_s is not None:
-                self._latest_aside_s = max(self._latest_aside_s, now_s - vitals.aside_s)
+        for health in survey.health.values():
+            if health.aside_s is not None:
+                self._latest_aside_s = max(self._latest_aside_s, now_s - health.aside_s)
         better = survey.better_than(self._name)
         self._better.append(better)
         if self._well_s < WELL_S:
@@ -152,12 +152,12 @@ class Fitness:
         if len(self._better) < self._sick_s or now_s < self._not_before_s(now_s):
             return []
         steady = [name for name in better if sum(name in then for then in self._better) >= MOST * len(self._better)]
-        return sorted(steady, key=lambda name: (survey.vitals[name].is_resting, survey.round_trip_s(name)))
+        return sorted(steady, key=lambda name: (survey.health[name].is_resting, survey.round_trip_s(name)))
 
     def _not_before_s(self, now_s: float) -> float:
         gap_end_s = self._latest_aside_s + GAP * self._sick_s
-        is_sick_heir = self._well_s < WELL_S and self._led_since_s < gap_end_s and not self._has_asked
-        end_s = self._latest_aside_s + self._grown_s(PATIENCE, now_s) if is_sick_heir else gap_end_s
+        is_sick_successor = self._well_s < WELL_S and self._led_since_s < gap_end_s and not self._has_asked
+        end_s = self._latest_aside_s + self._grown_s(SICK_BACKOFF_FACTOR, now_s) if is_sick_successor else gap_end_s
         return max(end_s, self._patient_until_s)
 
     def begin_attempt(self) -> None:
@@ -172,7 +172,7 @@ class Fitness:
 
     def was_busy(self, now_s: float) -> None:
         """This leader's links turned out to be full rather than slow."""
-        self._patient_until_s = now_s + PATIENCE * self._sick_s
+        self._patient_until_s = now_s + SICK_BACKOFF_FACTOR * self._sick_s
 
     def _remembered(self, now_s: float) -> list[float]:
         return [at_s for at_s in self._own_asides_s if at_s > now_s - REMEMBERED_S]

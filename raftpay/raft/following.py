@@ -8,18 +8,18 @@ from raftpay.errors import DiskFullError, EngineStoppedError, ProtocolError
 from raftpay.raft.catch_up import holds_entry
 from raftpay.raft.log import RaftLog
 from raftpay.raft.messages import AppendEntries, AppendReply, LogEntry
-from raftpay.raft.stock_engine import StockEngine
+from raftpay.raft.stock_engine import RaftState
 from raftpay.storage.journal import Journal
 
 
-class Following:
+class FollowerLog:
     """How much of this log is known to equal a leader's.
 
     leader, term: whose messages have shown it, and in which term. index: up to which entry.
     """
 
-    def __init__(self, log: RaftLog, stock: StockEngine) -> None:
-        self._log, self._stock = log, stock
+    def __init__(self, log: RaftLog, state: RaftState) -> None:
+        self._log, self._state = log, state
         self.leader, self.term, self.index = "", 0, 0
         # The index last acknowledged to that leader.
         self._acknowledged_index = 0
@@ -28,15 +28,15 @@ class Following:
         """Take entries from the current leader. Returns the reply, or None if it must wait for an fsync, or for room on
         disk.
         """
-        journal, commit_index = self._log.journal, self._stock.commit_index
+        journal, commit_index = self._log.journal, self._state.commit_index
         entries, prev, prev_term = message.entries, message.prev_index, message.prev_term
         head = journal.first_index - 1
         if prev < head:
             # What our snapshot covers is committed, and so in the log of every later leader (Raft paper 5.4).
             entries = [entry for entry in entries if entry.index > head]
             prev, prev_term = head, journal.term_at(head)
-        if not is_previous(journal, prev, prev_term):
-            return AppendReply(self._stock.term, False, retry_after(journal, prev, commit_index), prev)
+        if not matches_previous_entry(journal, prev, prev_term):
+            return AppendReply(self._state.term, False, retry_after(journal, prev, commit_index), prev)
         self.verify(prev)
         appended = append_entries(self._log, entries, prev, commit_index)
         self.verify(appended)
@@ -45,7 +45,7 @@ class Following:
 
     def verify(self, index: int) -> None:
         """Our log equals the current leader's up to index."""
-        leader, term = self._stock.leader, self._stock.term
+        leader, term = self._state.leader, self._state.term
         assert leader is not None
         if not self._is_of(leader, term):
             self.index = self._acknowledged_index = 0
@@ -57,7 +57,7 @@ class Following:
 
     def committed(self, commit_index: int) -> int:
         """How far the leader's commit index applies here: only as far as our log is known to equal its log (S3)."""
-        return min(commit_index, self.index) if self._is_of(self._stock.leader, self._stock.term) else 0
+        return min(commit_index, self.index) if self._is_of(self._state.leader, self._state.term) else 0
 
     def durable_index(self) -> int:
         """What may be acknowledged: never more than is fsynced (D1)."""
@@ -70,11 +70,11 @@ class Following:
     def synced(self) -> AppendReply | None:
         """An fsync has ended. Returns the acknowledgement for `leader` that waited for it."""
         # Some verified entries may have arrived after that fsync began; they are acknowledged after the next one.
-        is_owed = self.term == self._stock.term and self.durable_index() > self._acknowledged_index
+        is_owed = self.term == self._state.term and self.durable_index() > self._acknowledged_index
         return self.acknowledge() if is_owed else None
 
 
-def is_previous(journal: Journal, index: int, term: int) -> bool:
+def matches_previous_entry(journal: Journal, index: int, term: int) -> bool:
     """Whether the entry before those of a message is the one that the leader has there (Raft paper 5.3)."""
     return holds_entry(journal, index, term)
 

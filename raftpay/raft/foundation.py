@@ -2,7 +2,7 @@
 
 Nothing here starts by itself. Empty directories, or unreachable peers, do not found a cluster: volumes may not be
 mounted, and the nodes with the books may be down. When connecting, a node says which founding it belongs to
-(members.founding_id), and peers of another one refuse it (transport.refusal).
+(members.bootstrap_id), and peers of another one refuse it (transport.refusal).
 """
 
 import contextlib
@@ -11,22 +11,22 @@ from collections.abc import Callable, Iterable
 from raftpay.errors import DiskFullError, MembershipError
 from raftpay.raft.log import RaftLog
 from raftpay.raft.members import (
-    FOUNDING_INDEX,
+    BOOTSTRAP_INDEX,
     SPARES_VERSION,
     Members,
+    bootstrap_id,
     decode_members,
     encode_members,
-    founded,
-    founding_id,
+    initial_members,
 )
 from raftpay.raft.membership import Membership
-from raftpay.raft.messages import Founding, Hello
+from raftpay.raft.messages import BootstrapNotice, Hello
 from raftpay.raft.options import RaftOptions
 
 
-class Foundation:
+class Bootstrapper:
     """send: drops messages for peers that are not connected. on_members: called when the first configuration exists.
-    on_renewed: called when this node's description of its directory has changed, so that all peers must be greeted
+    on_hello_changed: called when this node's description of its directory has changed, so that all peers must be greeted
     again.
     """
 
@@ -36,12 +36,12 @@ class Foundation:
         log: RaftLog,
         membership: Membership,
         *,
-        send: Callable[[str, Founding], None],
+        send: Callable[[str, BootstrapNotice], None],
         on_members: Callable[[], None],
-        on_renewed: Callable[[], None],
+        on_hello_changed: Callable[[], None],
     ) -> None:
         self._options, self._log, self._membership = options, log, membership
-        self._send, self._on_members, self._on_renewed = send, on_members, on_renewed
+        self._send, self._on_members, self._on_hello_changed = send, on_members, on_hello_changed
 
     # ---- the operator's request
 
@@ -63,7 +63,7 @@ class Foundation:
             raise MembershipError(f"{expected[0]}, the first by name, bootstraps the cluster: ask that node")
         hellos = {**self._membership.hellos, name: self._membership.hello(name)}
         # A node that has met one with books belongs to its founding, and says so: see `introduced`.
-        belonging = sorted(other for other, hello in hellos.items() if hello.founding_id or not hello.is_fresh)
+        belonging = sorted(other for other, hello in hellos.items() if hello.bootstrap_id or not hello.is_fresh)
         if belonging:
             raise MembershipError(
                 f"cluster {self._options.cluster_id} already exists ({', '.join(belonging)} belong to it), so it is "
@@ -75,7 +75,7 @@ class Foundation:
                 f"{name} cannot reach {', '.join(self.awaited)}: all initial members must be up for a bootstrap",
                 is_passing=True,
             )
-        members = founded(expected, hellos, self._options.clients, self._options.spares)
+        members = initial_members(expected, hellos, self._options.clients, self._options.spares)
         older = [other for other, member in members.items() if member.command_version < SPARES_VERSION]
         if older and any(member.is_spare for member in members.values()):
             raise MembershipError(f"spares need command version {SPARES_VERSION}: upgrade {', '.join(older)} first")
@@ -87,37 +87,37 @@ class Foundation:
         self._on_members()
         for peer in self._membership.others:
             self.tell(peer)
-        self._on_renewed()
+        self._on_hello_changed()
 
     # ---- messages from peers
 
-    def introduced(self, hello: Hello) -> None:
+    def hello_received(self, hello: Hello) -> None:
         """A peer has said who it is. An empty directory belongs to the first founding that it hears of, for good.
 
         From then on it can only be filled. A directory of an earlier release that joined later has data but does not
         know its founding: it believes the peers named by its own configuration.
         """
-        if hello.founding_id and not self._log.founding_id:
+        if hello.bootstrap_id and not self._log.bootstrap_id:
             member = self._membership.members.get(hello.sender)
             if self._log.is_fresh or (member is not None and member.incarnation == hello.incarnation):
                 with contextlib.suppress(DiskFullError):  # The next hello tries again.
-                    self._log.join(hello.founding_id)
-                    self._on_renewed()
+                    self._log.join(hello.bootstrap_id)
+                    self._on_hello_changed()
         self.tell(hello.sender)
 
     def tell(self, peer: str) -> None:
         """Tell a founder about the foundation if it may not know of it."""
         hello, member = self._membership.hellos.get(peer), self._membership.members.get(peer)
         if (
-            self._membership.index == FOUNDING_INDEX
+            self._membership.index == BOOTSTRAP_INDEX
             and hello is not None
             and member is not None
             and hello.members_index == 0
             and hello.incarnation == member.incarnation
         ):
-            self._send(peer, Founding(encode_members(self._membership.members)))
+            self._send(peer, BootstrapNotice(encode_members(self._membership.members)))
 
-    def told(self, message: Founding) -> None:
+    def told(self, message: BootstrapNotice) -> None:
         """A peer reports the foundation: start with it if it means this directory.
 
         Entries may have arrived before it.
@@ -126,7 +126,7 @@ class Foundation:
         me = members.get(self._options.name)
         if (
             not self._membership.members
-            and self._log.founding_id in (0, founding_id(message.members))
+            and self._log.bootstrap_id in (0, bootstrap_id(message.members))
             and me is not None
             and me.incarnation == self._log.hard_state.incarnation
         ):
@@ -146,7 +146,7 @@ class Foundation:
         """What keeps a node without data from taking part, and what to do; "" if nothing does."""
         if self._membership.members:
             return ""
-        if self._log.founding_id:
+        if self._log.bootstrap_id:
             return (
                 "the directory was empty, and the cluster exists: its leader fills the directory, which takes a few "
                 "seconds for each million transfers (`raftpay status` shows whether there is a leader). "

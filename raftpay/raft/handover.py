@@ -12,10 +12,10 @@ from typing import Final
 from raftpay.errors import LeadershipLostError, MembershipError, NotLeaderError
 from raftpay.raft.determinism import now
 from raftpay.raft.engine import LEADER, Engine
-from raftpay.raft.fitness import BULK_BYTES_S, SLOW_LINKS, Fitness, Survey
+from raftpay.raft.fitness import BULK_BYTES_S, SLOW_LINKS, HealthSurvey, StepAsidePolicy
 from raftpay.raft.members import voters
 from raftpay.raft.state_machine import RETRY_S
-from raftpay.raft.vitals import Monitor
+from raftpay.raft.vitals import HealthMonitor
 
 logger = logging.getLogger("raftpay.raft")
 
@@ -43,7 +43,7 @@ Until = Callable[[Callable[[], bool]], Awaitable[None]]
 class Handover:
     """until: waits for a condition. successors: the connected voters that lack at most so many entries.
 
-    on_aside: called when this node asks another to take over because it is sick.
+    on_step_aside: called when this node asks another to take over because it is sick.
     """
 
     def __init__(
@@ -51,12 +51,12 @@ class Handover:
         engine: Engine,
         until: Until,
         successors: Callable[[int], Sequence[str]],
-        vitals: Monitor,
-        fitness: Fitness,
+        health: HealthMonitor,
+        step_aside_policy: StepAsidePolicy,
     ) -> None:
         self._engine, self._until, self._successors = engine, until, successors
-        self._vitals, self._fitness = vitals, fitness
-        self.on_aside: Callable[[], None] = lambda: None
+        self._health, self._step_aside_policy = health, step_aside_policy
+        self.on_step_aside: Callable[[], None] = lambda: None
         # The members that should not lead, as of the last second of this term.
         self._unfit: list[str] = []
         # Since when all has been well; in the future after a handover to a preferred node.
@@ -99,7 +99,7 @@ class Handover:
             raise MembershipError(f"{name} is a spare: it has no vote, so it cannot lead")
         if not members[name].is_voter:
             raise MembershipError(f"{name} is a learner: it can lead once it has caught up and votes")
-        if name != engine.options.name and name not in engine.stock.reached:
+        if name != engine.options.name and name not in engine.state.reached:
             raise MembershipError(f"{name} is not connected to the leader: start it, or check its network")
 
     async def to_one_of(
@@ -122,13 +122,13 @@ class Handover:
         try:
             async with asyncio.timeout(timeout_s):
                 # Without a majority nobody can be elected: a whole cluster being stopped must not wait for itself.
-                await self._until(lambda: bool(ready()) or not engine.stock.hasQuorum or engine.term != term)
+                await self._until(lambda: bool(ready()) or not engine.state.hasQuorum or engine.term != term)
                 successors = ready()[:1] if engine.term == term else []
                 if may_go is not None and not (successors and await may_go()):
                     return False
                 for successor in successors:
                     engine.hand_over(successor)
-                await self._until(lambda: self._is_done() or not engine.stock.hasQuorum)
+                await self._until(lambda: self._is_done() or not engine.state.hasQuorum)
         except TimeoutError:
             return False
         finally:
@@ -141,34 +141,34 @@ class Handover:
     def cannot_serve(self, why: str) -> None:
         """This node refuses writes for a reason that another one may not have."""
         disks = self._engine.full_disks
-        if not disks.blocking or disks.has_majority_with_room:
+        if not disks.blocking or disks.has_majority_with_space:
             self._ask(why, [name for name in self._successors(0) if name not in disks.followers], _CANNOT_SERVE_EVERY_S)
 
     def tick(self) -> None:
         """Ask another node to lead if it is better suited."""
-        if self._engine.stock.role != LEADER:
+        if self._engine.state.role != LEADER:
             self._is_leading = False
             return
         if not self._is_leading:
             self._is_leading = True
             self._clock_right_s = self._no_doubt_s = now()
             self._calm_s = max(self._calm_s, self._clock_right_s)
-            self._fitness.begin_term(self._clock_right_s)
-            self._unfit, self._engine.pace.distance_us = [], 0
-        self.look_at_clock()
-        self.look_at_books()
-        self.look_at_preference()
-        self.look_at_replacement()
+            self._step_aside_policy.begin_term(self._clock_right_s)
+            self._unfit, self._engine.timeouts.distance_us = [], 0
+        self._hand_over_if_clock_wrong()
+        self._hand_over_if_disputed()
+        self.hand_over_if_not_preferred()
+        self._hand_over_if_replaced()
 
-    def look_at_replacement(self) -> None:
+    def _hand_over_if_replaced(self) -> None:
         """Hand over if another member has taken this node's place: only the next leader can take its vote."""
         if self._engine.membership.is_spare and not self.is_pending and now() >= self._next_s:
             self._next_s = now() + _CANNOT_SERVE_EVERY_S
             self._moving = asyncio.create_task(self._to_preferred(self._engine.membership.other_voters))
 
-    def look_at_clock(self) -> None:
+    def _hand_over_if_clock_wrong(self) -> None:
         """Hand over to a node whose clock is right, if this node's is wrong."""
-        clocks, options = self._engine.notes.clocks, self._engine.options
+        clocks, options = self._engine.cross_checks.clocks, self._engine.options
         if not self._engine.is_ready or not clocks.is_off(options.name):
             self._clock_right_s = now()
             return
@@ -178,36 +178,36 @@ class Handover:
         if self._ask("this machine's clock is wrong", right, _WRONG_CLOCK_EVERY_S):
             self._pending_until_s = now() + options.election_timeout_min_s
 
-    def look_at_books(self) -> None:
+    def _hand_over_if_disputed(self) -> None:
         """Let another node lead while books differ and no majority agrees.
 
         If a member has yet to be filled, only a leader with the right books can do it, and then there is a majority.
         """
         engine = self._engine
-        if not engine.notes.books.doubt:
+        if not engine.cross_checks.divergence.doubt:
             self._no_doubt_s = now()
         elif now() - self._no_doubt_s >= _DOUBT_EVERY_S:
             # Whether or not everything is committed: that may take the very members that have to be filled.
-            connected = [name for name in engine.membership.other_voters if name in engine.stock.reached]
+            connected = [name for name in engine.membership.other_voters if name in engine.state.reached]
             level = [name for name in connected if engine.match_index(name) == engine.last_index]
             self._ask("this node's ledger may have diverged", level, _DOUBT_EVERY_S)
 
-    def look_at_health(self) -> None:
+    def step_aside_if_sick(self) -> None:
         """Step aside if this leader is clearly worse than a healthy node. Called once a second."""
-        engine, name, own = self._engine, self._engine.options.name, self._vitals.own
+        engine, name, own = self._engine, self._engine.options.name, self._health.own
         if not self._is_leading or not engine.is_ready:
             return
-        survey = Survey(self._vitals.peers | {name: own}, voters(engine.membership.members))
-        sick = [other for other, vitals in survey.vitals.items() if vitals.is_resting or survey.sickness(other)]
-        self._unfit = sick + self._vitals.silent + sorted(engine.full_disks.followers)
+        survey = HealthSurvey(self._health.peers | {name: own}, voters(engine.membership.members))
+        sick = [other for other, health in survey.health.items() if health.is_resting or survey.sickness(other)]
+        self._unfit = sick + self._health.silent + sorted(engine.full_disks.followers)
         is_quiet = own.sent_bytes_s < BULK_BYTES_S
         if (round_trip_s := survey.round_trip_s(name)) < inf:
-            engine.pace.pinged(round_trip_s, is_quiet=is_quiet)
-        better = self._fitness.successors(survey, now())
+            engine.timeouts.pinged(round_trip_s, is_quiet=is_quiet)
+        better = self._step_aside_policy.successors(survey, now())
         if not better or not engine.options.steps_aside or self.is_pending:
             return
         near = self._successors(_LACKING_MAX + engine.last_index - engine.commit_index)
-        able = [other for other in better if other in near and not engine.notes.clocks.is_off(other)]
+        able = [other for other in better if other in near and not engine.cross_checks.clocks.is_off(other)]
         able.sort(key=lambda other: (other in self._unfit, other not in engine.membership.preferred_leaders))
         sickness = survey.sickness(name)
         if able:
@@ -222,17 +222,17 @@ class Handover:
             if is_doubted and await self._quiet_round_trip_s() < slow_s / 2:
                 return False
             logger.warning("this leader steps aside: %s", sickness)
-            self._fitness.stepped_aside(now())
-            self.on_aside()
+            self._step_aside_policy.stepped_aside(now())
+            self.on_step_aside()
             return True
 
         with contextlib.suppress(LeadershipLostError):  # this node has stopped
             # Writes pause during each attempt: one that fails must not be repeated every second.
-            self._fitness.begin_attempt()
+            self._step_aside_policy.begin_attempt()
             # The election times have yet to follow a link that has just become slow.
-            timeout_s = 2 * self._engine.pace.election_timeout_max_s + _ROUND_TRIPS * slow_s
+            timeout_s = 2 * self._engine.timeouts.election_timeout_max_s + _ROUND_TRIPS * slow_s
             if not await self.to_one_of(successors, timeout_s, may_go) and is_doubted:
-                self._fitness.was_busy(now())
+                self._step_aside_policy.was_busy(now())
 
     async def _quiet_round_trip_s(self) -> float:
         """How long a majority takes to answer once the links are empty; 0 if this node no longer leads."""
@@ -244,12 +244,12 @@ class Handover:
         await self._until(lambda: bool(errors))
         return 0.0 if errors[0] else now() - begun_s
 
-    def look_at_preference(self) -> None:
+    def hand_over_if_not_preferred(self) -> None:
         """Hand over to a preferred node after a calm time: every voter is there and well, and so is the cluster."""
         engine, preferred = self._engine, self._engine.membership.preferred_leaders
         if not preferred or engine.options.name in preferred:
             return
-        well = [name for name in self._successors(_LACKING_MAX) if not engine.notes.clocks.is_off(name)]
+        well = [name for name in self._successors(_LACKING_MAX) if not engine.cross_checks.clocks.is_off(name)]
         is_calm = engine.may_answer and not self.is_pending and len(well) == len(engine.membership.other_voters)
         fit = [name for name in well if name in preferred and name not in self._unfit]
         if not is_calm or not fit:
@@ -260,7 +260,7 @@ class Handover:
 
     async def _to_preferred(self, preferred: Sequence[str]) -> None:
         with contextlib.suppress(LeadershipLostError):  # this node has stopped
-            is_done = await self.to_one_of(preferred, self._engine.pace.election_timeout_min_s)
+            is_done = await self.to_one_of(preferred, self._engine.timeouts.election_timeout_min_s)
             logger.info("a preferred node was asked to lead leader=%s done=%s", self._engine.leader, is_done)
 
     def _ask(self, why: str, successors: Sequence[str], every_s: float) -> bool:

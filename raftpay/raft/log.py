@@ -6,7 +6,7 @@ It also serves PySyncObj as its journal object, and keeps term and vote for it i
 from typing import Final
 
 from raftpay.raft.entries import MEMBERS
-from raftpay.raft.members import FOUNDING_INDEX, Configurations, Members, decode_members, encode_members, founding_id
+from raftpay.raft.members import BOOTSTRAP_INDEX, Configurations, Members, bootstrap_id, decode_members, encode_members
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Entry, Journal
 from raftpay.storage.snapshots import SnapshotInfo
@@ -28,13 +28,15 @@ class RaftLog:
         self.configurations = Configurations()
         if snapshot is not None:
             self._install_members(snapshot)
-        elif hard_state.founding:
-            self.configurations.append(FOUNDING_INDEX, decode_members(hard_state.founding))
-        for index in journal.beginning_with(MEMBERS[0]):
+        elif hard_state.bootstrap_config:
+            self.configurations.append(BOOTSTRAP_INDEX, decode_members(hard_state.bootstrap_config))
+        for index in journal.indexes_starting_with(MEMBERS[0]):
             if index > self.configurations.index:
                 self.configurations.append(index, decode_members(journal.entry(index).payload[1:]))
         # A directory of an earlier release stores at most the configuration that the cluster was founded with.
-        self._founding_id = hard_state.founding_id or (founding_id(hard_state.founding) if hard_state.founding else 0)
+        self._bootstrap_id = hard_state.bootstrap_id or (
+            bootstrap_id(hard_state.bootstrap_config) if hard_state.bootstrap_config else 0
+        )
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         """Append an entry: written, not yet fsynced. Raises DiskFullError with the log unchanged."""
@@ -85,21 +87,21 @@ class RaftLog:
         return (self.journal.first_index, self.journal.last_index, self.configurations.index) == (1, 1, 0)
 
     @property
-    def founding_id(self) -> int:
+    def bootstrap_id(self) -> int:
         """Which founding of the cluster this log belongs to; 0 while that is not known."""
-        return self._founding_id
+        return self._bootstrap_id
 
     def found(self, members: Members) -> None:
         """Start with these members, durably."""
-        founding = encode_members(members)
-        self.hard_state.found(founding, founding_id(founding))
-        self._founding_id = self.hard_state.founding_id
-        self.configurations.append(FOUNDING_INDEX, members)
+        bootstrap_config = encode_members(members)
+        self.hard_state.found(bootstrap_config, bootstrap_id(bootstrap_config))
+        self._bootstrap_id = self.hard_state.bootstrap_id
+        self.configurations.append(BOOTSTRAP_INDEX, members)
 
-    def join(self, founding: int) -> None:
+    def join(self, bootstrap_config: int) -> None:
         """Belong to that founding from now on, durably."""
-        self.hard_state.join(founding)
-        self._founding_id = founding
+        self.hard_state.join(bootstrap_config)
+        self._bootstrap_id = bootstrap_config
 
     def setCurrentTerm(self, term: int, voted_for: str | None) -> None:
         """Save term and vote before sending anything that depends on them (Raft paper 5.2)."""

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftpay.errors import DiskFullError, MembershipError, NotLeaderError
-from raftpay.raft.applying import Done
+from raftpay.raft.applying import ProposalDone
 from raftpay.raft.determinism import now
 from raftpay.raft.entries import MEMBERS
 from raftpay.raft.log import RaftLog
@@ -21,26 +21,26 @@ from raftpay.raft.members import (
     SPARES_VERSION,
     Member,
     Members,
-    as_met,
     check_no_idle_spare,
     encode_members,
-    seats,
-    swapped,
+    intended_voters,
+    updated_from_hellos,
     voters,
     with_member,
+    with_replacement_begun,
     with_voter,
     without_member,
     without_vote,
 )
 from raftpay.raft.membership import Membership
 from raftpay.raft.replication import Replication
-from raftpay.raft.spares import Spares
-from raftpay.raft.stock_engine import StockEngine
-from raftpay.raft.versions import finished
+from raftpay.raft.spares import SparePolicy
+from raftpay.raft.stock_engine import RaftState
+from raftpay.raft.versions import with_upgrade_finished
 
 
 @dataclass(slots=True)
-class Round:
+class CatchUpRound:
     """One round of a learner's catch-up (thesis 4.2.1): to reach the end that the log had when the round began."""
 
     target_index: int
@@ -53,16 +53,16 @@ class MemberChanges:
     def __init__(
         self,
         log: RaftLog,
-        stock: StockEngine,
+        state: RaftState,
         membership: Membership,
         replication: Replication,
-        append: Callable[[bytes, Done], object],
+        append: Callable[[bytes, ProposalDone], object],
         *,
-        spares: Spares,
+        spares: SparePolicy,
     ) -> None:
-        self._log, self._stock, self._membership, self._replication = log, stock, membership, replication
+        self._log, self._state, self._membership, self._replication = log, state, membership, replication
         self._append, self._spares = append, spares
-        self._rounds: dict[str, Round] = {}
+        self._rounds: dict[str, CatchUpRound] = {}
 
     def begin_term(self) -> None:
         self._rounds.clear()
@@ -71,18 +71,18 @@ class MemberChanges:
     @property
     def is_under_way(self) -> bool:
         """Whether a change is in progress: the next may start only when it is applied (S10)."""
-        return self._membership.index > self._stock.applied_index
+        return self._membership.index > self._state.applied_index
 
     # ---- by an operator
 
-    def add(self, name: str, new: Member, done: Done) -> None:
+    def add(self, name: str, new: Member, done: ProposalDone) -> None:
         """Add a node. Unless it is a spare, it votes once it has caught up. done: as for `Engine.propose`.
 
         Raises NotLeaderError, MembershipError or DiskFullError with nothing written.
         """
         self._change(lambda members: self._with(members, name, new), done)
 
-    def remove(self, name: str, done: Done) -> None:
+    def remove(self, name: str, done: ProposalDone) -> None:
         """Remove a node, but not this one: hand over leadership first. done, errors: as for `add`."""
 
         def change(members: Members) -> Members:
@@ -92,13 +92,13 @@ class MemberChanges:
 
         self._change(change, done)
 
-    def finish_upgrade(self, version: int, done: Done) -> None:
+    def finish_upgrade(self, version: int, done: ProposalDone) -> None:
         """Give all members this command version, whoever holds an older one. done, errors: as for `add`."""
-        self._change(lambda members: finished(members, self._membership.in_touch(), version), done)
+        self._change(lambda members: with_upgrade_finished(members, self._membership.in_touch(), version), done)
 
-    def _change(self, change: Callable[[Members], Members], done: Done) -> None:
-        if not self._stock.is_ready:
-            raise NotLeaderError(self._stock.leader)
+    def _change(self, change: Callable[[Members], Members], done: ProposalDone) -> None:
+        if not self._state.is_ready:
+            raise NotLeaderError(self._state.leader)
         if self.is_under_way:
             raise MembershipError("another membership change is in progress; try again soon", is_passing=True)
         self._append(MEMBERS + encode_members(change(self._membership.members)), done)
@@ -117,7 +117,7 @@ class MemberChanges:
 
     def _without(self, members: Members, name: str) -> Members:
         """Raises MembershipError if no working majority would be left."""
-        if name == self._stock.leader:
+        if name == self._state.leader:
             raise MembershipError(f"{name} leads: hand over leadership before removing it")
         left = without_member(members, name)
         reached, count = self._reached_voters(left), len(voters(left))
@@ -142,7 +142,7 @@ class MemberChanges:
 
     def tick(self) -> None:
         """Propose a change if one is due."""
-        if not self._stock.is_ready or self.is_under_way or not self._membership.members:
+        if not self._state.is_ready or self.is_under_way or not self._membership.members:
             return
         members = self._next()
         if members is not None:
@@ -152,9 +152,9 @@ class MemberChanges:
     def _next(self) -> Members | None:
         """The configuration to propose now; None if nothing needs to change. At most one voter differs."""
         members, met = self._membership.members, self._membership.in_touch()
-        if self._stock.leader is not None and self._membership.is_learner:
-            return with_voter(members, self._stock.leader)  # It was elected, so it has everything.
-        changed = as_met(members, met)
+        if self._state.leader is not None and self._membership.is_learner:
+            return with_voter(members, self._state.leader)  # It was elected, so it has everything.
+        changed = updated_from_hellos(members, met)
         if changed is not None:
             # A change that could not be committed would also lock out a lost disk that comes back.
             return self._if_committable(changed)
@@ -167,12 +167,12 @@ class MemberChanges:
             # What it waits for may be the replacement of another member.
             return self._demoted(members, replaced[0]) or self._as_asked(members)
         return self._as_asked(members) or self._spares.look(
-            self._replication.followers, self._stock.commit_index, now()
+            self._replication.followers, self._state.commit_index, now()
         )
 
     def _demoted(self, members: Members, name: str) -> Members | None:
         """A leader hands over first (handover.py). A disk that was lost since the first change is refilled first."""
-        if name == self._stock.leader or not all(members[other].is_voter for other in seats(members)):
+        if name == self._state.leader or not all(members[other].is_voter for other in intended_voters(members)):
             return None
         return self._if_committable(without_vote(members, name))
 
@@ -182,7 +182,7 @@ class MemberChanges:
             if not member.replaces or (member.is_spare and not self._is_fit_to_vote(name)):
                 continue
             if member.is_spare and not members[member.replaces].is_spare:
-                return swapped(members, old=member.replaces, new=name)
+                return with_replacement_begun(members, old=member.replaces, new=name)
             if not members[member.replaces].is_voter:
                 with contextlib.suppress(MembershipError):  # Until enough voters are back.
                     return self._without(members, member.replaces)
@@ -202,11 +202,11 @@ class MemberChanges:
 
         Otherwise the cluster would have to wait for it as a voter.
         """
-        pace, round_ = self._membership.pace, self._rounds.setdefault(name, Round(last_index, now_s))
+        timeouts, round_ = self._membership.timeouts, self._rounds.setdefault(name, CatchUpRound(last_index, now_s))
         if self._replication.followers[name].match_index < round_.target_index:
             return False
-        distance_s = 2 * pace.round_trips_us.get(name, 0) / 1e6
-        if now_s - round_.began_s < pace.election_timeout_min_s + distance_s:
+        distance_s = 2 * timeouts.round_trips_us.get(name, 0) / 1e6
+        if now_s - round_.began_s < timeouts.election_timeout_min_s + distance_s:
             return True
-        self._rounds[name] = Round(last_index, now_s)
+        self._rounds[name] = CatchUpRound(last_index, now_s)
         return False

@@ -23,7 +23,7 @@ from raftpay.errors import MembershipError, ProtocolError
 from raftpay.raft.messages import Hello
 
 # Entry 1 is PySyncObj's own, the same in every log. The first configuration counts as being there.
-FOUNDING_INDEX: Final = 1
+BOOTSTRAP_INDEX: Final = 1
 VOTERS_MAX: Final = 7
 # With one voter left, losing one disk would lose money.
 VOTERS_MIN: Final = 2
@@ -70,9 +70,9 @@ def encode_members(members: Members) -> bytes:
     return msgspec.msgpack.encode({name: row if any(row[5:]) else row[:5] for name, row in rows.items()})
 
 
-def founding_id(founding: bytes) -> int:
+def bootstrap_id(bootstrap_config: bytes) -> int:
     """A founding's number, from its first configuration: as random as the incarnations in it."""
-    return int.from_bytes(hashlib.sha256(founding).digest()[:6], "big") + 1
+    return int.from_bytes(hashlib.sha256(bootstrap_config).digest()[:6], "big") + 1
 
 
 def decode_members(data: bytes) -> Members:
@@ -128,12 +128,12 @@ def voters(members: Members) -> list[str]:
     return [name for name, member in members.items() if member.is_voter]
 
 
-def seats(members: Members) -> list[str]:
+def intended_voters(members: Members) -> list[str]:
     """Those that are meant to vote: the voters that have not been replaced, and the learners that have been met."""
     return [name for name, member in members.items() if member.incarnation and not member.is_spare]
 
 
-def newcomer(peer: str, client: str, *, is_spare: bool = False, zone: str = "", replaces: str = "") -> Member:
+def new_member(peer: str, client: str, *, is_spare: bool = False, zone: str = "", replaces: str = "") -> Member:
     """A member that has not been met. One that replaces another is a spare until it has caught up."""
     return Member(peer, client, False, 0, 0, is_spare or bool(replaces), zone, replaces)
 
@@ -174,7 +174,7 @@ def without_member(members: Members, name: str) -> Members:
     for other, member in left.items():
         if member.replaces == name:
             left[other] = replace(member, replaces="", is_spare=member.is_spare and members[name].is_spare)
-    if (count := len({*voters(left)} & {*seats(left)})) < VOTERS_MIN:
+    if (count := len({*voters(left)} & {*intended_voters(left)})) < VOTERS_MIN:
         raise MembershipError(
             f"without {name} there would be {count} voter, expected at least {VOTERS_MIN}: "
             "add another node first (`raftpay member add`)"
@@ -193,7 +193,7 @@ def check_no_idle_spare(members: Members, name: str) -> None:
         )
 
 
-def as_met(members: Members, met: Mapping[str, Hello]) -> Members | None:
+def updated_from_hellos(members: Members, met: Mapping[str, Hello]) -> Members | None:
     """The configuration updated with what one member said of itself; None if all match.
 
     An incarnation other than the one that counts has forgotten that one's promises: it starts over as a learner.
@@ -219,7 +219,7 @@ def without_vote(members: Members, name: str) -> Members:
     return {**members, name: replace(members[name], is_voter=False)}
 
 
-def swapped(members: Members, *, old: str, new: str, why: Replaced | None = None) -> Members:
+def with_replacement_begun(members: Members, *, old: str, new: str, why: Replaced | None = None) -> Members:
     """The first half of a replacement: a spare votes, and the old member is marked to lose its vote."""
     return {
         **members,
@@ -228,7 +228,7 @@ def swapped(members: Members, *, old: str, new: str, why: Replaced | None = None
     }
 
 
-def founded(
+def initial_members(
     founders: Iterable[str], hellos: Mapping[str, Hello], clients: Mapping[str, str], spares: Container[str] = ()
 ) -> Members:
     """The first configuration: the founders as they described themselves."""

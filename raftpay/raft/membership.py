@@ -11,8 +11,8 @@ from raftpay.raft.log import RaftLog
 from raftpay.raft.members import SPARES_VERSION, Members, voters
 from raftpay.raft.messages import PROTOCOL_VERSION, Hello
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.pace import Pace
-from raftpay.raft.promises import Promises
+from raftpay.raft.pace import AdaptiveTimeouts
+from raftpay.raft.promises import PeerWatermarks
 
 
 class Membership:
@@ -21,8 +21,8 @@ class Membership:
     def __init__(self, options: RaftOptions, log: RaftLog) -> None:
         self._options, self._log = options, log
         self._name = options.name
-        self.pace = Pace(options)
-        self.promises = Promises(log)
+        self.timeouts = AdaptiveTimeouts(options)
+        self.watermarks = PeerWatermarks(log)
         self.hellos: dict[str, Hello] = {}
         self.heard: set[str] = set()
         self._seen = -1
@@ -93,10 +93,10 @@ class Membership:
             log.is_fresh,
             self.index,
             min(options.held_version, self.command_version or options.held_version) or options.command_version,
-            log.founding_id,
+            log.bootstrap_id,
             log.getCurrentTerm(),
             log.journal.last_index,
-            self.promises.of(receiver),
+            self.watermarks.of(receiver),
             knows_pings=True,
             known_version=options.command_version,
         )
@@ -106,7 +106,7 @@ class Membership:
         before = self.hellos.get(hello.sender)
         self.hellos[hello.sender] = hello
         self.heard.add(hello.sender)
-        self.promises.met(hello)
+        self.watermarks.met(hello)
         self._count()
         return before is not None and before.incarnation != hello.incarnation
 
@@ -114,13 +114,15 @@ class Membership:
         """The latest hello of this node and of every peer that is connected to us."""
         met = {name: self.hellos[name] for name in sorted(self.heard) if name in self.hellos}
         met[self._name] = self.hello(self._name)
-        return {name: versions.as_counted(hello, self._reached_version) for name, hello in met.items()}
+        return {name: versions.with_effective_version(hello, self._reached_version) for name, hello in met.items()}
 
     @property
     def holders(self) -> list[str]:
         """The members that hold an upgrade, of those that this node has met since its start."""
         hellos = self.hellos | {self._name: self.hello(self._name)}
-        return versions.holders((hellos[name] for name in self.members if name in hellos), self._reached_version)
+        return versions.upgrade_holders(
+            (hellos[name] for name in self.members if name in hellos), self._reached_version
+        )
 
     def renew(self) -> None:
         """Take a new incarnation: this node has forgotten the old one's promises. It starts over as a learner."""
@@ -193,6 +195,6 @@ class Membership:
 
     def measured(self, peer: str, round_trip_us: int) -> None:
         """A heartbeat and its reply took so long. The leader uses the round trip of its nearest majority."""
-        self.pace.measured(peer, round_trip_us)
-        nearest = ((name, -round_trip_us) for name, round_trip_us in self.pace.round_trips_us.items())
-        self.pace.follow(-self.reached_by_majority(0, nearest))
+        self.timeouts.measured(peer, round_trip_us)
+        nearest = ((name, -round_trip_us) for name, round_trip_us in self.timeouts.round_trips_us.items())
+        self.timeouts.follow(-self.reached_by_majority(0, nearest))

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raftpay.errors import ProtocolError
-from raftpay.wire.frames import Lane
+from raftpay.wire.frames import FramePriority
 
 # Incremented when a message changes its meaning; peers with another version are refused at the hello. A field
 # may be added at the end with a default, since older releases skip it.
@@ -23,7 +23,7 @@ Index = Annotated[int, Meta(ge=1)]
 Measure = Annotated[float, Meta(ge=0)]
 
 
-class Promise(Struct, frozen=True, array_like=True):
+class Watermark(Struct, frozen=True, array_like=True):
     """How far a node is known to have been with that data directory: it spoke in this term, and had this entry."""
 
     incarnation: Count
@@ -36,7 +36,7 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
 
     address: where to dial the sender. incarnation: of its data directory. is_fresh: the directory is empty.
     members_index: of the sender's configuration, 0 for none. command_version: the newest that it can apply.
-    founding_id: of the founding that its data directory belongs to, 0 for none yet. term, last_index: on its disk.
+    bootstrap_id: of the founding that its data directory belongs to, 0 for none yet. term, last_index: on its disk.
     known: what the sender knows of the receiver (promises.py). knows_pings: False in releases that cannot decode one.
     known_version: above command_version if it holds an upgrade (versions.py); 0 in releases that cannot.
     """
@@ -50,10 +50,10 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     is_fresh: bool
     members_index: Count
     command_version: Count
-    founding_id: Count
+    bootstrap_id: Count
     term: Count
     last_index: Count
-    known: Promise = Promise(0, 0, 0)
+    known: Watermark = Watermark(0, 0, 0)
     knows_pings: bool = False
     known_version: Count = 0
 
@@ -122,26 +122,26 @@ class AppendReply(Struct, frozen=True, array_like=True, tag=8):
     prev_index: Index
 
 
-class LeaderNote(Struct, frozen=True, array_like=True, gc=False):
+class LeaderCrossCheck(Struct, frozen=True, array_like=True, gc=False):
     """What a leader tells along with a heartbeat (notes.py). time_ns: the cluster's time, 0 if unknown.
 
-    books_digest: of a majority's books after entry books_index. is_in_doubt: members differ, and no majority agrees.
+    sample_digest: of a majority's books after entry sample_index. is_in_doubt: members differ, and no majority agrees.
     """
 
     time_ns: Count = 0
-    books_index: Count = 0
-    books_digest: Count = 0
+    sample_index: Count = 0
+    sample_digest: Count = 0
     is_in_doubt: bool = False
 
 
-class FollowerNote(Struct, frozen=True, array_like=True, gc=False):
-    """What a follower adds to its reply. clock_ns: its wall clock. books_digest: of its books after entry
-    books_index.
+class FollowerCrossCheck(Struct, frozen=True, array_like=True, gc=False):
+    """What a follower adds to its reply. clock_ns: its wall clock. sample_digest: of its books after entry
+    sample_index.
     """
 
     clock_ns: Count = 0
-    books_index: Count = 0
-    books_digest: Count = 0
+    sample_index: Count = 0
+    sample_digest: Count = 0
 
 
 class Heartbeat(Struct, frozen=True, array_like=True, tag=18):
@@ -156,7 +156,7 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=18):
     commit_index: Index
     round: Count
     sent_us: Count
-    note: LeaderNote = LeaderNote()
+    note: LeaderCrossCheck = LeaderCrossCheck()
     round_trip_us: Count = 0
     held_index: Count = 0
     is_busy: bool = False
@@ -168,11 +168,11 @@ class HeartbeatReply(Struct, frozen=True, array_like=True, tag=19):
     term: Count
     round: Count
     sent_us: Count
-    note: FollowerNote = FollowerNote()
+    note: FollowerCrossCheck = FollowerCrossCheck()
     is_full: bool = False
 
 
-class Link(Struct, frozen=True, array_like=True, gc=False):
+class LinkStats(Struct, frozen=True, array_like=True, gc=False):
     """The round trip to a peer (vitals.py).
 
     round_trip_s: the shortest recent one, which spent no time in either process. usual_s: the best that it has been.
@@ -184,7 +184,7 @@ class Link(Struct, frozen=True, array_like=True, gc=False):
     answer_s: Measure
 
 
-class Vitals(Struct, frozen=True, array_like=True):
+class HealthStats(Struct, frozen=True, array_like=True):
     """How well a node ran in the last second (vitals.py).
 
     late_s: the mean delay of its timer. stalled: the share of the time for which its loop was late although the process
@@ -199,7 +199,7 @@ class Vitals(Struct, frozen=True, array_like=True):
     busy: Measure = 0.0
     fsync_s: Measure = 0.0
     sent_bytes_s: Count = 0
-    links: dict[str, Link] = {}
+    links: dict[str, LinkStats] = {}
     aside_s: Measure | None = None
     is_resting: bool = False
     is_refusing: bool = False
@@ -210,7 +210,7 @@ class Ping(Struct, frozen=True, array_like=True, tag=20):
     """From any node to any other whose hello allows it. sent_us: by the sender's clock; the pong returns it."""
 
     sent_us: Count
-    vitals: Vitals
+    health: HealthStats
 
 
 class Pong(Struct, frozen=True, array_like=True, tag=21):
@@ -257,7 +257,7 @@ class SnapshotOffer(Struct, frozen=True, array_like=True, tag=12):
     digest: Digest
 
 
-class Founding(Struct, frozen=True, array_like=True, tag=15):
+class BootstrapNotice(Struct, frozen=True, array_like=True, tag=15):
     """To a node with an empty directory: the cluster is founded with these members, and its incarnation is one of them.
 
     members: a configuration (members.py).
@@ -316,7 +316,7 @@ Message = (
     | ReadIndex
     | ReadIndexReply
     | SnapshotOffer
-    | Founding
+    | BootstrapNotice
     | FileFetch
     | FileChunk
     | FileDamaged
@@ -326,14 +326,14 @@ Message = (
 Outgoing = list[tuple[str, Message]]
 
 # All others are small, and wait for neither. They may overtake, so Raft's rules here need no order between lanes.
-_LANES: Final[dict[type, Lane]] = {AppendEntries: Lane.ENTRIES, FileChunk: Lane.FILES}
+_LANES: Final[dict[type, FramePriority]] = {AppendEntries: FramePriority.ENTRIES, FileChunk: FramePriority.FILES}
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Message)
 
 
-def lane_of(message: Message) -> Lane:
-    return _LANES.get(type(message), Lane.URGENT)
+def priority_of(message: Message) -> FramePriority:
+    return _LANES.get(type(message), FramePriority.URGENT)
 
 
 def encode(message: Message) -> bytes:

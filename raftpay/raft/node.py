@@ -18,25 +18,25 @@ from raftpay.errors import (
     MembershipError,
     NotLeaderError,
 )
-from raftpay.raft import engine as engine_room
-from raftpay.raft.applying import Done
+from raftpay.raft import engine as raft_engine
+from raftpay.raft.applying import ProposalDone
 from raftpay.raft.determinism import now
-from raftpay.raft.driver import Driver, SyncsOf
+from raftpay.raft.driver import Driver, FsyncRunnerFactory
 from raftpay.raft.engine import Engine
-from raftpay.raft.files import FILE_MESSAGES, Files
-from raftpay.raft.fitness import Fitness
-from raftpay.raft.full_disks import said_of
+from raftpay.raft.files import FILE_MESSAGES, FileTransfers
+from raftpay.raft.fitness import StepAsidePolicy
+from raftpay.raft.full_disks import describe_full_disks
 from raftpay.raft.handover import Handover
 from raftpay.raft.log import RaftLog
 from raftpay.raft.members import Member, Members
 from raftpay.raft.messages import HeartbeatReply, Hello, Message, Ping, Pong
-from raftpay.raft.notes import Notes
+from raftpay.raft.notes import CrossChecks
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.reads import Reads
-from raftpay.raft.snapshots import Snapshots
-from raftpay.raft.state_machine import Applying, SnapshotOptions, SnapshotParts
-from raftpay.raft.transport import Links, PeerEvents, PeerTransport, version_problem
-from raftpay.raft.vitals import Monitor
+from raftpay.raft.reads import PendingReads
+from raftpay.raft.snapshots import Snapshotter
+from raftpay.raft.state_machine import EntryConsumer, SnapshotOptions, SnapshotParts
+from raftpay.raft.transport import PeerEvents, PeerNetwork, PeerTransport, version_problem
+from raftpay.raft.vitals import HealthMonitor
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal
 from raftpay.storage.sync_thread import SyncThread
@@ -47,7 +47,7 @@ logger = logging.getLogger("raftpay.raft")
 HINT_FIRST_S = 3.0
 HINT_EVERY_S = 30.0
 
-ROLE_NAMES = {engine_room.FOLLOWER: "follower", engine_room.CANDIDATE: "candidate", engine_room.LEADER: "leader"}
+ROLE_NAMES = {raft_engine.FOLLOWER: "follower", raft_engine.CANDIDATE: "candidate", raft_engine.LEADER: "leader"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,8 +66,8 @@ class RaftParts:
     processor time of the process.
     """
 
-    links: Callable[[RaftOptions, PeerEvents], Links] = PeerTransport
-    syncs: SyncsOf = SyncThread
+    links: Callable[[RaftOptions, PeerEvents], PeerNetwork] = PeerTransport
+    syncs: FsyncRunnerFactory = SyncThread
     rng: random.Random = field(default_factory=random.Random)
     clock_ns: Callable[[], int] = time.time_ns
     cpu_s: Callable[[], float] = time.process_time
@@ -88,7 +88,7 @@ class RaftNode:
         options: RaftOptions,
         journal: Journal,
         hard_state: HardStateFile,
-        machine: Applying,
+        machine: EntryConsumer,
         *,
         parts: RaftParts | None = None,
         snapshots: SnapshotParts | None = None,
@@ -101,18 +101,18 @@ class RaftNode:
         self._engine: Engine
         self._driver: Driver
         self._transport = self._parts.links(options, self._peer_events())
-        self.files = Files(
+        self.files = FileTransfers(
             journal,
             None if snapshots is None else snapshots.store.disk,
             SnapshotOptions() if snapshots is None else snapshots.options,
             self._transport.send,
             lambda: [peer.name for peer in self.peers() if peer.is_connected],
-            lambda peer: peer in self._engine.stock.reached,
+            lambda peer: peer in self._engine.state.reached,
         )
-        self.snapshots: Snapshots | None = None
+        self.snapshots: Snapshotter | None = None
         if snapshots is not None:
             snapshots.background.guard = lambda act, *args: self._driver.act(act, *args)
-            self.snapshots = Snapshots(
+            self.snapshots = Snapshotter(
                 snapshots,
                 self.files,
                 members=lambda index: self._engine.log.members_at(index),
@@ -127,36 +127,40 @@ class RaftNode:
             send=self._transport.send,
             on_role=self._role_changed,
             on_members=self._members_changed,
-            on_renewed=self._greet_again,
+            on_hello_changed=self._greet_again,
             rng=self._parts.rng,
             snapshots=self.snapshots,
             clock_ns=self._parts.clock_ns,
         )
-        self.pace, self.spares = self._engine.pace, self._engine.spares
+        self.timeouts, self.spares = self._engine.timeouts, self._engine.spares
         self.zone_of = self._engine.membership.zone_of
-        fitness = Fitness(options.name, options.step_aside_s)
-        self.vitals = Monitor(
+        step_aside_policy = StepAsidePolicy(options.name, options.step_aside_s)
+        self.health = HealthMonitor(
             options.heartbeat_s / 4,
             cpu_s=self._parts.cpu_s,
             sent_bytes=lambda: self._transport.sent_bytes,
             pinged=self._pinged,
             send=self._transport.send,
-            asides=fitness.told,
+            asides=step_aside_policy.told,
         )
-        self._driver = Driver(self._engine, journal, self._ticked, self.vitals.fsyncs.add)
+        self._driver = Driver(self._engine, journal, self._ticked, self.health.fsyncs.add)
         self.failure = self._driver.failure
         self._hint: asyncio.TimerHandle | None = None
         self._greeting: asyncio.Handle | None = None
         self._incarnation = hard_state.incarnation
         self._handover = Handover(
-            self._engine, self._driver.until, lambda lacking_max: self._successors(lacking_max), self.vitals, fitness
+            self._engine,
+            self._driver.until,
+            lambda lacking_max: self._successors(lacking_max),
+            self.health,
+            step_aside_policy,
         )
-        self.vitals.on_second.append(self._handover.look_at_health)
+        self.health.on_second.append(self._handover.step_aside_if_sick)
 
     def _peer_events(self) -> PeerEvents:
         return PeerEvents(
             hello=lambda peer: self._engine.hello(peer),
-            introduced=self._introduced,
+            hello_received=self._introduced,
             received=self._received,
             receiving=lambda peer: self._driver.act(self._engine.receiving, peer),
             connected=self._connected,
@@ -170,7 +174,7 @@ class RaftNode:
         """Listen, dial the peers, start ticking. Raises ConfigError if the peer port is not available."""
         self._transport.set_peers(self.addresses())
         await self._transport.start()
-        self.vitals.start()
+        self.health.start()
         self._driver.start(self._parts.syncs)
         self._hint = self._loop.call_later(HINT_FIRST_S, self._tell_waiting)
 
@@ -188,33 +192,36 @@ class RaftNode:
 
     @property
     def role(self) -> str:
-        return ROLE_NAMES[self._engine.stock.role]
+        return ROLE_NAMES[self._engine.state.role]
 
     @property
     def standing(self) -> tuple[int, int, int, int]:
         """Role, term, commit index, index of the members: cheap to poll for changes."""
-        stock = self._engine.stock
-        return stock.role, stock.term, stock.commit_index, self._engine.log.configurations.index
+        state = self._engine.state
+        return state.role, state.term, state.commit_index, self._engine.log.configurations.index
 
     @property
     def leader(self) -> str | None:
-        return self._engine.stock.leader
+        return self._engine.state.leader
 
     @property
     def is_ready(self) -> bool:
         """Leads, and has applied everything from earlier terms: serves proposals and linearizable reads."""
         engine = self._engine
         return (
-            engine.may_answer and engine.notes.has_heard and not self.failure.done() and not self._handover.is_pending
+            engine.may_answer
+            and engine.cross_checks.has_heard
+            and not self.failure.done()
+            and not self._handover.is_pending
         )
 
     @property
     def term(self) -> int:
-        return self._engine.stock.term
+        return self._engine.state.term
 
     @property
     def commit_index(self) -> int:
-        return self._engine.stock.commit_index
+        return self._engine.state.commit_index
 
     @property
     def leader_commit_index(self) -> int | None:
@@ -223,7 +230,7 @@ class RaftNode:
 
     @property
     def applied_index(self) -> int:
-        return self._engine.stock.applied_index
+        return self._engine.state.applied_index
 
     @property
     def last_index(self) -> int:
@@ -239,7 +246,7 @@ class RaftNode:
         return 0 if self.snapshots is None else self.snapshots.index
 
     @property
-    def links(self) -> Links:
+    def links(self) -> PeerNetwork:
         return self._transport
 
     @property
@@ -259,7 +266,7 @@ class RaftNode:
     @property
     def has_quorum(self) -> bool:
         """Whether this node reaches a majority, itself included."""
-        return bool(self._engine.stock.hasQuorum)
+        return bool(self._engine.state.hasQuorum)
 
     @property
     def members(self) -> Members:
@@ -301,18 +308,18 @@ class RaftNode:
     def peers(self) -> list[PeerStatus]:
         engine, membership = self._engine, self._engine.membership
         return [
-            PeerStatus(name, name in membership.other_voters, name in engine.stock.reached, engine.match_index(name))
+            PeerStatus(name, name in membership.other_voters, name in engine.state.reached, engine.match_index(name))
             for name in membership.others
         ]
 
     @property
-    def reads(self) -> Reads:
+    def reads(self) -> PendingReads:
         return self._engine.reads
 
     @property
-    def notes(self) -> Notes:
+    def cross_checks(self) -> CrossChecks:
         """What the members tell each other about their clocks and books."""
-        return self._engine.notes
+        return self._engine.cross_checks
 
     # ---- requests ---------------------------------------------------------------------------------------------------
 
@@ -321,10 +328,10 @@ class RaftNode:
         return self._engine.is_full
 
     @property
-    def lack_of_room(self) -> str:
+    def full_disk_reason(self) -> str:
         """Whose full disks keep this leader from taking writes; "" if none do."""
         full = self._engine.full_disks.blocking
-        return said_of(full) if full else ""
+        return describe_full_disks(full) if full else ""
 
     def propose(self, payload: bytes) -> asyncio.Future[object]:
         """Append an entry. The future returns the result of apply, or raises LeadershipLostError: committed or not is
@@ -332,13 +339,13 @@ class RaftNode:
 
         Raises NotLeaderError or DiskFullError at once, with nothing written.
         """
-        if lack := self.lack_of_room:
+        if lack := self.full_disk_reason:
             self.cannot_serve(lack)
             raise DiskFullError(lack)
         return self._settled(partial(self.propose_then, payload))
 
-    def propose_then(self, payload: bytes, done: Done) -> None:
-        """The same despite `lack_of_room`, and without a future, whose callbacks would wait a turn of the loop.
+    def propose_then(self, payload: bytes, done: ProposalDone) -> None:
+        """The same despite `full_disk_reason`, and without a future, whose callbacks would wait a turn of the loop.
 
         done: called from within the engine, perhaps at once. It must not call this node.
         """
@@ -348,15 +355,15 @@ class RaftNode:
             raise NotLeaderError(None)
         self._append(partial(self._engine.propose, payload), done)
 
-    def _settled(self, begin: Callable[[Done], object]) -> asyncio.Future[object]:
+    def _settled(self, begin: Callable[[ProposalDone], object]) -> asyncio.Future[object]:
         future: asyncio.Future[object] = self._loop.create_future()
         begin(_settling(future))
         return future
 
-    def _proposed(self, propose: Callable[[Done], object]) -> asyncio.Future[object]:
+    def _proposed(self, propose: Callable[[ProposalDone], object]) -> asyncio.Future[object]:
         return self._settled(partial(self._append, propose))
 
-    def _append(self, propose: Callable[[Done], object], done: Done) -> None:
+    def _append(self, propose: Callable[[ProposalDone], object], done: ProposalDone) -> None:
         try:
             propose(done)
             self._driver.sync()
@@ -375,19 +382,19 @@ class RaftNode:
         """
         if self.failure.done():
             raise NotLeaderError(None)
-        return self._engine.foundation.found(founders)
+        return self._engine.bootstrapper.found(founders)
 
     @property
     def waits_for(self) -> str:
         """What keeps this node from taking part, and what to do; "" if nothing does. Peers that refuse it know best."""
-        why, refusal = self._engine.foundation.waits_for, self._transport.refusal()
+        why, refusal = self._engine.bootstrapper.waits_for, self._transport.refusal()
         mismatch = version_problem(refusal)
-        return (mismatch or refusal or why) if why else (self.notes.books.doubt or mismatch)
+        return (mismatch or refusal or why) if why else (self.cross_checks.divergence.doubt or mismatch)
 
     @property
-    def founding_id(self) -> int:
+    def bootstrap_id(self) -> int:
         """Which founding of the cluster this node belongs to; 0 for none yet."""
-        return self._engine.log.founding_id
+        return self._engine.log.bootstrap_id
 
     async def add_member(self, name: str, new: Member) -> None:
         """Add a node; returns once that is committed. new: from `members.newcomer`.
@@ -447,7 +454,7 @@ class RaftNode:
     async def hand_over_to(self, name: str) -> int:
         """Return the term once that other member leads. Raises like `add_member`."""
         self.check_successor(name)
-        timeout_s = 4 * self.pace.election_timeout_max_s
+        timeout_s = 4 * self.timeouts.election_timeout_max_s
         await self._handover.to_one_of([name], timeout_s)
         if self.leader == self.options.name:
             raise MembershipError(
@@ -474,7 +481,12 @@ class RaftNode:
     async def take_snapshot(self, timeout_s: float) -> None:
         """Take a snapshot to speed up the next start, unless there is little log to apply. Failures are ignored."""
         snapshots = self.snapshots
-        if snapshots is None or not self.members or snapshots.is_recent or self.notes.books.may_be_wrong:
+        if (
+            snapshots is None
+            or not self.members
+            or snapshots.is_recent
+            or self.cross_checks.divergence.may_have_diverged
+        ):
             return
         with contextlib.suppress(TimeoutError, LeadershipLostError):
             async with asyncio.timeout(timeout_s):
@@ -497,7 +509,7 @@ class RaftNode:
 
     def _introduced(self, hello: Hello) -> None:
         self.files.reconnected(hello.sender)
-        self._driver.act(self._engine.introduced, hello)
+        self._driver.act(self._engine.hello_received, hello)
 
     def _connected(self, peer: str) -> None:
         self._driver.act(self._engine.connected, peer)
@@ -507,14 +519,14 @@ class RaftNode:
         if isinstance(message, FILE_MESSAGES):
             self._driver.act(self.files.received, peer, message)
         elif isinstance(message, (Ping, Pong)):
-            self._driver.act(self.vitals.received, peer, message)
+            self._driver.act(self.health.received, peer, message)
         else:
             if isinstance(message, HeartbeatReply) and message.sent_us and self._leads_in(message.term):
-                self.vitals.round_trips[peer].add(now() - message.sent_us / 1e6)
+                self.health.round_trips[peer].add(now() - message.sent_us / 1e6)
             self._driver.act(self._engine.receive, peer, message)
 
     def _leads_in(self, term: int) -> bool:
-        return self._engine.role == engine_room.LEADER and self._engine.term == term
+        return self._engine.role == raft_engine.LEADER and self._engine.term == term
 
     def _pinged(self) -> list[str]:
         membership = self._engine.membership
@@ -523,7 +535,7 @@ class RaftNode:
 
     def _ticked(self) -> None:
         self._handover.tick()
-        self.vitals.tick()
+        self.health.tick()
         self.files.tick()
 
     def fail(self, error: Exception) -> None:
@@ -571,7 +583,7 @@ class RaftNode:
             self._loop.call_soon(callback, ROLE_NAMES[role])
 
 
-def _settling(future: asyncio.Future[object]) -> Done:
+def _settling(future: asyncio.Future[object]) -> ProposalDone:
     """Complete a future that nobody may be waiting for any more (S9)."""
 
     def done(result: object, error: Exception | None) -> None:

@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftpay.errors import ClockError
-from raftpay.raft.books import Books
-from raftpay.raft.clocks import Clocks
+from raftpay.raft.books import DivergenceDetector
+from raftpay.raft.clocks import ClusterClock
 from raftpay.raft.determinism import now
 from raftpay.raft.membership import Membership
-from raftpay.raft.messages import FollowerNote, HeartbeatReply, LeaderNote
+from raftpay.raft.messages import FollowerCrossCheck, HeartbeatReply, LeaderCrossCheck
 from raftpay.raft.options import RaftOptions
 
 logger = logging.getLogger("raftpay.raft")
@@ -21,39 +21,39 @@ logger = logging.getLogger("raftpay.raft")
 _COMPARE_EVERY_NS: Final = 10_000_000
 
 
-class Notes:
+class CrossChecks:
     """The notes that one node sends and receives. wall_ns: its wall clock."""
 
     def __init__(self, options: RaftOptions, membership: Membership, wall_ns: Callable[[], int]) -> None:
         self._name, self._membership = options.name, membership
-        self.clocks = Clocks(options.name, int(options.clock_error_max_s * 5e8), wall_ns, _steady_ns)
+        self.clocks = ClusterClock(options.name, int(options.clock_error_max_s * 5e8), wall_ns, _steady_ns)
         self._has_heard = False
         # When the clocks were last compared, by the monotonic clock, and how far the cluster's time was ahead of that.
         self._compared: tuple[int, int] | None = None
-        self.books = Books(options.name, self._is_majority)
+        self.divergence = DivergenceDetector(options.name, self._is_majority)
         self._doubt = ""
 
-    def to_followers(self) -> LeaderNote:
-        if self.books.doubt != self._doubt:
-            self._doubt = self.books.doubt
+    def to_followers(self) -> LeaderCrossCheck:
+        if self.divergence.doubt != self._doubt:
+            self._doubt = self.divergence.doubt
             logger.critical("all requests blocked: %s", self._doubt or "no longer; the ledgers agree again")
         try:
             time_ns = self.time_ns()
         except ClockError:
             time_ns = 0
-        return LeaderNote(time_ns, *self.books.to_followers())
+        return LeaderCrossCheck(time_ns, *self.divergence.to_followers())
 
-    def from_leader(self, note: LeaderNote) -> None:
+    def from_leader(self, note: LeaderCrossCheck) -> None:
         if note.time_ns:
             self.clocks.told(note.time_ns)
-        self.books.from_leader(note.books_index, note.books_digest, note.is_in_doubt)
+        self.divergence.from_leader(note.sample_index, note.sample_digest, note.is_in_doubt)
 
-    def to_leader(self) -> FollowerNote:
-        return FollowerNote(self.clocks.wall_ns(), *self.books.to_leader())
+    def to_leader(self) -> FollowerCrossCheck:
+        return FollowerCrossCheck(self.clocks.wall_ns(), *self.divergence.to_leader())
 
     def from_follower(self, peer: str, reply: HeartbeatReply) -> None:
         self.clocks.answered(peer, reply.sent_us * 1000, reply.note.clock_ns)
-        self.books.from_follower(peer, reply.note.books_index, reply.note.books_digest)
+        self.divergence.from_follower(peer, reply.note.sample_index, reply.note.sample_digest)
 
     def time_ns(self) -> int:
         """The cluster's time, for a leader. Raises ClockError."""

@@ -17,7 +17,7 @@ RISE: Final = 1.002
 FACTOR_MAX: Final = 10.0
 
 
-class Pace:
+class AdaptiveTimeouts:
     """The times in force. round_trip_us: what they are based on; 0 if not known yet.
 
     distance_us: a leader's round trip to its nearest majority, which tells how many commands should be in flight.

@@ -16,35 +16,35 @@ import msgspec
 
 from raftpay.errors import DiskFullError
 from raftpay.raft.log import RaftLog
-from raftpay.raft.messages import Hello, Promise
+from raftpay.raft.messages import Hello, Watermark
 
-_decoder = msgspec.msgpack.Decoder(dict[str, Promise])
+_decoder = msgspec.msgpack.Decoder(dict[str, Watermark])
 
 
-class Promises:
+class PeerWatermarks:
     """The promises of all peers that this node has met."""
 
     def __init__(self, log: RaftLog) -> None:
         self._log = log
-        self._known = _decoder.decode(log.hard_state.promises) if log.hard_state.promises else {}
+        self._known = _decoder.decode(log.hard_state.watermarks) if log.hard_state.watermarks else {}
 
-    def of(self, peer: str) -> Promise:
+    def of(self, peer: str) -> Watermark:
         """How far the peer has been; all 0 if it was never met."""
-        return self._known.get(peer, Promise(0, 0, 0))
+        return self._known.get(peer, Watermark(0, 0, 0))
 
     def met(self, hello: Hello) -> None:
         """A peer has said what is on its disk."""
         if self.of(hello.sender).incarnation != hello.incarnation:
-            self._known[hello.sender] = Promise(hello.incarnation, 0, 0)
+            self._known[hello.sender] = Watermark(hello.incarnation, 0, 0)
         self.note(hello.sender, term=hello.term)
 
     def note(self, peer: str, *, term: int = 0, index: int = 0) -> None:
         """The peer has spoken in that term, or has acknowledged that committed entry."""
         known = self._known.get(peer)
         if known is not None and (term > known.term or index > known.index):
-            self._known[peer] = Promise(known.incarnation, max(term, known.term), max(index, known.index))
+            self._known[peer] = Watermark(known.incarnation, max(term, known.term), max(index, known.index))
 
-    def is_broken(self, promise: Promise) -> bool:
+    def is_broken(self, promise: Watermark) -> bool:
         """Whether this node has been further, according to a peer, than its own disk says."""
         log = self._log
         has_less = log.getCurrentTerm() < promise.term or log.journal.last_index < promise.index
@@ -53,6 +53,6 @@ class Promises:
     def save(self) -> None:
         """Save what is known. If the disk is full, only memory keeps it."""
         known = msgspec.msgpack.encode(self._known)
-        if known != self._log.hard_state.promises:
+        if known != self._log.hard_state.watermarks:
             with contextlib.suppress(DiskFullError):
-                self._log.hard_state.save_promises(known)
+                self._log.hard_state.save_watermarks(known)

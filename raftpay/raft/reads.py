@@ -15,7 +15,7 @@ ReadDone = Callable[[NotLeaderError | None], None]
 Confirmed = Callable[[int], None]
 
 
-class Reads:
+class PendingReads:
     """The waiting reads, in any of their three stages.
 
     first_number: of the first question to a leader, random: a reply meant for this node before a restart must not pass

@@ -12,13 +12,13 @@ from typing import Final
 from raftpay.raft.determinism import now
 from raftpay.raft.log import RaftLog
 from raftpay.raft.membership import Membership
-from raftpay.raft.messages import AppendEntries, AppendReply, Heartbeat, Hello, LeaderNote, LogEntry, Outgoing
+from raftpay.raft.messages import AppendEntries, AppendReply, Heartbeat, Hello, LeaderCrossCheck, LogEntry, Outgoing
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.stock_engine import StockEngine
+from raftpay.raft.stock_engine import RaftState
 
 
 @dataclass(slots=True)
-class Progress:
+class FollowerProgress:
     """One follower, as its leader sees it in the current term."""
 
     # The first entry not sent yet. Always above match_index.
@@ -102,9 +102,9 @@ class Replication:
     round: grows with each requested confirmation of leadership (Raft thesis 6.4).
     """
 
-    def __init__(self, options: RaftOptions, log: RaftLog, stock: StockEngine, membership: Membership) -> None:
-        self._options, self._log, self._stock, self._membership = options, log, stock, membership
-        self.followers: dict[str, Progress] = {}
+    def __init__(self, options: RaftOptions, log: RaftLog, state: RaftState, membership: Membership) -> None:
+        self._options, self._log, self._state, self._membership = options, log, state, membership
+        self.followers: dict[str, FollowerProgress] = {}
         self.round = 0
         # The latest message with entries, its size, and what it was made for.
         self._latest: tuple[tuple[int, ...], AppendEntries, int] | None = None
@@ -118,7 +118,7 @@ class Replication:
 
     def end(self) -> None:
         """This node does not lead, or no longer."""
-        self.note_promises()
+        self.record_watermarks()
         self.followers, self._latest = {}, None
 
     def members_changed(self) -> None:
@@ -126,8 +126,8 @@ class Replication:
         known = {peer: progress for peer, progress in self.followers.items() if peer in others}
         self.followers = known | {peer: self._unknown() for peer in others if peer not in known}
 
-    def _unknown(self) -> Progress:
-        return Progress(next_index=self._log.journal.last_index + 1)
+    def _unknown(self) -> FollowerProgress:
+        return FollowerProgress(next_index=self._log.journal.last_index + 1)
 
     def met(self, hello: Hello, *, is_replaced: bool) -> None:
         """A follower has said what is on its disk, which may have been replaced since its last acknowledgement."""
@@ -137,10 +137,10 @@ class Replication:
         elif progress is not None:
             progress.match_index = max(1, min(progress.match_index, hello.last_index))
 
-    def note_promises(self) -> None:
+    def record_watermarks(self) -> None:
         """A leader's knowledge of its followers' disks stays valid after its term."""
         for peer, progress in self.followers.items():
-            self._membership.promises.note(peer, index=min(progress.match_index, self._stock.commit_index))
+            self._membership.watermarks.note(peer, index=min(progress.match_index, self._state.commit_index))
 
     # ---- the majority
 
@@ -152,11 +152,11 @@ class Replication:
     def committed(self) -> int:
         """How far the log is committed by that; 0 for no further than before."""
         index = self.quorum_index()
-        return index if index > self._stock.commit_index and self.is_of_this_term(index) else 0
+        return index if index > self._state.commit_index and self.is_of_this_term(index) else 0
 
     def is_of_this_term(self, index: int) -> bool:
         """Counting commits no entry of an earlier term (Raft paper 5.4.2). Terms ascend, so the last entry decides."""
-        return self._log.journal.term_at(index) == self._stock.term
+        return self._log.journal.term_at(index) == self._state.term
 
     def begin_round(self) -> int:
         """Start another round of confirmations, which heartbeats carry from now on. Returns its number."""
@@ -172,13 +172,13 @@ class Replication:
 
     def connected(self) -> list[str]:
         """The followers that can be reached."""
-        return [peer for peer in self.followers if peer in self._stock.reached]
+        return [peer for peer in self.followers if peer in self._state.reached]
 
-    def heartbeat(self, note: LeaderNote, *, is_busy: bool) -> Heartbeat:
-        stock, sent_us = self._stock, int(now() * 1e6)
-        held_index = min(stock.commit_index, self._log.journal.synced_index)
-        round_trip_us = self._membership.pace.round_trip_us
-        return Heartbeat(stock.term, stock.commit_index, self.round, sent_us, note, round_trip_us, held_index, is_busy)
+    def heartbeat(self, note: LeaderCrossCheck, *, is_busy: bool) -> Heartbeat:
+        state, sent_us = self._state, int(now() * 1e6)
+        held_index = min(state.commit_index, self._log.journal.synced_index)
+        round_trip_us = self._membership.timeouts.round_trip_us
+        return Heartbeat(state.term, state.commit_index, self.round, sent_us, note, round_trip_us, held_index, is_busy)
 
     def answered(self, peer: str, reply: AppendReply) -> Outgoing:
         """Handle a follower's reply from the current term. Returns the messages that there is room for now."""
@@ -210,8 +210,8 @@ class Replication:
         """A message with the entries from there on, and their size. Followers at the same place get the same object,
         which the transport encodes once.
         """
-        stock, journal = self._stock, self._log.journal
-        made_for = (first, journal.last_index, stock.term, stock.commit_index)
+        state, journal = self._state, self._log.journal
+        made_for = (first, journal.last_index, state.term, state.commit_index)
         if self._latest is None or self._latest[0] != made_for:
             entries = journal.entries(first, journal.last_index, bytes_max=self._options.append_bytes_max)
             message, size = self._message(first - 1, []), 0
@@ -221,7 +221,7 @@ class Replication:
             self._latest = made_for, message, size
         return self._latest[1:]
 
-    def question_for(self, peer: str) -> Outgoing:
+    def probe_for(self, peer: str) -> Outgoing:
         """A message without entries that asks a lagging follower how far it is.
 
         While a probe is in flight next_index does not move, so the same question is asked again.
@@ -232,4 +232,4 @@ class Replication:
 
     def _message(self, prev: int, entries: list[LogEntry]) -> AppendEntries:
         prev_term = self._log.journal.term_at(prev)
-        return AppendEntries(self._stock.term, self._stock.commit_index, prev, prev_term, entries)
+        return AppendEntries(self._state.term, self._state.commit_index, prev, prev_term, entries)

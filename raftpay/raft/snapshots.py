@@ -13,11 +13,11 @@ from typing import Final
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.raft.compaction import Compaction
 from raftpay.raft.determinism import now
-from raftpay.raft.fetching import Fetching, Install
-from raftpay.raft.files import Files
+from raftpay.raft.fetching import Install, SnapshotFetcher
+from raftpay.raft.files import FileTransfers
 from raftpay.raft.state_machine import RETRY_S, SnapshotParts
 from raftpay.storage.records import cluster_hash, without_advice
-from raftpay.storage.snapshots import SnapshotHeader, SnapshotInfo, Written
+from raftpay.storage.snapshots import SnapshotHeader, SnapshotInfo, SnapshotResult
 
 logger = logging.getLogger("raftpay.raft")
 
@@ -25,13 +25,13 @@ logger = logging.getLogger("raftpay.raft")
 EARLY_SHARE: Final = 2 / 3
 
 
-class Snapshots:
+class Snapshotter:
     """members: returns the configuration at an entry, None if it is not known. install: as for Fetching."""
 
     def __init__(
         self,
         parts: SnapshotParts,
-        files: Files,
+        files: FileTransfers,
         *,
         members: Callable[[int], bytes | None],
         install: Install,
@@ -41,7 +41,7 @@ class Snapshots:
         self._machine, self._run = parts.machine, parts.background.run
         self._members, self._cluster = members, cluster_hash(cluster_id)
         self.compaction = Compaction(files.journal, parts.store, parts.options)
-        self.fetching = Fetching(parts.store, parts.machine, files, self._run, install)
+        self.fetcher = SnapshotFetcher(parts.store, parts.machine, files, self._run, install)
         files.on_damaged = self.doubt
         self.is_writing = False
         # After a full disk, wait until the log has grown by a tenth of the limit.
@@ -99,7 +99,7 @@ class Snapshots:
         """Whether one must be taken whatever the length of the log."""
         return self.is_wanted and now_s >= self.not_before_s
 
-    def pass_over(self, index: int) -> None:
+    def compact_past(self, index: int) -> None:
         """The log up to an applied entry is corrupt and cannot be repaired: have a snapshot, and compact past it."""
         self.compaction.damaged_index = max(self.compaction.damaged_index, index)
         if self.index < index:
@@ -111,15 +111,15 @@ class Snapshots:
         members = self._members(index)
         if members is None:
             return  # A joining node that has yet to reach the entry that says so.
-        image = self._machine.image()
+        snapshot = self._machine.snapshot()
         term = self.compaction.journal.term_at(index)
-        header = SnapshotHeader(self._cluster, index, term, members, list(image.files))
-        written = Written()
+        header = SnapshotHeader(self._cluster, index, term, members, list(snapshot.files))
+        written = SnapshotResult()
         self.is_writing = True
 
         def done(error: StorageError | None) -> None:
             self.is_writing = False
-            image.release()
+            snapshot.release()
             if isinstance(error, DiskFullError):
                 self._retry_bytes = length + self.options.log_bytes_max // 10
                 self.not_before_s = now() + RETRY_S
@@ -133,12 +133,12 @@ class Snapshots:
             self._retry_bytes, self.is_wanted = 0, False
             self._adopt(written.info)
 
-        self._run(self.store.write(header, image.chunks(), written), done)
+        self._run(self.store.write(header, snapshot.chunks(), written), done)
 
     def _adopt(self, info: SnapshotInfo) -> None:
         pinned = self.compaction.pinned
         self.store.forget(name for name in self.store.adopt(info) if pinned is None or name != pinned.name)
-        self.fetching.forget_parts()  # The state is past them.
+        self.fetcher.remove_partial_files()  # The state is past them.
         logger.info("snapshot index=%d term=%d bytes=%d", info.index, info.term, info.size_bytes)
         self.compaction.compact()
 

@@ -14,11 +14,11 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from raftpay.raft.clocks import Clocks
-from raftpay.raft.members import Members, Replaced, seats, swapped
+from raftpay.raft.clocks import ClusterClock
+from raftpay.raft.members import Members, Replaced, intended_voters, with_replacement_begun
 from raftpay.raft.membership import Membership
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.replication import Progress
+from raftpay.raft.replication import FollowerProgress
 
 # Each is at most half of `replace_after_s`. A member that is in touch, or keeps up, lags by no more than _LAG_S.
 _CURRENT_S: Final = 60.0
@@ -28,13 +28,13 @@ _LOOKS_PER_LAG: Final = 10
 _PATIENCE_S: Final = 30.0
 
 
-class Spares:
+class SparePolicy:
     """is_paused, has_seen_target: set by whoever knows.
 
     outlook: when a voter that does not answer will be replaced, or why not; "" without one, or without spares.
     """
 
-    def __init__(self, options: RaftOptions, membership: Membership, clocks: Clocks) -> None:
+    def __init__(self, options: RaftOptions, membership: Membership, clocks: ClusterClock) -> None:
         self._membership, self._clocks, self._after_s = membership, clocks, options.replace_after_s
         self._current_min_s, self._lag_s = (min(time_s, self._after_s / 2) for time_s in (_CURRENT_S, _LAG_S))
         self.is_paused: Callable[[], bool] = lambda: False
@@ -65,11 +65,11 @@ class Spares:
                 told.append(f"{name} {'does not answer' if is_silent else why}")
             else:
                 continue
-            if 0 < member.command_version < min(members[other].command_version for other in seats(members)):
+            if 0 < member.command_version < min(members[other].command_version for other in intended_voters(members)):
                 told[-1] += f". It holds the cluster at command version {member.command_version}"
         return ". ".join(told)
 
-    def look(self, followers: Mapping[str, Progress], commit_index: int, now_s: float) -> Members | None:
+    def look(self, followers: Mapping[str, FollowerProgress], commit_index: int, now_s: float) -> Members | None:
         """The configuration with which a replacement begins, if one is due."""
         if now_s < self._looked_s + self._lag_s / _LOOKS_PER_LAG:
             return None
@@ -98,11 +98,11 @@ class Spares:
 
     def _decide(self, members: Members) -> Members | str:
         spares = self._spares()
-        silent = [name for name in seats(members) if self._silent_s.get(name, 0.0) >= self._lag_s]
+        silent = [name for name in intended_voters(members) if self._silent_s.get(name, 0.0) >= self._lag_s]
         if not spares or not silent:
             return ""
         gone = max(silent, key=self._silent_s.__getitem__)
-        others = [name for name in seats(members) if name != gone]
+        others = [name for name in intended_voters(members) if name != gone]
         if missing := self._missing(others):
             return f"No spare replaces {gone} until {', '.join(missing)} is back as a voter"
         if self.is_paused():
@@ -120,14 +120,16 @@ class Spares:
             f"{spare} current for {self._current_s(spare):.0f} s"
         )
         why = Replaced(spare, self._clocks.agreed_ns or self._clocks.wall_ns(), evidence)
-        return swapped(members, old=gone, new=spare, why=why)
+        return with_replacement_begun(members, old=gone, new=spare, why=why)
 
     def _is_gone(self, name: str) -> bool:
         return self._silent_s[name] >= self._after_s
 
     def _has_just_answered(self, name: str) -> bool:
         membership = self._membership
-        return name in membership.in_touch() and self._silent_s.get(name, 0.0) < membership.pace.election_timeout_min_s
+        return (
+            name in membership.in_touch() and self._silent_s.get(name, 0.0) < membership.timeouts.election_timeout_min_s
+        )
 
     def _missing(self, others: list[str]) -> list[str]:
         followers = (name for name in others if name in self._silent_s)

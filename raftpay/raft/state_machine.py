@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from raftpay.raft.messages import Message
-from raftpay.storage.background import Background, Steps
+from raftpay.storage.background import BackgroundWorker, Steps
 from raftpay.storage.snapshots import SnapshotStore
 from raftpay.storage.state_files import StateFile
 
@@ -19,7 +19,7 @@ RETRY_S: Final = 5.0
 Send = Callable[[str, Message], None]
 
 
-class Image(Protocol):
+class StateSnapshot(Protocol):
     """The state at one moment, frozen. files: immutable files in the data directory that belong to it."""
 
     @property
@@ -34,7 +34,7 @@ class Image(Protocol):
         ...
 
 
-class Applying(Protocol):
+class EntryConsumer(Protocol):
     """Applies the log's entries one after another, with the same result on every node."""
 
     def prepare(self, index: int, payload: bytes) -> bool:
@@ -46,10 +46,10 @@ class Applying(Protocol):
         ...
 
 
-class StateMachine(Applying, Protocol):
+class StateMachine(EntryConsumer, Protocol):
     """A machine whose state can be taken and replaced, so that the log can be compacted."""
 
-    def image(self) -> Image:
+    def snapshot(self) -> StateSnapshot:
         """The current state. Takes milliseconds, during which the loop waits."""
         ...
 
@@ -96,5 +96,5 @@ class SnapshotParts:
 
     store: SnapshotStore
     machine: StateMachine
-    background: Background
+    background: BackgroundWorker
     options: SnapshotOptions = field(default_factory=SnapshotOptions)

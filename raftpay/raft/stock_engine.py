@@ -13,8 +13,7 @@ from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Any, Final
 
-import pysyncobj.syncobj as stock
-from pysyncobj import SyncObj, SyncObjConf
+from pysyncobj import SyncObj, SyncObjConf, syncobj
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
@@ -46,9 +45,9 @@ def _journal_as_given(journal: Any) -> Any:  # Any: PySyncObj's configuration is
 
 
 # The constructor calls createJournal(conf.journalFile) (line 166), the only way to pass a journal of one's own.
-stock.createJournal = _journal_as_given
+syncobj.createJournal = _journal_as_given
 # Anyone who reaches a port that unpickles can run code; membership and version commands are pickled too (line 1423).
-stock.pickle = _PickleRefused()
+syncobj.pickle = _PickleRefused()
 
 
 def _configuration(options: RaftOptions, log: RaftLog, on_role: Callable[[int], None]) -> SyncObjConf:
@@ -113,7 +112,7 @@ def _alias(name: str) -> property:
 # ---- the engine
 
 
-class StockEngine(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
+class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
     """PySyncObj's state and actions. It sends nothing: messages that it would send are returned.
 
     on_role: called during every change of role, before PySyncObj acts in the new one.
@@ -123,7 +122,7 @@ class StockEngine(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
         self._log, self._nodes = log, dict[str, Node]()
         # The peers that can be reached.
         self.reached: set[str] = set()
-        self._may_stand = False
+        self._may_campaign = False
         self._sent = _Sent(self)
         others = [self._node(name) for name in sorted(options.peers) if name != options.name]
         conf = _configuration(options, log, on_role)
@@ -159,16 +158,16 @@ class StockEngine(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
 
     # ---- elections --------------------------------------------------------------------------------------------------
 
-    def stand(self) -> Outgoing:
+    def campaign(self) -> Outgoing:
         """Become a candidate in the next term, with its own vote (lines 634-650). Returns the requests for other votes.
 
         Raises DiskFullError if term and vote cannot be saved.
         """
-        self._may_stand = True
+        self._may_campaign = True
         try:
             self.doTick(0.0)
         finally:
-            self._may_stand = False
+            self._may_campaign = False
         return self._sent.take()
 
     def lead(self) -> None:
@@ -266,7 +265,7 @@ class StockEngine(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
 
     def _SyncObj__connectedToAnyone(self) -> bool:
         """Stock asks this before it stands, which it does only when told to (S16)."""
-        return self._may_stand
+        return self._may_campaign
 
     def _SyncObj__setCurrentTerm(self, term: int, voted_for: str | None) -> None:
         """Stock changes term and vote in memory first: with the disk full, the node would speak in an unsaved term."""
@@ -292,4 +291,4 @@ class StockEngine(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
         """Stock checks on every tick whether to make a dump, and never makes one here."""
 
 
-assert (stock._RAFT_STATE.FOLLOWER, stock._RAFT_STATE.CANDIDATE, stock._RAFT_STATE.LEADER) == (0, 1, 2)
+assert (syncobj._RAFT_STATE.FOLLOWER, syncobj._RAFT_STATE.CANDIDATE, syncobj._RAFT_STATE.LEADER) == (0, 1, 2)

@@ -22,8 +22,8 @@ from raftpay.errors import ProtocolError, TlsError, WireError
 from raftpay.raft import messages
 from raftpay.raft.messages import FileChunk, Hello, HelloReply, Message
 from raftpay.raft.options import RaftOptions
-from raftpay.wire.frames import FrameDecoder, Lane, Outbox, encode_frames
-from raftpay.wire.repeats import Repeats
+from raftpay.wire.frames import FrameDecoder, FramePriority, Outbox, encode_frames
+from raftpay.wire.repeats import LogThrottle
 from raftpay.wire.sockets import Listener, SendBuffer, dial, listen
 
 logger = logging.getLogger("raftpay.raft")
@@ -51,7 +51,7 @@ class PeerEvents:
     """
 
     hello: Callable[[str], Hello]
-    introduced: Callable[[Hello], None]
+    hello_received: Callable[[Hello], None]
     received: Callable[[str, Message], None]
     receiving: Callable[[str], None]
     connected: Callable[[str], None]
@@ -73,7 +73,7 @@ def refusal(own: Hello, hello: Hello, known: Container[str]) -> str:
             f"{own.sender} belongs to cluster {own.cluster_id}, the caller to {hello.cluster_id}: "
             "give each cluster its own ports"
         )
-    if hello.founding_id != own.founding_id and hello.founding_id and own.founding_id:
+    if hello.bootstrap_id != own.bootstrap_id and hello.bootstrap_id and own.bootstrap_id:
         return (
             f"{own.sender} and the caller have different bootstrap ids for cluster {own.cluster_id}: one was restored "
             "from a backup, or bootstrapped separately, and their ledgers differ. Find out which nodes have the "
@@ -113,12 +113,12 @@ class _Connection(asyncio.Protocol):
         on_lost: Callable[["_Connection"], None],
         on_part: Callable[["_Connection"], None] = lambda _: None,
         *,
-        strangers: Repeats,
+        strangers: LogThrottle,
     ) -> None:
         self.decoder = FrameDecoder(frame_bytes_max)
         self._on_message, self._on_lost, self._on_part = on_message, on_lost, on_part
         # Counts callers that broke the protocol before identifying themselves.
-        self._strangers = strangers
+        self._unauthenticated = strangers
         self._outbox = Outbox()
         # The kernel takes no more for now.
         self._is_full = False
@@ -149,7 +149,7 @@ class _Connection(asyncio.Protocol):
                 self._on_message(self, message)
                 # Whole entries are a sign of life by themselves.
                 is_long = is_long or isinstance(message, FileChunk)
-            if (is_long or self.decoder.is_amid) and not self.is_closed:
+            if (is_long or self.decoder.has_partial_payload) and not self.is_closed:
                 self._on_part(self)
         except WireError as error:
             self._tell_broken(error)
@@ -158,9 +158,9 @@ class _Connection(asyncio.Protocol):
     def _tell_broken(self, error: WireError) -> None:
         """Log the first stranger, then only their number: there may be thousands."""
         now_s = asyncio.get_running_loop().time()
-        if untold := self._strangers.take_untold(now_s):
+        if untold := self._unauthenticated.take_suppressed_count(now_s):
             logger.warning("more unauthenticated connections closed count=%d", untold)
-        if self.peer is not None or self._strangers.is_to_be_told(now_s):
+        if self.peer is not None or self._unauthenticated.should_log(now_s):
             logger.warning("peer connection closed peer=%s error=%s", self.describe(), error)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -170,19 +170,19 @@ class _Connection(asyncio.Protocol):
     def pause_writing(self) -> None:
         self._is_full = True
         assert self._send_buffer is not None
-        self._send_buffer.follow_line()
+        self._send_buffer.adapt_to_link()
 
     def resume_writing(self) -> None:
         self._is_full = False
         self._write()
 
-    def send(self, lane: Lane, frames: Sequence[bytes]) -> int:
+    def send(self, priority: FramePriority, frames: Sequence[bytes]) -> int:
         """Send the frames of a message when it is their turn. Returns how many bytes are waiting."""
         assert self.transport is not None
         if len(frames) == 1 and not self._is_full:  # Then nothing waits.
             self.transport.write(frames[0])
         else:
-            self._outbox.put(lane, frames)
+            self._outbox.put(priority, frames)
             self._write()
         return self._outbox.size_bytes
 
@@ -225,7 +225,7 @@ class _Dialler:
         self._ended: asyncio.Future[None] | None = None
         # The peer's latest reason for refusing us.
         self.refusal = ""
-        self._strangers = Repeats()
+        self._unauthenticated = LogThrottle()
 
     def wake(self) -> None:
         """The peer has just called us, so it is alive: dial it now, again if the last dial is still unanswered."""
@@ -250,7 +250,7 @@ class _Dialler:
         """Dial once and stay until the connection ends. Returns whether the peer accepted us."""
         loop = asyncio.get_running_loop()
         self._accepted, self._ended = loop.create_future(), loop.create_future()
-        connection = _Connection(HELLO_BYTES_MAX, self._on_message, self._on_lost, strangers=self._strangers)
+        connection = _Connection(HELLO_BYTES_MAX, self._on_message, self._on_lost, strangers=self._unauthenticated)
         # Call from the address that we listen on: firewalls and operators know us by it.
         own_host, _ = split_address(self._options.own_address)
         tls = None if self._options.tls is None else self._options.tls.call(self._peer)
@@ -309,12 +309,12 @@ class _Dialler:
             logger.error("peer refuses the connection peer=%s reason=%s", self._peer, refusal)
 
 
-def _framed(message: Message) -> tuple[Lane, list[bytes]]:
-    lane = messages.lane_of(message)
-    return lane, encode_frames(messages.encode(message), lane)
+def _framed(message: Message) -> tuple[FramePriority, list[bytes]]:
+    priority = messages.priority_of(message)
+    return priority, encode_frames(messages.encode(message), priority)
 
 
-class Links(Protocol):
+class PeerNetwork(Protocol):
     """Messages to and from the peers: PeerTransport, or a simulated network. sent_bytes: in all messages so far."""
 
     sent_bytes: int
@@ -350,9 +350,9 @@ class PeerTransport:
         self._speakers: dict[str, _Connection] = {}
         self._unknown: set[_Connection] = set()
         self._refused: dict[str, str] = {}
-        self._strangers = Repeats()
+        self._unauthenticated = LogThrottle()
         # The last message encoded: if both followers are at the same place, one encoding serves both.
-        self._encoded: tuple[Message, tuple[Lane, list[bytes]]] | None = None
+        self._encoded: tuple[Message, tuple[FramePriority, list[bytes]]] | None = None
 
     async def start(self) -> None:
         """Listen on our own peer address and dial the peers. Raises ConfigError if the port is not available."""
@@ -416,11 +416,11 @@ class PeerTransport:
             return
         if self._encoded is None or self._encoded[0] is not message:
             self._encoded = (message, _framed(message))
-        lane, frames = self._encoded[1]
+        priority, frames = self._encoded[1]
         for frame in frames:
             self.sent_bytes += len(frame)
         limit = self._unsent_bytes_max
-        if connection.send(lane, frames) > limit:
+        if connection.send(priority, frames) > limit:
             logger.warning("peer does not read, connection closed peer=%s unsent_bytes_max=%d", peer, limit)
             connection.close()
 
@@ -429,7 +429,7 @@ class PeerTransport:
 
     def _accept(self) -> _Connection:
         connection = _Connection(
-            HELLO_BYTES_MAX, self._on_message, self._on_lost, self._on_part, strangers=self._strangers
+            HELLO_BYTES_MAX, self._on_message, self._on_lost, self._on_part, strangers=self._unauthenticated
         )
         if len(self._unknown) >= UNKNOWN_CONNECTIONS_MAX:
             self._unknown.pop().close()
@@ -470,14 +470,14 @@ class PeerTransport:
             self._guests[message.sender] = message.address
             self._dial()
         self._diallers[message.sender][0].wake()
-        self._events.introduced(message)
+        self._events.hello_received(message)
 
     def _misnamed(self, connection: _Connection, hello: Hello) -> str:
         """Why the caller's certificate does not match its name; "" if it does, or if there are none."""
         if self._options.tls is None:
             return ""
         assert connection.transport is not None
-        return self._options.tls.mistake_in(connection.transport.get_extra_info("peercert"), hello.sender)
+        return self._options.tls.name_mismatch(connection.transport.get_extra_info("peercert"), hello.sender)
 
     def _on_part(self, connection: _Connection) -> None:
         if connection.peer is not None:

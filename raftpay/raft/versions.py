@@ -21,17 +21,17 @@ def version_of(members: Members) -> int:
     return min((member.command_version for member in members.values() if member.incarnation), default=0)
 
 
-def as_counted(hello: Hello, reached: int) -> Hello:
+def with_effective_version(hello: Hello, reached: int) -> Hello:
     """The hello under rule 3. reached: the newest version that the cluster has had."""
     version = min(reached, hello.known_version)
     return replace(hello, command_version=version) if version > hello.command_version else hello
 
 
-def holders(hellos: Iterable[Hello], reached: int) -> list[str]:
+def upgrade_holders(hellos: Iterable[Hello], reached: int) -> list[str]:
     return sorted(hello.sender for hello in hellos if hello.known_version > max(reached, hello.command_version))
 
 
-def finished(members: Members, met: Mapping[str, Hello], version: int) -> Members:
+def with_upgrade_finished(members: Members, met: Mapping[str, Hello], version: int) -> Members:
     """The configuration of rule 2. Raises MembershipError unless every member has just shown that it knows it."""
     listed = [name for name, member in members.items() if member.incarnation]
     for name in listed:

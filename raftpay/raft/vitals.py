@@ -11,7 +11,7 @@ from statistics import fmean, median_low
 from typing import Final
 
 from raftpay.raft.determinism import now
-from raftpay.raft.messages import Link, Message, Ping, Pong, Vitals
+from raftpay.raft.messages import HealthStats, LinkStats, Message, Ping, Pong
 
 PING_EVERY_S: Final = 0.25
 PINGS_PER_SECOND: Final = 4
@@ -41,7 +41,7 @@ class Timings:
         self._current.clear()
 
 
-class Monitor:
+class HealthMonitor:
     """Measures this node and collects the figures of its peers.
 
     tick_s: how often `tick` is due. cpu_s, sent_bytes: used by this process, and sent to peers, since the start.
@@ -64,14 +64,14 @@ class Monitor:
     ) -> None:
         self._tick_s, self._cpu_s, self._sent_bytes = tick_s, cpu_s, sent_bytes
         self._pinged, self._send, self._asides = pinged, send, asides
-        self.own = Vitals()
+        self.own = HealthStats()
         self.refusal: Callable[[], str] = lambda: ""
         self.has_seen_target: Callable[[], bool | None] = lambda: False
         self.on_second: list[Callable[[], None]] = []
         self.fsyncs, self.commits, self.loop_delays = Timings(), Timings(), Timings()
         self.round_trips: defaultdict[str, Timings] = defaultdict(Timings)
         # By peer: its latest figures and when they came; when its latest pongs came, and how long they took.
-        self._told: dict[str, tuple[float, Vitals]] = {}
+        self._told: dict[str, tuple[float, HealthStats]] = {}
         self._answers: dict[str, deque[tuple[float, float]]] = {}
         self._usual_s: dict[str, float] = {}
         self._fsyncs_s: deque[float] = deque(maxlen=FSYNC_SECONDS)
@@ -89,10 +89,10 @@ class Monitor:
         self._stalled_s = 0.0
 
     @property
-    def peers(self) -> dict[str, Vitals]:
+    def peers(self) -> dict[str, HealthStats]:
         """The figures of the peers that have told them just now."""
         horizon_s = now() - FRESH_S
-        return {peer: vitals for peer, (at_s, vitals) in self._told.items() if at_s > horizon_s}
+        return {peer: health for peer, (at_s, health) in self._told.items() if at_s > horizon_s}
 
     @property
     def silent(self) -> list[str]:
@@ -121,7 +121,7 @@ class Monitor:
         now_s = now()
         if isinstance(message, Ping):
             self._send(peer, Pong(message.sent_us))
-            self._told[peer] = now_s, message.vitals
+            self._told[peer] = now_s, message.health
         # The answer may be meant for an earlier process, with another clock.
         elif 0 < (took_s := now_s - message.sent_us / 1e6) < ANSWERS_KEPT * PING_EVERY_S:
             self._answers.setdefault(peer, deque(maxlen=ANSWERS_KEPT)).append((now_s, took_s))
@@ -136,7 +136,7 @@ class Monitor:
             timings.renew()
         if self.fsyncs.last:
             self._fsyncs_s.append(median_low(self.fsyncs.last))
-        self.own = Vitals(
+        self.own = HealthStats(
             late_s=fmean(self.loop_delays.last),
             stalled=self._stalled_s / lasted_s,
             busy=(self._used_s - used_s) / lasted_s,
@@ -152,11 +152,11 @@ class Monitor:
         for callback in self.on_second:
             callback()
 
-    def _link(self, peer: str) -> Link | None:
+    def _link(self, peer: str) -> LinkStats | None:
         answers = self._answers[peer]
         recent_s = [took_s for at_s, took_s in answers if at_s > self._ticked_s - SHORTEST_OF_S]
         if not recent_s:
             return None
         shortest_s = min(recent_s)
         self._usual_s[peer] = usual_s = min(shortest_s, self._usual_s.get(peer, shortest_s) * USUAL_RISE)
-        return Link(shortest_s, usual_s, sorted(took_s for _, took_s in answers)[(len(answers) - 1) * 3 // 4])
+        return LinkStats(shortest_s, usual_s, sorted(took_s for _, took_s in answers)[(len(answers) - 1) * 3 // 4])

@@ -19,8 +19,8 @@ from msgspec.structs import replace
 from raftpay.config import ClusterConfig
 from raftpay.errors import CorruptionError, StorageError
 from raftpay.operations.relays import Nanoseconds
-from raftpay.recovery.keys import Keys
-from raftpay.recovery.stores.store import Store, open_store
+from raftpay.recovery.keys import BackupKeys
+from raftpay.recovery.stores.store import ObjectStore, open_store
 from raftpay.recovery.timelines import STATES
 
 _NUMBER: Final = re.compile("[0-9]{10}")
@@ -29,7 +29,7 @@ _ATTEMPTS_MAX: Final = 8
 _Text = Annotated[str, Meta(pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z", max_length=300)]
 
 
-class Arming(Struct, frozen=True, kw_only=True, omit_defaults=True):
+class ArmingState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """standby, origin: the foundings of the armed standby and of the cluster that it follows; 0 if none is armed.
 
     silence_s, admits, by: as it was armed. cancelled_by: the recovery that has disarmed it, or "".
@@ -46,7 +46,7 @@ class Arming(Struct, frozen=True, kw_only=True, omit_defaults=True):
     paused_until_ns: Nanoseconds = 0
     seal: str = ""
 
-    def sealed(self, keys: Keys) -> "Arming":
+    def sealed(self, keys: BackupKeys) -> "ArmingState":
         """With proof that the standby wrote it: whoever can only write to the target may hold it back, not arm it."""
         if keys.identity is None:
             return self
@@ -66,32 +66,32 @@ class Arming(Struct, frozen=True, kw_only=True, omit_defaults=True):
 class ArmingRecord:
     """That of one cluster id. All methods raise StorageError."""
 
-    def __init__(self, store: Store, cluster_id: str) -> None:
+    def __init__(self, store: ObjectStore, cluster_id: str) -> None:
         self._store, self._folder = store, f"promotion-{cluster_id}"
 
-    def read(self) -> tuple[int, Arming]:
+    def read(self) -> tuple[int, ArmingState]:
         """Its number, and the record. Raises CorruptionError if that is damaged."""
         number = self._last()
         return number, self._get(number)
 
-    def try_follow(self, number: int, new: Arming) -> bool:
+    def try_follow(self, number: int, new: ArmingState) -> bool:
         """Write the record after that one. False if somebody else has."""
         name, data = self._name(number + 1), _checked(msgspec.json.encode(new))
         return self._store.put_new(name, data) or self._store.get(name) == data
 
-    def change(self, changed: Callable[[Arming], Arming]) -> Arming:
+    def change(self, changed: Callable[[ArmingState], ArmingState]) -> ArmingState:
         """Returns the record before the change. A damaged one counts as disarmed, as it does for the standby."""
         for _ in range(_ATTEMPTS_MAX):
             number = self._last()
             try:
                 found = self._get(number)
             except CorruptionError:
-                found = Arming()
+                found = ArmingState()
             if (new := changed(found)) == found or self.try_follow(number, new):
                 return found
         raise StorageError(f"{self._folder} in the backup target keeps changing. Try again")
 
-    def cancel(self, by: str) -> Arming:
+    def cancel(self, by: str) -> ArmingState:
         """Disarm for a recovery, unless it is too late. Returns the record before. Writes only if one is armed."""
         return self.change(lambda old: replace(old, cancelled_by=by) if old.standby and not old.evidence else old)
 
@@ -101,13 +101,13 @@ class ArmingRecord:
     def _last(self) -> int:
         return max(map(int, filter(_NUMBER.fullmatch, self._store.list(self._folder))), default=0)
 
-    def _get(self, number: int) -> Arming:
+    def _get(self, number: int) -> ArmingState:
         if not number:
-            return Arming()
+            return ArmingState()
         data = self._store.get(self._name(number)) or b""
         if (text := data.rpartition(b" ")[0]) and data == _checked(text):
             try:
-                return msgspec.json.decode(text, type=Arming)
+                return msgspec.json.decode(text, type=ArmingState)
             except ValueError:
                 pass
         raise CorruptionError(f"{self._name(number)} in the backup target is damaged. Run `raftpay standby arm` again")

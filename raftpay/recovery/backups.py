@@ -27,16 +27,25 @@ from typing import Final
 import msgspec
 
 from raftpay.errors import ConfigError, CorruptionError, FormatVersionError, Rejected
-from raftpay.recovery.blocks import PAGE, UNKNOWN, Block, Log, continuing, link, listed, may_be_same
-from raftpay.recovery.heirs import line_of
-from raftpay.recovery.keys import SIGNATURE_BYTES, Keys
-from raftpay.recovery.objects import Objects
-from raftpay.recovery.outside import REAL, Outside
-from raftpay.recovery.stores.store import Store, check_put_new
-from raftpay.recovery.threads import side_by_side
-from raftpay.recovery.timelines import DAMAGED_HEIR, FORMAT_VERSION, STATES, current, states_prefix
-from raftpay.recovery.timelines import History as History
-from raftpay.recovery.timelines import Recipe as Recipe
+from raftpay.recovery.blocks import (
+    PAGE_NAMES,
+    UNKNOWN_LINK,
+    BackupLog,
+    LogBlock,
+    contiguous_blocks,
+    link_after,
+    links_agree,
+    list_paged,
+)
+from raftpay.recovery.heirs import successor_chain
+from raftpay.recovery.keys import SIGNATURE_BYTES, BackupKeys
+from raftpay.recovery.objects import BackupObjects
+from raftpay.recovery.outside import REAL_ENVIRONMENT, BackupEnvironment
+from raftpay.recovery.stores.store import ObjectStore, check_put_new
+from raftpay.recovery.threads import parallel_map
+from raftpay.recovery.timelines import DAMAGED_SUCCESSOR, FORMAT_VERSION, STATES, active_history, states_prefix
+from raftpay.recovery.timelines import BackupHistory as BackupHistory
+from raftpay.recovery.timelines import RestoreRecipe as RestoreRecipe
 from raftpay.recovery.timelines import SavedState as SavedState
 from raftpay.recovery.timelines import SnapshotObject as SnapshotObject
 from raftpay.storage.journal import Entry
@@ -58,18 +67,20 @@ _VERIFIED: Final = re.compile("([0-9]{20})-[0-9]+")
 _RECIPIENT: Final = re.compile(f"age1[0-9a-z]{{58}}|{_NO_KEY}".encode())
 
 # The index of an entry, and a digest of part of the ledger after it (Ledger.sample).
-Sample = tuple[int, int]
-_decode_block: Final = msgspec.msgpack.Decoder(tuple[list[tuple[int, int, bytes]], list[Sample]]).decode
+DigestSample = tuple[int, int]
+_decode_block: Final = msgspec.msgpack.Decoder(tuple[list[tuple[int, int, bytes]], list[DigestSample]]).decode
 
 
-class Backups:
+class BackupRepository:
     """All backups in a store. keys: to write or to read them with. clock_ns: dates what is written.
 
     damage: by name, what is wrong with each record that had to be passed over.
     """
 
-    def __init__(self, store: Store, keys: Keys | None = None, *, clock_ns: Callable[[], int] = time.time_ns) -> None:
-        self.store, self.objects, self.clock_ns = store, Objects(store, keys or Keys()), clock_ns
+    def __init__(
+        self, store: ObjectStore, keys: BackupKeys | None = None, *, clock_ns: Callable[[], int] = time.time_ns
+    ) -> None:
+        self.store, self.objects, self.clock_ns = store, BackupObjects(store, keys or BackupKeys()), clock_ns
         self.damage: dict[str, str] = {}
 
     def bind_key(self) -> None:
@@ -95,76 +106,76 @@ class Backups:
 
     # ---- files of the data directory
 
-    def file(self, recipe: Recipe, name: str, digest: str) -> Iterator[bytes]:
+    def file(self, recipe: RestoreRecipe, name: str, digest: str) -> Iterator[bytes]:
         """The parts of a file of the recipe's snapshot. Raises CorruptionError, also if it is missing."""
-        return self.objects.file(place(recipe.cluster_id, recipe.founding_id, name, digest))
+        return self.objects.file(object_name(recipe.cluster_id, recipe.bootstrap_id, name, digest))
 
-    def snapshot_sizes(self, cluster_id: str, founding_id: int) -> dict[str, int]:
+    def snapshot_sizes(self, cluster_id: str, bootstrap_id: int) -> dict[str, int]:
         """The size in bytes of each object of that founding's snapshots."""
-        folder = snapshots_folder(cluster_id, founding_id)
-        return {f"{folder}/{name}": size for name, size in listed(self.store, folder) if _SNAPSHOT.fullmatch(name)}
+        folder = snapshots_folder(cluster_id, bootstrap_id)
+        return {f"{folder}/{name}": size for name, size in list_paged(self.store, folder) if _SNAPSHOT.fullmatch(name)}
 
-    def sizes(self, history: History) -> dict[str, int]:
+    def sizes(self, history: BackupHistory) -> dict[str, int]:
         """The size in bytes of each object that belongs to that founding alone."""
         states = {state.name: SIGNATURE_BYTES + len(msgspec.json.encode(state)) for state in history.states}
         blocks = {block.name: block.size_bytes for block in history.blocks}
-        return states | blocks | self.snapshot_sizes(history.cluster_id, history.founding_id)
+        return states | blocks | self.snapshot_sizes(history.cluster_id, history.bootstrap_id)
 
-    def read_all(self, history: History) -> None:
+    def read_all(self, history: BackupHistory) -> None:
         """Read every snapshot and block, also those that only earlier points in time need. Raises CorruptionError."""
         for snapshot in history.snapshots:
             for _ in self.file(history.reach(snapshot), snapshot_name(snapshot.index, snapshot.term), snapshot.digest):
                 continue
-        side_by_side(lambda block: len(self.read(block)), history.blocks)
+        parallel_map(lambda block: len(self.read(block)), history.blocks)
 
     # ---- the log
 
-    def log(self, cluster_id: str, founding_id: int) -> Log:
-        return Log(self.store, cluster_id, founding_id)
+    def log(self, cluster_id: str, bootstrap_id: int) -> BackupLog:
+        return BackupLog(self.store, cluster_id, bootstrap_id)
 
     def put_entries(
         self,
         cluster_id: str,
-        founding_id: int,
+        bootstrap_id: int,
         entries: Sequence[Entry],
-        samples: Sequence[Sample] = (),
-        before: str = UNKNOWN,
-    ) -> Block:
+        samples: Sequence[DigestSample] = (),
+        before: str = UNKNOWN_LINK,
+    ) -> LogBlock:
         """Continue the log with committed entries. samples: of the ledger after some of them. before: the link of the
         log before them.
         """
         data = msgspec.msgpack.encode(([(entry.index, entry.term, entry.payload) for entry in entries], samples))
-        first, last, time_ns, after = entries[0].index, entries[-1].index, self.clock_ns(), link(before, entries)
-        prefix = self.log(cluster_id, founding_id).prefix(first, last, time_ns, before=before, after=after)
+        first, last, time_ns, after = entries[0].index, entries[-1].index, self.clock_ns(), link_after(before, entries)
+        prefix = self.log(cluster_id, bootstrap_id).prefix(first, last, time_ns, before=before, after=after)
         name = self.objects.put_record(prefix, self.objects.keys.pack(data))
-        return Block(first, last, time_ns, name, before, after)
+        return LogBlock(first, last, time_ns, name, before, after)
 
-    def entries(self, recipe: Recipe) -> Iterator[Entry]:
+    def entries(self, recipe: RestoreRecipe) -> Iterator[Entry]:
         """The entries that the recipe applies, in order. Raises CorruptionError, also if they are not of one log."""
-        index, known = recipe.first - 1, UNKNOWN
+        index, known = recipe.first - 1, UNKNOWN_LINK
         for block, entries in self._read_along(recipe):
             start, stop = index + 1 - block.first, recipe.index + 1 - block.first
-            if not may_be_same(known, link(block.before, entries[:start])):
+            if not links_agree(known, link_after(block.before, entries[:start])):
                 raise _forked(index, block.name)
             for at, entry in enumerate(entries[start:stop], start):
                 state = recipe.states.get(entry.index - 1)
-                if state is not None and not may_be_same(state.link, link(block.before, entries[:at])):
+                if state is not None and not links_agree(state.link, link_after(block.before, entries[:at])):
                     raise _forked(state.index, state.name)
                 yield entry
-            index, known = block.last, link(block.before, entries)
+            index, known = block.last, link_after(block.before, entries)
         assert index >= recipe.index, (index, recipe.index)
 
-    def _read_along(self, recipe: Recipe) -> Iterator[tuple[Block, list[Entry]]]:
+    def _read_along(self, recipe: RestoreRecipe) -> Iterator[tuple[LogBlock, list[Entry]]]:
         """Blocks that continue one another up to the recipe's last entry. Spares take the place of damaged ones."""
         index, blocks, spares = recipe.first - 1, iter(recipe.blocks), recipe.spares
         # There may be one for each second of days, and a store far away takes longer to answer than a node to apply it.
         while index < recipe.index:
             some = [block for block in islice(blocks, _READ_AT_ONCE) if block.first <= recipe.index]
             assert some, (index, recipe.index)
-            for block, found in zip(some, side_by_side(self._try_entries, some), strict=True):
+            for block, found in zip(some, parallel_map(self._try_entries, some), strict=True):
                 if isinstance(found, CorruptionError):
                     spares = [spare for spare in spares if spare != block]
-                    others = continuing(spares, index)
+                    others = contiguous_blocks(spares, index)
                     if not others or others[-1].last < recipe.index:
                         raise CorruptionError(
                             f"{found}. A running cluster repairs that by itself. Otherwise restore from another copy "
@@ -176,13 +187,13 @@ class Backups:
                 if (index := block.last) >= recipe.index:
                     return
 
-    def _try_entries(self, block: Block) -> list[Entry] | CorruptionError:
+    def _try_entries(self, block: LogBlock) -> list[Entry] | CorruptionError:
         try:
             return self.read(block)[0]
         except CorruptionError as error:
             return error
 
-    def read(self, block: Block) -> tuple[list[Entry], list[Sample]]:
+    def read(self, block: LogBlock) -> tuple[list[Entry], list[DigestSample]]:
         """Raises CorruptionError, StorageError."""
         data = self.objects.keys.unpack(block.name, self.objects.record(block.name))
         entries, samples = _decode_block(data)
@@ -194,31 +205,33 @@ class Backups:
         """Call this when everything that belongs to the state is stored: from now on it counts."""
         self.objects.put_record(state.prefix, msgspec.json.encode(state))
 
-    def note_verified(self, history: History, index: int) -> None:
+    def note_verified(self, history: BackupHistory, index: int) -> None:
         """Remember that the ledger up to that entry was rebuilt just now."""
-        folder = _verified(history.cluster_id, history.founding_id)
+        folder = _verified(history.cluster_id, history.bootstrap_id)
         self.store.put_new(f"{folder}/{self.clock_ns():020d}-{index}", b"")
 
-    def verified_ns(self, cluster_id: str, founding_id: int) -> int:
+    def verified_ns(self, cluster_id: str, bootstrap_id: int) -> int:
         """When the ledger was rebuilt last; 0 for never. A note from a clock that is far ahead does not count."""
-        found = map(_VERIFIED.fullmatch, self.store.list(_verified(cluster_id, founding_id)))
+        found = map(_VERIFIED.fullmatch, self.store.list(_verified(cluster_id, bootstrap_id)))
         latest_ns = self.clock_ns() + _AHEAD_NS_MAX
         return max((int(name[1]) for name in found if name is not None and int(name[1]) < latest_ns), default=0)
 
     def states(self) -> list[SavedState]:
         """Those of all clusters that can be read, in the order in which they were taken. Raises FormatVersionError."""
-        names = [name for name, _ in listed(self.store, STATES) if _STATE.fullmatch(name) or _OLD_STATE.fullmatch(name)]
+        names = [
+            name for name, _ in list_paged(self.store, STATES) if _STATE.fullmatch(name) or _OLD_STATE.fullmatch(name)
+        ]
         return sorted(self._read_states(names), key=lambda state: (state.taken_ns, state.index))
 
-    def newest_states(self, cluster_id: str, founding_id: int, count: int | None = _NEWEST_STATES) -> list[SavedState]:
+    def newest_states(self, cluster_id: str, bootstrap_id: int, count: int | None = _NEWEST_STATES) -> list[SavedState]:
         """Of format 2, newest first. count: None for all."""
-        prefix = states_prefix(cluster_id, founding_id)
-        names = (name for name, _ in listed(self.store, STATES, prefix, page=count or PAGE))
+        prefix = states_prefix(cluster_id, bootstrap_id)
+        names = (name for name, _ in list_paged(self.store, STATES, prefix, page=count or PAGE_NAMES))
         own = filter(_STATE.fullmatch, takewhile(lambda name: name.startswith(prefix), names))
         return self._read_states(list(islice(own, count)))
 
     def _read_states(self, names: Sequence[str]) -> list[SavedState]:
-        return [state for state in side_by_side(self._try_read, [f"{STATES}/{name}" for name in names]) if state]
+        return [state for state in parallel_map(self._try_read, [f"{STATES}/{name}" for name in names]) if state]
 
     def _try_read(self, name: str) -> SavedState | None:
         """None if the state is damaged, or has expired since it was listed."""
@@ -238,71 +251,71 @@ class Backups:
 
     # ---- foundings
 
-    def histories(self, cluster_id: str | None = None, *, is_whole: bool = True) -> list[History]:
+    def histories(self, cluster_id: str | None = None, *, is_whole: bool = True) -> list[BackupHistory]:
         """Of each founding of all clusters or of one, the most recently active last.
 
         is_whole: False loads only what the newest ledger of each needs, at a cost that does not grow with its age.
         Raises FormatVersionError; CorruptionError if there are states, but none can be read.
         """
-        found: dict[tuple[str, int], list[SavedState]] = {key: [] for key in self._foundings()}
+        found: dict[tuple[str, int], list[SavedState]] = {key: [] for key in self._bootstrap_ids()}
         # States of format 1 do not say in their names whose they are.
-        names = takewhile(lambda name: name < "v", (name for name, _ in listed(self.store, STATES, page=8)))
+        names = takewhile(lambda name: name < "v", (name for name, _ in list_paged(self.store, STATES, page=8)))
         for state in self._read_states([name for name in names if _OLD_STATE.fullmatch(name)]):
             found.setdefault((state.cluster_id, state.founding_id), []).append(state)
         if not found and self.damage:
             raise CorruptionError(self.damage[min(self.damage)])
         keys = [key for key in found if cluster_id in (None, key[0])]
-        histories = [self._history(*key, found[key], self._heir(*key, keys), is_whole=is_whole) for key in keys]
+        histories = [self._history(*key, found[key], self._successor(*key, keys), is_whole=is_whole) for key in keys]
         return sorted(histories, key=lambda history: history.last_ns)
 
-    def history(self, cluster_id: str, founding_id: int | None = None, *, is_whole: bool = True) -> History:
+    def history(self, cluster_id: str, bootstrap_id: int | None = None, *, is_whole: bool = True) -> BackupHistory:
         """That of one founding of the cluster: the given one, or the one that had the live ledger last.
 
         Raises Rejected if there is none, or the choice is not clear.
         """
         found = self.histories(cluster_id, is_whole=is_whole)
-        if founding_id is None and found:
-            return current(found)
+        if bootstrap_id is None and found:
+            return active_history(found)
         for history in found:
-            if history.founding_id == founding_id:
+            if history.bootstrap_id == bootstrap_id:
                 return history
-        others = [f"{one.cluster_id} (bootstrap id {one.founding_id:x})" for one in self.histories(is_whole=False)]
+        others = [f"{one.cluster_id} (bootstrap id {one.bootstrap_id:x})" for one in self.histories(is_whole=False)]
         raise Rejected(
             f"there is no such backup of cluster {cluster_id} there, only of: {', '.join(others) or 'nothing'}"
         )
 
-    def _foundings(self) -> Iterator[tuple[str, int]]:
+    def _bootstrap_ids(self) -> Iterator[tuple[str, int]]:
         """Those with states of format 2: one request for each."""
         after = "v"
         while name := next(
-            filter(None, (_STATE.fullmatch(name) for name, _ in listed(self.store, STATES, after, 8))), None
+            filter(None, (_STATE.fullmatch(name) for name, _ in list_paged(self.store, STATES, after, 8))), None
         ):
             yield name[1], int(name[2], 16)
             after = f"v.{name[1]}.{name[2]}.~"
 
-    def _heir(self, cluster_id: str, founding_id: int, here: Sequence[tuple[str, int]]) -> int:
+    def _successor(self, cluster_id: str, bootstrap_id: int, here: Sequence[tuple[str, int]]) -> int:
         """The next of its successors that is backed up here, or else the last."""
         try:
-            _, *later = line_of(self.store, cluster_id, founding_id)
+            _, *later = successor_chain(self.store, cluster_id, bootstrap_id)
         except CorruptionError as error:
-            self.damage[f"end-{cluster_id}-{founding_id:x}"] = str(error)
-            return DAMAGED_HEIR
-        return next((heir for heir in later if (cluster_id, heir) in here), later[-1] if later else 0)
+            self.damage[f"end-{cluster_id}-{bootstrap_id:x}"] = str(error)
+            return DAMAGED_SUCCESSOR
+        return next((successor for successor in later if (cluster_id, successor) in here), later[-1] if later else 0)
 
     def _history(
-        self, cluster_id: str, founding_id: int, old: Sequence[SavedState], heir: int, *, is_whole: bool
-    ) -> History:
+        self, cluster_id: str, bootstrap_id: int, old: Sequence[SavedState], successor: int, *, is_whole: bool
+    ) -> BackupHistory:
         """old: its states of format 1."""
-        new = self.newest_states(cluster_id, founding_id, None if is_whole else _NEWEST_STATES)
+        new = self.newest_states(cluster_id, bootstrap_id, None if is_whole else _NEWEST_STATES)
         if not new and not is_whole:
-            new = self.newest_states(cluster_id, founding_id, None)
+            new = self.newest_states(cluster_id, bootstrap_id, None)
         states = sorted([*old, *new], key=lambda state: (state.index, state.taken_ns))
         start = 0 if is_whole else max((state.start for state in states), default=0)
-        prefix = f"{STATES}/{states_prefix(cluster_id, founding_id)}"
+        prefix = f"{STATES}/{states_prefix(cluster_id, bootstrap_id)}"
         damage = [self.damage[name] for name in sorted(self.damage) if name.startswith(prefix)]
-        whole = None if is_whole else partial(self._history, cluster_id, founding_id, old, heir, is_whole=True)
-        blocks = self.log(cluster_id, founding_id).since(start)
-        return History(cluster_id, founding_id, states, blocks, heir, damage, whole)
+        whole = None if is_whole else partial(self._history, cluster_id, bootstrap_id, old, successor, is_whole=True)
+        blocks = self.log(cluster_id, bootstrap_id).since(start)
+        return BackupHistory(cluster_id, bootstrap_id, states, blocks, successor, damage, whole)
 
 
 def _forked(index: int, name: str) -> CorruptionError:
@@ -312,12 +325,12 @@ def _forked(index: int, name: str) -> CorruptionError:
     )
 
 
-def _verified(cluster_id: str, founding_id: int) -> str:
-    return f"verified-{cluster_id}-{founding_id:x}"
+def _verified(cluster_id: str, bootstrap_id: int) -> str:
+    return f"verified-{cluster_id}-{bootstrap_id:x}"
 
 
-def snapshots_folder(cluster_id: str, founding_id: int) -> str:
-    return f"snapshots-{cluster_id}-{founding_id:x}"
+def snapshots_folder(cluster_id: str, bootstrap_id: int) -> str:
+    return f"snapshots-{cluster_id}-{bootstrap_id:x}"
 
 
 def snapshot_index(name: str) -> int:
@@ -325,24 +338,24 @@ def snapshot_index(name: str) -> int:
     return int(name.rpartition("/")[2].partition("-")[0])
 
 
-def place(cluster_id: str, founding_id: int, name: str, digest: str) -> str:
+def object_name(cluster_id: str, bootstrap_id: int, name: str, digest: str) -> str:
     """Where a file of the data directory is stored."""
     folder, _, rest = name.partition("/")
     if folder != SNAPSHOTS:
         return f"{HISTORY}/{digest}"
-    return f"{snapshots_folder(cluster_id, founding_id)}/{rest.removesuffix('.snap')}-{digest}"
+    return f"{snapshots_folder(cluster_id, bootstrap_id)}/{rest.removesuffix('.snap')}-{digest}"
 
 
-def open_backups(url: str, key: Path | None, outside: Outside = REAL) -> Backups:
+def open_backups(url: str, key: Path | None, environment: BackupEnvironment = REAL_ENVIRONMENT) -> BackupRepository:
     """The backups at a URL. key: either key file; None if they are not encrypted. Raises ConfigError."""
-    return Backups(outside.open_store(url), Keys.load(key), clock_ns=outside.clock_ns)
+    return BackupRepository(environment.open_store(url), BackupKeys.load(key), clock_ns=environment.clock_ns)
 
 
-def open_to_write(url: str, key: Path | None, outside: Outside = REAL) -> Backups:
+def open_to_write(url: str, key: Path | None, environment: BackupEnvironment = REAL_ENVIRONMENT) -> BackupRepository:
     """The same, to add to them. Raises ConfigError also if the store replaces objects, the key file only reads, or
     what is there has other keys.
     """
-    backups = open_backups(url, key, outside)
+    backups = open_backups(url, key, environment)
     if key is not None and backups.objects.keys.recipient is None:
         raise ConfigError(f"{key} is the key file that reads backups. They are written with the other one, backup.key")
     check_put_new(backups.store)

@@ -9,17 +9,17 @@ from collections.abc import Collection
 from typing import Final
 
 from raftpay.errors import StorageError
-from raftpay.recovery.backups import Backups, History, snapshot_index, snapshots_folder
-from raftpay.recovery.blocks import continuing
-from raftpay.recovery.stores.store import left_over
-from raftpay.recovery.threads import side_by_side
-from raftpay.recovery.timelines import STATES, current
+from raftpay.recovery.backups import BackupHistory, BackupRepository, snapshot_index, snapshots_folder
+from raftpay.recovery.blocks import contiguous_blocks
+from raftpay.recovery.stores.store import abandoned_parts
+from raftpay.recovery.threads import parallel_map
+from raftpay.recovery.timelines import STATES, active_history
 
 _DAY_NS: Final = 86_400 * 10**9
 
 
 def expire(
-    backups: Backups, cluster_id: str, *, keep_days: int, now_ns: int, is_dry_run: bool = False
+    backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int, is_dry_run: bool = False
 ) -> dict[str, int]:
     """Remove obsolete objects, then unfinished ones, and return their sizes by name. Raises StorageError."""
     found = obsolete(backups, cluster_id, keep_days=keep_days, now_ns=now_ns)
@@ -27,7 +27,7 @@ def expire(
         remove(backups, found)
     # This listing comes last, because the delete markers of a standby's probes can make it time out.
     try:
-        parts = left_over(backups.store, now_ns)
+        parts = abandoned_parts(backups.store, now_ns)
     except StorageError as error:
         raise StorageError(
             f"{len(found):,} obsolete objects {'would be' if is_dry_run else 'were'} removed, but unfinished ones "
@@ -39,13 +39,13 @@ def expire(
     return found | dict.fromkeys(parts, 0)
 
 
-def remove(backups: Backups, names: Collection[str]) -> None:
+def remove(backups: BackupRepository, names: Collection[str]) -> None:
     """States first: what no state needs may go in any order. Raises StorageError."""
-    side_by_side(backups.store.remove, [name for name in names if name.startswith(STATES)])
-    side_by_side(backups.store.remove, [name for name in names if not name.startswith(STATES)])
+    parallel_map(backups.store.remove, [name for name in names if name.startswith(STATES)])
+    parallel_map(backups.store.remove, [name for name in names if not name.startswith(STATES)])
 
 
-def obsolete(backups: Backups, cluster_id: str, *, keep_days: int, now_ns: int) -> dict[str, int]:
+def obsolete(backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int) -> dict[str, int]:
     """The objects that no point in time since so many days before the newest backup needs, with their sizes in bytes.
 
     In the order in which to remove them: what is left at any moment can be restored.
@@ -54,7 +54,7 @@ def obsolete(backups: Backups, cluster_id: str, *, keep_days: int, now_ns: int) 
     if not histories:
         return {}
     # If the backup stands still, or this clock is ahead, the last ones must not go.
-    last = current(histories)
+    last = active_history(histories)
     oldest_ns = min(now_ns, last.last_ns) - keep_days * _DAY_NS
     found = dict[str, int]()
     for history in histories:
@@ -63,17 +63,17 @@ def obsolete(backups: Backups, cluster_id: str, *, keep_days: int, now_ns: int) 
     return found
 
 
-def _base(history: History, oldest_ns: int) -> int:
+def _base(history: BackupHistory, oldest_ns: int) -> int:
     """The snapshot with which the books of that time begin, and all later states too. 0: the beginning of the log."""
     begun = [(state.taken_ns, state.start) for state in history.states]
     earlier = max((index for taken_ns, index in begun if taken_ns <= oldest_ns), default=0)
     return min([earlier, *(index for taken_ns, index in begun if taken_ns > oldest_ns)])
 
 
-def _before(backups: Backups, history: History, base: int) -> dict[str, int]:
+def _before(backups: BackupRepository, history: BackupHistory, base: int) -> dict[str, int]:
     """What restoring to that entry or a later one does not need."""
     states = [state.name for state in history.states if state.start < base]
-    needed = continuing(history.blocks, base)
+    needed = contiguous_blocks(history.blocks, base)
     end, names = needed[-1].last if needed else base, {block.name for block in needed}
     # A later block of the same entries may be the repair of a damaged one, so a block goes only for a younger one.
     times = {block.last: block.time_ns for block in needed}
@@ -89,6 +89,6 @@ def _before(backups: Backups, history: History, base: int) -> dict[str, int]:
         )
     ]
     sizes = backups.sizes(history)
-    folder = snapshots_folder(history.cluster_id, history.founding_id)
+    folder = snapshots_folder(history.cluster_id, history.bootstrap_id)
     snapshots = [name for name in sizes if name.startswith(f"{folder}/") and snapshot_index(name) < base]
     return {name: sizes.get(name, 0) for name in (*states, *log, *snapshots)}

@@ -9,33 +9,33 @@ from typing import Final
 from zlib import crc32
 
 from raftpay.errors import CorruptionError, StorageError
-from raftpay.recovery.stores.store import Store
+from raftpay.recovery.stores.store import ObjectStore
 
-_HEIR: Final = "heir"
+_SUCCESSOR: Final = "heir"
 _LEASE: Final = re.compile(r"lease-([0-9]+(\.[0-9]+)?)")
 # Monotonic clocks of different machines.
 CLOCK_RATE_MAX: Final = 1.05
 
 
-class Succession:
+class SuccessorRecord:
     """The objects about the end of one founding of a cluster. All methods raise StorageError."""
 
-    def __init__(self, store: Store, cluster_id: str, founding_id: int) -> None:
-        self._store, self._folder = store, f"end-{cluster_id}-{founding_id:x}"
+    def __init__(self, store: ObjectStore, cluster_id: str, bootstrap_id: int) -> None:
+        self._store, self._folder = store, f"end-{cluster_id}-{bootstrap_id:x}"
 
-    def claim(self, heir: int) -> None:
+    def claim(self, successor: int) -> None:
         """Make the cluster of that founding the heir if there is none."""
-        self._store.put_new(f"{self._folder}/{_HEIR}", _checked(f"{heir:x}".encode()))
+        self._store.put_new(f"{self._folder}/{_SUCCESSOR}", _checked(f"{successor:x}".encode()))
 
-    def heir(self) -> int:
+    def successor(self) -> int:
         """0 for none. Raises CorruptionError if there is one whose name cannot be read."""
-        found = self._store.get(f"{self._folder}/{_HEIR}")
+        found = self._store.get(f"{self._folder}/{_SUCCESSOR}")
         if found is None:
             return 0
         name = found.partition(b" ")[0]
         if found != _checked(name):
             raise CorruptionError(
-                f"{self._folder}/{_HEIR} in the backup is damaged: it names the cluster that has taken over this "
+                f"{self._folder}/{_SUCCESSOR} in the backup is damaged: it names the cluster that has taken over this "
                 "ledger. Use that cluster or its backup (`raftpay backup list`). Remove the object only if all nodes "
                 "of both clusters are stopped for good"
             )
@@ -50,21 +50,21 @@ class Succession:
         if lease not in (names := self._store.list(self._folder)):
             self._store.put_new(f"{self._folder}/{lease}", b"")
             names = self._store.list(self._folder)
-        heir = self.heir()
-        if not heir and (_HEIR in names or lease not in names):
+        successor = self.successor()
+        if not successor and (_SUCCESSOR in names or lease not in names):
             raise StorageError(f"the backup target gives contradictory answers about {self._folder}")
-        return heir
+        return successor
 
     def leases_s(self) -> list[float]:
         """Those of all leaders that have watched; none if no leader has."""
         return [float(found[1]) for found in map(_LEASE.fullmatch, self._store.list(self._folder)) if found]
 
 
-def line_of(store: Store, cluster_id: str, founding_id: int) -> list[int]:
-    """That founding, its heir, the heir of that one, and so on. Raises like `Succession.heir`."""
-    line = [founding_id]
-    while (heir := Succession(store, cluster_id, line[-1]).heir()) and heir not in line:
-        line.append(heir)
+def successor_chain(store: ObjectStore, cluster_id: str, bootstrap_id: int) -> list[int]:
+    """That founding, its heir, the heir of that one, and so on. Raises like `SuccessorRecord.heir`."""
+    line = [bootstrap_id]
+    while (successor := SuccessorRecord(store, cluster_id, line[-1]).successor()) and successor not in line:
+        line.append(successor)
     return line
 
 

@@ -41,7 +41,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Keys:
+class BackupKeys:
     """What a key file has; nothing without one.
 
     recipient, identity: encrypt and decrypt. signer, signed_by: sign and check signatures.

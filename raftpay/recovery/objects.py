@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from raftpay.errors import CorruptionError
-from raftpay.recovery.keys import SIGNATURE_BYTES, Keys
-from raftpay.recovery.stores.store import Store
+from raftpay.recovery.keys import SIGNATURE_BYTES, BackupKeys
+from raftpay.recovery.stores.store import ObjectStore
 
 PIECE_BYTES: Final = 8 << 20
 _COUNT_BYTES: Final = 4
@@ -22,10 +22,10 @@ _MARK: Final = b"raftpay2"
 _PACKED: Final = (b"age-encryption.org/", b"\x28\xb5\x2f\xfd")
 
 
-class Objects:
+class BackupObjects:
     """The objects in a store. keys: to write or to read them with."""
 
-    def __init__(self, store: Store, keys: Keys) -> None:
+    def __init__(self, store: ObjectStore, keys: BackupKeys) -> None:
         self.store, self.keys = store, keys
 
     def put_file(self, name: str, parts: Iterable[bytes], what: str) -> None:

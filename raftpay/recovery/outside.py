@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftpay.lease_clock import LeaseClock, system_lease_clock
-from raftpay.recovery.stores.store import Store, open_store
-from raftpay.storage.background import StepRunnerOf, StepThread
+from raftpay.recovery.stores.store import ObjectStore, open_store
+from raftpay.storage.background import StepRunnerFactory, StepThread
 from raftpay.wire.sockets import connect
 
 _KNOCK_TIMEOUT_S: Final = 2.0
@@ -24,18 +24,18 @@ def _knock(address: str) -> bool | None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outside:
+class BackupEnvironment:
     """open_store: by URL; raises ConfigError. threads: creates one that waits for a store. clock_ns: the wall clock.
 
     knock: whether something listens at "host:port"; False only if the host says that nothing does, None for silence.
     lease_clock: creates a clock that keeps counting while the machine is suspended.
     """
 
-    open_store: Callable[[str], Store] = open_store
-    threads: StepRunnerOf = StepThread
+    open_store: Callable[[str], ObjectStore] = open_store
+    threads: StepRunnerFactory = StepThread
     clock_ns: Callable[[], int] = time.time_ns
     knock: Callable[[str], bool | None] = _knock
     lease_clock: Callable[[], LeaseClock] = system_lease_clock
 
 
-REAL: Final = Outside()
+REAL_ENVIRONMENT: Final = BackupEnvironment()

@@ -20,18 +20,18 @@ from raftpay.errors import ConfigError, Rejected, StorageError
 from raftpay.ledger import TransferRecord
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.money.units import units_in
-from raftpay.recovery.backups import Backups, History, open_backups
-from raftpay.recovery.rebuilding import Rebuilt
-from raftpay.recovery.restoring import Restored, begin_with
-from raftpay.recovery.survivors import Survey, has_entry, survey, surviving_books, transfers_after
-from raftpay.recovery.timelines import DAMAGED_HEIR
+from raftpay.recovery.backups import BackupHistory, BackupRepository, open_backups
+from raftpay.recovery.rebuilding import RebuiltLedger
+from raftpay.recovery.restoring import RestoreSummary, restore_into
+from raftpay.recovery.survivors import DiskSurvey, has_entry, survey_disks, surviving_ledger, transfers_after
+from raftpay.recovery.timelines import DAMAGED_SUCCESSOR
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.failed_entries import LoggedEvent, try_read_failure
 from raftpay.replica.replay import apply_entry, entries_between
 from raftpay.storage.overlay import OverlayDisk
 
 
-class Reach(StrEnum):
+class BackupReach(StrEnum):
     """How far a backup reaches, compared with the disks."""
 
     COVERED = "covered"
@@ -50,11 +50,11 @@ class BackupCheck(Struct, frozen=True):
     """target: the URL. found: what was seen there, as a clause."""
 
     target: str
-    reach: Reach
+    reach: BackupReach
     found: str
 
 
-class Plan(Struct, frozen=True, kw_only=True):
+class RecoveryPlan(Struct, frozen=True, kw_only=True):
     """found: the disks that are left. digest: of the books after the last log entry of the best one.
 
     complete_until: ledger time; nothing that was acknowledged up to then is missing there.
@@ -64,7 +64,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     to_index: the books stop after this entry instead. unapplied: what the later entries ask for.
     """
 
-    found: Survey
+    found: DiskSurvey
     digest: str
     complete_until: int
     doubtful: list[TransferRecord]
@@ -75,9 +75,9 @@ class Plan(Struct, frozen=True, kw_only=True):
     unapplied: tuple[LoggedEvent, ...] = ()
 
 
-def make_plan(paths: Sequence[Path], sizes: WindowSizes, *, to_index: int | None = None) -> Plan:
+def make_plan(paths: Sequence[Path], sizes: WindowSizes, *, to_index: int | None = None) -> RecoveryPlan:
     """Read the data directories that are left. Raises Rejected if they are enough to go on; StorageError."""
-    found = survey([path.resolve() for path in paths])
+    found = survey_disks([path.resolve() for path in paths])
     if found.has_majority and (to_index is None or to_index == found.best.last_index):
         for failed in filter(None, (try_read_failure(OverlayDisk(path)) for path in paths)):
             raise Rejected(
@@ -89,52 +89,52 @@ def make_plan(paths: Sequence[Path], sizes: WindowSizes, *, to_index: int | None
             f"these are the disks of {names}, a majority of the voters, so nothing is lost. Unless another "
             "cluster has replaced this one, start these nodes with their disks and the others with empty ones"
         )
-    with surviving_books(found, sizes, to_index=to_index) as books:
-        plan = Plan(
+    with surviving_ledger(found, sizes, to_index=to_index) as state:
+        plan = RecoveryPlan(
             found=found,
-            digest=books.replica.ledger.state_digest(),
-            complete_until=books.complete_until,
-            doubtful=transfers_after(books.replica.ledger, books.complete_until),
-            units=units_in(books.replica.ledger.settings),
-            caution=_caution(books.replica.machine.epoch),
+            digest=state.replica.ledger.state_digest(),
+            complete_until=state.complete_until,
+            doubtful=transfers_after(state.replica.ledger, state.complete_until),
+            units=units_in(state.replica.ledger.settings),
+            caution=_caution(state.replica.machine.epoch),
             to_index=to_index,
-            unapplied=books.unapplied,
+            unapplied=state.unapplied,
         )
-        if books.index < found.best.last_index and _applies_next(books):
+        if state.index < found.best.last_index and _applies_next(state):
             warning = (
-                f"Entry {books.index + 1} can be applied here, so what is left out may have been acknowledged. "
+                f"Entry {state.index + 1} can be applied here, so what is left out may have been acknowledged. "
                 "Check the number, or start the nodes with this release instead."
             )
             return replace(plan, caution=f"{plan.caution} {warning}".strip())
         return plan
 
 
-def _applies_next(books: Rebuilt) -> bool:
+def _applies_next(state: RebuiltLedger) -> bool:
     """The books are of no use afterwards."""
     try:
         apply_entry(
-            next(entries_between(books.replica.journal, books.index + 1, books.index + 1)), books.replica.machine
+            next(entries_between(state.replica.journal, state.index + 1, state.index + 1)), state.replica.machine
         )
     except StorageError:
         return False
     return True
 
 
-def check_backup(found: Survey, target: str, identity: Path | None, *, to_index: int | None = None) -> BackupCheck:
+def check_backup(found: DiskSurvey, target: str, identity: Path | None, *, to_index: int | None = None) -> BackupCheck:
     """Compare the disks with the backup at that URL. Only a close call needs the identity of an encrypted one."""
     try:
         backups = open_backups(target, identity)
         try:
             history = backups.history(found.cluster_id, found.founding_id, is_whole=False)
         except Rejected:
-            return BackupCheck(target, Reach.ABSENT, "it has no backup of this cluster")
-        if to_index is not None and history.end > to_index and not history.heir:
+            return BackupCheck(target, BackupReach.ABSENT, "it has no backup of this cluster")
+        if to_index is not None and history.end > to_index and not history.successor:
             return BackupCheck(
-                target, Reach.FURTHER, f"it reaches log entry {history.end:,}, this plan only {to_index:,}"
+                target, BackupReach.FURTHER, f"it reaches log entry {history.end:,}, this plan only {to_index:,}"
             )
         return BackupCheck(target, *_reach(found, backups, history))
     except (ConfigError, StorageError, Rejected) as error:
-        return BackupCheck(target, Reach.UNKNOWN, str(error).rstrip("."))
+        return BackupCheck(target, BackupReach.UNKNOWN, str(error).rstrip("."))
 
 
 def obstacles(checks: Sequence[BackupCheck]) -> list[BackupCheck]:
@@ -142,75 +142,81 @@ def obstacles(checks: Sequence[BackupCheck]) -> list[BackupCheck]:
 
     An empty one may be a volume that is not mounted. It passes for a new target only if the backup is elsewhere.
     """
-    is_found = any(check.reach not in (Reach.ABSENT, Reach.UNKNOWN) for check in checks)
-    harmless = (Reach.COVERED, Reach.ABSENT) if is_found else (Reach.COVERED,)
+    is_found = any(check.reach not in (BackupReach.ABSENT, BackupReach.UNKNOWN) for check in checks)
+    harmless = (BackupReach.COVERED, BackupReach.ABSENT) if is_found else (BackupReach.COVERED,)
     return [check for check in checks if check.reach not in harmless]
 
 
-def _reach(found: Survey, backups: Backups, history: History) -> tuple[Reach, str]:
+def _reach(found: DiskSurvey, backups: BackupRepository, history: BackupHistory) -> tuple[BackupReach, str]:
     end, best = history.end, found.best
-    if history.heir:
-        return Reach.REPLACED, _replaced(history.heir)
+    if history.successor:
+        return BackupReach.REPLACED, _replaced(history.successor)
     if end > best.last_index:
-        return Reach.FURTHER, f"it reaches log entry {end:,}, the disks only {best.last_index:,}"
+        return BackupReach.FURTHER, f"it reaches log entry {end:,}, the disks only {best.last_index:,}"
     if history.cut_off or history.damage:
-        return Reach.UNKNOWN, history.cut_off or history.damage[0]
+        return BackupReach.UNKNOWN, history.cut_off or history.damage[0]
     # A deposed leader's log may be longer than the backup, and end with entries that were never committed.
     if end > found.committed_index and not has_entry(best, end, _last_term(backups, history)):
-        return Reach.FURTHER, f"it has a committed log entry {end:,}, where the disks have one that never was"
-    return Reach.COVERED, f"it ends with log entry {end:,}, which the disks have"
+        return BackupReach.FURTHER, f"it has a committed log entry {end:,}, where the disks have one that never was"
+    return BackupReach.COVERED, f"it ends with log entry {end:,}, which the disks have"
 
 
-def _replaced(heir: int) -> str:
-    return "another cluster has taken over" + ("" if heir == DAMAGED_HEIR else f" (bootstrap id {heir:x})")
+def _replaced(successor: int) -> str:
+    return "another cluster has taken over" + (
+        "" if successor == DAMAGED_SUCCESSOR else f" (bootstrap id {successor:x})"
+    )
 
 
 def _caution(epoch: Epoch) -> str:
     if epoch.is_open or epoch.is_copy:
         return ""
-    found = _replaced(epoch.heir) if epoch.heir else "they are a standby's, or of a restored cluster that never opened"
+    found = (
+        _replaced(epoch.successor)
+        if epoch.successor
+        else "they are a standby's, or of a restored cluster that never opened"
+    )
     return (
         f"These disks do not have the live ledger: {found}. Use the live cluster, or restore its backup. Recover them "
         "only if both are gone for good, or there will be two ledgers."
     )
 
 
-def _last_term(backups: Backups, history: History) -> int:
+def _last_term(backups: BackupRepository, history: BackupHistory) -> int:
     recipe = history.recipe(history.end)
     terms = (entry.term for entry in backups.entries(recipe))
     return max(terms, default=0 if recipe.snapshot is None else recipe.snapshot.term)
 
 
-def read_plan(path: Path) -> Plan:
+def read_plan(path: Path) -> RecoveryPlan:
     """Raises ConfigError if the file is no plan, or that of another release."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Plan)
+        return msgspec.json.decode(path.read_bytes(), type=RecoveryPlan)
     except (OSError, msgspec.DecodeError) as error:
         raise ConfigError(
             f"{path} is not a plan that this release can read ({error}): make one with `raftpay recover plan`"
         ) from error
 
 
-def carry_out(plan: Plan, config: ClusterConfig, now_ns: int, *, sizes: WindowSizes) -> Restored:
+def execute_plan(plan: RecoveryPlan, config: ClusterConfig, now_ns: int, *, sizes: WindowSizes) -> RestoreSummary:
     """Begin a new cluster in the empty data directories of the cluster file.
 
-    Raises Rejected if the disks are not as the plan has seen them; otherwise like `begin_with`.
+    Raises Rejected if the disks are not as the plan has seen them; otherwise like `restore_into`.
     """
     point = "" if plan.to_index is None else f"--to-index {plan.to_index}"
-    return begin_with(
+    return restore_into(
         plan.found.cluster_id, _planned_books(plan, sizes), config, now_ns, point=point, is_recovered=True
     )
 
 
 @contextmanager
-def _planned_books(plan: Plan, sizes: WindowSizes) -> Iterator[Rebuilt]:
-    found = survey([Path(survivor.path) for survivor in plan.found.survivors])
+def _planned_books(plan: RecoveryPlan, sizes: WindowSizes) -> Iterator[RebuiltLedger]:
+    found = survey_disks([Path(survivor.path) for survivor in plan.found.survivors])
     if found != plan.found:
         raise _changed()
-    with surviving_books(found, sizes, to_index=plan.to_index) as books:
-        if books.replica.ledger.state_digest() != plan.digest:
+    with surviving_ledger(found, sizes, to_index=plan.to_index) as state:
+        if state.replica.ledger.state_digest() != plan.digest:
             raise _changed()
-        yield books
+        yield state
 
 
 def _changed() -> Rejected:

@@ -13,18 +13,18 @@ from raftpay.archive.chain import DERIVED_FOLDER
 from raftpay.archive.deriving import derive_all
 from raftpay.errors import CorruptionError, Rejected
 from raftpay.ledger import Ledger
-from raftpay.ledger.cursors import Position
+from raftpay.ledger.cursors import LedgerPosition
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.entries import MEMBERS
-from raftpay.recovery.backups import Backups, History, Recipe, SnapshotObject
-from raftpay.recovery.threads import side_by_side
+from raftpay.recovery.backups import BackupHistory, BackupRepository, RestoreRecipe, SnapshotObject
+from raftpay.recovery.threads import parallel_map
 from raftpay.replica.failed_entries import LoggedEvent
 from raftpay.replica.replay import apply_entry
 from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts
 from raftpay.storage.disk import Disk, RealDisk
-from raftpay.storage.files import finish, read_parts, write_file
+from raftpay.storage.files import read_parts, run_steps, write_file
 from raftpay.storage.journal import Entry, JournalOptions
-from raftpay.storage.snapshots import SnapshotStore, Written, part_name, snapshot_name
+from raftpay.storage.snapshots import SnapshotResult, SnapshotStore, part_name, snapshot_name
 from raftpay.storage.state_files import StateFile
 
 _READ_AT_ONCE: Final = 8
@@ -34,7 +34,7 @@ ReadFile = Callable[[str, str], Iterator[bytes]]
 
 
 @dataclass(frozen=True, slots=True)
-class Rebuilt:
+class RebuiltLedger:
     """The books of one founding of a cluster after the log entry `index`, which is of that term.
 
     complete_until: ledger time; nothing that was acknowledged up to then is missing.
@@ -45,27 +45,27 @@ class Rebuilt:
     """
 
     cluster_id: str
-    founding_id: int
+    bootstrap_id: int
     index: int
     term: int
     complete_until: int
     replica: Replica
     members: bytes = b""
-    committed_end: Position | None = None
+    committed_end: LedgerPosition | None = None
     is_of_majority: bool = False
     unapplied: tuple[LoggedEvent, ...] = ()
 
 
 @contextmanager
-def rebuilt(
-    backups: Backups,
-    recipe: Recipe,
+def rebuild_ledger(
+    backups: BackupRepository,
+    recipe: RestoreRecipe,
     scratch: Path | None,
     sizes: WindowSizes,
     parts: ReplicaParts | None = None,
     *,
     on_damage: Callable[[str], None] | None = None,
-) -> Iterator[Rebuilt]:
+) -> Iterator[RebuiltLedger]:
     """The books after the recipe's last entry, in a temporary folder that is removed afterwards.
 
     scratch: where to create that folder; None for the system's temporary folder. sizes: those of the cluster.
@@ -96,11 +96,17 @@ def rebuilt(
             term = entry.term
         for difference in differences.values():
             raise difference
-        yield Rebuilt(recipe.cluster_id, recipe.founding_id, recipe.index, term, replica.ledger.time, replica, members)
+        yield RebuiltLedger(
+            recipe.cluster_id, recipe.bootstrap_id, recipe.index, term, replica.ledger.time, replica, members
+        )
 
 
 def index_before(
-    backups: Backups, history: History, is_after: Callable[[Ledger], bool], scratch: Path | None, sizes: WindowSizes
+    backups: BackupRepository,
+    history: BackupHistory,
+    is_after: Callable[[Ledger], bool],
+    scratch: Path | None,
+    sizes: WindowSizes,
 ) -> int:
     """The last entry after which `is_after` is still false. Once true, it must remain so.
 
@@ -135,22 +141,22 @@ def fetch_state(disk: Disk, cluster_id: str, snapshot: SnapshotObject, read: Rea
     """Bring a snapshot and the sealed files that belong to it into a data directory. Raises CorruptionError."""
     snapshots = SnapshotStore.open(disk, cluster_id)
     part = part_name(bytes.fromhex(snapshot.digest))
-    finish(write_file(disk, part, read(snapshot_name(snapshot.index, snapshot.term), snapshot.digest)))
+    run_steps(write_file(disk, part, read(snapshot_name(snapshot.index, snapshot.term), snapshot.digest)))
     lacking: list[StateFile] = []
-    finish(snapshots.lacking(part, lacking))
+    run_steps(snapshots.lacking(part, lacking))
     while lacking:
         for first in range(0, len(lacking), _READ_AT_ONCE):
             # A long history has thousands, each small enough for memory, and a store far away is slow to answer.
             some = lacking[first : first + _READ_AT_ONCE]
-            contents = side_by_side(lambda file: [*read(file.name, file.digest.hex())], some)
+            contents = parallel_map(lambda file: [*read(file.name, file.digest.hex())], some)
             for file, parts in zip(some, contents, strict=True):
                 fetched = part_name(file.digest)
-                finish(write_file(disk, fetched, parts))
-                finish(snapshots.receive_file(fetched, file))
+                run_steps(write_file(disk, fetched, parts))
+                run_steps(snapshots.receive_file(fetched, file))
         # The files in a list are known once the list is here.
         lacking = []
-        finish(snapshots.lacking(part, lacking))
-    finish(snapshots.receive(part, snapshot.index, snapshot.term, Written()))
+        run_steps(snapshots.lacking(part, lacking))
+    run_steps(snapshots.receive(part, snapshot.index, snapshot.term, SnapshotResult()))
 
 
 def copy_state(source: Disk, disk: Disk, cluster_id: str, snapshot: SnapshotObject) -> None:
@@ -172,12 +178,16 @@ def _copy(source: Disk, disk: Disk, name: str) -> None:
         with suppress(OSError):
             os.link(source.root / name, disk.root / name)
             return
-    finish(write_file(disk, name, read_parts(source, name)))
+    run_steps(write_file(disk, name, read_parts(source, name)))
 
 
 @contextmanager
 def _begun(
-    backups: Backups, recipe: Recipe, scratch: Path | None, sizes: WindowSizes, parts: ReplicaParts | None = None
+    backups: BackupRepository,
+    recipe: RestoreRecipe,
+    scratch: Path | None,
+    sizes: WindowSizes,
+    parts: ReplicaParts | None = None,
 ) -> Iterator[Replica]:
     """The books with which the recipe begins."""
     with TemporaryDirectory(prefix="raftpay-restore-", dir=scratch) as folder:
@@ -198,11 +208,11 @@ def _take(entry: Entry, replica: Replica) -> None:
     """Apply an entry, and let what is complete leave memory."""
     apply_entry(entry, replica.machine)
     for segment in replica.ledger.segments():
-        finish(replica.archive.seal(segment.rows()))
+        run_steps(replica.archive.seal(segment.rows()))
         replica.ledger.drop_before(segment.number + 1)
 
 
-def _compare(replica: Replica, recipe: Recipe, index: int, differences: dict[str, CorruptionError]) -> None:
+def _compare(replica: Replica, recipe: RestoreRecipe, index: int, differences: dict[str, CorruptionError]) -> None:
     """Compare the books with those of the running node, if a state was saved after this entry.
 
     differences: the first one by node. If the books later agree with those of another node, they were right all the

@@ -13,22 +13,22 @@ from dataclasses import dataclass
 from raftpay.config import ClusterConfig, NodeConfig
 from raftpay.errors import DataDirectoryError, Rejected
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.raft.members import FOUNDING_INDEX, Member, decode_members, encode_members, founding_id
-from raftpay.recovery.backups import Backups, Recipe, SnapshotObject
-from raftpay.recovery.rebuilding import Rebuilt, copy_state, rebuilt
+from raftpay.raft.members import BOOTSTRAP_INDEX, Member, bootstrap_id, decode_members, encode_members
+from raftpay.recovery.backups import BackupRepository, RestoreRecipe, SnapshotObject
+from raftpay.recovery.rebuilding import RebuiltLedger, copy_state, rebuild_ledger
 from raftpay.replica.machine import COMMAND_VERSION
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.disk import Disk
-from raftpay.storage.files import finish
+from raftpay.storage.files import run_steps
 from raftpay.storage.hard_state import HardStateFile, draw_incarnation
 from raftpay.storage.origin_nodes import save_origin_nodes
 from raftpay.storage.records import cluster_hash
 from raftpay.storage.restore_point import save_recovered, save_restore_point
-from raftpay.storage.snapshots import SnapshotHeader, Written
+from raftpay.storage.snapshots import SnapshotHeader, SnapshotResult
 
 
 @dataclass(frozen=True, slots=True)
-class Restored:
+class RestoreSummary:
     """The restored books. index: the last log entry in them. time: what was acknowledged later may be
         missing.
 
@@ -43,16 +43,21 @@ class Restored:
 
 
 def preview(
-    backups: Backups, recipe: Recipe, now_ns: int, *, sizes: WindowSizes, on_damage: Callable[[str], None] | None = None
-) -> Restored:
-    """Rebuild the books without restoring them anywhere. on_damage: see `rebuilt`."""
-    with rebuilt(backups, recipe, None, sizes, on_damage=on_damage) as books:
-        return _described(books, now_ns)
+    backups: BackupRepository,
+    recipe: RestoreRecipe,
+    now_ns: int,
+    *,
+    sizes: WindowSizes,
+    on_damage: Callable[[str], None] | None = None,
+) -> RestoreSummary:
+    """Rebuild the books without restoring them anywhere. on_damage: see `rebuild_ledger`."""
+    with rebuild_ledger(backups, recipe, None, sizes, on_damage=on_damage) as state:
+        return _described(state, now_ns)
 
 
 def restore(
-    backups: Backups,
-    recipe: Recipe,
+    backups: BackupRepository,
+    recipe: RestoreRecipe,
     config: ClusterConfig,
     now_ns: int,
     *,
@@ -60,30 +65,30 @@ def restore(
     on_damage: Callable[[str], None] | None = None,
     is_copy: bool = False,
     point: str = "",
-) -> Restored:
-    """Begin a new cluster with the books of a backup. on_damage: see `rebuilt`. is_copy: see `fill`.
+) -> RestoreSummary:
+    """Begin a new cluster with the books of a backup. on_damage: see `rebuild_ledger`. is_copy: see `fill_disks`.
 
-    point: see `begin_with`.
-    Raises like `begin_with`, and CorruptionError if the backups are damaged, with the directories still empty.
+    point: see `restore_into`.
+    Raises like `restore_into`, and CorruptionError if the backups are damaged, with the directories still empty.
     """
     data = next(iter(config.nodes.values())).data
     # Above a volume there may be little room, and no right to write.
     is_volume = data.is_dir() and (os.path.ismount(data) or not os.access(data.parent, os.W_OK))
     scratch = data if is_volume else data.parent
-    books = rebuilt(backups, recipe, scratch, sizes, on_damage=on_damage)
-    return begin_with(recipe.cluster_id, books, config, now_ns, is_copy=is_copy, point=point)
+    state = rebuild_ledger(backups, recipe, scratch, sizes, on_damage=on_damage)
+    return restore_into(recipe.cluster_id, state, config, now_ns, is_copy=is_copy, point=point)
 
 
-def begin_with(
+def restore_into(
     cluster_id: str,
-    rebuilding: AbstractContextManager[Rebuilt],
+    rebuilding: AbstractContextManager[RebuiltLedger],
     config: ClusterConfig,
     now_ns: int,
     *,
     is_copy: bool = False,
     point: str = "",
     is_recovered: bool = False,
-) -> Restored:
+) -> RestoreSummary:
     """Fill the data directories of all nodes of the cluster file, which must be empty.
 
     rebuilding: gives the books, once it is known that there is room for them.
@@ -101,18 +106,18 @@ def begin_with(
         for node in config.nodes.values():
             directories[node.name] = _open_empty(node)
             opened.callback(directories[node.name].close)
-        books = opened.enter_context(rebuilding)
+        state = opened.enter_context(rebuilding)
         members = first_members(config)
         disks = {name: directory.disk for name, directory in directories.items()}
-        fill(disks, members, books, is_standby=config.standby is not None and not is_recovered, is_copy=is_copy)
+        fill_disks(disks, members, state, is_standby=config.standby is not None and not is_recovered, is_copy=is_copy)
         for name, directory in directories.items():
             if point:
                 save_restore_point(directory.disk, point)
             if is_recovered:
                 save_recovered(directory.disk)
-            note_origin(directory.disk, books)
+            note_origin(directory.disk, state)
             directory.assign(config.cluster_id, name)
-        return _described(books, now_ns)
+        return _described(state, now_ns)
 
 
 def first_members(config: ClusterConfig) -> dict[str, Member]:
@@ -132,37 +137,42 @@ def first_members(config: ClusterConfig) -> dict[str, Member]:
     }
 
 
-def fill(
-    disks: Mapping[str, Disk], members: Mapping[str, Member], books: Rebuilt, *, is_standby: bool, is_copy: bool = False
+def fill_disks(
+    disks: Mapping[str, Disk],
+    members: Mapping[str, Member],
+    state: RebuiltLedger,
+    *,
+    is_standby: bool,
+    is_copy: bool = False,
 ) -> None:
     """Begin a new founding with these books, on the empty disks of its members.
 
     is_copy: for a test. Whatever its cluster file says, it never backs up, follows or takes over.
     Raises Rejected if there is nothing to begin with yet.
     """
-    if books.index <= FOUNDING_INDEX:
+    if state.index <= BOOTSTRAP_INDEX:
         # A node that loses its disk begins there too: it would get the log after that, but not the epoch.
         raise Rejected("the backup has no log entries yet, so there is nothing to restore. Wait a few seconds")
-    founding = founding_id(encode_members(members))
-    machine, end = books.replica.machine, books.replica.ledger.changes.end
+    bootstrap = bootstrap_id(encode_members(members))
+    machine, end = state.replica.machine, state.replica.ledger.changes.end
     machine.epoch = machine.epoch.restored(
-        books.founding_id,
+        state.bootstrap_id,
         # A standby follows the old books, and lacks nothing yet.
-        lineage=machine.epoch.lineage if is_standby and not is_copy else founding,
-        index=books.index,
-        time=books.complete_until,
+        lineage=machine.epoch.lineage if is_standby and not is_copy else bootstrap,
+        index=state.index,
+        time=state.complete_until,
         is_copy=is_copy,
-        fork=None if is_standby or end is None else books.committed_end or end,
+        fork=None if is_standby or end is None else state.committed_end or end,
     )
-    snapshot = _write_snapshot(books, members)
+    snapshot = _write_snapshot(state, members)
     for name, disk in disks.items():
-        _fill(disk, members[name], founding, books, snapshot)
+        _fill(disk, members[name], bootstrap, state, snapshot)
 
 
-def note_origin(disk: Disk, books: Rebuilt) -> None:
+def note_origin(disk: Disk, state: RebuiltLedger) -> None:
     """Where `raftpay open` looks for the nodes that had these books."""
-    if books.members:
-        save_origin_nodes(disk, {name: old.peer for name, old in decode_members(books.members).items()})
+    if state.members:
+        save_origin_nodes(disk, {name: old.peer for name, old in decode_members(state.members).items()})
 
 
 def _open_empty(node: NodeConfig) -> DataDirectory:
@@ -175,24 +185,26 @@ def _open_empty(node: NodeConfig) -> DataDirectory:
         ) from error
 
 
-def _write_snapshot(books: Rebuilt, members: Mapping[str, Member]) -> SnapshotObject:
+def _write_snapshot(state: RebuiltLedger, members: Mapping[str, Member]) -> SnapshotObject:
     """The books as the new cluster's first snapshot."""
-    cluster, index = cluster_hash(books.cluster_id), books.index
-    image, written = books.replica.machine.image(), Written()
-    header = SnapshotHeader(cluster, index, books.term, encode_members(members), list(image.files))
-    finish(books.replica.snapshots.write(header, image.chunks(), written))
-    image.release()
+    cluster, index = cluster_hash(state.cluster_id), state.index
+    snapshot, written = state.replica.machine.snapshot(), SnapshotResult()
+    header = SnapshotHeader(cluster, index, state.term, encode_members(members), list(snapshot.files))
+    run_steps(state.replica.snapshots.write(header, snapshot.chunks(), written))
+    snapshot.release()
     assert written.info is not None
-    return SnapshotObject(index, books.term, written.info.digest.hex())
+    return SnapshotObject(index, state.term, written.info.digest.hex())
 
 
-def _fill(disk: Disk, member: Member, founding: int, books: Rebuilt, snapshot: SnapshotObject) -> None:
-    hard_state = HardStateFile.open(disk, books.cluster_id, draw=lambda: member.incarnation)
+def _fill(disk: Disk, member: Member, bootstrap: int, state: RebuiltLedger, snapshot: SnapshotObject) -> None:
+    hard_state = HardStateFile.open(disk, state.cluster_id, draw=lambda: member.incarnation)
     hard_state.save(snapshot.term, None)
-    hard_state.join(founding)
-    copy_state(books.replica.disk, disk, books.cluster_id, snapshot)
+    hard_state.join(bootstrap)
+    copy_state(state.replica.disk, disk, state.cluster_id, snapshot)
 
 
-def _described(books: Rebuilt, now_ns: int) -> Restored:
-    ledger = books.replica.ledger
-    return Restored(books.index, books.complete_until, ledger.account_count, ledger.transfer_count, ledger.due(now_ns))
+def _described(state: RebuiltLedger, now_ns: int) -> RestoreSummary:
+    ledger = state.replica.ledger
+    return RestoreSummary(
+        state.index, state.complete_until, ledger.account_count, ledger.transfer_count, ledger.due(now_ns)
+    )

@@ -14,16 +14,16 @@ from msgspec import Struct
 from raftpay.errors import CorruptionError, DataDirectoryError, Rejected
 from raftpay.ledger import QUERY_LIMIT_MAX, Ledger, TransferQuery, TransferRecord
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.raft.catch_up import holds_entry, reconcile
+from raftpay.raft.catch_up import align_journal, holds_entry
 from raftpay.raft.log import RaftLog
 from raftpay.raft.members import Member, voters
-from raftpay.recovery.rebuilding import Rebuilt
+from raftpay.recovery.rebuilding import RebuiltLedger
 from raftpay.recovery.reconcile.comparing import pages
 from raftpay.replica.failed_entries import events_in
 from raftpay.replica.replay import apply_entry, entries_between
 from raftpay.replica.replica import Replica, ReplicaOptions
-from raftpay.storage.directory import held_unused, read_identity
-from raftpay.storage.distrust import check_trusted
+from raftpay.storage.directory import lock_if_unused, read_identity
+from raftpay.storage.distrust import check_not_diverged
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.overlay import OverlayDisk
@@ -47,7 +47,7 @@ class Survivor(Struct, frozen=True, kw_only=True):
     committed_index: int
 
 
-class Survey(Struct, frozen=True, kw_only=True):
+class DiskSurvey(Struct, frozen=True, kw_only=True):
     """All that is left. best: the survivor whose log has every committed entry that any of them has.
 
     members: of the old cluster, as the best one knows them. committed_index: as far as any survivor knows.
@@ -68,7 +68,7 @@ class Survey(Struct, frozen=True, kw_only=True):
         return 2 * sum((name, self.members[name].incarnation) in known for name in all_voters) > len(all_voters)
 
 
-def survey(paths: Sequence[Path]) -> Survey:
+def survey_disks(paths: Sequence[Path]) -> DiskSurvey:
     """Look at the data directories of one cluster.
 
     Raises Rejected if they do not belong together; DataDirectoryError if a node uses one; StorageError if one cannot be
@@ -76,20 +76,20 @@ def survey(paths: Sequence[Path]) -> Survey:
     """
     with ExitStack() as opened:
         logs = {path: _open_log(path, opened) for path in paths}
-        found = {(read_identity(path)[0], log.founding_id) for path, log in logs.items()}
+        found = {(read_identity(path)[0], log.bootstrap_id) for path, log in logs.items()}
         if len(found) != 1:
             of = "; ".join(
-                f"{path}: {read_identity(path)[0]}, bootstrap id {log.founding_id:x}" for path, log in logs.items()
+                f"{path}: {read_identity(path)[0]}, bootstrap id {log.bootstrap_id:x}" for path, log in logs.items()
             )
             raise Rejected(
                 f"these directories are not from one cluster: {of}. Name the directories of one cluster only"
             )
         best, committed_index = best_log(list(logs.values()))
         survivors = {log: _describe(path, log) for path, log in logs.items()}
-        ((cluster_id, founding_id),) = found
-        return Survey(
+        ((cluster_id, bootstrap_id),) = found
+        return DiskSurvey(
             cluster_id=cluster_id,
-            founding_id=founding_id,
+            founding_id=bootstrap_id,
             survivors=list(survivors.values()),
             best=survivors[best],
             members=dict(best.configurations.members),
@@ -108,21 +108,21 @@ def best_log(logs: Sequence[RaftLog]) -> tuple[RaftLog, int]:
 
 
 def has_entry(survivor: Survivor, index: int, term: int) -> bool:
-    """Whether its log has that entry. Raises like `survey`."""
+    """Whether its log has that entry. Raises like `survey_disks`."""
     with ExitStack() as opened:
         return holds_entry(_open_log(Path(survivor.path), opened).journal, index, term)
 
 
 def _open_log(path: Path, opened: ExitStack) -> RaftLog:
     cluster_id, node = read_identity(path)
-    if not opened.enter_context(held_unused(path)):
+    if not opened.enter_context(lock_if_unused(path)):
         raise DataDirectoryError(f"{path} is in use. Stop {node} first: its ledger may still change")
     disk = OverlayDisk(path)
     try:
-        check_trusted(disk)
+        check_not_diverged(disk)
         journal = Journal.open(disk, JournalOptions(cluster_id=cluster_id, reserve_bytes=0))
         opened.callback(journal.close)
-        snapshot = reconcile(journal, SnapshotStore.open(disk, cluster_id))
+        snapshot = align_journal(journal, SnapshotStore.open(disk, cluster_id))
         if snapshot is not None:
             journal.committed_index = max(journal.committed_index, snapshot.index)
         return RaftLog(journal, HardStateFile.open(disk, cluster_id), snapshot)
@@ -146,7 +146,7 @@ def _describe(path: Path, log: RaftLog) -> Survivor:
 
 
 @contextmanager
-def surviving_books(found: Survey, sizes: WindowSizes, *, to_index: int | None = None) -> Iterator[Rebuilt]:
+def surviving_ledger(found: DiskSurvey, sizes: WindowSizes, *, to_index: int | None = None) -> Iterator[RebuiltLedger]:
     """The books of the best survivor after its last log entry, in memory. Raises CorruptionError, FormatVersionError.
 
     They are complete until the last transfer that is known to be committed. Later ones are in doubt.
@@ -169,9 +169,9 @@ def surviving_books(found: Survey, sizes: WindowSizes, *, to_index: int | None =
         end = replica.ledger.changes.end or replica.ledger.changes.start
         for entry in entries_between(replica.journal, max(start, found.committed_index) + 1, last):
             apply_entry(entry, replica.machine)
-        if last < best.last_index and replica.archive.segments > replica.ledger.cuts[-1].number:
+        if last < best.last_index and replica.archive.segments > replica.ledger.boundaries[-1].number:
             raise Rejected(f"{best.path} has applied and sealed entries after {last}: choose a later --to-index")
-        yield Rebuilt(
+        yield RebuiltLedger(
             found.cluster_id,
             found.founding_id,
             last,

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Final
 
 from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, Rejected, StorageError
-from raftpay.recovery.backups import HISTORY, Backups, SavedState, SnapshotObject, place
-from raftpay.recovery.blocks import by_first, gaps, link_at, listed, may_be_same
+from raftpay.recovery.backups import HISTORY, BackupRepository, SavedState, SnapshotObject, object_name
+from raftpay.recovery.blocks import gaps, link_at, links_agree, list_paged, sort_blocks
 from raftpay.recovery.objects import piece_count
 from raftpay.storage.directory import read_identity
 from raftpay.storage.disk import Disk
@@ -24,7 +24,7 @@ from raftpay.storage.files import read_parts
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.overlay import OverlayDisk
 from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore
-from raftpay.storage.state_files import StateFile, with_listed
+from raftpay.storage.state_files import StateFile, expand_file_lists
 
 BLOCK_BYTES_MAX: Final = 16 << 20
 # The node goes on writing: what is read may be inconsistent, or gone. Then it is read again.
@@ -34,20 +34,20 @@ _PIECE: Final = re.compile(r"\.[0-9a-f]{64}$")
 
 
 @dataclass(frozen=True, slots=True)
-class AppliedBooks:
+class AppliedState:
     """The books in a node's memory. index: the last entry applied. digest: of the whole state.
 
     peers, is_unopened: as in SavedState.
     """
 
-    founding_id: int
+    bootstrap_id: int
     index: int
     digest: str
     peers: Mapping[str, str] = field(default_factory=dict)
     is_unopened: bool = False
 
 
-def take(path: Path, backups: Backups, applied: Callable[[], AppliedBooks]) -> SavedState:
+def take_backup(path: Path, backups: BackupRepository, applied: Callable[[], AppliedState]) -> SavedState:
     """Back up the books that the node with this data directory has applied.
 
     applied: asks the node; called again for each attempt.
@@ -64,7 +64,7 @@ def take(path: Path, backups: Backups, applied: Callable[[], AppliedBooks]) -> S
     return _try_take(path, backups, applied())
 
 
-def _try_take(path: Path, backups: Backups, applied: AppliedBooks) -> SavedState:
+def _try_take(path: Path, backups: BackupRepository, applied: AppliedState) -> SavedState:
     cluster_id, node = read_identity(path)
     disk = OverlayDisk(path)
     with closing(Journal.open(disk, JournalOptions(cluster_id=cluster_id, reserve_bytes=0))) as journal:
@@ -77,11 +77,11 @@ def _try_take(path: Path, backups: Backups, applied: AppliedBooks) -> SavedState
                 f"to {applied.index}"
             )
         _put_log(journal, backups, cluster_id, applied)
-        snapshot = put_snapshot(disk, backups, cluster_id, applied.founding_id, known[0]) if known else None
+        snapshot = put_snapshot(disk, backups, cluster_id, applied.bootstrap_id, known[0]) if known else None
         link = link_at(journal, applied.index)
     state = SavedState(
         cluster_id=cluster_id,
-        founding_id=applied.founding_id,
+        founding_id=applied.bootstrap_id,
         node=node,
         taken_ns=time.time_ns(),
         index=applied.index,
@@ -95,20 +95,20 @@ def _try_take(path: Path, backups: Backups, applied: AppliedBooks) -> SavedState
     return state
 
 
-def _put_log(journal: Journal, backups: Backups, cluster_id: str, applied: AppliedBooks) -> None:
+def _put_log(journal: Journal, backups: BackupRepository, cluster_id: str, applied: AppliedState) -> None:
     """Store the applied entries of the journal that the backup lacks."""
-    stored = list(backups.log(cluster_id, applied.founding_id).chained(journal.first_index))
+    stored = list(backups.log(cluster_id, applied.bootstrap_id).chained(journal.first_index))
     for block in [block for block in stored if block.last <= applied.index][-1:]:
-        if not may_be_same(block.after, link_at(journal, block.last)):
-            raise Rejected(f"no backup was made: {another_log(block.last)}")
-    for index, last in gaps(by_first(stored), journal.first_index - 1, applied.index):
+        if not links_agree(block.after, link_at(journal, block.last)):
+            raise Rejected(f"no backup was made: {fork_message(block.last)}")
+    for index, last in gaps(sort_blocks(stored), journal.first_index - 1, applied.index):
         while index <= min(last, applied.index):
             entries = journal.entries(index, min(last, applied.index), bytes_max=BLOCK_BYTES_MAX)
             before = link_at(journal, index - 1)
-            index = backups.put_entries(cluster_id, applied.founding_id, entries, (), before).last + 1
+            index = backups.put_entries(cluster_id, applied.bootstrap_id, entries, (), before).last + 1
 
 
-def another_log(index: int) -> str:
+def fork_message(index: int) -> str:
     return (
         f"the backup has a log entry {index:,} that this cluster lacks, so its disks are older copies or clones, and "
         "it may lack acknowledged payments. Stop these nodes. If the original cluster is gone, `raftpay restore` its "
@@ -116,49 +116,51 @@ def another_log(index: int) -> str:
     )
 
 
-def files_of(disk: Disk, cluster_id: str, founding_id: int, info: SnapshotInfo) -> dict[str, StateFile]:
+def snapshot_files(disk: Disk, cluster_id: str, bootstrap_id: int, info: SnapshotInfo) -> dict[str, StateFile]:
     """The sealed files that belong to a snapshot, and then that itself, by their place in a backup.
 
     Raises DamagedFileError.
     """
     files = []
-    for file, is_here in with_listed(disk, info.header.files):
+    for file, is_here in expand_file_lists(disk, info.header.files):
         if not is_here:
             raise DamagedFileError(
                 file.name, f"{file.name} is missing or damaged, and {info.name} cannot be backed up without it"
             )
         files.append(file)
     files.append(StateFile(info.name, info.size_bytes, info.digest))
-    return {place(cluster_id, founding_id, file.name, file.digest.hex()): file for file in files}
+    return {object_name(cluster_id, bootstrap_id, file.name, file.digest.hex()): file for file in files}
 
 
-def stored_pieces(backups: Backups, files: Mapping[str, StateFile]) -> dict[str, int]:
-    """The objects of these files that the backup has, with their sizes. files: from `files_of`."""
+def stored_pieces(backups: BackupRepository, files: Mapping[str, StateFile]) -> dict[str, int]:
+    """The objects of these files that the backup has, with their sizes. files: from `snapshot_files`."""
     *sealed, snapshot = files
     folder, _, own = snapshot.partition("/")
-    near = takewhile(lambda item: item[0].startswith(own[:-1]), listed(backups.store, folder, own[:-1], page=64))
+    near = takewhile(lambda item: item[0].startswith(own[:-1]), list_paged(backups.store, folder, own[:-1], page=64))
     found = {f"{folder}/{name}": size for name, size in near}
     if sealed:
-        found |= {f"{HISTORY}/{name}": size for name, size in listed(backups.store, HISTORY)}
+        found |= {f"{HISTORY}/{name}": size for name, size in list_paged(backups.store, HISTORY)}
     return {name: size for name, size in found.items() if _PIECE.sub("", name) in files}
 
 
-def lacking(files: Mapping[str, StateFile], pieces: Mapping[str, int]) -> list[str]:
+def incomplete_files(files: Mapping[str, StateFile], pieces: Mapping[str, int]) -> list[str]:
     """The places of those files that these objects do not make whole."""
     counts = Counter(_PIECE.sub("", name) for name in pieces)
     return [name for name, file in files.items() if name not in pieces or counts[name] < piece_count(file.size_bytes)]
 
 
-def put_files(disk: Disk, backups: Backups, files: Mapping[str, StateFile]) -> None:
+def put_files(disk: Disk, backups: BackupRepository, files: Mapping[str, StateFile]) -> None:
     """Store what the backup lacks of these files. Raises DamagedFileError and StorageError."""
-    for name in lacking(files, stored_pieces(backups, files)):
+    for name in incomplete_files(files, stored_pieces(backups, files)):
         try:
             backups.objects.put_file(name, read_parts(disk, files[name].name), files[name].name)
         except CorruptionError as error:
             raise DamagedFileError(files[name].name, str(error)) from error
 
 
-def put_snapshot(disk: Disk, backups: Backups, cluster_id: str, founding_id: int, info: SnapshotInfo) -> SnapshotObject:
+def put_snapshot(
+    disk: Disk, backups: BackupRepository, cluster_id: str, bootstrap_id: int, info: SnapshotInfo
+) -> SnapshotObject:
     """Store a snapshot and the sealed files that belong to it. Raises like `put_files`."""
-    put_files(disk, backups, files_of(disk, cluster_id, founding_id, info))
+    put_files(disk, backups, snapshot_files(disk, cluster_id, bootstrap_id, info))
     return SnapshotObject(info.index, info.term, info.digest.hex())

@@ -17,8 +17,8 @@ _is_one_by_one = ContextVar("is_one_by_one", default=False)
 
 
 @contextmanager
-def one_by_one() -> Iterator[None]:
-    """Meanwhile `side_by_side` works in order on the calling thread, as a simulation needs to be repeatable."""
+def sequential_mode() -> Iterator[None]:
+    """Meanwhile `parallel_map` works in order on the calling thread, as a simulation needs to be repeatable."""
     token = _is_one_by_one.set(True)
     try:
         yield
@@ -26,7 +26,7 @@ def one_by_one() -> Iterator[None]:
         _is_one_by_one.reset(token)
 
 
-def side_by_side(work: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
+def parallel_map(work: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
     """The results of `work` for each item, on several threads: a store far away answers many questions in the time of
     one. Raises the first error of `work`, and begins no more items after it.
 

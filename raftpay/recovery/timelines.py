@@ -13,12 +13,12 @@ import msgspec
 from msgspec import Struct
 
 from raftpay.errors import CorruptionError, Rejected
-from raftpay.recovery.blocks import UNKNOWN, Block, continuing, gaps
+from raftpay.recovery.blocks import UNKNOWN_LINK, LogBlock, contiguous_blocks, gaps
 
 FORMAT_VERSION: Final = 2
 STATES: Final = "states"
 # In place of a successor whose name cannot be read.
-DAMAGED_HEIR: Final = -1
+DAMAGED_SUCCESSOR: Final = -1
 _INDEX_MAX: Final = 10**20 - 1
 
 
@@ -33,7 +33,7 @@ class SnapshotObject(Struct, frozen=True):
 class SavedState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The ledger after one committed entry, as a running node had it.
 
-    founding_id: the founding of the cluster that the entry belongs to. node: where it was taken.
+    bootstrap_id: the founding of the cluster that the entry belongs to. node: where it was taken.
     taken_ns: by that machine's clock. index: of the entry. digest: of the ledger after it, from the node's memory.
     snapshot: an earlier state, from which the log leads to this one; None if the log has everything.
     Since format 2: link: of the log after the entry. peers: the members' peer addresses by name. lease_s: as
@@ -49,7 +49,7 @@ class SavedState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     index: int
     digest: str
     snapshot: SnapshotObject | None
-    link: str = UNKNOWN
+    link: str = UNKNOWN_LINK
     peers: dict[str, str] = {}
     lease_s: float = 0.0
     is_unopened: bool = False
@@ -72,12 +72,12 @@ class SavedState(Struct, frozen=True, kw_only=True, omit_defaults=True):
         return f"{self.prefix}{hashlib.sha256(msgspec.json.encode(self)).hexdigest()}"
 
 
-def states_prefix(cluster_id: str, founding_id: int) -> str:
-    return f"v.{cluster_id}.{founding_id:x}."
+def states_prefix(cluster_id: str, bootstrap_id: int) -> str:
+    return f"v.{cluster_id}.{bootstrap_id:x}."
 
 
 @dataclass(frozen=True, slots=True)
-class Recipe:
+class RestoreRecipe:
     """How to rebuild the ledger after the entry `index`: from a snapshot, None for an empty ledger, and the entries
     after it.
 
@@ -88,13 +88,13 @@ class Recipe:
     """
 
     cluster_id: str
-    founding_id: int
+    bootstrap_id: int
     index: int
     snapshot: SnapshotObject | None
-    blocks: Sequence[Block]
+    blocks: Sequence[LogBlock]
     states: Mapping[int, SavedState]
-    older: "Callable[[], Recipe] | None" = None
-    spares: Sequence[Block] = ()
+    older: "Callable[[], RestoreRecipe] | None" = None
+    spares: Sequence[LogBlock] = ()
 
     @property
     def first(self) -> int:
@@ -103,21 +103,21 @@ class Recipe:
 
 
 @dataclass(frozen=True, slots=True)
-class History:
+class BackupHistory:
     """The backup of one founding of a cluster. states, blocks: by their entries.
 
-    heir: the founding that has taken over from it; 0 for none, or DAMAGED_HEIR.
+    heir: the founding that has taken over from it; 0 for none, or DAMAGED_SUCCESSOR.
     damage: what is wrong with each record of it that could not be read.
     whole: if this is only what the newest ledger needs, it loads all the rest.
     """
 
     cluster_id: str
-    founding_id: int
+    bootstrap_id: int
     states: Sequence[SavedState]
-    blocks: Sequence[Block]
-    heir: int = 0
+    blocks: Sequence[LogBlock]
+    successor: int = 0
     damage: Sequence[str] = ()
-    whole: "Callable[[], History] | None" = None
+    whole: "Callable[[], BackupHistory] | None" = None
 
     @property
     def snapshots(self) -> list[SnapshotObject]:
@@ -152,14 +152,14 @@ class History:
         end, last = self.end, max((block.last for block in self.blocks), default=0)
         return f"entry {end + 1:,} is missing from the backup, which goes on up to {last:,}" if last > end else ""
 
-    def reach(self, snapshot: SnapshotObject | None) -> Recipe:
+    def reach(self, snapshot: SnapshotObject | None) -> RestoreRecipe:
         """From that snapshot, or from an empty ledger, as far as the log goes without a gap."""
-        chain = continuing(self.blocks, 0 if snapshot is None else snapshot.index)
+        chain = contiguous_blocks(self.blocks, 0 if snapshot is None else snapshot.index)
         index = chain[-1].last if chain else 0 if snapshot is None else snapshot.index
         states = {state.index: state for state in self.states}
-        return Recipe(self.cluster_id, self.founding_id, index, snapshot, chain, states, spares=self.blocks)
+        return RestoreRecipe(self.cluster_id, self.bootstrap_id, index, snapshot, chain, states, spares=self.blocks)
 
-    def recipe(self, index: int) -> Recipe:
+    def recipe(self, index: int) -> RestoreRecipe:
         """How to rebuild the ledger after that entry.
 
         Raises Rejected if something that it takes was not backed up, CorruptionError if no state can be read.
@@ -168,7 +168,7 @@ class History:
             raise CorruptionError(self.damage[0])
         return self._recipe(index, index)
 
-    def _recipe(self, index: int, start_max: int) -> Recipe:
+    def _recipe(self, index: int, start_max: int) -> RestoreRecipe:
         """From the newest snapshot up to that entry, or from an empty ledger."""
         snapshot = next((one for one in self.snapshots if one.index <= start_max), None)
         if self.whole is not None and snapshot != next(iter(self.snapshots), None):
@@ -183,21 +183,21 @@ class History:
         return replace(found, index=index, older=older)
 
 
-def current(histories: Sequence[History]) -> History:
+def active_history(histories: Sequence[BackupHistory]) -> BackupHistory:
     """Of the foundings of one cluster, the one that has the live ledger, or had it last. If all were taken over, the
     last of them: its heir is backed up elsewhere.
 
     Raises Rejected if two have run side by side, and neither has taken over from the other.
     """
     opened = [one for one in histories if not (one.states and one.states[-1].is_unopened)] or histories
-    here = {one.founding_id for one in opened}
-    ends = [one for one in opened if not one.heir or one.heir not in here] or opened
+    here = {one.bootstrap_id for one in opened}
+    ends = [one for one in opened if not one.successor or one.successor not in here] or opened
     last = max(ends, key=lambda one: one.last_ns)
     began_ns = (last if last.whole is None or len(ends) == 1 else last.whole()).first_ns
     if rivals := [one for one in ends if one is not last and one.last_ns > began_ns]:
         raise Rejected(
             f"two clusters named {last.cluster_id} have backed up here at the same time, with the bootstrap ids "
-            f"{rivals[0].founding_id:x} and {last.founding_id:x}. One may be a test. Compare them with `raftpay backup "
+            f"{rivals[0].bootstrap_id:x} and {last.bootstrap_id:x}. One may be a test. Compare them with `raftpay backup "
             "list`, and choose one with --founding"
         )
     return last

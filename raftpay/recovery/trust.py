@@ -8,16 +8,16 @@ The notes are not signed: they only raise a warning, and nothing is trusted beca
 import re
 from typing import Final
 
-from raftpay.recovery.stores.store import Store
+from raftpay.recovery.stores.store import ObjectStore
 
 _NOTE: Final = re.compile("([0-9]{10})-([0-9a-f]{64})")
 
 
-class Trust:
+class TrustRecord:
     """The notes of one founding of a cluster. All methods raise StorageError."""
 
-    def __init__(self, store: Store, cluster_id: str, founding_id: int) -> None:
-        self._store, self._folder = store, f"trust-{cluster_id}-{founding_id:x}"
+    def __init__(self, store: ObjectStore, cluster_id: str, bootstrap_id: int) -> None:
+        self._store, self._folder = store, f"trust-{cluster_id}-{bootstrap_id:x}"
 
     def note(self, fingerprint: str) -> None:
         number, last = self._last()

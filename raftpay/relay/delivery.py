@@ -19,9 +19,9 @@ from typing import Final
 from raftpay.log import log_line
 from raftpay.operations.relays import ERROR_LENGTH_MAX
 from raftpay.relay.endpoints import DeliveryError
-from raftpay.relay.events import Event
+from raftpay.relay.events import RelayEvent
 from raftpay.relay.jetstream import JetStreamSender
-from raftpay.relay.position import Position
+from raftpay.relay.position import EndpointPosition
 from raftpay.relay.webhook import WebhookSender
 
 _log: Final = logging.getLogger("raftpay.relay")
@@ -36,13 +36,13 @@ Sender = WebhookSender | JetStreamSender
 class Delivery:
     """not_before: the end of a Retry-After, by the monotonic clock. confirmed, failures: counts of events, attempts."""
 
-    def __init__(self, sender: Sender, position: Position) -> None:
+    def __init__(self, sender: Sender, position: EndpointPosition) -> None:
         self.sender, self._position, self._name = sender, position, position.path.name
         self.confirmed = self.failures = 0
         self.not_before = -math.inf
         self._in_flight, self._is_draining = 0, False
         # From the oldest unconfirmed event on.
-        self._waiting: deque[Event] = deque()
+        self._waiting: deque[RelayEvent] = deque()
         self._waiting_bytes = 0
         self._failing: dict[str, int] = {}
         self._added, self._removed = asyncio.Event(), asyncio.Event()
@@ -57,12 +57,12 @@ class Delivery:
         while self._in_flight:  # noqa: ASYNC110 - rare, and so it costs a request nothing
             await asyncio.sleep(_LOOK_S / 10)
 
-    async def run(self, pages: AsyncIterator[list[Event]]) -> None:
+    async def run(self, pages: AsyncIterator[list[RelayEvent]]) -> None:
         """Until the pages end. What is not confirmed by then is dropped. Raises their error, in a group."""
         slots, latest = asyncio.Semaphore(self.sender.concurrency), dict[str, asyncio.Task[None]]()
         tasks = set[asyncio.Task[None]]()
 
-        async def send_after(earlier: list[asyncio.Task[None]], event: Event) -> None:
+        async def send_after(earlier: list[asyncio.Task[None]], event: RelayEvent) -> None:
             while earlier:
                 # Unshielded, cancelling would recurse through all the tasks that wait for each other.
                 await asyncio.shield(earlier.pop())
@@ -87,7 +87,7 @@ class Delivery:
             for task in tasks:
                 task.cancel()
 
-    async def _add(self, events: list[Event]) -> None:
+    async def _add(self, events: list[RelayEvent]) -> None:
         """Returns when there is room for more."""
         self._waiting += events
         self._waiting_bytes += sum(len(event.body) for event in events)
@@ -114,7 +114,7 @@ class Delivery:
                 await self.deliver(list(islice((e for e in self._waiting if not e.is_done), self.sender.events_max)))
             self._added.clear()
 
-    async def deliver(self, events: Sequence[Event]) -> None:
+    async def deliver(self, events: Sequence[RelayEvent]) -> None:
         """Returns when the first is confirmed, and perhaps more."""
         first, pause_s = events[0], PAUSE_S_FIRST
         while not first.is_done:
@@ -129,7 +129,7 @@ class Delivery:
             self._show_failing()
             log_line(_log, logging.INFO, "delivered after all", endpoint=self._name, event=first.cursor)
 
-    async def _attempt(self, events: Sequence[Event]) -> None:
+    async def _attempt(self, events: Sequence[RelayEvent]) -> None:
         while self._is_draining or not self._position.is_held or time.monotonic() < self.not_before:  # noqa: ASYNC110 - leases and pauses end by the clock
             await asyncio.sleep(_LOOK_S)
         self._in_flight += 1
@@ -142,7 +142,7 @@ class Delivery:
         self.confirmed += count
         self._advance()
 
-    def fail(self, event: Event, why: str, *, retry_s: float = math.inf) -> None:
+    def fail(self, event: RelayEvent, why: str, *, retry_s: float = math.inf) -> None:
         progress = self._position.progress
         progress.error = why.encode("unicode_escape").decode()[:ERROR_LENGTH_MAX]
         progress.error_time = time.time_ns()

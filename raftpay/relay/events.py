@@ -18,7 +18,7 @@ SHORT_BYTES_MAX: Final = 1024
 _KEPT_IN_SHORT: Final = ("sequence", "cursor", "kind", "time", "by", "is_linked", "is_internal")
 
 
-class Event(Struct, gc=False):
+class RelayEvent(Struct, gc=False):
     """cursor: also its id. body: JSON. is_done: it is confirmed, or is not to be sent."""
 
     cursor: str

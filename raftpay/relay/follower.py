@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import cache, partial
 from typing import Final, TypeVar
 
-from raftpay.app.events import Encoder
+from raftpay.app.events import ChangeEncoder
 from raftpay.client import AsyncClient
 from raftpay.client.changes import PAGE_EVENTS, without_internal
 from raftpay.errors import ClientError, ConfigError, CursorLost, NotCommitted, OutcomeUnknown, Rejected
@@ -25,8 +25,8 @@ from raftpay.log import log_line
 from raftpay.operations.relays import RelayOrders
 from raftpay.relay.delivery import PAUSE_S_FIRST, Delivery, Sender
 from raftpay.relay.endpoints import Endpoint
-from raftpay.relay.events import Event, cursor_before
-from raftpay.relay.position import Position
+from raftpay.relay.events import RelayEvent, cursor_before
+from raftpay.relay.position import EndpointPosition
 
 _log: Final = logging.getLogger("raftpay.relay")
 SAVE_S: Final = 0.2
@@ -34,7 +34,7 @@ _WAIT_S: Final = 4.0
 Reply = TypeVar("Reply")
 
 
-async def patiently(ask: Callable[[], Awaitable[Reply]]) -> Reply:
+async def retry_until_answered(ask: Callable[[], Awaitable[Reply]]) -> Reply:
     while True:
         try:
             return await ask()
@@ -43,11 +43,11 @@ async def patiently(ask: Callable[[], Awaitable[Reply]]) -> Reply:
             await asyncio.sleep(PAUSE_S_FIRST)
 
 
-class Source:
+class EventSource:
     """The ledger, as all endpoints of a relay read it."""
 
     def __init__(self, client: AsyncClient, *, allows_copy: bool) -> None:
-        self.client, self.encoder, self.allows_copy = client, Encoder(), allows_copy
+        self.client, self.encoder, self.allows_copy = client, ChangeEncoder(), allows_copy
 
     def check_real(self, *, is_copy: bool) -> None:
         if is_copy and not self.allows_copy:
@@ -57,7 +57,9 @@ class Source:
             )
 
     async def page(self, after: str, *, limit: int = 1, wait_s: float = 0.0) -> ChangePage:
-        page = await patiently(partial(self.client.changes_page, after, limit=limit, wait_s=wait_s, rewinds=True))
+        page = await retry_until_answered(
+            partial(self.client.changes_page, after, limit=limit, wait_s=wait_s, rewinds=True)
+        )
         self.check_real(is_copy=page.is_copy)
         return page
 
@@ -67,10 +69,10 @@ def _lineage_of(page: ChangePage) -> str:
     return page.losses[-1].lineage if page.losses else lineage_of(page.cursor)
 
 
-class Follower:
+class EndpointFollower:
     """lost: why it cannot go on from its position, if so. next_sender: to take the place of the present one."""
 
-    def __init__(self, source: Source, endpoint: Endpoint, sender: Sender, position: Position) -> None:
+    def __init__(self, source: EventSource, endpoint: Endpoint, sender: Sender, position: EndpointPosition) -> None:
         self._source, self._endpoint, self._takes = source, endpoint, cache(endpoint.takes)
         self.name, self.position, self.delivery = position.path.name, position, Delivery(sender, position)
         self.lost: Rejected | None = None
@@ -195,7 +197,7 @@ class Follower:
                 raise
             self.lost = error
             if not self.position.progress.is_stopped:
-                self.delivery.fail(Event(""), error.args[0])
+                self.delivery.fail(RelayEvent(""), error.args[0])
                 advice = f"The position of {self.name} is in {self.position.path}: a cursor, start or end"
                 self.lost = type(error)(*error.args, advice, code=error.code)
 
@@ -231,12 +233,12 @@ class Follower:
         names = [loss.lineage for loss in page.losses]
         for loss in page.losses[names.index(told) + 1 if told in names else 0 :]:
             await self._announce(
-                Event.rewound(loss), loss.sequence, cursor := min(cursor, loss.rewind_to, key=order_of)
+                RelayEvent.rewound(loss), loss.sequence, cursor := min(cursor, loss.rewind_to, key=order_of)
             )
             progress.cursor, progress.lineage = cursor, loss.lineage
         progress.cursor, progress.lineage = cursor, _lineage_of(page)
 
-    async def _announce(self, event: Event, sequence: int, after: str) -> None:
+    async def _announce(self, event: RelayEvent, sequence: int, after: str) -> None:
         """after: where the endpoint goes on."""
         if event.cursor in self._orders.skips:
             return
@@ -256,7 +258,7 @@ class Follower:
         await self.delivery.deliver([event])
         log_line(_log, logging.WARNING, "rewound after a loss", endpoint=self.name, sequence=sequence)
 
-    async def _pages(self) -> AsyncIterator[list[Event]]:
+    async def _pages(self) -> AsyncIterator[list[RelayEvent]]:
         """Ends where the ledger no longer goes on as it was read; `_rewind` then finds out why."""
         source, cursor, skips = self._source, self.position.progress.cursor, set(self._orders.skips)
         with contextlib.suppress(CursorLost):
@@ -266,6 +268,6 @@ class Follower:
                     return
                 changes = page.items if self._endpoint.internal else without_internal(page.items)
                 changes = [change for change in changes if self._takes(change.kind) and change.cursor not in skips]
-                bodies = await patiently(partial(source.encoder.encode, source.client, changes))
+                bodies = await retry_until_answered(partial(source.encoder.encode, source.client, changes))
                 cursor = page.cursor
-                yield [*map(Event.of, changes, bodies), Event(cursor, is_done=True)]
+                yield [*map(RelayEvent.of, changes, bodies), RelayEvent(cursor, is_done=True)]

@@ -25,7 +25,7 @@ from nats.aio.msg import Msg
 
 from raftpay.log import log_line
 from raftpay.relay.endpoints import ANSWER_S_MAX, BYTES_MAX, DeliveryError, Nats
-from raftpay.relay.events import SHORT_BYTES_MAX, Event
+from raftpay.relay.events import SHORT_BYTES_MAX, RelayEvent
 from raftpay.relay.nats_connection import NatsConnection
 
 _log: Final = logging.getLogger("raftpay.relay")
@@ -80,7 +80,7 @@ class JetStreamSender:
         # Since when the stream calls ids "in process", with no message unanswered.
         self._doubted_at = math.inf
 
-    async def send(self, events: Sequence[Event]) -> int:
+    async def send(self, events: Sequence[RelayEvent]) -> int:
         """Returns how many of the first events a stream has stored; 0 to be called again. Raises DeliveryError."""
         async with self._connected() as client:
             (first,) = acks = await self._publish(client, events[:1])
@@ -104,10 +104,10 @@ class JetStreamSender:
     async def send_test(self) -> None:
         """Only into a quiet stream, because of rule 3. Raises DeliveryError."""
         async with self._connected() as client:
-            (ack,) = await self._publish(client, [Event.test()], 0)
+            (ack,) = await self._publish(client, [RelayEvent.test()], 0)
             if ack.error and ack.error.err_code == _WRONG_SEQUENCE:
                 await asyncio.sleep(_QUIET_S)
-                (ack,) = await self._publish(client, [Event.test()], int(ack.error.description.split()[-1]))
+                (ack,) = await self._publish(client, [RelayEvent.test()], int(ack.error.description.split()[-1]))
         if ack.error:
             busy = "the stream answers, but events are arriving, and a test could disturb their order"
             raise DeliveryError(busy if ack.error.err_code == _WRONG_SEQUENCE else ack.error.description)
@@ -134,7 +134,7 @@ class JetStreamSender:
             await client.subscribe(f"{self._inbox}.*", cb=self._take)
         return client
 
-    async def _publish(self, client: Client, events: Sequence[Event], after: int | None = None) -> list[_Ack]:
+    async def _publish(self, client: Client, events: Sequence[RelayEvent], after: int | None = None) -> list[_Ack]:
         """after: the sequence at which the stream must end."""
         subject, room = self._endpoint.subject, _IN_FLIGHT_BYTES_MAX
         bytes_max = min(self._endpoint.bytes_max or BYTES_MAX, client.max_payload) - _HEADER_BYTES - len(subject)
@@ -175,7 +175,7 @@ class JetStreamSender:
             self._missing -= 1
             self._answered.set()
 
-    def _learn(self, events: Sequence[Event], acks: Sequence[_Ack], *, is_first: bool) -> None:
+    def _learn(self, events: Sequence[RelayEvent], acks: Sequence[_Ack], *, is_first: bool) -> None:
         """From the replies after the last event that was stored. Raises DeliveryError if no retry at once can help."""
         problems = []
         for event, ack in zip(events, acks, strict=False):

@@ -9,15 +9,15 @@ from aiohttp import web
 
 from raftpay.addresses import split_address
 from raftpay.errors import ConfigError
-from raftpay.relay.follower import Follower
+from raftpay.relay.follower import EndpointFollower
 
 
-def _lag_s(follower: Follower) -> float:
+def _lag_s(follower: EndpointFollower) -> float:
     since = follower.position.progress.waiting_since
     return max(0.0, round(time.time() - since / 1e9, 3)) if since else 0.0
 
 
-_METRICS: Final[dict[str, tuple[str, Callable[[Follower], float]]]] = {
+_METRICS: Final[dict[str, tuple[str, Callable[[EndpointFollower], float]]]] = {
     "sending": ("1 if this relay has the endpoint's lease.", lambda one: one.position.is_held),
     "lag_seconds": ("The age of the oldest event that is not confirmed.", _lag_s),
     "failing": (
@@ -29,7 +29,7 @@ _METRICS: Final[dict[str, tuple[str, Callable[[Follower], float]]]] = {
 }
 
 
-def _lines(followers: Sequence[Follower]) -> Iterator[str]:
+def _lines(followers: Sequence[EndpointFollower]) -> Iterator[str]:
     for short, (meaning, measure) in _METRICS.items():
         name = f"raftpay_relay_{short}"
         yield f"# HELP {name} {meaning}\n# TYPE {name} {'counter' if name.endswith('_total') else 'gauge'}\n"
@@ -37,7 +37,7 @@ def _lines(followers: Sequence[Follower]) -> Iterator[str]:
 
 
 @contextlib.asynccontextmanager
-async def serving_metrics(address: str, followers: Sequence[Follower]) -> AsyncIterator[None]:
+async def serving_metrics(address: str, followers: Sequence[EndpointFollower]) -> AsyncIterator[None]:
     """Raises ConfigError."""
 
     async def answer(request: web.Request) -> web.Response:

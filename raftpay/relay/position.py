@@ -26,7 +26,7 @@ from raftpay.lease_clock import system_lease_clock
 from raftpay.ledger.cursors import lineage_of, try_position
 from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay.log import log_line
-from raftpay.operations import OfRelay, Operations
+from raftpay.operations import Operations, RelayRequest
 from raftpay.operations.relays import LEASE_S, WORD_LENGTH_MAX, RelayProgress, RelayRecord, RelayReply, RelayReport
 from raftpay.relay.endpoints import ANSWER_S_MAX
 
@@ -64,7 +64,7 @@ def sending_time_s(reply: RelayReply) -> float:
     return min(own_s, lease.left_s - reserved_s)
 
 
-class Position:
+class EndpointPosition:
     """path: of the cursor file, which has the endpoint's name. Raises ConfigError.
 
     progress: its cursor is "" until a beginning is chosen. replaces: the endpoint's target before its file was changed.
@@ -121,7 +121,7 @@ class Position:
         known = self.reply.record.time if self.reply.record else 0
         report = RelayReport(self.path.name, self._target, self._holder, progress, known, is_leaving, self.replaces)
         try:
-            self.reply = await client._ask(Operations.report_relay, OfRelay(report), deadline_s=_DEADLINE_S)
+            self.reply = await client._ask(Operations.report_relay, RelayRequest(report), deadline_s=_DEADLINE_S)
         except Rejected as error:
             if error.code != "unsupported":
                 raise

@@ -20,9 +20,9 @@ from raftpay.errors import ConfigError
 from raftpay.log import log_line
 from raftpay.relay.delivery import Sender
 from raftpay.relay.endpoints import Endpoints, Webhook
-from raftpay.relay.follower import SAVE_S, Follower, Source, patiently
+from raftpay.relay.follower import SAVE_S, EndpointFollower, EventSource, retry_until_answered
 from raftpay.relay.jetstream import JetStreamSender
-from raftpay.relay.position import Position
+from raftpay.relay.position import EndpointPosition
 from raftpay.relay.webhook import WebhookSender
 
 _log: Final = logging.getLogger("raftpay.relay")
@@ -71,8 +71,8 @@ class Relay:
     """folder: that of the configuration file. allows_copy: also send the events of a test copy."""
 
     def __init__(self, client: AsyncClient, endpoints: Endpoints, folder: Path, *, allows_copy: bool = False) -> None:
-        self._source, self._endpoints, self._folder = Source(client, allows_copy=allows_copy), endpoints, folder
-        self.followers: list[Follower] = []
+        self._source, self._endpoints, self._folder = EventSource(client, allows_copy=allows_copy), endpoints, folder
+        self.followers: list[EndpointFollower] = []
 
     async def run(self) -> None:
         """Until it is cancelled. Raises ConfigError, and Rejected if the nodes refuse the token or every position."""
@@ -80,9 +80,9 @@ class Relay:
         with _holding(positions) as holder:
             for name, endpoint in self._endpoints.by_name.items():
                 sender = sender_of(self._endpoints, name, self._folder)
-                position = Position(positions / name, target=endpoint.target, holder=holder)
-                self.followers.append(Follower(self._source, endpoint, sender, position))
-            self._source.check_real(is_copy=(await patiently(self._source.client.status)).epoch.is_copy)
+                position = EndpointPosition(positions / name, target=endpoint.target, holder=holder)
+                self.followers.append(EndpointFollower(self._source, endpoint, sender, position))
+            self._source.check_real(is_copy=(await retry_until_answered(self._source.client.status)).epoch.is_copy)
             try:
                 async with asyncio.TaskGroup() as tasks:
                     for follower in self.followers:

@@ -20,7 +20,7 @@ import raftpay
 from raftpay.addresses import is_loopback
 from raftpay.errors import ConfigError
 from raftpay.relay.endpoints import ANSWER_S_MAX, BYTES_MAX, DeliveryError, Webhook
-from raftpay.relay.events import SHORT_BYTES_MAX, Event
+from raftpay.relay.events import SHORT_BYTES_MAX, RelayEvent
 from raftpay.times import timestamp_of
 
 # Under the 1 MiB that nginx takes by default.
@@ -64,7 +64,7 @@ def _url_of(key: str, text: str) -> tuple[URL, str]:
     return url.with_user(None), "" if pair == ":" else f"Basic {base64.b64encode(encoded).decode()}"
 
 
-def pause_of(retry_after: str) -> float:
+def parse_retry_after(retry_after: str) -> float:
     """Seconds or a date (RFC 9110, 10.2.3), in seconds from now; 0 if it is neither."""
     pause_s = 0.0
     with contextlib.suppress(ValueError, OverflowError):
@@ -97,7 +97,7 @@ class WebhookSender:
         self._smaller_bytes, self._smaller_until = 0, -math.inf
         self._session: aiohttp.ClientSession | None = None
 
-    async def send(self, events: Sequence[Event]) -> int:
+    async def send(self, events: Sequence[RelayEvent]) -> int:
         """Returns how many of the first events got a 2xx; 0 to be called again. Raises DeliveryError."""
         bodies = self._fitting(events)
         status, retry_after = await self._post(events[: len(bodies)], bodies)
@@ -111,13 +111,13 @@ class WebhookSender:
         if status == HTTPStatus.GONE:
             raise DeliveryError("it answered 410, so it wants no more events; `raftpay relay resume` goes on", math.inf)
         if not 200 <= status < 300:
-            raise DeliveryError(f"it answered {status}", pause_of(retry_after))
+            raise DeliveryError(f"it answered {status}", parse_retry_after(retry_after))
         return len(bodies)
 
     async def send_test(self) -> None:
-        await self.send([Event.test()])
+        await self.send([RelayEvent.test()])
 
-    def _fitting(self, events: Sequence[Event]) -> list[bytes]:
+    def _fitting(self, events: Sequence[RelayEvent]) -> list[bytes]:
         bodies: list[bytes] = []
         room = self._smaller_bytes if time.monotonic() < self._smaller_until else self._bytes_max
         for event in events:
@@ -128,7 +128,7 @@ class WebhookSender:
             bodies.append(body)
         return bodies
 
-    def _signed(self, events: Sequence[Event], bodies: Sequence[bytes]) -> tuple[bytes, dict[str, str]]:
+    def _signed(self, events: Sequence[RelayEvent], bodies: Sequence[bytes]) -> tuple[bytes, dict[str, str]]:
         id_, kind, data = events[0].cursor, events[0].kind, bodies[0]
         if self._is_batch:
             # A retry may hold more events, and must then not pass for a repeat.
@@ -149,7 +149,7 @@ class WebhookSender:
         signature = " ".join(f"v1,{one}" for one in signatures)
         return body, self._headers | {"webhook-id": id_, "webhook-timestamp": now, "webhook-signature": signature}
 
-    async def _post(self, events: Sequence[Event], bodies: Sequence[bytes]) -> tuple[int, str]:
+    async def _post(self, events: Sequence[RelayEvent], bodies: Sequence[bytes]) -> tuple[int, str]:
         """The status of the reply, and its Retry-After."""
         body, headers = self._signed(events, bodies)
         self._session = self._session or aiohttp.ClientSession(

@@ -9,7 +9,7 @@ from typing import Final
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from raftpay.ledger import Act, Ledger, SetSetting
+from raftpay.ledger import AuditEvent, Ledger, SetSetting
 from raftpay.operations.status import AutomaticStep, PauseInfo
 from raftpay.replica.replica import Replica
 
@@ -34,11 +34,11 @@ def is_logged(ledger: Ledger, step: AutomaticStep) -> bool:
     return step in steps or (len(steps) == len(_STEP_KEYS) and step < steps[0])
 
 
-def act_of(ledger: Ledger, step: AutomaticStep) -> Act:
+def audit_event_of(ledger: Ledger, step: AutomaticStep) -> AuditEvent:
     """The act that logs a step. If it is applied twice, it is logged once."""
     kept = _kept(ledger)
     key = next((key for key in _STEP_KEYS if kept.get(key, step) == step), None) or min(kept, key=kept.__getitem__)
-    return Act(BY, f"{step.step}: {step.evidence}", SetSetting(key, msgpack.encode(step)))
+    return AuditEvent(BY, f"{step.step}: {step.evidence}", SetSetting(key, msgpack.encode(step)))
 
 
 def pause_of(replica: Replica) -> PauseInfo | None:
@@ -51,14 +51,14 @@ def pause_of(replica: Replica) -> PauseInfo | None:
     return replace(pause, left_s=left_s) if left_s > 0 else None
 
 
-def pausing(replica: Replica, seconds: float, *, by: str, reason: str) -> Act:
+def pause_event(replica: Replica, seconds: float, *, by: str, reason: str) -> AuditEvent:
     """The act that replaces any pause by one of so many seconds from now; 0 ends it. Raises ClockError."""
     if not seconds:
-        return Act(by, "end_maintenance", SetSetting(_PAUSE_KEY, b""))
-    pause = PauseInfo(replica.raft.notes.time_ns() + int(seconds * 1e9), seconds, by, reason)
-    return Act(by, f"maintenance {seconds:g}s {reason}".rstrip(), SetSetting(_PAUSE_KEY, msgpack.encode(pause)))
+        return AuditEvent(by, "end_maintenance", SetSetting(_PAUSE_KEY, b""))
+    pause = PauseInfo(replica.raft.cross_checks.time_ns() + int(seconds * 1e9), seconds, by, reason)
+    return AuditEvent(by, f"maintenance {seconds:g}s {reason}".rstrip(), SetSetting(_PAUSE_KEY, msgpack.encode(pause)))
 
 
 def time_of(replica: Replica) -> int:
     """The cluster's time as this node has last heard it; before that, the ledger's."""
-    return replica.raft.notes.clocks.agreed_ns or replica.ledger.time
+    return replica.raft.cross_checks.clocks.agreed_ns or replica.ledger.time

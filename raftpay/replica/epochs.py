@@ -15,11 +15,11 @@ from msgspec.structs import replace
 
 from raftpay.errors import CorruptionError
 from raftpay.ledger import Loss
-from raftpay.ledger.cursors import Lineages, Position
+from raftpay.ledger.cursors import LedgerPosition, Lineages
 from raftpay.raft.entries import REGULAR
 
 # In place of a command's version. Releases that know no epochs stop at such an entry rather than skip it.
-_TURN: Final = b"\xf0"
+_EPOCH_CHANGE: Final = b"\xf0"
 _FOLLOWED: Final = b"\xf1"
 # Of the index after it.
 _INDEX_BYTES: Final = 8
@@ -45,19 +45,19 @@ class Epoch(Struct, frozen=True, array_like=True):
     index: int = 0
     time: int = 0
     origin_id: int = 0
-    heir: int = 0
+    successor: int = 0
     is_copy: bool = False
-    fork: Position | None = None
+    fork: LedgerPosition | None = None
 
     def restored(
         self,
-        founding_id: int,
+        bootstrap_id: int,
         *,
         lineage: int,
         index: int,
         time: int,
         is_copy: bool = False,
-        fork: Position | None = None,
+        fork: LedgerPosition | None = None,
     ) -> "Epoch":
         """The epoch of books that are restored from this one, which was that of the founding. lineage: theirs.
 
@@ -70,7 +70,7 @@ class Epoch(Struct, frozen=True, array_like=True):
             origin=self,
             index=index,
             time=time,
-            origin_id=founding_id,
+            origin_id=bootstrap_id,
             is_copy=is_copy or self.is_copy,
             fork=None if is_copy or self.is_copy else fork,
         )
@@ -80,11 +80,11 @@ class Epoch(Struct, frozen=True, array_like=True):
         """This epoch and all that it comes from, the oldest first."""
         return [self] if self.origin is None else [*self.origin.line, self]
 
-    def lineages(self, founding_id: int, first_row: int = 0) -> Lineages:
-        """Those whose cursors are valid here. founding_id: this cluster's. first_row: the ledger's."""
+    def lineages(self, bootstrap_id: int, first_row: int = 0) -> Lineages:
+        """Those whose cursors are valid here. bootstrap_id: this cluster's. first_row: the ledger's."""
         line = self.line
         # Lineage 0 is that of every new ledger, and would not tell them apart.
-        known = Lineages(f"{line[0].lineage or (line[1].origin_id if line[1:] else founding_id):x}")
+        known = Lineages(f"{line[0].lineage or (line[1].origin_id if line[1:] else bootstrap_id):x}")
         for before, epoch in pairwise(line):
             name, fork = f"{epoch.lineage:x}", epoch.fork
             if epoch.lineage == before.lineage:
@@ -114,7 +114,7 @@ class Epoch(Struct, frozen=True, array_like=True):
         return min(times)
 
 
-class Turn(Struct, frozen=True, array_like=True):
+class EpochChange(Struct, frozen=True, array_like=True):
     """A log entry that changes the epoch. It has no effect unless the epoch is still `before`.
 
     command: carried out with it.
@@ -125,11 +125,11 @@ class Turn(Struct, frozen=True, array_like=True):
     command: bytes
 
 
-_decoder: Final = msgspec.msgpack.Decoder(Turn)
+_decoder: Final = msgspec.msgpack.Decoder(EpochChange)
 
 
-def encode_turn(turn: Turn) -> bytes:
-    return _TURN + msgspec.msgpack.encode(turn)
+def encode_epoch_change(turn: EpochChange) -> bytes:
+    return _EPOCH_CHANGE + msgspec.msgpack.encode(turn)
 
 
 def encode_followed(index: int, payload: bytes) -> bytes:
@@ -139,7 +139,7 @@ def encode_followed(index: int, payload: bytes) -> bytes:
 
 def is_known(payload: bytes, version: int) -> bool:
     """Whether nodes that know commands up to this version can apply one of another cluster."""
-    return payload[0] <= version or payload[:1] in (_TURN, _FOLLOWED)
+    return payload[0] <= version or payload[:1] in (_EPOCH_CHANGE, _FOLLOWED)
 
 
 def command_in(payload: bytes) -> bytes:
@@ -147,7 +147,7 @@ def command_in(payload: bytes) -> bytes:
     if payload[:1] == _FOLLOWED:
         followed = payload[1 + _INDEX_BYTES :]
         return command_in(followed[1:]) if followed[:1] == REGULAR else b""
-    return _decoder.decode(payload[1:]).command if payload[:1] == _TURN else payload
+    return _decoder.decode(payload[1:]).command if payload[:1] == _EPOCH_CHANGE else payload
 
 
 def advance(epoch: Epoch, payload: bytes) -> tuple[Epoch, bytes | None]:
@@ -155,7 +155,7 @@ def advance(epoch: Epoch, payload: bytes) -> tuple[Epoch, bytes | None]:
     if payload[:1] == _FOLLOWED:
         end = 1 + _INDEX_BYTES
         return _follow(epoch, int.from_bytes(payload[1:end]), payload[end:])
-    if payload[:1] != _TURN:
+    if payload[:1] != _EPOCH_CHANGE:
         return epoch, payload if epoch.is_open else None
     try:
         turn = _decoder.decode(memoryview(payload)[1:])
@@ -169,7 +169,7 @@ def advance(epoch: Epoch, payload: bytes) -> tuple[Epoch, bytes | None]:
 
 def _follow(epoch: Epoch, index: int, payload: bytes) -> tuple[Epoch, bytes | None]:
     """The entry does here what it did in the log that it comes from."""
-    if epoch.is_open or epoch.heir or epoch.origin is None or index != epoch.index + 1:
+    if epoch.is_open or epoch.successor or epoch.origin is None or index != epoch.index + 1:
         return epoch, None
     origin, command = advance(epoch.origin, payload[1:]) if payload[:1] == REGULAR else (epoch.origin, None)
     return replace(epoch, origin=origin, index=index), command

@@ -53,7 +53,7 @@ class FailedEntry(Struct, frozen=True):
     release: str
 
     @property
-    def is_hopeless(self) -> bool:
+    def will_fail_again(self) -> bool:
         return self.release == raftpay.__version__ and not self.cause.startswith("MemoryError")
 
     def __str__(self) -> str:
@@ -83,7 +83,7 @@ def _events_of(index: int, request: Request) -> Iterator[LoggedEvent]:
             yield LoggedEvent(index, request.by, kind, "".join(names))
 
 
-def note_failure(disk: Disk, error: EntryFailedError) -> None:
+def record_failure(disk: Disk, error: EntryFailedError) -> None:
     """Log it, and leave the note if the disk allows."""
     entry = Entry(error.index, 0, error.payload)
     events = list(events_in([entry]))

@@ -4,11 +4,11 @@ import asyncio
 from collections.abc import Callable
 
 from raftpay.errors import StorageError
-from raftpay.ledger.slices import Job
+from raftpay.ledger.slices import DiskJob
 from raftpay.storage.background import StepRunner
 
 
-class Jobs:
+class JobRunner:
     """runner: not that of the background work, behind which a read would wait for a whole segment.
 
     count: how many have been started.
@@ -18,7 +18,7 @@ class Jobs:
         self._runner = runner
         self.count = 0
 
-    def run(self, job: Job, then: Callable[[], None]) -> None:
+    def run(self, job: DiskJob, then: Callable[[], None]) -> None:
         """A `RunJob`."""
 
         def done(error: StorageError | None) -> None:

@@ -1,7 +1,7 @@
 """Between the log and the books: applies committed commands to the ledger.
 
 A log entry is a version byte and a msgpack `Command` (built in service/requests.py). Every node, including the leader,
-decodes and applies what is in the log. This module has no sockets, clocks or files. `raft` knows `Machine` only as a
+decodes and applies what is in the log. This module has no sockets, clocks or files. `raft` knows `LedgerStateMachine` only as a
 `StateMachine`.
 """
 
@@ -16,9 +16,9 @@ from raftpay.archive.archive import Archive
 from raftpay.errors import CorruptionError, FormatVersionError
 from raftpay.ledger import Ledger, Results
 from raftpay.ledger.logged import read_command
-from raftpay.ledger.slices import Job, Slices
-from raftpay.ledger.snapshot.image import LedgerImage
-from raftpay.ledger.snapshot.image_format import ImageVersionError
+from raftpay.ledger.slices import DiskJob, Slices
+from raftpay.ledger.snapshot.image import LedgerSnapshot
+from raftpay.ledger.snapshot.image_format import LedgerSnapshotVersionError
 from raftpay.ledger.types import COMMAND_VERSION as COMMAND_VERSION  # node and simulator know only the machine
 from raftpay.ledger.types import COMMAND_VERSION_MIN as COMMAND_VERSION_MIN
 from raftpay.ledger.types import (
@@ -40,10 +40,10 @@ _FIRST_EPOCH: Final = Epoch()
 _EPOCH_MARK: Final = b"\xff\xff\xff\xff"
 
 
-class StateImage:
+class ReplicaSnapshot:
     """An image of epoch and ledger, and the immutable files of sealed history that belong to it."""
 
-    def __init__(self, ledger: LedgerImage, epoch: Epoch, files: Sequence[StateFile] = ()) -> None:
+    def __init__(self, ledger: LedgerSnapshot, epoch: Epoch, files: Sequence[StateFile] = ()) -> None:
         record = msgspec.msgpack.encode(epoch)
         head = [] if epoch == _FIRST_EPOCH else [_EPOCH_MARK + len(record).to_bytes(4, "little") + record]
         self.files, self.release = files, ledger.release
@@ -67,7 +67,7 @@ def _split(chunks: Iterable[bytes]) -> tuple[Epoch, Iterable[bytes]]:
     return msgspec.msgpack.decode(found[8:end], type=Epoch), chain([found[end:]], stream)
 
 
-class Machine:
+class LedgerStateMachine:
     """The replicated state machine: applies the log's commands to a ledger, one after another.
 
     archive: has the rows that the ledger no longer keeps in memory; None if it keeps them all.
@@ -84,7 +84,7 @@ class Machine:
         self.epoch = _FIRST_EPOCH
         self.on_applied: list[Callable[[], None]] = []
         self.on_loaded: Callable[[], None] = lambda: None
-        self.on_job: Callable[[Job], None] = lambda job: None
+        self.on_job: Callable[[DiskJob], None] = lambda job: None
         self.must_wait: Callable[[], bool] = lambda: False
         self.on_sample: Callable[[int, int, int], None] | None = None
         # The latest samples, by the index of their entries; in a standby that of the log that it follows.
@@ -107,7 +107,7 @@ class Machine:
             command = self._decode(index, carried_out)
             self._next = index, command, self._ledger.prepare(command)
         step = next(self._next[2], _DONE)
-        if isinstance(step, Job):
+        if isinstance(step, DiskJob):
             self.on_job(step)
         return step is _DONE
 
@@ -127,7 +127,7 @@ class Machine:
         results = self._ledger.apply(command, version=carried_out[0])
         if self.on_sample is not None and self._ledger.time // _SECOND > second:
             sample, epoch = self._ledger.sample(), self.epoch
-            self.samples.append((index if epoch.is_open or epoch.heir else epoch.index, sample))
+            self.samples.append((index if epoch.is_open or epoch.successor else epoch.index, sample))
             self.on_sample(index, sample, self._ledger.sample_turns)
         for tell in self.on_applied:
             tell()
@@ -148,10 +148,10 @@ class Machine:
                 f"({error}); the node stops rather than skip it. Refill it from its peers with `raftpay node rebuild`"
             ) from error
 
-    def image(self) -> "StateImage":
+    def snapshot(self) -> "ReplicaSnapshot":
         """The state after the last applied entry, to be serialised while later ones are applied."""
         files = () if self._archive is None else self._archive.state_files
-        return StateImage(self._ledger.image(), self.epoch, files)
+        return ReplicaSnapshot(self._ledger.snapshot(), self.epoch, files)
 
     def take_in(self, *, waits: bool = True) -> Iterator[None]:
         """Register fetched files of the state, before `load`. May run off the event loop."""
@@ -168,7 +168,7 @@ class Machine:
         try:
             epoch, ledger = _split(chunks)
             become = self._ledger.load(ledger)
-        except ImageVersionError as error:
+        except LedgerSnapshotVersionError as error:
             raise FormatVersionError(f"snapshot: {error}. Run the release that wrote it on this node") from error
         except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
             raise CorruptionError(f"snapshot: {error}. It is not used; use an older one or a peer's") from error

@@ -21,24 +21,24 @@ from raftpay.archive.archive import Archive
 from raftpay.archive.chain import Manifest, segments_in
 from raftpay.archive.columns import Ints, SegmentColumns, segment_of
 from raftpay.archive.deep import balance_differences
-from raftpay.archive.parquet.parquet import Store
+from raftpay.archive.parquet.parquet import TableStore
 from raftpay.errors import CorruptionError, EntryFailedError, RaftpayError
 from raftpay.ledger import Ledger
 from raftpay.ledger.sealed import BalanceColumns
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.entries import MEMBERS, NO_OP, REGULAR
-from raftpay.replica.machine import Machine
+from raftpay.replica.machine import LedgerStateMachine
 from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts
 from raftpay.storage.journal import Entry, Journal, JournalOptions
 from raftpay.storage.overlay import OverlayDisk
 from raftpay.storage.snapshots import SnapshotStore
-from raftpay.storage.state_files import LIST_SUFFIX, with_listed
+from raftpay.storage.state_files import LIST_SUFFIX, expand_file_lists
 
 _READ_BYTES: Final = 4 << 20
 
 
 @dataclass(slots=True)
-class Replay:
+class ReplayResult:
     """The result. ledger: as it is after the last entry; None if it could not be rebuilt.
 
     snapshot_index: where the replay began; 0 for the beginning of the log.
@@ -81,7 +81,7 @@ class Replay:
                 and segment_of(segment.rows()).digest(manifest.previous) != manifest.digest
             ):
                 yield f"its rows differ from those in {self._origin(manifest.number)}"
-        for known in self.ledger.cuts:
+        for known in self.ledger.boundaries:
             if known.number == manifest.number + 1:
                 self.compared += 1
                 yield from self._differences(manifest, known.balances, closing)
@@ -108,12 +108,12 @@ class Replay:
 def replay(
     path: Path,
     cluster_id: str,
-    store: Store,
+    store: TableStore,
     sizes: WindowSizes,
     *,
     common_index: int = 0,
     last_index: int | None = None,
-) -> Replay:
+) -> ReplayResult:
     """Start like a node, in memory, and apply everything in the journal.
 
     If a node is writing there, one look may be inconsistent; then it looks again.
@@ -121,7 +121,7 @@ def replay(
     common_index: the entry after which to take the digest of the state. last_index: later entries are left out.
         Problems are not raised but listed in `problems`.
     """
-    made = Replay()
+    made = ReplayResult()
     options = ReplicaOptions(JournalOptions(cluster_id=cluster_id, reserve_bytes=0), sizes=sizes)
     with ExitStack() as opened:
         try:
@@ -135,7 +135,7 @@ def replay(
     return made
 
 
-def _apply_all(replica: Replica, made: Replay, last_index: int | None, common_index: int) -> None:
+def _apply_all(replica: Replica, made: ReplayResult, last_index: int | None, common_index: int) -> None:
     journal, snapshots = replica.journal, replica.snapshots
     made.problems += [reason for _, reason in snapshots.damaged]
     made.problems += _different_files(replica.archive, snapshots)
@@ -173,7 +173,7 @@ def _different_files(archive: Archive, snapshots: SnapshotStore) -> Iterator[str
     for info in (snapshots.newest, snapshots.previous):
         if info is None:
             continue
-        listed = {file.name for file, _ in with_listed(archive.disk, info.header.files)}
+        listed = {file.name for file, _ in expand_file_lists(archive.disk, info.header.files)}
         listed = {name for name in listed if not name.endswith(LIST_SUFFIX)}
         count = len(segments_in(listed))
         sealed = {file.name for header in archive.sealed.headers[:count] for file in header.files}
@@ -189,21 +189,21 @@ def entries_between(journal: Journal, first: int, last: int) -> Iterator[Entry]:
             first = entry.index + 1
 
 
-def _take(entry: Entry, replica: Replica, made: Replay, common_index: int) -> None:
+def _take(entry: Entry, replica: Replica, made: ReplayResult, common_index: int) -> None:
     """Record the entry, and apply it unless the snapshot includes it."""
     made.terms.append(entry.term)
     made.prints.append(int.from_bytes(blake2b(entry.payload, digest_size=8).digest()))
     if entry.index <= made.snapshot_index:
         return
-    ledger, number = replica.ledger, replica.ledger.cuts[-1].number
+    ledger, number = replica.ledger, replica.ledger.boundaries[-1].number
     apply_entry(entry, replica.machine)
-    if ledger.cuts[-1].number > number:
+    if ledger.boundaries[-1].number > number:
         made.made_at[number] = entry.index
     if entry.index == common_index:
         made.common = entry.term, ledger.state_digest()
 
 
-def apply_entry(entry: Entry, machine: Machine) -> None:
+def apply_entry(entry: Entry, machine: LedgerStateMachine) -> None:
     """Apply a committed entry as a node does. Raises CorruptionError, FormatVersionError."""
     kind = entry.payload[:1]
     if kind == REGULAR:

@@ -19,19 +19,19 @@ from raftpay.config import HistoryConfig, ScrubConfig
 from raftpay.errors import DiskFullError, EntryFailedError, StorageError
 from raftpay.ledger import Ledger
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.raft.catch_up import restore
+from raftpay.raft.catch_up import restore_state_machine
 from raftpay.raft.node import RaftNode, RaftParts
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.state_machine import RETRY_S, SnapshotOptions, SnapshotParts
-from raftpay.replica.failed_entries import PAUSE_S, FailedEntry, forget_failure, note_failure, try_read_failure
-from raftpay.replica.jobs import Jobs
-from raftpay.replica.machine import Machine
-from raftpay.replica.scrub_items import Parts
-from raftpay.replica.scrubbing import Scrubbing
-from raftpay.replica.sealing import Sealing
-from raftpay.storage.background import Background, StepRunnerOf, StepThread
+from raftpay.replica.failed_entries import PAUSE_S, FailedEntry, forget_failure, record_failure, try_read_failure
+from raftpay.replica.jobs import JobRunner
+from raftpay.replica.machine import LedgerStateMachine
+from raftpay.replica.scrub_items import ScrubParts
+from raftpay.replica.scrubbing import Scrubber
+from raftpay.replica.sealing import Sealer
+from raftpay.storage.background import BackgroundWorker, StepRunnerFactory, StepThread
 from raftpay.storage.disk import Disk
-from raftpay.storage.distrust import check_trusted, distrust_if_wrong
+from raftpay.storage.distrust import check_not_diverged, mark_if_diverged
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.snapshots import SnapshotStore
@@ -62,10 +62,10 @@ class ReplicaParts:
     hard_state: Callable[[Disk, str], HardStateFile] = HardStateFile.open
     archive: Callable[..., Archive] = Archive.open
     snapshots: Callable[[Disk, str], SnapshotStore] = SnapshotStore.open
-    machine: Callable[[Ledger, Archive], Machine] = Machine
+    machine: Callable[[Ledger, Archive], LedgerStateMachine] = LedgerStateMachine
     raft: type[RaftNode] = RaftNode
-    steps: StepRunnerOf = StepThread
-    scrubbing: Callable[[ScrubConfig, Parts, Callable[[], int]], Scrubbing] = Scrubbing
+    steps: StepRunnerFactory = StepThread
+    scrubber: Callable[[ScrubConfig, ScrubParts, Callable[[], int]], Scrubber] = Scrubber
 
 
 class Replica:
@@ -75,30 +75,30 @@ class Replica:
     """
 
     raft: RaftNode
-    background: Background
-    scrubbing: Scrubbing
-    sealing: Sealing
-    jobs: Jobs
+    background: BackgroundWorker
+    scrubber: Scrubber
+    sealer: Sealer
+    jobs: JobRunner
 
     def __init__(self, disk: Disk, options: ReplicaOptions, parts: ReplicaParts) -> None:
         """Called by `open`."""
         self.disk, self._options, self._parts = disk, options, parts
         cluster_id = options.journal.cluster_id
-        check_trusted(disk)
+        check_not_diverged(disk)
         self._failed_entry = try_read_failure(disk)
         self._pause: asyncio.TimerHandle | None = None
         self._retry: asyncio.TimerHandle | None = None
         with ExitStack() as opened:
             self.journal = parts.journal(disk, options.journal)
             opened.callback(self.journal.close)
-            # Before `restore`, which may leave the journal empty: a lost hard state would then look like a new node's.
+            # Before `restore_state_machine`, which may leave the journal empty: a lost hard state would then look like a new node's.
             self.hard_state = parts.hard_state(disk, cluster_id)
             self.snapshots = parts.snapshots(disk, cluster_id)
             self.archive = self._open_archive()
             opened.callback(self.archive.close)
             self.ledger = Ledger(SealedFiles(self.archive), sizes=options.sizes)
             self.machine = parts.machine(self.ledger, self.archive)
-            restore(self.journal, self.snapshots, self.machine)
+            restore_state_machine(self.journal, self.snapshots, self.machine)
             self._opened = opened.pop_all()
 
     def _open_archive(self) -> Archive:
@@ -137,9 +137,11 @@ class Replica:
         """Create what a member of a cluster has besides its books. Called on the node's event loop, before `start`."""
         loop = asyncio.get_running_loop()
         # Preallocates the buffers of images, which would otherwise block the event loop during the first snapshot.
-        self.machine.image().release()
+        self.machine.snapshot().release()
         # The scrub must find the files that the archive has only in memory.
-        self.background = Background(self.archive.disk, self._parts.steps(loop), self._options.scrub.rate_bytes_max)
+        self.background = BackgroundWorker(
+            self.archive.disk, self._parts.steps(loop), self._options.scrub.rate_bytes_max
+        )
         self.raft = raft = self._parts.raft(
             options,
             self.journal,
@@ -150,31 +152,31 @@ class Replica:
         )
         # The first callback of all: the next start must know why this node stopped.
         raft.failure.add_done_callback(self._failed)
-        parts_scrubbed = Parts(self.journal, raft, self.archive, self.background)
-        self.scrubbing = self._parts.scrubbing(self._options.scrub, parts_scrubbed, parts.clock_ns)
-        self.archive.on_repaired = self.scrubbing.note_repaired_in_use
-        self.machine.on_sample = raft.notes.books.sampled
-        self.sealing = Sealing(self.ledger, self.archive, self.background, loop.time)
-        self.machine.on_applied.append(self.sealing.look)
+        parts_scrubbed = ScrubParts(self.journal, raft, self.archive, self.background)
+        self.scrubber = self._parts.scrubber(self._options.scrub, parts_scrubbed, parts.clock_ns)
+        self.archive.on_repaired = self.scrubber.note_repaired_in_use
+        self.machine.on_sample = raft.cross_checks.divergence.record_sample
+        self.sealer = Sealer(self.ledger, self.archive, self.background, loop.time)
+        self.machine.on_applied.append(self.sealer.look)
         self.ledger.on_progress = raft.keep_alive
-        self.machine.must_wait = lambda: self.sealing.try_pause(raft.pause_applying)
-        self.machine.on_loaded = self.sealing.tend_index
-        self.jobs = Jobs(self._parts.steps(loop))
+        self.machine.must_wait = lambda: self.sealer.try_pause(raft.pause_applying)
+        self.machine.on_loaded = self.sealer.maintain_indexes
+        self.jobs = JobRunner(self._parts.steps(loop))
         self.machine.on_job = lambda job: self.jobs.run(job, raft.pause_applying())
         self.archive.index.on_damaged = self.archive.by_account.on_damaged = self._index_damaged
         assert raft.snapshots is not None
-        self.sealing.on_dropped = raft.snapshots.note_shrunk
+        self.sealer.on_dropped = raft.snapshots.note_shrunk
 
     def _index_damaged(self, segments: int) -> None:
-        self.sealing.tend_index()
+        self.sealer.maintain_indexes()
         if segments > _SCANNED_SEGMENTS_MAX and self.raft.is_ready:
             self.raft.cannot_serve("this node's index is corrupt, and is being rebuilt")
 
     def _failed(self, failure: "asyncio.Future[Exception]") -> None:
         if not failure.cancelled():
-            distrust_if_wrong(self.disk, failure.result())
+            mark_if_diverged(self.disk, failure.result())
             if isinstance(error := failure.result(), EntryFailedError):
-                note_failure(self.disk, error)
+                record_failure(self.disk, error)
 
     @property
     def failed_entry(self) -> FailedEntry | None:
@@ -191,19 +193,19 @@ class Replica:
         """Take part in the cluster. Raises ConfigError if the peer port is not available."""
         if self._failed_entry is not None:
             self.machine.on_applied.append(self._forget_failure)
-        if self.failed_entry is not None and self.failed_entry.is_hopeless:
+        if self.failed_entry is not None and self.failed_entry.will_fail_again:
             logger.warning("applying nothing for %g s: before, %s", PAUSE_S, self.failed_entry)
             self._pause = asyncio.get_running_loop().call_later(PAUSE_S, self.raft.pause_applying())
         await self.raft.start()
-        self.scrubbing.start()
+        self.scrubber.start()
         self._write_spilled()
-        self.sealing.tend_index()
+        self.sealer.maintain_indexes()
 
     async def stop(self) -> None:
         """Stop taking part. Everything acknowledged is in the journal."""
         if self._pause is not None:
             self._pause.cancel()
-        self.scrubbing.stop()
+        self.scrubber.stop()
         await self.raft.stop()
         await self.background.stop()
         if self._retry is not None:

@@ -24,13 +24,13 @@ from raftpay.archive.scrub import check_derived, check_file
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.raft.files import entry_name, write_chunk
 from raftpay.raft.node import RaftNode
-from raftpay.raft.snapshots import Snapshots
-from raftpay.storage.background import Background, Steps, pause
+from raftpay.raft.snapshots import Snapshotter
+from raftpay.storage.background import BackgroundWorker, Steps, pause
 from raftpay.storage.disk import Disk
 from raftpay.storage.files import temporary_name
 from raftpay.storage.journal import Journal
 from raftpay.storage.records import REBUILD_ADVICE, RECORD_HEADER_BYTES
-from raftpay.storage.scrub import SegmentDamage, SegmentReading, check_segment
+from raftpay.storage.scrub import ExpectedSegment, SegmentDamage, check_segment
 from raftpay.storage.segment import segment_name
 from raftpay.storage.snapshots import OpenFile, SnapshotInfo
 from raftpay.storage.state_files import StateFile
@@ -39,16 +39,16 @@ _SYNC_POLL_S: Final = 0.01
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
+class ScrubParts:
     """Of a node."""
 
     journal: Journal
     raft: RaftNode
     archive: Archive
-    background: Background
+    background: BackgroundWorker
 
     @property
-    def snapshots(self) -> Snapshots:
+    def snapshots(self) -> Snapshotter:
         assert self.raft.snapshots is not None
         return self.raft.snapshots
 
@@ -68,7 +68,7 @@ class Parts:
 
 
 @dataclass(frozen=True, slots=True)
-class Later:
+class PendingRepair:
     """Not repaired yet. why: the reason, and what it is waiting for. is_over: whether it has been repaired
     meanwhile.
     """
@@ -77,7 +77,7 @@ class Later:
     is_over: Callable[[], bool] = lambda: False
 
 
-class Item(Protocol):
+class ScrubItem(Protocol):
     """A file, or what is known of one. is_current: False once its owner has removed or replaced it."""
 
     @property
@@ -88,11 +88,11 @@ class Item(Protocol):
 
     def is_current(self) -> bool: ...
 
-    async def mend(self, error: StorageError) -> Later | None:
+    async def repair(self, error: StorageError) -> PendingRepair | None:
         """Repair it. None: repaired, as far as is known before it has been read again."""
 
 
-def items_of(parts: Parts, segments: range | None = None) -> Iterator[Item]:
+def items_of(parts: ScrubParts, segments: range | None = None) -> Iterator[ScrubItem]:
     """Everything that exists now, but of the history only these segments. Derived files come after their sources."""
     archive, store = parts.archive, parts.snapshots.store
     segments = range(archive.segments)[slice(None) if segments is None else slice(segments.start, segments.stop)]
@@ -105,7 +105,7 @@ def items_of(parts: Parts, segments: range | None = None) -> Iterator[Item]:
     yield from [DerivedItem(parts, run.name) for index in archive.indexes for run in index.runs]
 
 
-def items_named(parts: Parts, name: str) -> list[Item]:
+def items_named(parts: ScrubParts, name: str) -> list[ScrubItem]:
     number = max(0, number_in(name))
     return [item for item in items_of(parts, range(number, number + 1)) if item.name == name]
 
@@ -114,9 +114,9 @@ def items_named(parts: Parts, name: str) -> list[Item]:
 class JournalItem:
     """A segment of the journal, up to the last synced entry. reading, damage: from the last time it was read."""
 
-    parts: Parts
+    parts: ScrubParts
     number: int
-    reading: SegmentReading | None = None
+    reading: ExpectedSegment | None = None
     damage: SegmentDamage = field(default_factory=SegmentDamage)
 
     @property
@@ -131,12 +131,12 @@ class JournalItem:
         self.reading = self.parts.journal.reading(self.number)
         return iter(()) if self.reading is None else self._read(self.reading, open_file)
 
-    def _read(self, reading: SegmentReading, open_file: OpenFile) -> Steps:
+    def _read(self, reading: ExpectedSegment, open_file: OpenFile) -> Steps:
         yield from check_segment(reading, open_file, self.damage)
         if self.damage:
             raise CorruptionError(f"{self.name}: corrupt: {self.damage}")
 
-    async def mend(self, error: StorageError) -> Later | None:
+    async def repair(self, error: StorageError) -> PendingRepair | None:
         journal, damage, reading = self.parts.journal, self.damage, self.reading
         assert reading is not None
         if not damage:
@@ -158,7 +158,7 @@ class JournalItem:
             await pause(_SYNC_POLL_S)
         return None
 
-    async def _payload(self, index: int, reading: SegmentReading) -> bytes | None:
+    async def _payload(self, index: int, reading: ExpectedSegment) -> bytes | None:
         """The payload of an entry, from memory or from a peer; None if nobody has it."""
         journal, term = self.parts.journal, reading.terms[index - reading.header.first_index]
         if not self._is_as_read([index], reading):
@@ -182,7 +182,7 @@ class JournalItem:
                 return None if peer is None else bytes(data)
             but.append(peer)
 
-    def _is_as_read(self, run: Sequence[int], reading: SegmentReading) -> bool:
+    def _is_as_read(self, run: Sequence[int], reading: ExpectedSegment) -> bool:
         """Whether these entries are still in this segment, unchanged since they were read."""
         journal, first = self.parts.journal, reading.header.first_index
         return (
@@ -191,15 +191,15 @@ class JournalItem:
             and all(journal.term_at(index) == reading.terms[index - first] for index in run)
         )
 
-    def _give_up(self, reading: SegmentReading, why: str) -> Later | None:
+    def _give_up(self, reading: ExpectedSegment, why: str) -> PendingRepair | None:
         """Take a snapshot and compact the log past the segment. Impossible for the segment being written to."""
         journal = self.parts.journal
         if not self.is_current():
             return None
         if self.number == journal.segment_numbers[-1] and not self.damage:
             raise CorruptionError(f"{self.name}: {why}, while this node writes to it. {REBUILD_ADVICE}")
-        self.parts.snapshots.pass_over(reading.header.first_index + len(reading.terms) - 1)
-        return Later(f"{why}; the log will be compacted past it", lambda: not self.is_current())
+        self.parts.snapshots.compact_past(reading.header.first_index + len(reading.terms) - 1)
+        return PendingRepair(f"{why}; the log will be compacted past it", lambda: not self.is_current())
 
 
 def _runs(indexes: Sequence[int]) -> Iterator[list[int]]:
@@ -218,7 +218,7 @@ def _runs(indexes: Sequence[int]) -> Iterator[list[int]]:
 class SnapshotItem:
     """One of the snapshots kept."""
 
-    parts: Parts
+    parts: ScrubParts
     info: SnapshotInfo
 
     @property
@@ -231,17 +231,17 @@ class SnapshotItem:
     def read(self, open_file: OpenFile) -> Steps:
         return self.parts.snapshots.store.check(self.info, open_file)
 
-    async def mend(self, error: StorageError) -> Later | None:
+    async def repair(self, error: StorageError) -> PendingRepair | None:
         snapshots = self.parts.snapshots
         snapshots.lose(self.info, error)
-        return Later("another one is being taken from the state in memory", lambda: not snapshots.is_wanted)
+        return PendingRepair("another one is being taken from the state in memory", lambda: not snapshots.is_wanted)
 
 
 @dataclass(frozen=True, slots=True)
 class SealedItem:
     """A file of a segment of history."""
 
-    parts: Parts
+    parts: ScrubParts
     file: StateFile
 
     @property
@@ -254,7 +254,7 @@ class SealedItem:
     def read(self, open_file: OpenFile) -> Steps:
         return check_file(self.file, open_file)
 
-    async def mend(self, error: StorageError) -> Later | None:
+    async def repair(self, error: StorageError) -> PendingRepair | None:
         archive, disk, copy, but = self.parts.archive, self.parts.disk, temporary_name(self.name), list[str]()
         while True:
             # Another release may pack the same rows differently, but not into many times the bytes.
@@ -263,7 +263,7 @@ class SealedItem:
             if peer is None:
                 if disk.exists(copy):
                     disk.remove(copy)
-                return Later("no peer has an intact copy")
+                return PendingRepair("no peer has an intact copy")
             problem = await self.parts.background.finish(archive.replace(self.name, copy))
             if problem is None:
                 break
@@ -280,7 +280,7 @@ class SealedItem:
 class DerivedItem:
     """A lookup file, a list, a catalog, or a run of the index."""
 
-    parts: Parts
+    parts: ScrubParts
     name: str
 
     def is_current(self) -> bool:
@@ -289,12 +289,12 @@ class DerivedItem:
     def read(self, open_file: OpenFile) -> Steps:
         return check_derived(self.name, open_file)
 
-    async def mend(self, error: StorageError) -> Later | None:
+    async def repair(self, error: StorageError) -> PendingRepair | None:
         archive, background = self.parts.archive, self.parts.background
-        problem = await background.finish(archive.make_again(self.name))
+        problem = await background.finish(archive.rebuild_derived(self.name))
         index = archive.index_of(self.name)
         while problem is None and self.name in index.damaged:
             if not index.has_work:
-                return Later("it could not be rebuilt; see the log")
+                return PendingRepair("it could not be rebuilt; see the log")
             problem = await background.finish(index.work())
-        return None if problem is None else Later(f"it could not be rebuilt: {problem}")
+        return None if problem is None else PendingRepair(f"it could not be rebuilt: {problem}")

@@ -15,7 +15,7 @@ from raftpay.config import ScrubConfig
 from raftpay.errors import CorruptionError, StorageError
 from raftpay.log import log_line
 from raftpay.operations import ScrubInfo
-from raftpay.replica.scrub_items import Item, Later, Parts, items_named, items_of
+from raftpay.replica.scrub_items import PendingRepair, ScrubItem, ScrubParts, items_named, items_of
 from raftpay.storage.background import pause
 from raftpay.storage.disk import Disk
 from raftpay.storage.records import without_advice
@@ -27,17 +27,17 @@ _FIRST_S: Final = 60.0
 _BETWEEN_S: Final = 1.0
 
 
-class Scrubbing:
+class Scrubber:
     """Scrubs one node's disk. report: what it has found, except `damaged`. clock_ns: the wall clock."""
 
-    def __init__(self, config: ScrubConfig, parts: Parts, clock_ns: Callable[[], int]) -> None:
+    def __init__(self, config: ScrubConfig, parts: ScrubParts, clock_ns: Callable[[], int]) -> None:
         self._config, self._parts, self._raft, self._clock_ns = config, parts, parts.raft, clock_ns
         self._loop = asyncio.get_running_loop()
         self._task: asyncio.Task[None] | None = None
         # Two repairs of one file would write the same temporary file.
         self._looking = asyncio.Lock()
         # Damage not repaired yet, by name.
-        self._left: dict[str, Later] = {}
+        self._left: dict[str, PendingRepair] = {}
         self.report = ScrubInfo()
 
     @property
@@ -60,7 +60,7 @@ class Scrubbing:
         if self._task is not None:
             self._task.cancel()
 
-    async def look_at(self, name: str) -> None:
+    async def check_now(self, name: str) -> None:
         """Check a file at once, and repair it: somebody has found it damaged. What stops the node in a pass does here
         too.
         """
@@ -101,7 +101,7 @@ class Scrubbing:
             not_repaired=len(self._left),
         )
 
-    async def _look_at(self, item: Item) -> None:
+    async def _look_at(self, item: ScrubItem) -> None:
         if not item.is_current() or await self._read(item) is None:
             self._is_right(item)
             return
@@ -116,9 +116,9 @@ class Scrubbing:
         if item.name not in self._left:
             self._note_found(item.name)
         log_line(logger, logging.ERROR, "scrub: damaged", file=item.name, error=without_advice(error))
-        later = await item.mend(error)
+        later = await item.repair(error)
         if later is None and item.is_current() and (error := await self._read(item)) is not None:
-            later = Later(f"it was repaired, and is corrupt again: {without_advice(error)}")
+            later = PendingRepair(f"it was repaired, and is corrupt again: {without_advice(error)}")
         if later is None:
             self._left.pop(item.name, None)
             self._note_repaired(item.name)
@@ -126,7 +126,7 @@ class Scrubbing:
             self._left[item.name] = later
             log_line(logger, logging.ERROR, "scrub: not repaired yet", file=item.name, why=later.why)
 
-    def _is_right(self, item: Item) -> None:
+    def _is_right(self, item: ScrubItem) -> None:
         """Something damaged is intact again, or has been removed like any old file."""
         if self._left.pop(item.name, None) is not None:
             self._note_repaired(item.name)
@@ -149,6 +149,6 @@ class Scrubbing:
         self.report.repaired += 1
         log_line(logger, logging.WARNING, "scrub: repaired", file=name)
 
-    async def _read(self, item: Item) -> StorageError | None:
+    async def _read(self, item: ScrubItem) -> StorageError | None:
         """Read an item to its end at the limited rate. Returns what was wrong with it."""
         return await self._parts.background.read(item.read(self._parts.background.open))

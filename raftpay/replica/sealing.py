@@ -13,7 +13,7 @@ from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.ledger import Ledger
 from raftpay.ledger.snapshot.window import Segment
 from raftpay.log import log_line
-from raftpay.storage.background import Background, Steps
+from raftpay.storage.background import BackgroundWorker, Steps
 from raftpay.storage.records import without_advice
 
 logger = logging.getLogger("raftpay.node")
@@ -28,14 +28,16 @@ _DISTANCE_S_MAX: Final = 0.15
 _METADATA_BYTES_MAX: Final = 116 << 20
 
 
-class Sealing:
+class Sealer:
     """Seals one node's history. clock: seconds, of the node's event loop.
 
     on_behind: called with the seconds for which no more rows should come. on_dropped: called when sealed rows
         have left the ledger.
     """
 
-    def __init__(self, ledger: Ledger, archive: Archive, background: Background, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, ledger: Ledger, archive: Archive, background: BackgroundWorker, clock: Callable[[], float]
+    ) -> None:
         self._ledger, self._archive, self._background, self._clock = ledger, archive, background, clock
         self._is_busy = self._is_tending = False
         self._retry_at_s = 0.0
@@ -50,7 +52,7 @@ class Sealing:
         if self._is_busy:
             self._brake()
             return
-        if len(self._ledger.cuts) < 2 or self._clock() < self._retry_at_s:
+        if len(self._ledger.boundaries) < 2 or self._clock() < self._retry_at_s:
             return
         segment = self._ledger.segments()[0]
         # After a restart a node may complete segments that it sealed in its previous life.
@@ -103,9 +105,9 @@ class Sealing:
             self._ledger.drop_before(segment.number + 1)
             self.on_dropped()
         self.look()
-        self.tend_index()
+        self.maintain_indexes()
 
-    def tend_index(self) -> None:
+    def maintain_indexes(self) -> None:
         """Build, merge and repair the indexes while they need that. Other background work takes turns with this."""
         for index in self._archive.indexes:
             if not self._is_tending and index.has_work:
@@ -118,4 +120,4 @@ class Sealing:
             log_line(logger, logging.WARNING, "work on the index is put off", error=without_advice(error))
         elif error is not None:
             raise error
-        self.tend_index()
+        self.maintain_indexes()

@@ -20,41 +20,43 @@ from raftpay.errors import (
     ProtocolError,
     RaftError,
 )
-from raftpay.ledger import ID_LENGTH_MAX, Access, Act, Operate, OperatorAction
-from raftpay.ledger.days import closing, offsetting
+from raftpay.ledger import ID_LENGTH_MAX, Access, AuditEvent, Operate, OperatorAction
+from raftpay.ledger.days import close_period_setting, day_offset_setting
 from raftpay.ledger.rules.forms import is_id
 from raftpay.money import AmountError
 from raftpay.money.units import setting_of
 from raftpay.operations import (
-    AccountAct,
-    DayOffset,
+    AccessName,
+    BootstrapRequest,
+    ClosePeriodRequest,
+    DayOffsetRequest,
     Founded,
-    Founders,
+    MemberName,
     MembersChanged,
     NarrowAccess,
     NewUnit,
-    OldAccess,
-    OldMember,
-    PeriodEnd,
+    OperateRequest,
     PlacedMember,
     Role,
 )
-from raftpay.raft.members import newcomer
+from raftpay.raft.members import new_member
 from raftpay.replica.replica import Replica
-from raftpay.service.callers import LOCAL, current, operations_of
-from raftpay.service.calls import FORBIDDEN, UNAVAILABLE, UNKNOWN, Call, Refusals, StandIn
+from raftpay.service.callers import LOCAL, operations_of, with_current_rights
+from raftpay.service.calls import FORBIDDEN, UNAVAILABLE, UNKNOWN, Call, CallProxy, RefusalSender
 from raftpay.service.group_commit import GroupCommit
 from raftpay.service.hold_owners import token_mark
-from raftpay.service.requests import check_act
+from raftpay.service.requests import check_single_request
 
 # The first version of commands with acts.
-_VERSION: Final = 3
+_AUDIT_VERSION: Final = 3
 
 
-class Acts:
+class AdminOperations:
     """Each public method carries out the operation of its name."""
 
-    def __init__(self, config: ClusterConfig, replica: Replica, group_commit: GroupCommit, refusals: Refusals) -> None:
+    def __init__(
+        self, config: ClusterConfig, replica: Replica, group_commit: GroupCommit, refusals: RefusalSender
+    ) -> None:
         self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
         self._machine = replica.machine
         self._group_commit, self._refusals = group_commit, refusals
@@ -65,17 +67,19 @@ class Acts:
         """Not while the cluster has nodes of an older release: they could not apply it. Nor in closed books, whose
         members may have to change too.
         """
-        return call.caller is not LOCAL and self._raft.command_version >= _VERSION and self._machine.epoch.is_open
+        return call.caller is not LOCAL and self._raft.command_version >= _AUDIT_VERSION and self._machine.epoch.is_open
 
     def _submit(self, call: Call, what: str, change: Operate | Access | None) -> None:
-        act = Act(call.caller.name, what, change)
+        act = AuditEvent(call.caller.name, what, change)
         # Full disks must not keep an admin from revoking a token, or from adding members with larger ones.
-        request = replace(check_act(act, f"`{what}`"), is_urgent=change is None or isinstance(change, Access))
+        request = replace(
+            check_single_request(act, f"`{what}`"), is_urgent=change is None or isinstance(change, Access)
+        )
         self._group_commit.submit(call, request, is_single=True)
 
     # ---- accounts ---------------------------------------------------------------------------------------------------
 
-    def operate(self, call: Call, asked: AccountAct) -> None:
+    def operate(self, call: Call, asked: OperateRequest) -> None:
         # Enough is left of an overlong id to be just as invalid.
         change = Operate(asked.action, asked.account_id[: ID_LENGTH_MAX + 1], asked.overdraft_limit)
         if self._is_recorded(call):
@@ -86,7 +90,9 @@ class Acts:
             )
             self._submit(call, f"{change.action.name.lower()} {change.account_id}{limit}", change)
         else:
-            request = check_act(replace(change, by=call.caller.recorded_name), f"`{change.action.name.lower()}`")
+            request = check_single_request(
+                replace(change, by=call.caller.recorded_name), f"`{change.action.name.lower()}`"
+            )
             self._group_commit.submit(call, request, is_single=True)
 
     def set_unit(self, call: Call, asked: NewUnit) -> None:
@@ -94,16 +100,20 @@ class Acts:
             change = setting_of(asked.code, asked.decimals)
         except AmountError as error:
             raise ProtocolError(f"code: {error}") from error
-        act = Act(call.caller.recorded_name, f"set_unit {asked.code} {asked.decimals}", change)
-        self._group_commit.submit(call, check_act(act, "recording a unit's decimals"), is_single=True)
+        act = AuditEvent(call.caller.recorded_name, f"set_unit {asked.code} {asked.decimals}", change)
+        self._group_commit.submit(call, check_single_request(act, "recording a unit's decimals"), is_single=True)
 
-    def close_period(self, call: Call, asked: PeriodEnd) -> None:
-        act = Act(call.caller.recorded_name, f"close_period {asked.through}", closing(asked.through))
-        self._group_commit.submit(call, check_act(act, "closing a period"), is_single=True)
+    def close_period(self, call: Call, asked: ClosePeriodRequest) -> None:
+        act = AuditEvent(
+            call.caller.recorded_name, f"close_period {asked.through}", close_period_setting(asked.through)
+        )
+        self._group_commit.submit(call, check_single_request(act, "closing a period"), is_single=True)
 
-    def set_day_offset(self, call: Call, asked: DayOffset) -> None:
-        act = Act(call.caller.recorded_name, f"set_day_offset {asked.minutes}", offsetting(asked.minutes))
-        self._group_commit.submit(call, check_act(act, "an offset of the ledger's days"), is_single=True)
+    def set_day_offset(self, call: Call, asked: DayOffsetRequest) -> None:
+        act = AuditEvent(
+            call.caller.recorded_name, f"set_day_offset {asked.minutes}", day_offset_setting(asked.minutes)
+        )
+        self._group_commit.submit(call, check_single_request(act, "an offset of the ledger's days"), is_single=True)
 
     # ---- access -----------------------------------------------------------------------------------------------------
 
@@ -115,7 +125,7 @@ class Acts:
                 FORBIDDEN, f"{asked.name} is your own name: it would be limited to this role for good. Use another"
             )
             return
-        if not operations_of(asked.role) <= current(call.caller, self._ledger.access).operations:
+        if not operations_of(asked.role) <= with_current_rights(call.caller, self._ledger.access).operations:
             call.refuse(FORBIDDEN, f"{call.caller.name} may not give the role {role}, which allows more than its own")
             return
         if accounts and asked.role in (Role.MONITOR, Role.ADMIN):
@@ -136,7 +146,7 @@ class Acts:
         what = " without ".join((f"add_access {asked.name} {role} {accounts}".rstrip(), *entry.withheld))
         self._change_access(call, " with ".join((what, *entry.extra)), entry)
 
-    def remove_access(self, call: Call, asked: OldAccess) -> None:
+    def remove_access(self, call: Call, asked: AccessName) -> None:
         if asked.name == call.caller.name:
             # So at least one admin is left, who can do this.
             call.refuse(FORBIDDEN, f"{asked.name} would lock itself out for good: do this as another admin")
@@ -153,12 +163,12 @@ class Acts:
         if call.caller is LOCAL:
             raise ProtocolError("this cluster has no TLS: every program on its machine may do everything")
         if self._awaits_opening():
-            act = Act(call.caller.name, what, entry)
-            self._group_commit.turn(call, check_act(act), self._machine.epoch)
+            act = AuditEvent(call.caller.name, what, entry)
+            self._group_commit.turn(call, check_single_request(act), self._machine.epoch)
         elif not self._is_recorded(call):
             call.refuse(UNAVAILABLE, "a node runs an older release, which has no access list: upgrade all nodes first")
         elif entry.accounts:
-            marking = _Recording(call, partial(self._submit, call, what, entry))
+            marking = _AuditedCall(call, partial(self._submit, call, what, entry))
             self._group_commit.submit(marking, token_mark(entry.token))
         else:
             self._submit(call, what, entry)
@@ -168,11 +178,11 @@ class Acts:
         back, which must end before they are opened.
         """
         epoch = self._machine.epoch
-        return not epoch.is_open and not epoch.heir and self._config.standby is None
+        return not epoch.is_open and not epoch.successor and self._config.standby is None
 
     # ---- members ----------------------------------------------------------------------------------------------------
 
-    def found(self, call: Call, asked: Founders) -> None:
+    def found(self, call: Call, asked: BootstrapRequest) -> None:
         """Start a new ledger, as requested by an operator."""
         if self._config.standby is not None and not self._raft.members:
             raise ProtocolError(
@@ -200,17 +210,17 @@ class Acts:
         in_file = self._config.nodes.get(asked.name)
         if asked.replaces and in_file is not None and in_file.peer != asked.peer:
             raise ProtocolError(f"name: the leader's cluster file has {asked.name} at {in_file.peer}. Use a new name")
-        new = newcomer(asked.peer, asked.client, is_spare=asked.is_spare, zone=asked.zone, replaces=asked.replaces)
+        new = new_member(asked.peer, asked.client, is_spare=asked.is_spare, zone=asked.zone, replaces=asked.replaces)
         role = f" in place of {asked.replaces}" if asked.replaces else " as a spare" if asked.is_spare else ""
         what = f"add_member {asked.name} {asked.peer} {asked.client}{role}"
         self._change(call, what, lambda: self._raft.add_member(asked.name, new))
 
-    def remove_member(self, call: Call, asked: OldMember) -> None:
+    def remove_member(self, call: Call, asked: MemberName) -> None:
         if complaint := name_complaint(asked.name):
             raise ProtocolError(f"name: {complaint}")
         self._change(call, f"remove_member {asked.name}", lambda: self._raft.remove_member(asked.name))
 
-    def hand_over(self, call: Call, asked: OldMember) -> None:
+    def hand_over(self, call: Call, asked: MemberName) -> None:
         if complaint := name_complaint(asked.name):
             raise ProtocolError(f"name: {complaint}")
         try:
@@ -240,7 +250,7 @@ class Acts:
 
         # A leader that is to be removed only hands over: the next one records it.
         if self._is_recorded(call) and what != f"remove_member {self._raft.options.name}":
-            self._submit(_Recording(call, begin), what, None)
+            self._submit(_AuditedCall(call, begin), what, None)
         else:
             begin()
 
@@ -258,7 +268,7 @@ class Acts:
             call.answer(MembersChanged(self._raft.members_index) if reply is None else reply)
 
 
-class _Recording(StandIn):
+class _AuditedCall(CallProxy):
     """Replaces the call of an act while that is being recorded. begin: carries out the act."""
 
     def __init__(self, call: Call, begin: Callable[[], None]) -> None:

@@ -39,7 +39,7 @@ class Authority:
             return "live"
         if raft.role == "leader":
             return "fenced" if self._is_fenced() else "live" if fence.may_acknowledge() else "unconfirmed"
-        leader = raft.vitals.peers.get(raft.leader)
+        leader = raft.health.peers.get(raft.leader)
         return "live" if fence.has_looked and not (leader and leader.is_refusing) else "unconfirmed"
 
     @property
@@ -48,7 +48,7 @@ class Authority:
         return self._raft.applied_index <= 1
 
     @property
-    def may_judge(self) -> bool:
+    def may_reject_token(self) -> bool:
         """Whether a token that this node does not know is invalid."""
         return self._raft.is_ready and self.standing in ("live", "unopened")
 
@@ -61,7 +61,7 @@ class Authority:
         return _FENCED if has_asked_leader and is_fenced else ""
 
     def _is_closed(self) -> bool:
-        return self._machine.epoch.heir != 0 or (self._fence is not None and self._fence.is_over)
+        return self._machine.epoch.successor != 0 or (self._fence is not None and self._fence.is_over)
 
     def _is_standby(self) -> bool:
         return self._following is not None and self._following.info is not None

@@ -7,12 +7,12 @@ log the acts, even after a crash, an outage of the backup target, or the promoti
 from raftpay.errors import ProtocolError
 from raftpay.operations import Pause
 from raftpay.operations.status import AutomaticStep
-from raftpay.replica.automatic import act_of, is_logged, pause_of, pausing
+from raftpay.replica.automatic import audit_event_of, is_logged, pause_event, pause_of
 from raftpay.replica.replica import Replica
 from raftpay.service.calls import Call
 from raftpay.service.group_commit import GroupCommit
-from raftpay.service.protection import Fences
-from raftpay.service.requests import check_act
+from raftpay.service.protection import FencePort
+from raftpay.service.requests import check_single_request
 
 
 def unlogged_steps(replica: Replica) -> list[AutomaticStep]:
@@ -27,22 +27,22 @@ def unlogged_steps(replica: Replica) -> list[AutomaticStep]:
     return sorted(step for step in steps if not is_logged(replica.ledger, step))
 
 
-class Automation:
-    def __init__(self, replica: Replica, group_commit: GroupCommit, fence: Fences | None) -> None:
+class AutomationOperations:
+    def __init__(self, replica: Replica, group_commit: GroupCommit, fence: FencePort | None) -> None:
         self._replica, self._group_commit = replica, group_commit
-        spares, vitals = replica.raft.spares, replica.raft.vitals
+        spares, health = replica.raft.spares, replica.raft.health
         spares.is_paused = lambda: pause_of(replica) is not None
-        vitals.has_seen_target = lambda: None if fence is None else fence.has_seen_target
+        health.has_seen_target = lambda: None if fence is None else fence.has_seen_target
         if fence is not None:
-            spares.has_seen_target = lambda name: bool(name in vitals.peers and vitals.peers[name].has_seen_target)
-        vitals.on_second.append(self._log_next)
+            spares.has_seen_target = lambda name: bool(name in health.peers and health.peers[name].has_seen_target)
+        health.on_second.append(self._log_next)
 
     def pause(self, call: Call, asked: Pause) -> None:
         if not asked.reason.isprintable():
             raise ProtocolError(f"reason: found {asked.reason!r}, expected one line of printable text")
-        act = pausing(self._replica, asked.seconds, by=call.caller.recorded_name, reason=asked.reason)
-        self._group_commit.submit(call, check_act(act, "`raftpay maintenance`"), is_single=True)
+        act = pause_event(self._replica, asked.seconds, by=call.caller.recorded_name, reason=asked.reason)
+        self._group_commit.submit(call, check_single_request(act, "`raftpay maintenance`"), is_single=True)
 
     def _log_next(self) -> None:
         if self._replica.raft.is_ready and (steps := unlogged_steps(self._replica)):
-            self._group_commit.record(act_of(self._replica.ledger, steps[0]))
+            self._group_commit.record(audit_event_of(self._replica.ledger, steps[0]))

@@ -15,7 +15,7 @@ from raftpay.ledger import LOCAL_CALLER, Access
 from raftpay.operations import OPERATIONS, Operation, Operations, Role
 
 # The other roles whose operations a role includes. Only payers move money.
-_INCLUDED: Final[dict[Role, set[Role]]] = {
+_INCLUDED_ROLES: Final[dict[Role, set[Role]]] = {
     Role.MONITOR: set(),
     Role.READER: {Role.MONITOR},
     Role.PAYER: {Role.MONITOR, Role.READER},
@@ -24,7 +24,7 @@ _INCLUDED: Final[dict[Role, set[Role]]] = {
 }
 
 
-TAKEN_BACK: Final = "has no access any more: an admin has revoked it"
+ACCESS_REVOKED: Final = "has no access any more: an admin has revoked it"
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,14 +46,14 @@ class Caller:
 
 def operations_of(role: Role | None) -> frozenset[Operation[Any, Any]]:
     """role: None for everything."""
-    roles = set(Role) if role is None else {role} | _INCLUDED[role]
+    roles = set(Role) if role is None else {role} | _INCLUDED_ROLES[role]
     return frozenset(operation for operation in OPERATIONS.values() if operation.role in roles)
 
 
 LOCAL: Final = Caller("a program on this machine", operations_of(None))
 # It has the books on its own disk anyway.
 NODE: Final = Caller("a node", operations_of(Role.READER))
-STRANGER: Final = Caller("a program without certificate or token", frozenset({Operations.log_in}))
+UNAUTHENTICATED: Final = Caller("a program without certificate or token", frozenset({Operations.log_in}))
 
 
 def known_client(name: str, role: str) -> Caller:
@@ -66,19 +66,19 @@ def known_client(name: str, role: str) -> Caller:
     return Caller(name, operations_of(next((known for known in Role if known.value == role), Role.MONITOR)))
 
 
-def current(caller: Caller, access: Mapping[str, Access]) -> Caller:
+def with_current_rights(caller: Caller, access: Mapping[str, Access]) -> Caller:
     """The same caller with what it may do now. The access list can only narrow a certificate of the same name."""
     entry = access.get(caller.name)
     if entry is None:
         return caller
-    listed = _listed(entry)
+    listed = _caller_of_entry(entry)
     if caller is listed or listed.operations <= caller.operations:
         return listed
     return Caller(entry.name, listed.operations & caller.operations, entry.accounts)
 
 
 @lru_cache(maxsize=4096)
-def _listed(entry: Access) -> Caller:
+def _caller_of_entry(entry: Access) -> Caller:
     operations = known_client(entry.name, entry.plain_role).operations if entry.role else frozenset()
     return Caller(entry.name, operations, entry.accounts)
 
@@ -101,14 +101,14 @@ def may_relay(caller: Caller, access: Mapping[str, Access]) -> bool:
     return caller.operations == LOCAL.operations if entry is None else "relay" in entry.extra
 
 
-def bearer(token: str, access: Mapping[str, Access]) -> Caller | None:
+def caller_for_token(token: str, access: Mapping[str, Access]) -> Caller | None:
     """Whose token it is; None if it is nobody's, or was taken back."""
     entry = access.get(token.partition(".")[0])
-    if entry is None or not compare_digest(entry.token, hash_of(token)):
+    if entry is None or not compare_digest(entry.token, token_hash(token)):
         return None
-    return _listed(entry)
+    return _caller_of_entry(entry)
 
 
-def hash_of(token: str) -> bytes:
+def token_hash(token: str) -> bytes:
     """What the access list has of a token. A token is random, so a plain hash gives nothing away."""
     return hashlib.sha256(token.encode()).digest()

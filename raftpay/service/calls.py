@@ -10,9 +10,9 @@ from typing import Final, Protocol
 
 from raftpay.errors import (
     ClockError,
-    ClosedBooksError,
     DiskFullError,
     LeadershipLostError,
+    LedgerClosedError,
     MembershipError,
     NotLeaderError,
     ProtocolError,
@@ -38,7 +38,7 @@ UNSUPPORTED: Final = f"{INVALID}/unsupported"
 UNKNOWN: Final = "unknown"
 
 
-class Outlet(Protocol):
+class CallerConnection(Protocol):
     """A client's connection."""
 
     @property
@@ -72,7 +72,7 @@ class Call(Protocol):
     """A request waiting for its only answer; each front has its own kind."""
 
     @property
-    def outlet(self) -> Outlet: ...
+    def connection(self) -> CallerConnection: ...
 
     @property
     def caller(self) -> Caller: ...
@@ -104,12 +104,12 @@ class Call(Protocol):
         ...
 
 
-class StandIn:
+class CallProxy:
     """Takes the place of a call, for a subclass to step in when it ends."""
 
     def __init__(self, call: Call) -> None:
         self._call = call
-        self.outlet, self.caller, self.size_bytes = call.outlet, call.caller, call.size_bytes
+        self.connection, self.caller, self.size_bytes = call.connection, call.caller, call.size_bytes
         self.message_id, self.is_open, self.is_refused = call.message_id, True, False
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
@@ -121,7 +121,7 @@ class StandIn:
         self._call.refuse(code, message, leader=leader)
 
 
-class Refusals:
+class RefusalSender:
     """Turns errors of other packages into refusals.
 
     name: this node's. client_address: a node's client address by its name, to redirect clients.
@@ -144,7 +144,7 @@ class Refusals:
                 call.refuse(DISK_FULL, f"the disk of {self.name} is full, nothing was written: {error}")
             case ClockError():
                 call.refuse(UNAVAILABLE, f"nothing was written: {error}")
-            case ClosedBooksError():
+            case LedgerClosedError():
                 call.refuse(UNAVAILABLE, str(error))
             case TooLargeError():
                 call.refuse(TOO_LARGE, str(error))

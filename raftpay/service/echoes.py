@@ -26,10 +26,10 @@ from raftpay.ledger.query.queries import is_shown
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import CALLERS_VERSION
 from raftpay.money.units import units_in
-from raftpay.operations import AccountAct, AccountUpdate, PeriodEnd
-from raftpay.operations.echoes import Echo
-from raftpay.service.calls import Call, StandIn
-from raftpay.service.own_accounts import concerns
+from raftpay.operations import AccountUpdate, ClosePeriodRequest, OperateRequest
+from raftpay.operations.echoes import ReturnedRecords
+from raftpay.service.calls import Call, CallProxy
+from raftpay.service.own_accounts import is_visible_to
 from raftpay.service.questions import LIGHT_ROWS_MAX
 from raftpay.service.reads import LinearizableReads
 from raftpay.service.reports import period_lock
@@ -40,19 +40,19 @@ ROWS_MAX: Final = 2048
 SIZE_BYTES_MAX: Final = MIB
 
 Record = TypeVar("Record", AccountRecord, TransferRecord, TransactionRecord)
-_encode: Final = msgspec.msgpack.Encoder().encode
+_encode_record: Final = msgspec.msgpack.Encoder().encode
 _accounts_in: Final = msgspec.msgpack.Decoder(tuple[int, list[Account]]).decode
 _transfers_in: Final = msgspec.msgpack.Decoder(tuple[int, list[Transfer]]).decode
 _transactions_in: Final = msgspec.msgpack.Decoder(tuple[int, list[Transaction]]).decode
 _IN_EFFECT: Final = {int(result) for result in CreateTransferResult if result.is_ok}
 
 
-class Echoing(StandIn):
+class RecordReturningCall(CallProxy):
     """Stands for a call that has asked for an echo. The service calls `expect` before it carries the request out."""
 
     def expect(
         self,
-        request: CheckedRequest | AccountAct | AccountUpdate | PeriodEnd,
+        request: CheckedRequest | OperateRequest | AccountUpdate | ClosePeriodRequest,
         prefix: str,
         ledger: Ledger,
         reads: LinearizableReads,
@@ -66,7 +66,7 @@ class Echoing(StandIn):
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
         assert isinstance(reply, tuple), "a time, the results, and for transactions the receipts"
         self.is_open, request, numbers = False, self._request, reply[1]
-        if isinstance(request, PeriodEnd):
+        if isinstance(request, ClosePeriodRequest):
             self._call.answer((*reply, self._echo([period_lock(self._ledger)])))
         elif not isinstance(request, CheckedRequest):
             self._look_up(reply, self._accounts([request.account_id if OperatorResult(numbers).is_ok else ""]), 1)
@@ -103,7 +103,7 @@ class Echoing(StandIn):
             except TooLargeError:
                 applied.answer(reply)
 
-        applied = _Applied(self._call, reply)
+        applied = _FallbackCall(self._call, reply)
         self._reads.submit_local(applied, steps(), is_heavy=rows > LIGHT_ROWS_MAX)
 
     def _accounts(self, ids: list[str]) -> Slices[list[object]]:
@@ -126,7 +126,7 @@ class Echoing(StandIn):
             found += yield from queries.map_transactions([*places], prefix, self._keep)
         else:
             found += yield from queries.lookup_transfers(
-                [*places], lambda record: self._keep(record) if not prefix or concerns(record, prefix) else None
+                [*places], lambda record: self._keep(record) if not prefix or is_visible_to(record, prefix) else None
             )
             spent = [at for at, number in enumerate(numbers) if number == CreateTransferResult.ID_ALREADY_FAILED]
             caller = self.caller.name if prefix else None
@@ -136,7 +136,7 @@ class Echoing(StandIn):
         return items
 
     def _keep(self, record: Record) -> Record:
-        self._echoed_bytes += len(_encode(record))
+        self._echoed_bytes += len(_encode_record(record))
         if self._echoed_bytes > SIZE_BYTES_MAX:
             raise TooLargeError("the echo is too long")
         if isinstance(record, TransactionRecord):
@@ -145,11 +145,11 @@ class Echoing(StandIn):
             self._currencies.add(record.currency)
         return record
 
-    def _echo(self, items: list[object]) -> Echo[object]:
-        return Echo(self.caller.recorded_name, units_in(self._ledger.settings, self._currencies), items)
+    def _echo(self, items: list[object]) -> ReturnedRecords[object]:
+        return ReturnedRecords(self.caller.recorded_name, units_in(self._ledger.settings, self._currencies), items)
 
 
-class _Applied(StandIn):
+class _FallbackCall(CallProxy):
     def __init__(self, call: Call, reply: object) -> None:
         super().__init__(call)
         self._reply = reply

@@ -17,18 +17,27 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftpay.config import COMMAND_OVERHEAD_BYTES_MAX, ClusterConfig
-from raftpay.errors import ClockError, ClosedBooksError, DiskFullError, LeadershipLostError, NotLeaderError
-from raftpay.ledger import Act, CreateTransferResult, Results
+from raftpay.errors import ClockError, DiskFullError, LeadershipLostError, LedgerClosedError, NotLeaderError
+from raftpay.ledger import AuditEvent, CreateTransferResult, Results
 from raftpay.ledger.records import TransactionResults
 from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay.log import log_line
-from raftpay.replica.epochs import Epoch, Turn, encode_turn
+from raftpay.replica.epochs import Epoch, EpochChange, encode_epoch_change
 from raftpay.replica.replica import Replica
-from raftpay.service.calls import DISK_FULL, OVERLOADED, UNAVAILABLE, UNKNOWN, UNSUPPORTED, Call, Refusals, StandIn
+from raftpay.service.calls import (
+    DISK_FULL,
+    OVERLOADED,
+    UNAVAILABLE,
+    UNKNOWN,
+    UNSUPPORTED,
+    Call,
+    CallProxy,
+    RefusalSender,
+)
 from raftpay.service.command_time import CommandTime
-from raftpay.service.pacing import Pacing
-from raftpay.service.protection import Fences
-from raftpay.service.requests import CheckedRequest, build_command, check_act, signed
+from raftpay.service.pacing import WriteThrottle
+from raftpay.service.protection import FencePort
+from raftpay.service.requests import CheckedRequest, build_command, check_single_request, with_caller
 from raftpay.service.write_queue import QueuedWrite, WriteQueue
 
 logger = logging.getLogger("raftpay.node")
@@ -88,21 +97,23 @@ class GroupCommit:
     answered_count: events, since the start. declined: transfers by result, since the sampler last cleared it.
     """
 
-    def __init__(self, config: ClusterConfig, replica: Replica, refusals: Refusals, fence: Fences | None) -> None:
+    def __init__(
+        self, config: ClusterConfig, replica: Replica, refusals: RefusalSender, fence: FencePort | None
+    ) -> None:
         self._commit, self._limits, self._follows = config.commit, config.limits, config.standby
         self._raft = raft = replica.raft
         self._ledger = ledger = replica.ledger
         self._machine = replica.machine
         self._refusals = refusals
         self._loop = asyncio.get_running_loop()
-        self._time = CommandTime(ledger, raft.notes.time_ns, self._loop.time)
+        self._time = CommandTime(ledger, raft.cross_checks.time_ns, self._loop.time)
         # Accepted but not proposed.
         self._queue = WriteQueue(
             size_bytes_max=config.limits.queue_bytes_max,
             small_events_max=config.commit.command_events_max // SMALL_PER_COMMAND,
             requests_max=config.limits.queue_requests_max,
         )
-        self.pacing = Pacing(ledger, self._loop.time, self._queue.small_events_max)
+        self.pacing = WriteThrottle(ledger, self._loop.time, self._queue.small_events_max)
         self._held_timer: asyncio.TimerHandle | None = None
         self._proposed_s = 0.0
         # Proposed but not applied, one batch per command, by a running number. A sweep is an empty batch.
@@ -130,8 +141,8 @@ class GroupCommit:
         self._rest_timer: asyncio.TimerHandle | None = None
         self._rest_events = 0
         raft.on_role_change.append(self._role_changed)
-        raft.vitals.refusal = lambda: self.refusal
-        replica.sealing.on_behind = self._rest
+        raft.health.refusal = lambda: self.refusal
+        replica.sealer.on_behind = self._rest
 
     @property
     def in_flight_count(self) -> int:
@@ -145,12 +156,12 @@ class GroupCommit:
             return ""
         if why := (self._fence is not None and self._fence.refusal) or self.host_refusal():
             return why
-        if lack := self._raft.lack_of_room:
+        if lack := self._raft.full_disk_reason:
             return f"{lack}. Free some space, and payments resume by themselves"
         if any(batch and batch[0].deadline < self._loop.time() for batch in self._in_flight.values()):
             return "a majority does not store what it is sent. Look at the logs and disks of the nodes that lag"
         try:
-            self._raft.notes.time_ns()
+            self._raft.cross_checks.time_ns()
         except ClockError as error:
             return str(error)
         return ""
@@ -160,13 +171,13 @@ class GroupCommit:
         if self._raft.is_ready:
             with suppress(ClockError):
                 return self._time.now()
-        clocks = self._raft.notes.clocks
+        clocks = self._raft.cross_checks.clocks
         return max(self._ledger.time, clocks.agreed_ns or clocks.wall_ns())
 
     # ---- incoming requests ------------------------------------------------------------------------------------------
 
     def check_writable(self) -> None:
-        """Raise NotLeaderError or ClosedBooksError unless this node may propose. Cheap, because it is called before a
+        """Raise NotLeaderError or LedgerClosedError unless this node may propose. Cheap, because it is called before a
         request is decoded.
         """
         # Requests wait only if it was checked a moment ago, and it is checked again before any of them is proposed.
@@ -180,14 +191,14 @@ class GroupCommit:
             raise self._closed()
         if self._fence is not None and not self._fence.may_acknowledge():
             why = self._fence.refusal or "the leader is checking that no other cluster has taken over"
-            raise ClosedBooksError(f"nothing was written: {why}")
+            raise LedgerClosedError(f"nothing was written: {why}")
         if why := self.host_refusal():
-            raise ClosedBooksError(f"nothing was written: {why}")
+            raise LedgerClosedError(f"nothing was written: {why}")
 
-    def _closed(self) -> ClosedBooksError:
-        if self._machine.epoch.heir:
-            return ClosedBooksError(ENDED)
-        return ClosedBooksError(CLOSED if self._follows is None or self._machine.epoch.is_copy else FOLLOWS)
+    def _closed(self) -> LedgerClosedError:
+        if self._machine.epoch.successor:
+            return LedgerClosedError(ENDED)
+        return LedgerClosedError(CLOSED if self._follows is None or self._machine.epoch.is_copy else FOLLOWS)
 
     def submit(self, call: Call, request: CheckedRequest, *, is_single: bool = False) -> None:
         """Queue a checked request. Its call is answered with [timestamp, results], or refused.
@@ -197,7 +208,7 @@ class GroupCommit:
         if self._is_closed:
             call.refuse(UNAVAILABLE, STOPPING)
             return
-        limits, request = self._limits, signed(request, call.caller.recorded_name)
+        limits, request = self._limits, with_caller(request, call.caller.recorded_name)
         if not self._queue.has_room(call, request):
             call.refuse(
                 OVERLOADED,
@@ -209,7 +220,7 @@ class GroupCommit:
         self._queue.add(self._timed(call, request, is_single=is_single))
         if self._is_pump_due:
             return
-        if self._is_lone_caller and not self._in_flight and not call.outlet.sent_several:
+        if self._is_lone_caller and not self._in_flight and not call.connection.sent_several:
             self._pump()
         elif self._has_room():
             # Not at once: everything else that arrives in this turn of the event loop belongs to the same command.
@@ -222,28 +233,28 @@ class GroupCommit:
         """
         self._propose([self._timed(call, act, is_single=True)], self._forked(after))
 
-    def turn_unasked(self, acts: Sequence[Act], after: Epoch) -> None:
+    def turn_automatically(self, acts: Sequence[AuditEvent], after: Epoch) -> None:
         """The same for acts of this node's own. Nobody learns the outcome: look at the epoch."""
-        requests = [check_act(act) for act in acts]
+        requests = [check_single_request(act) for act in acts]
         with suppress(NotLeaderError, DiskFullError, ClockError):
             if self._raft.is_ready and all(request.version <= self.version for request in requests):
                 command = build_command(self._time.take(len(acts)), requests, version=self.version)
-                turn = encode_turn(Turn(self._machine.epoch, self._forked(after), command))
+                turn = encode_epoch_change(EpochChange(self._machine.epoch, self._forked(after), command))
                 self._raft.propose_then(turn, lambda _results, _error: self._pump_soon())
 
     def _forked(self, after: Epoch) -> Epoch:
-        is_follower = self._machine.epoch.lineage != self._raft.founding_id
+        is_follower = self._machine.epoch.lineage != self._raft.bootstrap_id
         if is_follower and after.fork is None and self.version >= SETTINGS_VERSION:
             # This is the first event that a standby does not have from its origin.
             return replace(after, fork=self._ledger.changes.end)
         return after
 
-    def record(self, act: Act) -> None:
+    def record(self, act: AuditEvent) -> None:
         """Log an act of this node's own, if it takes writes. Nobody learns the outcome: look at the ledger."""
-        request = check_act(act)
-        with suppress(NotLeaderError, ClosedBooksError, DiskFullError, ClockError):
+        request = check_single_request(act)
+        with suppress(NotLeaderError, LedgerClosedError, DiskFullError, ClockError):
             self._check_open()
-            if request.version <= self.version and not self._is_closed and not self._raft.lack_of_room:
+            if request.version <= self.version and not self._is_closed and not self._raft.full_disk_reason:
                 command = build_command(self._time.take(1), [request], version=self.version)
                 self._raft.propose_then(command, lambda _results, _error: None)
 
@@ -252,10 +263,10 @@ class GroupCommit:
         if not self._in_flight:
             self._propose([])
 
-    def end(self, heir: int) -> None:
+    def end(self, successor: int) -> None:
         """Close the books for good: the cluster of that founding goes on with them."""
         if self._raft.is_ready and self._machine.epoch.is_open:
-            self._propose([], replace(self._machine.epoch, is_open=False, heir=heir))
+            self._propose([], replace(self._machine.epoch, is_open=False, successor=successor))
 
     def _timed(self, call: Call, request: CheckedRequest, *, is_single: bool) -> QueuedWrite:
         deadline = self._loop.time() + self._limits.request_timeout_s
@@ -267,8 +278,8 @@ class GroupCommit:
 
     def _has_room(self) -> bool:
         """Whether another command may be in flight. On a long link it need not wait for a whole round trip."""
-        more, pace = len(self._in_flight) + 1 - self._commit.commands_in_flight_max, self._raft.pace
-        return more <= 0 or more * ROUND_TRIP_STEP_US <= max(pace.round_trip_us, pace.distance_us)
+        more, timeouts = len(self._in_flight) + 1 - self._commit.commands_in_flight_max, self._raft.timeouts
+        return more <= 0 or more * ROUND_TRIP_STEP_US <= max(timeouts.round_trip_us, timeouts.distance_us)
 
     def _rest(self, seconds: float) -> None:
         """Let requests wait in the queue for so long, except for a few small ones."""
@@ -293,7 +304,7 @@ class GroupCommit:
         try:
             if self._queue.event_count:
                 self._propose_waiting()
-        except (NotLeaderError, ClosedBooksError) as error:
+        except (NotLeaderError, LedgerClosedError) as error:
             self._refuse_queue(error)
         if not self._in_flight:
             self._arm_sweep()
@@ -344,7 +355,7 @@ class GroupCommit:
         after: the epoch that begins with it. version: `self.version`, if the caller has it.
         """
         # A sweep can wait, unless it is to end a doubt that blocks all reads.
-        if not batch and after is None and self._lack_of_room() and not self._raft.notes.books.doubt:
+        if not batch and after is None and self._lack_of_room() and not self._raft.cross_checks.divergence.doubt:
             return False
         try:
             # Later than every time in the log: the ledger has applied everything of earlier terms (is_ready), and later
@@ -353,7 +364,7 @@ class GroupCommit:
             time = self._time.take(sum(map(_event_count_of, batch)), is_still=is_still)
             command = build_command(time, [*map(_request_of, batch)], version=version or self.version)
             if after is not None:
-                command = encode_turn(Turn(self._machine.epoch, after, command))
+                command = encode_epoch_change(EpochChange(self._machine.epoch, after, command))
             self._proposed_count, self._proposed_s = self._proposed_count + 1, self._loop.time()
             self._raft.propose_then(command, partial(self._ended, self._proposed_count))
         except (NotLeaderError, DiskFullError, ClockError) as error:
@@ -373,7 +384,7 @@ class GroupCommit:
 
     def _lack_of_room(self) -> str:
         """Whose disks are too full for a write, or "". Asks another node to lead if that helps."""
-        if lack := self._raft.lack_of_room:
+        if lack := self._raft.full_disk_reason:
             self._raft.cannot_serve(lack)
             if not self._is_disk_full:
                 log_line(logger, logging.WARNING, "disk full, writes are refused until there is room", error=lack)
@@ -389,7 +400,7 @@ class GroupCommit:
         that might call the engine.
         """
         batch = self._in_flight.get(number, ())
-        if len(batch) == 1 and results and not isinstance(batch[0].call, StandIn):
+        if len(batch) == 1 and results and not isinstance(batch[0].call, CallProxy):
             self._answer(number, results, None)
         else:
             self._loop.call_soon(self._answer, number, results, error)
@@ -402,8 +413,8 @@ class GroupCommit:
             self._spread(batch, results)
             if batch:
                 now_s = self._loop.time()
-                self.pacing.ended(batch, now_s - self._proposed_s - self._raft.pace.round_trip_us / 1e6)
-                self._raft.vitals.commits.add(now_s - batch[0].deadline + self._limits.request_timeout_s)
+                self.pacing.ended(batch, now_s - self._proposed_s - self._raft.timeouts.round_trip_us / 1e6)
+                self._raft.health.commits.add(now_s - batch[0].deadline + self._limits.request_timeout_s)
         else:
             self._refuse(batch, error)
         self._is_lone_caller = len(batch) == 1 and not self._in_flight and not self._queue.event_count
@@ -485,7 +496,7 @@ class GroupCommit:
         """Set a timer for the next expiry, if this node leads and nothing in flight would sweep anyway."""
         if self._is_closed or self._in_flight:
             return
-        is_in_doubt = bool(self._raft.notes.books.doubt)
+        is_in_doubt = bool(self._raft.cross_checks.divergence.doubt)
         next_sample = self._ledger.time + (DOUBT_SAMPLE_NS if is_in_doubt else IDLE_SAMPLE_NS)
         due = min(self._ledger.next_expiry or next_sample, next_sample)
         if self._sweep_timer is not None and self._sweep_due <= due:

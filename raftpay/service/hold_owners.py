@@ -10,7 +10,7 @@ applies it alike, and it is sealed and backed up with the hold.
 3. A token is marked when it is granted. One without a mark is from a release that marked no holds, so it may also
    settle holds without any mark, as it always could. It may not undo such a closing.
 4. Between the check of a hold and the moment at which its post or void is applied, nobody else may place a hold with
-   that id: see `Claims`.
+   that id: see `HoldClaims`.
 """
 
 import hashlib
@@ -21,7 +21,7 @@ from typing import Final
 import msgspec
 
 from raftpay.ledger import Ledger, Transfer, TransferFlag, TransferRecord
-from raftpay.ledger.internal import MARK
+from raftpay.ledger.internal import MARK_PREFIX
 from raftpay.ledger.logged import encode_events
 from raftpay.ledger.slices import Slices
 from raftpay.service.requests import CheckedRequest
@@ -32,7 +32,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 def _mark_id(*about: str | int | bytes) -> str:
     """Stored ledgers have these ids: the way in which they are made must never change."""
-    return MARK + hashlib.sha256(_encode(about)).hexdigest()[:32]
+    return MARK_PREFIX + hashlib.sha256(_encode(about)).hexdigest()[:32]
 
 
 def _mark(mark_id: str) -> Transfer:
@@ -76,7 +76,7 @@ def foreign_hold(ledger: Ledger, holds: Sequence[TransferRecord], prefix: str, t
     return ""
 
 
-class Claims:
+class HoldClaims:
     """The ids of holds that requests under way place or settle, by the prefix of their callers."""
 
     def __init__(self, ledger: Ledger) -> None:

@@ -15,19 +15,19 @@ from msgspec.structs import replace
 from raftpay.config import COMMAND_OVERHEAD_BYTES_MAX, KIB, ClusterConfig
 from raftpay.ledger import TransactionRecord, Transfer, TransferFlag, TransferRecord
 from raftpay.ledger.logged import scan_transfers
-from raftpay.ledger.rules.permissions import is_theirs, may_target
+from raftpay.ledger.rules.permissions import is_in_prefix, may_target
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import CALLERS_VERSION
 from raftpay.operations import Role
 from raftpay.replica.replica import Replica
-from raftpay.service.callers import current, may_backdate, may_force
-from raftpay.service.calls import FORBIDDEN, TOO_LARGE, UNAVAILABLE, UNSUPPORTED, Call, StandIn
+from raftpay.service.callers import may_backdate, may_force, with_current_rights
+from raftpay.service.calls import FORBIDDEN, TOO_LARGE, UNAVAILABLE, UNSUPPORTED, Call, CallProxy
 from raftpay.service.group_commit import TOO_EARLY, GroupCommit
-from raftpay.service.hold_owners import Claims, foreign_hold, with_marks
-from raftpay.service.own_accounts import Sight, refusal, reversed_on_conditions, transfers_in
+from raftpay.service.hold_owners import HoldClaims, foreign_hold, with_marks
+from raftpay.service.own_accounts import TransferVisibility, reversed_on_conditions, scope_refusal, transfers_in
 from raftpay.service.questions import LIGHT_ROWS_MAX
 from raftpay.service.reads import LinearizableReads
-from raftpay.service.receipts import Receipting
+from raftpay.service.receipts import ReceiptCall
 from raftpay.service.requests import CheckedRequest
 
 _PENDING: Final = int(TransferFlag.PENDING)
@@ -46,7 +46,7 @@ class LimitedWrites:
         self._raft, self._ledger = replica.raft, replica.ledger
         self._group_commit, self._reads = group_commit, reads
         self._size_bytes_max = config.entry_bytes_max - COMMAND_OVERHEAD_BYTES_MAX
-        self._claims = Claims(replica.ledger)
+        self._claims = HoldClaims(replica.ledger)
 
     @property
     def _knows_callers(self) -> bool:
@@ -60,7 +60,7 @@ class LimitedWrites:
 
         if request.is_dated and self._refuses_dates(call):
             return
-        if current(call.caller, self._ledger.access).accounts:
+        if with_current_rights(call.caller, self._ledger.access).accounts:
             # It must not overtake transfers of its connection that are being checked.
             self._reads.submit_local(call, in_turn())
         else:
@@ -69,8 +69,8 @@ class LimitedWrites:
     def create_transactions(self, call: Call, request: CheckedRequest) -> None:
         if (request.is_forced and self._refuses_force(call)) or (request.is_dated and self._refuses_dates(call)):
             return
-        call = Receipting(call, request, self._ledger, self._reads)
-        prefix = current(call.caller, self._ledger.access).accounts
+        call = ReceiptCall(call, request, self._ledger, self._reads)
+        prefix = with_current_rights(call.caller, self._ledger.access).accounts
         if not prefix:
             self._group_commit.submit(call, request)
         elif not self.refuses_early(call, request.feature):
@@ -110,7 +110,7 @@ class LimitedWrites:
         if (request.is_forced and self._refuses_force(call)) or (request.is_dated and self._refuses_dates(call)):
             return
         access = self._ledger.access
-        if access and (prefix := current(call.caller, access).accounts):
+        if access and (prefix := with_current_rights(call.caller, access).accounts):
             self._take_limited(call, request, prefix)
         elif access and not self._knows_callers and (prefixes := self._prefixes_at_stake(request)):
             events = transfers_in(request)
@@ -127,7 +127,7 @@ class LimitedWrites:
             self._reads.submit_local(call, self._check(call, request, prefix), is_heavy=is_heavy)
             return
         events = transfers_in(request)
-        is_new = any(event.target_id and not is_theirs(event.debit_account, prefix) for event in events)
+        is_new = any(event.target_id and not is_in_prefix(event.debit_account, prefix) for event in events)
         if is_new or self._group_commit.version >= CALLERS_VERSION:
             self.refuses_early(
                 call, "a limited token's reversal, or its post or void that names no debit account of its own,"
@@ -144,17 +144,17 @@ class LimitedWrites:
         ids = [*{id_: None for event in events for id_ in (event.id, event.target_id) if id_}]
         found = yield from ledger.queries.lookup_transfers(ids, with_metadata=False)
         yield from pause
-        sight = Sight(prefix, events, {one.id: one for one in found if one is not None})
+        sight = TransferVisibility(prefix, events, {one.id: one for one in found if one is not None})
         credited = sight.credited_in_trial()
         yield from pause
         credited += yield from self._refunded_in_trial(request, prefix)
         yield from pause
         complaint = sight.complaint_about_credits(ledger.lookup_accounts([id_])[0] for id_ in dict.fromkeys(credited))
         if complaint := complaint or (yield from self._complaint_about_targets(call, sight.targets(), prefix)):
-            call.refuse(FORBIDDEN, refusal(call.caller.name, prefix, complaint))
+            call.refuse(FORBIDDEN, scope_refusal(call.caller.name, prefix, complaint))
         elif not was_ready or self._raft.term != term:
             call.refuse(UNAVAILABLE, "the leader has changed; nothing was written, try again")
-        elif isinstance(call, _Write):
+        elif isinstance(call, _MarkedWrite):
             call.shown = sight.shown
             self._submit(call, request)
         else:
@@ -170,7 +170,7 @@ class LimitedWrites:
         for ids in reversed_on_conditions(request):
             made, undone = yield from self._ledger.queries.map_transactions(ids, prefix, payers)
             credited += undone if undone and made is None else ()
-        return [name for name in credited if not is_theirs(name, prefix)]
+        return [name for name in credited if not is_in_prefix(name, prefix)]
 
     def _complaint_about_targets(
         self, call: Call, targets: Sequence[tuple[Transfer, TransferRecord]], prefix: str
@@ -183,7 +183,11 @@ class LimitedWrites:
             return (
                 f"somebody else placed the hold {foreign.id!r} with MAKER_ONLY. Only {foreign.by} can post or void it"
             )
-        if foreign is not None and "capture" in access[name].withheld and not is_theirs(foreign.debit_account, prefix):
+        if (
+            foreign is not None
+            and "capture" in access[name].withheld
+            and not is_in_prefix(foreign.debit_account, prefix)
+        ):
             return f"somebody else placed the hold {foreign.id!r}, and this token lacks the right to capture"
         hold_id = "" if foreign is None else foreign.id
         if not hold_id and (old := [target for _, target in targets if target.flags & _PENDING and not target.by]):
@@ -200,7 +204,7 @@ class LimitedWrites:
         entries = self._ledger.access.values()
         return tuple(entry.accounts for entry in entries if entry.accounts and entry.role == Role.PAYER.value)
 
-    def _claim(self, call: Call, events: list[Transfer], holds: list[int], prefix: str) -> "_Write | None":
+    def _claim(self, call: Call, events: list[Transfer], holds: list[int], prefix: str) -> "_MarkedWrite | None":
         """None if the call had to be refused."""
         ids = {events[place].id for place in holds}
         if prefix:
@@ -210,9 +214,9 @@ class LimitedWrites:
             return None
         # An imported hold keeps its own timestamp, and a batch is imported as a whole: it cannot be marked.
         marked = [] if events[0].flags & _IMPORTED else holds
-        return _Write(call, events, marked, prefix, lambda time: self._claims.release(prefix, ids, at=time))
+        return _MarkedWrite(call, events, marked, prefix, lambda time: self._claims.release(prefix, ids, at=time))
 
-    def _submit(self, write: "_Write", request: CheckedRequest) -> None:
+    def _submit(self, write: "_MarkedWrite", request: CheckedRequest) -> None:
         # Also without marks, because claims last until the request's time in the log has passed.
         if any(event.target_id or event.flags & _PENDING for event in write.events):
             size_bytes, count = len(write.encoded_at(0)), len(write.holds) + request.event_count
@@ -230,7 +234,7 @@ def _holds(events: Sequence[Transfer], prefixes: tuple[str, ...]) -> list[int]:
     ]
 
 
-class _Write(StandIn):
+class _MarkedWrite(CallProxy):
     """Stands for a call of create_transfers on its way through the log.
 
     holds: the places of the events that get a mark. release: ends its claims; takes its time in the log, or 0.

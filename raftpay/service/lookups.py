@@ -13,7 +13,7 @@ from raftpay.errors import TooLargeError
 from raftpay.ledger import AccountRecord, Ledger, TransactionRecord, TransferRecord
 from raftpay.ledger.query.history import ROWS_PER_SLICE
 from raftpay.ledger.slices import Slices
-from raftpay.service.own_accounts import concerns
+from raftpay.service.own_accounts import is_visible_to
 
 _encode: Final = msgpack.Encoder().encode
 
@@ -36,7 +36,7 @@ class LookupReply:
     def transfers(self) -> Slices[list[TransferRecord | None]]:
         def keep(record: TransferRecord) -> TransferRecord | None:
             # To a limited caller, transfers between other accounts do not exist.
-            if self._prefix and not concerns(record, self._prefix):
+            if self._prefix and not is_visible_to(record, self._prefix):
                 return None
             if record.metadata:
                 self._count(len(_encode(record)) * self._repeats[record.id])

@@ -8,18 +8,18 @@ from msgspec.structs import replace
 
 from raftpay.config import ClusterConfig
 from raftpay.errors import ClockError, NotCommitted, NotLeaderError, OutcomeUnknown, ProtocolError, Rejected
-from raftpay.ledger import Act
-from raftpay.operations import ArmStandby, EpochInfo, OpenBooks, Opening, Rejoin, Request, TakeOver
+from raftpay.ledger import AuditEvent
+from raftpay.operations import ArmStandby, EpochInfo, Opening, OpenLedgerRequest, Rejoin, Request, TakeOver
 from raftpay.operations.status import AutomaticStep
-from raftpay.replica.automatic import BY, act_of, time_of
+from raftpay.replica.automatic import BY, audit_event_of, time_of
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
-from raftpay.service.after_loss import admitting, is_admitted
-from raftpay.service.calls import INVALID, UNAVAILABLE, UNKNOWN, Call, Refusals
+from raftpay.service.after_loss import admission_event, is_admitted
+from raftpay.service.calls import INVALID, UNAVAILABLE, UNKNOWN, Call, RefusalSender
 from raftpay.service.group_commit import GroupCommit
-from raftpay.service.protection import Inherits, Protection, Rejoins
+from raftpay.service.protection import Protection, RejoinPort, TakeoverPort
 from raftpay.service.reads import LinearizableReads
-from raftpay.service.requests import check_act
+from raftpay.service.requests import check_single_request
 
 _DUE_MAX: Final = 1000
 _ENDED: Final = "another cluster has taken over this ledger: opened here too, there would be two ledgers"
@@ -27,20 +27,20 @@ _ENDED: Final = "another cluster has taken over this ledger: opened here too, th
 T = TypeVar("T")
 
 
-def described(epoch: Epoch, *, is_admitted: bool | None = None) -> EpochInfo:
+def describe_epoch(epoch: Epoch, *, is_admitted: bool | None = None) -> EpochInfo:
     return EpochInfo(
         epoch.number,
         epoch.is_open,
         epoch.time,
         epoch.lineage,
-        epoch.heir != 0,
+        epoch.successor != 0,
         epoch.origin_id,
         epoch.is_copy,
         is_admitted,
     )
 
 
-class Openings:
+class EpochOperations:
     """Each public method carries out the operation of its name."""
 
     def __init__(
@@ -49,7 +49,7 @@ class Openings:
         replica: Replica,
         group_commit: GroupCommit,
         reads: LinearizableReads,
-        refusals: Refusals,
+        refusals: RefusalSender,
         *,
         protection: Protection,
     ) -> None:
@@ -59,7 +59,7 @@ class Openings:
         self._inheriting, self._following = protection.inheriting, protection.following
         self._promoting = protection.promoting
         # Set by the process of a node, which must start it again.
-        self.rejoining: Rejoins | None = None
+        self.rejoining: RejoinPort | None = None
         # Set by the node: its file has [standby], which a recovery has made void.
         self.was_standby = False
         # A task without a reference may be garbage collected.
@@ -76,12 +76,12 @@ class Openings:
         epoch = self._machine.epoch
         try:
             self._check_may_open()
-            due = [] if epoch.is_open else self._ledger.due(self._raft.notes.time_ns())
+            due = [] if epoch.is_open else self._ledger.due(self._raft.cross_checks.time_ns())
         except (ClockError, NotLeaderError, ProtocolError) as error:
             self._refusals.refuse(call, error)
         else:
             shown = epoch if epoch.is_open else replace(epoch, time=self._time())
-            info = described(shown, is_admitted=is_admitted(epoch, self._ledger, self._raft.command_version))
+            info = describe_epoch(shown, is_admitted=is_admitted(epoch, self._ledger, self._raft.command_version))
             opening = Opening(info, len(due), due[:_DUE_MAX])
             if (inheriting := self._must_inherit()) is None:
                 call.answer(opening)
@@ -90,14 +90,14 @@ class Openings:
                     call, inheriting.predecessor(), lambda found: call.answer(replace(opening, predecessor=found))
                 )
 
-    def open_books(self, call: Call, asked: OpenBooks) -> None:
+    def open_books(self, call: Call, asked: OpenLedgerRequest) -> None:
         self._check_may_open()
         if (inheriting := self._must_inherit()) is None:
             self._open(call)
         else:
             self._begin(call, inheriting.inherit(asked.replaces), lambda _: self._open(call))
 
-    def _must_inherit(self) -> Inherits | None:
+    def _must_inherit(self) -> TakeoverPort | None:
         """None if opening ends no other cluster."""
         return None if self._machine.epoch.is_open or self._machine.epoch.is_copy else self._inheriting
 
@@ -106,7 +106,7 @@ class Openings:
         if not self._raft.is_ready:
             raise NotLeaderError(self._raft.leader)
         epoch = self._machine.epoch
-        if epoch.heir:
+        if epoch.successor:
             raise ProtocolError(_ENDED)
         if self._config.standby is not None and not epoch.is_open and not epoch.is_copy:
             raise ProtocolError("this is a standby: use `raftpay standby switch` or `raftpay standby promote`")
@@ -115,35 +115,35 @@ class Openings:
         """When closed books end: later payments may be missing."""
         epoch = self._machine.epoch
         # Books that were restored to follow others keep the lineage of those, and have had payments since.
-        return epoch.time if epoch.lineage == self._raft.founding_id else self._ledger.time
+        return epoch.time if epoch.lineage == self._raft.bootstrap_id else self._ledger.time
 
     def _open(self, call: Call) -> None:
         epoch = self._machine.epoch
         if epoch.is_open:
             call.answer((self._ledger.time, 0))
             return
-        if epoch.heir:
+        if epoch.successor:
             call.refuse(INVALID, _ENDED)
             return
         # Recorded also on clusters without TLS, where it is the only act: it decides what everybody owns.
-        act = Act(call.caller.name, f"open epoch {epoch.number}")
-        self._group_commit.turn(call, check_act(act), self._opened())
+        act = AuditEvent(call.caller.name, f"open epoch {epoch.number}")
+        self._group_commit.turn(call, check_single_request(act), self._opened())
 
-    def open_unasked(self, evidence: str, admits: bool) -> None:
+    def open_automatically(self, evidence: str, admits: bool) -> None:
         """For a standby that has promoted itself."""
         epoch, after = self._machine.epoch, self._opened()
-        if epoch.is_open or epoch.heir:
+        if epoch.is_open or epoch.successor:
             return
-        acts = [act_of(self._ledger, AutomaticStep(time_of(self._replica), "take_over", evidence))]
+        acts = [audit_event_of(self._ledger, AutomaticStep(time_of(self._replica), "take_over", evidence))]
         # An earlier loss that still waits for an operator is not for this standby to wave through.
         if admits and after.lineage != epoch.lineage and is_admitted(epoch, self._ledger, self._raft.command_version):
-            acts.append(admitting(BY, after.lineage))
-        self._group_commit.turn_unasked(acts, after)
+            acts.append(admission_event(BY, after.lineage))
+        self._group_commit.turn_automatically(acts, after)
 
     def _opened(self) -> Epoch:
-        epoch, own = self._machine.epoch, self._raft.founding_id
+        epoch, own = self._machine.epoch, self._raft.bootstrap_id
         # With the other cluster's last entry nothing is missing.
-        lineage = epoch.origin.lineage if epoch.origin is not None and epoch.origin.heir == own else own
+        lineage = epoch.origin.lineage if epoch.origin is not None and epoch.origin.successor == own else own
         return replace(epoch, is_open=True, lineage=lineage, time=self._time())
 
     def take_over(self, call: Call, asked: TakeOver) -> None:
@@ -154,7 +154,7 @@ class Openings:
         elif self._machine.epoch.is_open:
             call.answer((self._ledger.time, 0))
         elif self.was_standby and asked.accepts_loss:
-            self.open_books(call, OpenBooks(self._machine.epoch.origin_id))
+            self.open_books(call, OpenLedgerRequest(self._machine.epoch.origin_id))
         elif self._following is None:
             call.refuse(INVALID, "this cluster follows no other: its file has no section [standby]")
         else:

@@ -20,7 +20,7 @@ from raftpay.operations import (
     UsageInfo,
     Welcome,
 )
-from raftpay.raft.fitness import Survey
+from raftpay.raft.fitness import HealthSurvey
 from raftpay.raft.members import voters
 from raftpay.raft.node import PeerStatus
 from raftpay.replica.automatic import pause_of, steps_of
@@ -29,17 +29,17 @@ from raftpay.service.after_loss import is_admitted
 from raftpay.service.authority import Authority
 from raftpay.service.automation import unlogged_steps
 from raftpay.service.calls import Call
-from raftpay.service.openings import described
+from raftpay.service.openings import describe_epoch
 from raftpay.service.protection import Protection
 from raftpay.service.relays import RelayTable
 from raftpay.storage.disk import RealFile
 from raftpay.storage.restore_point import read_restore_point
 
 
-class Overview:
+class StatusReporter:
     def __init__(self, config: ClusterConfig, name: str, replica: Replica, protection: Protection) -> None:
         self._config, self._name = config, name
-        self._raft, self._ledger, self._scrubbing = replica.raft, replica.ledger, replica.scrubbing
+        self._raft, self._ledger, self._scrubber = replica.raft, replica.ledger, replica.scrubber
         self._machine, self._protection = replica.machine, protection
         self._replica, self._restored_to = replica, read_restore_point(replica.disk)
         self._relays = RelayTable(replica)
@@ -47,16 +47,16 @@ class Overview:
         self.authority = Authority(replica, protection)
 
     def greet(self, call: Call, asked: Greeting) -> None:
-        call.outlet.lineage = asked.lineage
+        call.connection.lineage = asked.lineage
         epoch, standing = self._machine.epoch, self.authority.standing
         # A client keeps the lineage of the first open ledger that it meets.
         is_open = epoch.is_open and standing != "leaderless" and not self.authority.is_empty
         call.answer(
             Welcome(
-                **asdict(replace(described(epoch), is_open=is_open)),
+                **asdict(replace(describe_epoch(epoch), is_open=is_open)),
                 roles=tuple(sorted({operation.role.value for operation in call.caller.operations})),
                 standing=standing,
-                founding_id=self._raft.founding_id,
+                founding_id=self._raft.bootstrap_id,
                 ancestors=self._ancestors(),
                 members_index=self._raft.members_index,
                 members=tuple(filter(None, map(self.client_address, sorted(self._raft.members)))),
@@ -88,7 +88,7 @@ class Overview:
     def members(self) -> MemberList:
         """The configuration that this node uses, with what the leader knows of each member."""
         peers = {peer.name: peer for peer in self._raft.peers()}
-        survey = Survey(self._raft.vitals.peers | {self._name: self._raft.vitals.own}, voters(self._raft.members))
+        survey = HealthSurvey(self._raft.health.peers | {self._name: self._raft.health.own}, voters(self._raft.members))
         found = []
         for name, member in sorted(self._raft.members.items()):
             peer = peers.get(name)
@@ -117,7 +117,7 @@ class Overview:
         )
 
     def status(self, refusal: str = "") -> NodeStatus:
-        raft, ledger, clocks = self._raft, self._ledger, self._raft.notes.clocks.offsets_ns()
+        raft, ledger, clocks = self._raft, self._ledger, self._raft.cross_checks.clocks.offsets_ns()
         leader, tls = raft.leader, raft.options.tls
         return NodeStatus(
             name=self._name,
@@ -138,7 +138,7 @@ class Overview:
             command_version=raft.command_version,
             members_index=raft.members_index,
             ledger_time=ledger.time,
-            ledger_ahead_s=max(0, ledger.time - (raft.notes.clocks.agreed_ns or ledger.time)) / 1e9,
+            ledger_ahead_s=max(0, ledger.time - (raft.cross_checks.clocks.agreed_ns or ledger.time)) / 1e9,
             clock_offset_s=_seconds(clocks.get(self._name)),
             clock_error_max_s=self._config.clocks.error_max_s,
             accounts=ledger.account_count,
@@ -147,9 +147,9 @@ class Overview:
             uptime_s=time.monotonic() - self._started,
             has_quorum=raft.has_quorum,
             peers=[self._peer(peer, clocks.get(peer.name)) for peer in raft.peers()],
-            scrub=replace(self._scrubbing.report, damaged=self._scrubbing.damaged),
-            founding_id=raft.founding_id,
-            epoch=described(
+            scrub=replace(self._scrubber.report, damaged=self._scrubber.damaged),
+            founding_id=raft.bootstrap_id,
+            epoch=describe_epoch(
                 self._machine.epoch, is_admitted=is_admitted(self._machine.epoch, ledger, raft.command_version)
             ),
             standing=self.authority.standing,

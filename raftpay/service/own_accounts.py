@@ -29,15 +29,15 @@ from raftpay.ledger import (
     TransferFlag,
     TransferRecord,
 )
-from raftpay.ledger.internal import FILES, MARK, NO_CURRENCY, RUNS
-from raftpay.ledger.rules.create_transactions import completed
-from raftpay.ledger.rules.permissions import OF_FOREIGN_CREDIT, is_theirs
+from raftpay.ledger.internal import FILES_ACCOUNT, MARK_PREFIX, NO_CURRENCY, RUNS_ACCOUNT
+from raftpay.ledger.rules.create_transactions import complete_legs
+from raftpay.ledger.rules.permissions import MASKED_RESULTS, is_in_prefix
 from raftpay.operations import Operation, Operations
 from raftpay.service.requests import CheckedRequest
 from raftpay.wire.rpc import array_length
 
 # The accounts that a request uses; None if it concerns all. Any: the request type of its row.
-Uses = Callable[[Any], Iterable[str]] | None
+AccountsUsed = Callable[[Any], Iterable[str]] | None
 
 
 class _Outline(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -65,7 +65,7 @@ _OF_PAY: Final = re.compile(r"(file|name|run|through|done|ids|again|like:\d+):[0
 # The ids of an ISO 20022 message name the account whose owner alone may use them (payments/iso20022/booking.py). That
 # owner may also record the message in the register of `raftpay pay`, by transfers that move nothing.
 _OF_MESSAGE: Final = re.compile(r"iso:(.*):[0-9a-f]{16}(:[0-9]{1,8}|:done)?")
-_REGISTER: Final = (Account(FILES, NO_CURRENCY), Account(RUNS, NO_CURRENCY))
+_REGISTER: Final = (Account(FILES_ACCOUNT, NO_CURRENCY), Account(RUNS_ACCOUNT, NO_CURRENCY))
 _SETTLING: Final = int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING | TransferFlag.ADJUST)
 _TARGETED: Final = _SETTLING | int(TransferFlag.REVERSAL)
 _LINKED: Final = int(TransferFlag.LINKED)
@@ -86,7 +86,7 @@ _OF_FOREIGN_TARGET: Final[dict[int, int]] = dict.fromkeys(
 )
 
 
-def refusal(name: str, prefix: str, complaint: str) -> str:
+def scope_refusal(name: str, prefix: str, complaint: str) -> str:
     return f"{name} may use only accounts {prefix}…: {complaint}"
 
 
@@ -100,7 +100,7 @@ def transfers_in(request: CheckedRequest) -> list[Transfer]:
     return [
         replace(leg, flags=leg.flags | _LINKED) if event.has_conditions else leg
         for event in batch.events
-        for leg in completed(event.id[: ID_LENGTH_MAX + 1], event.legs, None)
+        for leg in complete_legs(event.id[: ID_LENGTH_MAX + 1], event.legs, None)
     ]
 
 
@@ -119,7 +119,11 @@ def used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
         if message := _OF_MESSAGE.fullmatch(event.id):
             yield message[1]
             is_plain = event.flags in (0, TransferFlag.LINKED)
-            if is_plain and (event.debit_account, event.credit_account, event.amount) == (FILES, RUNS, 0):
+            if is_plain and (event.debit_account, event.credit_account, event.amount) == (
+                FILES_ACCOUNT,
+                RUNS_ACCOUNT,
+                0,
+            ):
                 continue
         if not event.flags & _TARGETED:
             yield event.debit_account
@@ -140,21 +144,23 @@ def used_by_accounts(request: CreateAccounts) -> Iterator[str]:
     return (event.id for event in request.events if event not in _REGISTER)
 
 
-def only_theirs(reply: object, prefix: str) -> object:
+def filter_own_accounts(reply: object, prefix: str) -> object:
     """The reply without accounts that have the prefix, but belong to the ledger itself."""
     if not isinstance(reply, Page):
         return reply
-    items = [one for one in reply.items if not isinstance(one, AccountRecord) or is_theirs(one.id, prefix)]
+    items = [one for one in reply.items if not isinstance(one, AccountRecord) or is_in_prefix(one.id, prefix)]
     return Page(items, reply.cursor)
 
 
-def concerns(transfer: TransferRecord, prefix: str) -> bool:
-    if transfer.debit_account == FILES and (message := _OF_MESSAGE.fullmatch(transfer.id)):
-        return is_theirs(message[1], prefix)
-    return is_theirs(transfer.debit_account, prefix) or is_theirs(transfer.credit_account, prefix)
+def is_visible_to(transfer: TransferRecord, prefix: str) -> bool:
+    if transfer.debit_account == FILES_ACCOUNT and (message := _OF_MESSAGE.fullmatch(transfer.id)):
+        return is_in_prefix(message[1], prefix)
+    return is_in_prefix(transfer.debit_account, prefix) or is_in_prefix(transfer.credit_account, prefix)
 
 
-def complaint_about(operation: Operation[Any, Any], uses: Uses, request: Any, prefix: str) -> str:  # Any: by row
+def scope_violation(
+    operation: Operation[Any, Any], uses: AccountsUsed, request: Any, prefix: str
+) -> str:  # Any: by row
     """Why a caller limited to that prefix may not do this; "" if it may."""
     if operation is Operations.query_transfers and not (request.query.reference or request.query.metadata):
         return "query_transfers concerns all accounts, unless it searches by reference or metadata"
@@ -162,7 +168,7 @@ def complaint_about(operation: Operation[Any, Any], uses: Uses, request: Any, pr
         return f"{operation.name} concerns all accounts"
     if isinstance(request, CheckedRequest):
         request = _batch_of(request.encoded)
-    foreign = next((name for name in dict.fromkeys(uses(request)) if not is_theirs(name, prefix)), None)
+    foreign = next((name for name in dict.fromkeys(uses(request)) if not is_in_prefix(name, prefix)), None)
     if foreign is not None:
         used = f"uses {foreign!r}" if foreign else "does not name the account that it uses"
         return f"{operation.name} {used}"
@@ -180,7 +186,7 @@ def complaint_about(operation: Operation[Any, Any], uses: Uses, request: Any, pr
 def _complaint_about_transfer(event: Transfer) -> str:
     if _OF_PAY.match(event.id):
         return f"ids like {event.id!r} are those of `raftpay pay`: begin yours with a name of your own"
-    if event.id.startswith(MARK):
+    if event.id.startswith(MARK_PREFIX):
         return f"ids like {event.id!r} are reserved for the nodes: begin yours with a name of your own"
     if event.flags & _IMPORTED_HOLD == _IMPORTED_HOLD:
         return f"{event.id!r} is an imported hold, which only a payer for all accounts may place"
@@ -197,7 +203,7 @@ def _complaint_about_limits(accounts: Iterable[Account]) -> str:
     return ""
 
 
-class Sight:
+class TransferVisibility:
     """What the transfers of one request touch, and what of it their caller may learn.
 
     known: the transfers that exist under the ids and target ids of the events.
@@ -225,7 +231,7 @@ class Sight:
         credited += [
             target.debit_account for event, target in self.targets() if event.flags & (_LINKED | _SETTLING) == _LINKED
         ]
-        return [name for name in credited if not is_theirs(name, self._prefix)]
+        return [name for name in credited if not is_in_prefix(name, self._prefix)]
 
     @staticmethod
     def complaint_about_credits(accounts: Iterable[AccountRecord | None]) -> str:
@@ -247,9 +253,9 @@ class Sight:
             result = _OF_FOREIGN_ID.get(result, result)
         if target is not None and not self._is_visible(target.id):
             result = _OF_FOREIGN_TARGET.get(result, result)
-        if not is_theirs(event.credit_account if target is None else target.credit_account, self._prefix):
-            result = OF_FOREIGN_CREDIT.get(result, result)
+        if not is_in_prefix(event.credit_account if target is None else target.credit_account, self._prefix):
+            result = MASKED_RESULTS.get(result, result)
         return result
 
     def _is_visible(self, transfer_id: str) -> bool:
-        return transfer_id in self._known and concerns(self._known[transfer_id], self._prefix)
+        return transfer_id in self._known and is_visible_to(self._known[transfer_id], self._prefix)

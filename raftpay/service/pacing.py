@@ -13,7 +13,7 @@ from typing import Final
 from raftpay.config import KIB, MIB
 from raftpay.ledger import Ledger
 from raftpay.ledger.types import METADATA_BYTES_MAX
-from raftpay.service.calls import Outlet
+from raftpay.service.calls import CallerConnection
 from raftpay.service.write_queue import QueuedWrite
 
 # A segment and a half.
@@ -32,7 +32,7 @@ _RESERVE_BYTES: Final = 128 * MIB
 _COPIES: Final = 8
 
 
-class Pacing:
+class WriteThrottle:
     """small_events_max: as in the queue. memory_free_bytes: what the process can still get; None if unknown."""
 
     def __init__(self, ledger: Ledger, clock: Callable[[], float], small_events_max: int) -> None:
@@ -49,7 +49,7 @@ class Pacing:
 
     @property
     def _is_behind(self) -> bool:
-        return len(self._ledger.cuts) > 1 and self._ledger.unsealed_metadata_bytes > UNSEALED_BYTES_MAX
+        return len(self._ledger.boundaries) > 1 and self._ledger.unsealed_metadata_bytes > UNSEALED_BYTES_MAX
 
     def held(self, writes: Iterable[QueuedWrite]) -> set[QueuedWrite]:
         """The requests that must stay in the queue for now, and those behind them on their connections."""
@@ -60,13 +60,13 @@ class Pacing:
         self._rests_s = {name: end_s for name, end_s in self._rests_s.items() if end_s > now_s}
         if now_s >= self._renewal_s:
             self._spent, self._renewal_s = Counter(), now_s + 1
-        spent, outlets = self._spent.copy(), set[Outlet]()
+        spent, connections = self._spent.copy(), set[CallerConnection]()
         for write in writes:
             name, cost = write.call.caller.name, is_behind * _metadata_bytes_max(write)
             is_resting = name in self._rests_s and write.request.weight > self._small_events_max
-            if write.call.outlet in outlets or is_resting or (cost and spent[name] + cost > ALLOWANCE_BYTES):
+            if write.call.connection in connections or is_resting or (cost and spent[name] + cost > ALLOWANCE_BYTES):
                 held.add(write)
-                outlets.add(write.call.outlet)
+                connections.add(write.call.connection)
             else:
                 spent[name] += cost
         return held

@@ -9,12 +9,12 @@ from raftpay.operations.recovery import ArmingInfo, RejoinState
 from raftpay.operations.relays import ClusterLease
 
 
-class Ships(Protocol):
+class BackupPort(Protocol):
     @property
     def info(self) -> ShippingInfo: ...
 
 
-class Fences(Protocol):
+class FencePort(Protocol):
     is_over: bool
     """A successor has been seen."""
 
@@ -42,7 +42,7 @@ class Fences(Protocol):
         """Why this leader may not acknowledge, and what to do; "" if it may, or is about to find out."""
 
 
-class Inherits(Protocol):
+class TakeoverPort(Protocol):
     async def predecessor(self) -> Predecessor:
         """The cluster that `inherit` ends. Raises NotCommitted."""
 
@@ -50,23 +50,23 @@ class Inherits(Protocol):
         """Make this restored cluster the successor of its origin. Raises NotCommitted, Rejected, OutcomeUnknown."""
 
 
-class Follows(Protocol):
+class StandbyPort(Protocol):
     @property
     def info(self) -> FollowingInfo | None: ...
 
     async def take_over(self, *, accepts_loss: bool) -> None:
-        """Make this standby the successor of the cluster that it follows. Raises like `Inherits.inherit`."""
+        """Make this standby the successor of the cluster that it follows. Raises like `TakeoverPort.inherit`."""
 
 
-class Promotes(Protocol):
+class PromotionPort(Protocol):
     @property
     def info(self) -> ArmingInfo | None: ...
 
     async def arm(self, asked: ArmStandby, by: str) -> None:
-        """Raises like `Inherits.inherit`."""
+        """Raises like `TakeoverPort.inherit`."""
 
 
-class Rejoins(Protocol):
+class RejoinPort(Protocol):
     async def rejoin(self, asked: Rejoin) -> RejoinState | None:
         """None while it is under way. Raises Rejected, NotCommitted."""
 
@@ -75,9 +75,9 @@ class Rejoins(Protocol):
 class Protection:
     """shipping, fence, inheriting: None without [backup]. following, promoting: None without [standby]."""
 
-    shipping: Ships | None
-    fence: Fences | None
-    inheriting: Inherits | None
-    following: Follows | None
-    promoting: Promotes | None
+    shipping: BackupPort | None
+    fence: FencePort | None
+    inheriting: TakeoverPort | None
+    following: StandbyPort | None
+    promoting: PromotionPort | None
     lease_clock: LeaseClock

@@ -14,10 +14,10 @@ from typing import Final
 from raftpay.config import LimitsConfig
 from raftpay.errors import RaftError
 from raftpay.lease_clock import LeaseClock
-from raftpay.ledger.slices import Job, RunJob
+from raftpay.ledger.slices import DiskJob, RunJob
 from raftpay.raft.node import RaftNode
-from raftpay.service.calls import OVERLOADED, UNAVAILABLE, Call, Refusals
-from raftpay.service.questions import Question, Questions
+from raftpay.service.calls import OVERLOADED, UNAVAILABLE, Call, RefusalSender
+from raftpay.service.questions import PendingQuery, QueryScheduler
 
 # Waiting requests may be as long together as so many of the longest. Short ones are limited by their number alone.
 _LONGEST_MAX: Final = 4
@@ -28,7 +28,7 @@ class LinearizableReads:
     """Reads waiting for a barrier. A round has a time limit, because without a majority it would never end."""
 
     def __init__(
-        self, raft: RaftNode, refusals: Refusals, limits: LimitsConfig, run_job: RunJob, clock: LeaseClock
+        self, raft: RaftNode, refusals: RefusalSender, limits: LimitsConfig, run_job: RunJob, clock: LeaseClock
     ) -> None:
         self._raft = raft
         self._refusals = refusals
@@ -36,24 +36,24 @@ class LinearizableReads:
         self._size_bytes_max = _LONGEST_MAX * limits.message_bytes_max
         self._timeout_s = limits.request_timeout_s
         # In order of arrival; the current round covers none of them.
-        self._waiting: list[Question] = []
+        self._waiting: list[PendingQuery] = []
         # The current round, and the reads that it covers.
         self._round: asyncio.Task[None] | None = None
-        self._served: list[Question] = []
+        self._served: list[PendingQuery] = []
         self._now_s = clock.now_s
         # When the current round began, and the last one that was confirmed: the state is as new as any answer given
         # before that.
         self._begun_s = self._confirmed_s = float("-inf")
         # Reads whose round is confirmed. Entries applied meanwhile only make their answers newer.
-        self._due = Questions(refusals.name, run_job)
+        self._due = QueryScheduler(refusals.name, run_job)
         # Rounds since the start; compared with the number of reads it shows how well they share.
         self.round_count = 0
 
     def submit(
         self,
         call: Call,
-        steps: Iterator[Job | None],
-        ahead: Iterator[Job | None] | None = None,
+        steps: Iterator[DiskJob | None],
+        ahead: Iterator[DiskJob | None] | None = None,
         *,
         is_heavy: bool = False,
     ) -> None:
@@ -64,19 +64,19 @@ class LinearizableReads:
         """
         if self._has_room(call):
             self._waiting.append((call, steps, is_heavy))
-            self._due.count_in(call, 1)
+            self._due.update_counts(call, 1)
             if self._round is None:
                 self._start_round()
                 if ahead is not None and not self._due.count:
                     self._due.add(call, ahead)
 
-    def submit_local(self, call: Call, steps: Iterator[Job | None], *, is_heavy: bool = False) -> None:
+    def submit_local(self, call: Call, steps: Iterator[DiskJob | None], *, is_heavy: bool = False) -> None:
         """Answer the call with these steps from this node's current state."""
         if self._has_room(call):
             self._due.add(call, steps, is_heavy=is_heavy)
 
     def submit_recent(
-        self, call: Call, steps: Iterator[Job | None], *, age_max_s: float, is_heavy: bool = False
+        self, call: Call, steps: Iterator[DiskJob | None], *, age_max_s: float, is_heavy: bool = False
     ) -> None:
         """Answer the call at once if this node's state is known to be at most so old, else as `submit` does."""
         age_s = self._now_s() - self._confirmed_s
@@ -91,7 +91,7 @@ class LinearizableReads:
     def _has_room(self, call: Call) -> bool:
         name, counts, sizes = call.caller.name, self._due.counts, self._due.sizes
         # There are as many places again for connections that ask nothing else, which a flood must not keep out.
-        if not counts.has_room(name, 1, self._waiting_max * (1 if call.outlet.in_flight > 1 else 2)):
+        if not counts.has_room(name, 1, self._waiting_max * (1 if call.connection.in_flight > 1 else 2)):
             call.refuse(OVERLOADED, f"{counts.total} reads are waiting already (queue_requests_max); try again later")
         elif call.size_bytes > _SHORT_BYTES_MAX and not sizes.has_room(name, call.size_bytes, self._size_bytes_max):
             call.refuse(OVERLOADED, f"reads of {sizes.total} bytes are waiting already; try again later")
@@ -110,7 +110,7 @@ class LinearizableReads:
     def _start_round(self) -> None:
         self._served, self._waiting = self._waiting, []
         for call, _, _ in self._served:
-            self._due.count_in(call, -1)
+            self._due.update_counts(call, -1)
         self.round_count += 1
         self._begun_s = self._now_s()
         self._round = asyncio.create_task(self._confirm(), name="read barrier")

@@ -12,26 +12,26 @@ from msgspec import Raw, Struct
 from msgspec.structs import replace
 
 from raftpay.ledger import AccountBalances, Ledger, MovedLeg, Receipt, TransactionRecord
-from raftpay.ledger.rules.permissions import is_theirs, prefix_of
+from raftpay.ledger.rules.permissions import is_in_prefix, prefix_of
 from raftpay.ledger.slices import Slices
-from raftpay.service.calls import UNKNOWN, Call, StandIn
+from raftpay.service.calls import UNKNOWN, Call, CallProxy
 from raftpay.service.questions import LIGHT_ROWS_MAX
 from raftpay.service.reads import LinearizableReads
 from raftpay.service.requests import CheckedRequest
 
 
-class _Named(Struct, array_like=True, frozen=True, gc=False):
+class _TransactionId(Struct, array_like=True, frozen=True, gc=False):
     """The first field of a transaction; the others are skipped."""
 
     id: str
 
 
-_names_in: Final = msgspec.msgpack.Decoder(tuple[int, list[_Named]]).decode
+_ids_in: Final = msgspec.msgpack.Decoder(tuple[int, list[_TransactionId]]).decode
 _decode: Final = msgspec.msgpack.Decoder(Receipt).decode
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
-class Receipting(StandIn):
+class ReceiptCall(CallProxy):
     """Stands for a call of create_transactions. Takes the answer of group commit: time, results, encoded receipts."""
 
     def __init__(self, call: Call, request: CheckedRequest, ledger: Ledger, reads: LinearizableReads) -> None:
@@ -44,24 +44,24 @@ class Receipting(StandIn):
         time, results, receipts = reply
         prefix = prefix_of(self.caller.name, self._ledger.access)
         if prefix or not all(receipts):
-            applied = _Applied(self._call)
+            applied = _AppliedCall(self._call)
             steps = self._complete(applied, (time, results), receipts, prefix)
             self._reads.submit_local(applied, steps, is_heavy=self._request.event_count > LIGHT_ROWS_MAX)
         else:
             self._call.answer((time, results, _joined(receipts)))
 
     def _complete(self, call: Call, head: tuple[int, bytes], receipts: Sequence[bytes], prefix: str) -> Slices[None]:
-        ids = [event.id for event in _names_in(self._request.encoded)[1]]
+        ids = [event.id for event in _ids_in(self._request.encoded)[1]]
         retried = [id_ for id_, receipt in zip(ids, receipts, strict=True) if not receipt]
         found = dict(zip(retried, (yield from find_receipts(self._ledger, retried, prefix)), strict=True))
         shown = [
-            _encode(_theirs(_decode(receipt), prefix) if receipt else found[id_])
+            _encode(_visible_part(_decode(receipt), prefix) if receipt else found[id_])
             for id_, receipt in zip(ids, receipts, strict=True)
         ]
         call.answer((*head, _joined(shown)))
 
 
-class _Applied(StandIn):
+class _AppliedCall(CallProxy):
     """A call whose request has been applied: no refusal may tell its client that nothing happened."""
 
     def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
@@ -89,8 +89,8 @@ def _receipt_of(record: TransactionRecord) -> Receipt:
     )
 
 
-def _theirs(receipt: Receipt, prefix: str) -> Receipt:
-    return replace(receipt, balances=tuple(one for one in receipt.balances if is_theirs(one.account_id, prefix)))
+def _visible_part(receipt: Receipt, prefix: str) -> Receipt:
+    return replace(receipt, balances=tuple(one for one in receipt.balances if is_in_prefix(one.account_id, prefix)))
 
 
 def _joined(receipts: Sequence[bytes]) -> Raw:

@@ -18,15 +18,15 @@ from msgspec.structs import replace
 from raftpay.errors import ClockError, ProtocolError
 from raftpay.ledger.cursors import order_of, try_position
 from raftpay.ledger.results import SettingResult
-from raftpay.ledger.types import SETTINGS_VERSION, Act, SetSetting
-from raftpay.operations import RelayAct
+from raftpay.ledger.types import SETTINGS_VERSION, AuditEvent, SetSetting
+from raftpay.operations import SteerRelayRequest
 from raftpay.operations.relays import LEASE_S, EndpointInfo, RelayOrders, RelayRecord, RelayReply, RelayReport
 from raftpay.replica.replica import Replica
 from raftpay.service.callers import may_relay
-from raftpay.service.calls import UNAVAILABLE, Call, StandIn
+from raftpay.service.calls import UNAVAILABLE, Call, CallProxy
 from raftpay.service.group_commit import GroupCommit
-from raftpay.service.protection import Fences
-from raftpay.service.requests import check_act
+from raftpay.service.protection import FencePort
+from raftpay.service.requests import check_single_request
 from raftpay.times import timestamp_of
 
 ENDPOINTS_OF_OWNER_MAX: Final = 256
@@ -56,7 +56,7 @@ class RelayTable:
 
     def now(self) -> int:
         try:
-            return self._raft.notes.time_ns()
+            return self._raft.cross_checks.time_ns()
         except ClockError:
             return time.time_ns()
 
@@ -103,10 +103,10 @@ class RelayTable:
         )
 
 
-class Relays:
+class RelayOperations:
     """Changes the records, on the leader."""
 
-    def __init__(self, replica: Replica, group_commit: GroupCommit, fence: Fences | None) -> None:
+    def __init__(self, replica: Replica, group_commit: GroupCommit, fence: FencePort | None) -> None:
         self._replica, self._ledger, self._group_commit = replica, replica.ledger, group_commit
         self._table, self._fence = RelayTable(replica), fence
         # By owner, then by key.
@@ -166,7 +166,7 @@ class Relays:
         )
         return max(found, key=lambda one: (one.target == asked.target, one.time), default=None)
 
-    def steer(self, call: Call, asked: RelayAct) -> None:
+    def steer(self, call: Call, asked: SteerRelayRequest) -> None:
         key, record = self._named(asked.endpoint)
         what, now = f"relay_{asked.action} {_id(key)}", self._table.now()
         orders = replace(record.orders, time=max(now, record.orders.time + 1))
@@ -200,7 +200,7 @@ class Relays:
 
     def _skips(self, record: RelayRecord, event: str) -> tuple[str, ...]:
         passed, at = order_of(record.progress.cursor), try_position(event)
-        lineages = self._replica.machine.epoch.lineages(self._replica.raft.founding_id)
+        lineages = self._replica.machine.epoch.lineages(self._replica.raft.bootstrap_id)
         is_ahead = at and self._ledger.changes.has(at) and lineages.cursor_at(at) == event and sum(at) > passed
         if not event or not (is_ahead or event == record.progress.event):
             raise ProtocolError(
@@ -217,15 +217,15 @@ class Relays:
     ) -> None:
         """finish: ends the call, given the result. what: logs it as an act."""
         change = SetSetting(key, msgpack.encode(record) if record else b"", self._ledger.settings.get(key, b""))
-        request = check_act(Act(call.caller.name, what, change) if what else change, _FEATURE)
-        self._group_commit.submit(_Writing(call, finish), request, is_single=True)
+        request = check_single_request(AuditEvent(call.caller.name, what, change) if what else change, _FEATURE)
+        self._group_commit.submit(_SettingCall(call, finish), request, is_single=True)
 
 
 def _may_write(asked: RelayReport, found: RelayRecord) -> bool:
     return found.holder == asked.holder or (not found.is_held and found.time == asked.known)
 
 
-class _Writing(StandIn):
+class _SettingCall(CallProxy):
     def __init__(self, call: Call, finish: Callable[[int], None]) -> None:
         super().__init__(call)
         self._finish = finish

@@ -15,7 +15,7 @@ import msgspec
 from raftpay.errors import ProtocolError, TooLargeError
 from raftpay.ledger.ledger import version_of
 from raftpay.ledger.logged import HAS_METADATA, HAS_VALUE_DATE, encode_events, scan_transactions, scan_transfers
-from raftpay.ledger.metadata import is_metadata
+from raftpay.ledger.metadata import is_valid_metadata
 from raftpay.ledger.successors import successors_max
 from raftpay.ledger.transfers import CARD_FLAGS, CONTINUING, FORCED, TARGETED
 from raftpay.ledger.types import (
@@ -161,7 +161,7 @@ def check_create_accounts(events: Buffer) -> CheckedRequest:
         raise ProtocolError(_explain(error, events, Account)) from error
     flags = HAS_METADATA * any(event.metadata for event in accounts)
     flags |= _IMPORTED * any(event.flags & _IMPORTED_ACCOUNT for event in accounts)
-    return _checked(b"\x92\x01" + _cut(events, accounts), len(accounts), flags=flags)
+    return _checked(b"\x92\x01" + _truncate_texts(events, accounts), len(accounts), flags=flags)
 
 
 def check_create_transfers(events: Buffer) -> CheckedRequest:
@@ -181,7 +181,7 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
         raise ProtocolError(_explain(error, events, Transfer)) from error
     if (flags := _flags_of(transfers)) & CONTINUING:
         check_rows(len(transfers), successors_max(transfers))
-    return _checked(b"\x92\x02" + _cut(events, transfers), len(transfers), flags=flags)
+    return _checked(b"\x92\x02" + _truncate_texts(events, transfers), len(transfers), flags=flags)
 
 
 def check_create_transactions(events: Buffer) -> CheckedRequest:
@@ -212,12 +212,12 @@ def _flags_of(events: Sequence[Transfer]) -> int:
     return flags
 
 
-def check_act(act: Request, feature: str = "") -> CheckedRequest:
+def check_single_request(act: Request, feature: str = "") -> CheckedRequest:
     """Encode a request that is no batch for the log. feature: as in CheckedRequest."""
     return msgspec.structs.replace(_checked(_encoder.encode(act), 1, feature), version=version_of(act))
 
 
-def _cut(events: Buffer, decoded: Sequence[Account | Transfer]) -> Buffer:
+def _truncate_texts(events: Buffer, decoded: Sequence[Account | Transfer]) -> Buffer:
     """The same events with overlong texts cut to one character above the limit, to keep the log small.
 
     The ledger gives the same result for what is left: it is just as invalid, and just as different from everything that
@@ -244,7 +244,7 @@ def _with_cut_texts(event: Account | Transfer) -> Account | Transfer:
         if len(text := getattr(event, name, "")) > length + 1
     }
     event = msgspec.structs.replace(event, **too_long) if too_long else event
-    return event if is_metadata(event.metadata) else msgspec.structs.replace(event, metadata={"": ""})
+    return event if is_valid_metadata(event.metadata) else msgspec.structs.replace(event, metadata={"": ""})
 
 
 def build_command(time: int, requests: list[CheckedRequest], *, version: int = COMMAND_VERSION) -> bytes:
@@ -263,13 +263,13 @@ def build_command(time: int, requests: list[CheckedRequest], *, version: int = C
     return b"".join(parts)
 
 
-def signed(request: CheckedRequest, name: str) -> CheckedRequest:
+def with_caller(request: CheckedRequest, name: str) -> CheckedRequest:
     """The request with the name of its caller."""
     by = _encoder.encode(name)
     return msgspec.structs.replace(request, by=by, size_bytes=request.size_bytes + len(by))
 
 
-def word_complaint(error: Exception) -> tuple[str, str]:
+def describe_decode_error(error: Exception) -> tuple[str, str]:
     """Where msgspec found an error, as a path such as "[0][3]" ("" for the whole), and what it is, in our words."""
     if not isinstance(error, msgspec.ValidationError):
         return "", f"not msgpack ({error})"
@@ -305,7 +305,7 @@ def _explain(error: Exception, events: Buffer, kind: type[msgspec.Struct]) -> st
     """Describe msgspec's error in a batch to the client."""
     if not isinstance(error, msgspec.ValidationError) and (place_of_text := _place_of_bad_text(events, kind)):
         return f"{place_of_text}: the text is not UTF-8"
-    path, what = word_complaint(error)
+    path, what = describe_decode_error(error)
     place = "events"
     # The numbers in the path are those of an event and of its field, in turns.
     for depth, number in enumerate(_PATH.findall(path)):

@@ -1,7 +1,7 @@
 """Shares a limit among callers by their names, so that a caller gains nothing by opening more connections."""
 
 
-class Shares:
+class FairShare:
     """A caller alone may use the whole limit. Others can then still take an equal share, up to twice the limit."""
 
     def __init__(self) -> None:

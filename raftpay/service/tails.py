@@ -14,14 +14,14 @@ from msgspec.structs import replace
 from raftpay.config import LimitsConfig
 from raftpay.errors import CursorLost, NotCommitted, Rejected
 from raftpay.ledger import TIME_MAX, ChangePage, Ledger, Loss
-from raftpay.ledger.cursors import Lineages, Position, lineage_of, order_of, try_position
+from raftpay.ledger.cursors import LedgerPosition, Lineages, lineage_of, order_of, try_position
 from raftpay.ledger.packed import PackedPage
 from raftpay.ledger.slices import Slices
-from raftpay.operations import ChangesAfter, PackedAfter
+from raftpay.operations import ChangesRequest, PackedChangesRequest
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
 from raftpay.service.calls import OVERLOADED, UNAVAILABLE, Call
-from raftpay.service.shares import Shares
+from raftpay.service.shares import FairShare
 from raftpay.wire.rpc import encode_in_slices
 
 # Only a long chain makes a page so large that encoding it would hold up heartbeats.
@@ -30,9 +30,9 @@ _SINCE: Final = re.compile(r"@([0-9]{1,19})\Z")
 _UNOPENED: Final = "this ledger was restored, and nobody has opened it yet"
 
 
-def _valid(lineages: Lineages, asked: ChangesAfter) -> Lineages:
+def _valid(lineages: Lineages, asked: ChangesRequest) -> Lineages:
     """Those whose cursors this reader may use."""
-    return lineages if isinstance(asked, PackedAfter) and asked.rewinds else lineages.newest
+    return lineages if isinstance(asked, PackedChangesRequest) and asked.rewinds else lineages.newest
 
 
 def _lost(after: str, loss: Loss, valid: Lineages, since: int) -> CursorLost:
@@ -47,7 +47,7 @@ def _lost(after: str, loss: Loss, valid: Lineages, since: int) -> CursorLost:
     )
 
 
-def _position(ledger: Ledger, after: str, lineages: Lineages) -> Position | None:
+def _position(ledger: Ledger, after: str, lineages: Lineages) -> LedgerPosition | None:
     """None if this ledger does not have it, or not yet."""
     if after in ("start", "end"):
         return ledger.changes.start if after == "start" else ledger.changes.end
@@ -58,21 +58,23 @@ def _position(ledger: Ledger, after: str, lineages: Lineages) -> Position | None
 
 
 def changes_after(
-    ledger: Ledger, asked: ChangesAfter, epoch: Epoch, founding_id: int, prefix: str = ""
+    ledger: Ledger, asked: ChangesRequest, epoch: Epoch, bootstrap_id: int, prefix: str = ""
 ) -> Slices[ChangePage]:
     """The answer. prefix: of the caller's accounts. Raises Rejected, or NotCommitted if another node may know."""
     after, timed = asked.after[:80], _SINCE.search(asked.after)
     since = min(int(timed[1]), TIME_MAX) if timed else 0
-    lineages = epoch.lineages(founding_id, ledger.changes.start.row)
+    lineages = epoch.lineages(bootstrap_id, ledger.changes.start.row)
     # A restore that nobody has opened may still be given up: no reader should undo anything for it.
-    losses = [loss for loss in lineages.losses if epoch.is_open or epoch.heir or loss.lineage != f"{founding_id:x}"]
+    losses = [
+        loss for loss in lineages.losses if epoch.is_open or epoch.successor or loss.lineage != f"{bootstrap_id:x}"
+    ]
     valid = _valid(lineages, asked)
     if timed and not timed.start():
-        position: Position | None = yield from ledger.changes.before(since)
+        position: LedgerPosition | None = yield from ledger.changes.before(since)
     else:
         position = _position(ledger, asked.after, valid)
     if position is not None:
-        make = ledger.changes.packed_page if isinstance(asked, PackedAfter) else ledger.changes.page
+        make = ledger.changes.packed_page if isinstance(asked, PackedChangesRequest) else ledger.changes.page
         page = yield from make(position, limit=asked.limit, lineages=valid, prefix=prefix, since=since)
         if any(lineage_of(page.cursor) == loss.lineage for loss in valid.losses if loss not in losses):
             # With that cursor, the reader would count as told of the loss.
@@ -98,7 +100,7 @@ def changes_after(
     )
 
 
-def sendable(page: ChangePage) -> Slices[ChangePage]:
+def pre_encode(page: ChangePage) -> Slices[ChangePage]:
     """The same page for the wire, with its long lists already encoded."""
     if len(page.items) > _ITEMS_AT_ONCE:
         page = replace(page, items=(yield from encode_in_slices(page.items, 64)))
@@ -107,22 +109,22 @@ def sendable(page: ChangePage) -> Slices[ChangePage]:
     return page
 
 
-class Tails:
+class ChangeWaiters:
     """Holds back the calls that have nothing to read yet. answer: treats a call as any other query."""
 
-    def __init__(self, replica: Replica, limits: LimitsConfig, answer: Callable[[Call, ChangesAfter], None]) -> None:
+    def __init__(self, replica: Replica, limits: LimitsConfig, answer: Callable[[Call, ChangesRequest], None]) -> None:
         self._replica, self._answer = replica, answer
         self._waiting_max = limits.queue_requests_max
         self._loop = asyncio.get_running_loop()
-        self._waiting: dict[Call, tuple[ChangesAfter, asyncio.TimerHandle]] = {}
-        self._shares = Shares()
+        self._waiting: dict[Call, tuple[ChangesRequest, asyncio.TimerHandle]] = {}
+        self._shares = FairShare()
         # Where they wait.
         self._end = replica.ledger.changes.extent
         replica.machine.on_applied.append(self._look)
 
-    def submit(self, call: Call, asked: ChangesAfter) -> None:
+    def submit(self, call: Call, asked: ChangesRequest) -> None:
         replica = self._replica
-        valid = _valid(replica.machine.epoch.lineages(replica.raft.founding_id), asked)
+        valid = _valid(replica.machine.epoch.lineages(replica.raft.bootstrap_id), asked)
         position = _position(replica.ledger, asked.after, valid)
         if position is None:
             # This node may only be behind: it must be up to date before it calls a cursor lost.

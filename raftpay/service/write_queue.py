@@ -14,9 +14,9 @@ from typing import Final
 from msgspec import Struct
 
 from raftpay.config import KIB
-from raftpay.service.calls import Call, Outlet
+from raftpay.service.calls import Call, CallerConnection
 from raftpay.service.requests import CheckedRequest
-from raftpay.service.shares import Shares
+from raftpay.service.shares import FairShare
 
 _turn_of: Final = attrgetter("turn")
 
@@ -46,7 +46,7 @@ class QueuedWrite(Struct, eq=False):
         return before is not None and before.message_id == self.request.after and not before.is_refused
 
 
-class _Line(Struct, gc=False):
+class _ConnectionUsage(Struct, gc=False):
     """One connection's requests in the queue. name: of its caller. turn: of its last request."""
 
     name: str
@@ -65,7 +65,7 @@ class WriteQueue:
         self._requests_max = requests_max
         self._size_bytes_max, self.small_events_max = size_bytes_max, small_events_max
         self._writes: deque[QueuedWrite] = deque()
-        self._lines: dict[Outlet, _Line] = {}
+        self._lines: dict[CallerConnection, _ConnectionUsage] = {}
         # How many of them each caller has.
         self._line_counts: dict[str, int] = {}
         self.held: set[QueuedWrite] = set()
@@ -81,22 +81,22 @@ class WriteQueue:
 
     def has_room(self, call: Call, request: CheckedRequest) -> bool:
         """Whether the connection may add this request. It may take at most half of the queue."""
-        line = self._lines.get(call.outlet)
+        line = self._lines.get(call.connection)
         needed = request.size_bytes + (0 if line is None else line.size_bytes)
         if len(self._writes) < self._requests_max and needed <= self._size_bytes_max - self.size_bytes:
             return True
-        counts, sizes, name = Shares(), Shares(), call.caller.name
+        counts, sizes, name = FairShare(), FairShare(), call.caller.name
         for line in self._lines.values():
             counts.add(line.name, line.count)
             sizes.add(line.name, line.size_bytes)
         return counts.has_room(name, 1, self._requests_max) and sizes.has_room(name, needed, self._size_bytes_max)
 
     def add(self, write: QueuedWrite) -> None:
-        request, outlet = write.request, write.call.outlet
-        write.before, outlet.last_write = outlet.last_write, write.call
-        line = self._lines.get(outlet)
+        request, connection = write.request, write.call.connection
+        write.before, connection.last_write = connection.last_write, write.call
+        line = self._lines.get(connection)
         if line is None:
-            line = self._lines[outlet] = _Line(write.call.caller.name)
+            line = self._lines[connection] = _ConnectionUsage(write.call.caller.name)
             self._line_counts[line.name] = self._line_counts.get(line.name, 0) + 1
         cost = max(request.size_bytes, request.heavy_kib * KIB) * self._line_counts[line.name]
         line.turn = write.turn = max(line.turn, self._turn) + cost
@@ -123,24 +123,26 @@ class WriteQueue:
         if self.event_count <= events_max and self.size_bytes <= size_bytes_max and not self.held:
             return self.take_all()
         due = (write for write in self._writes if write not in self.held)
-        large = {write.call.outlet for write in due if write.request.weight > self.small_events_max}
+        large = {write.call.connection for write in due if write.request.weight > self.small_events_max}
         return self._take(events_max, size_bytes_max, large or set(self._lines), only_small=False)
 
     def take_small(self, events_max: int, size_bytes_max: int) -> list[QueuedWrite]:
         """As many as fit of the small requests that are not behind a large one of their connection; perhaps none."""
         return self._take(events_max, size_bytes_max, set(self._lines), only_small=True)
 
-    def _take(self, events: int, size_bytes: int, outlets: set[Outlet], *, only_small: bool) -> list[QueuedWrite]:
+    def _take(
+        self, events: int, size_bytes: int, connections: set[CallerConnection], *, only_small: bool
+    ) -> list[QueuedWrite]:
         """outlets: whose requests may go. One that is passed over leaves the set, so that its order is kept."""
         batch: list[QueuedWrite] = []
         left: deque[QueuedWrite] = deque()
         for write in sorted(self._writes, key=_turn_of):
-            request, outlet = write.request, write.call.outlet
+            request, connection = write.request, write.call.connection
             fits = request.weight <= events and request.size_bytes <= size_bytes
             # A large request alone may exceed the first limit, never the second: a message is smaller than an entry.
             may_go = (fits and request.weight <= self.small_events_max) if only_small else (fits or not batch)
-            if outlet not in outlets or not may_go or write in self.held:
-                outlets.discard(outlet)
+            if connection not in connections or not may_go or write in self.held:
+                connections.discard(connection)
                 left.append(write)
                 continue
             batch.append(write)
@@ -173,12 +175,12 @@ class WriteQueue:
         return min((write.deadline for write in self._writes), default=None)
 
     def _leave(self, write: QueuedWrite) -> None:
-        outlet, request = write.call.outlet, write.request
-        line = self._lines[outlet]
+        connection, request = write.call.connection, write.request
+        line = self._lines[connection]
         line.count -= 1
         line.size_bytes -= request.size_bytes
         self.size_bytes -= request.size_bytes
         self.event_count -= request.weight
         if not line.count:
-            del self._lines[outlet]
+            del self._lines[connection]
             self._line_counts[line.name] -= 1

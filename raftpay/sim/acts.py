@@ -9,26 +9,26 @@ from typing import Final
 
 from raftpay.ledger import OperatorAction
 from raftpay.operations import NarrowAccess, Operations, Role
-from raftpay.sim.clients import Ask
+from raftpay.sim.clients import ClientAction
 
 # Of the runs; and in those, of what payers would do.
-SHARE: Final = 0.2
-_OFTEN: Final = 0.1
+ADMIN_SHARE: Final = 0.2
+_ADMIN_OPERATION_SHARE: Final = 0.1
 _NAMES: Final = 20
 
 
-class Acts:
+class AdminGenerator:
     """Those of one run, drawn by themselves, so that other draws stay what they were."""
 
     def __init__(self, seed: int, *, has_spare: bool = False) -> None:
         self._has_spare = has_spare
         self._rng = random.Random(f"who acts {seed}")
-        self._are_done = self._rng.random() < SHARE
+        self._are_done = self._rng.random() < ADMIN_SHARE
 
-    def draw(self) -> Ask | None:
+    def draw(self) -> ClientAction | None:
         """One, or None if it is not time for it."""
         rng = self._rng
-        if not self._are_done or rng.random() >= _OFTEN:
+        if not self._are_done or rng.random() >= _ADMIN_OPERATION_SHARE:
             return None
         if self._has_spare and rng.random() < 0.3:
             seconds = rng.choice([0.0, 1.0, 3600.0])

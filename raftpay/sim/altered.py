@@ -14,22 +14,22 @@ from raftpay.sim.node import SimNode
 # Without other faults, no node answers from wrong books for longer. Time in which nobody is answered does not count:
 # nobody pays, or the leader is in doubt because the correct, up-to-date nodes are not a majority. Nor does time in
 # which the node is behind: it has no new entry to compare at.
-NOTICED_S: Final = 2.5
+DETECTION_S_MAX: Final = 2.5
 # How often to check whether anybody was answered: as often as payers start something.
-LOOK_S: Final = 0.25
-IMPOSSIBLE: Final = {("alter", role) for role in ("leader", "candidate", "down")}
+POLL_S: Final = 0.25
+IMPOSSIBLE_ALTERATIONS: Final = {("alter", role) for role in ("leader", "candidate", "down")}
 
 
-def alter(member: SimNode, rng: random.Random, struck: Counter[tuple[str, str]], under_way: Sized) -> bool:
+def corrupt_balance(member: SimNode, rng: random.Random, struck: Counter[tuple[str, str]], under_way: Sized) -> bool:
     """Flip a bit of a balance; returns whether there was one. Never on a leader: nobody may take a snapshot of it.
 
     struck, under_way: the faults so far.
     """
-    life = member.life
+    process = member.process
     # A state that it backed up before it stopped would have to be removed by hand.
-    if life is None or member.role != "follower" or member.is_damaged or member.world.site.is_used:
+    if process is None or member.role != "follower" or member.is_damaged or member.world.site.is_used:
         return False
-    accounts = life.replica.ledger._books.accounts
+    accounts = process.replica.ledger._tables.accounts
     rows = [row for row, account_id in enumerate(accounts.ids) if account_id.startswith("x")]
     if not rows:
         return False
@@ -40,25 +40,26 @@ def alter(member: SimNode, rng: random.Random, struck: Counter[tuple[str, str]],
 
     def look(floor: int, answered_s: float) -> None:
         is_alone = struck.total() == before + 1 and not under_way
-        if member.life is not life or not is_altered(member) or not is_alone:
+        if member.process is not process or not is_altered(member) or not is_alone:
             return
-        if history.floor > floor and life.replica.ledger.time >= floor:
-            answered_s += LOOK_S
-        if answered_s >= NOTICED_S:
+        if history.floor > floor and process.replica.ledger.time >= floor:
+            answered_s += POLL_S
+        if answered_s >= DETECTION_S_MAX:
             raise member.world.invariants.trace.violated(
-                "a diverged ledger is noticed", f"{member.name} has answered for {NOTICED_S} s from a corrupt balance"
+                "a diverged ledger is noticed",
+                f"{member.name} has answered for {DETECTION_S_MAX} s from a corrupt balance",
             )
-        schedule.after(LOOK_S, look, history.floor, answered_s)
+        schedule.after(POLL_S, look, history.floor, answered_s)
 
     if not under_way:
-        schedule.after(LOOK_S, look, history.floor, 0.0)
+        schedule.after(POLL_S, look, history.floor, 0.0)
     return True
 
 
 def is_altered(member: SimNode) -> bool:
     """Whether a node runs with such a balance, from this life or from a snapshot taken in an earlier one."""
-    life, row = member.life, member.altered_row
-    if row is None or life is None or not life.is_open:
+    process, row = member.process, member.altered_row
+    if row is None or process is None or not process.is_open:
         return False
-    balances = life.replica.ledger._books.accounts.credits_posted
+    balances = process.replica.ledger._tables.accounts.credits_posted
     return row < len(balances) and balances[row] != 0

@@ -26,29 +26,29 @@ from raftpay.config import BackupConfig, StandbyConfig
 from raftpay.errors import CorruptionError, Rejected
 from raftpay.ledger import QUERY_LIMIT_MAX, Ledger, TransferQuery
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.recovery.backups import Backups
-from raftpay.recovery.rebuilding import Rebuilt, rebuilt
+from raftpay.recovery.backups import BackupRepository
+from raftpay.recovery.rebuilding import RebuiltLedger, rebuild_ledger
 from raftpay.recovery.reconcile.comparing import compare_transfers, pages
 from raftpay.replica.replica import ReplicaParts
-from raftpay.sim.history import ANSWERED, CLOCK_RATE_ERROR_MAX, History
-from raftpay.sim.invariants import Invariants
-from raftpay.sim.life import NEXT_COMMAND_VERSION, Life, WatchedMachine
-from raftpay.sim.loop import Schedule
+from raftpay.sim.history import ANSWERED, CLOCK_RATE_ERROR_MAX, RequestHistory
+from raftpay.sim.invariants import RaftInvariants
+from raftpay.sim.life import NEXT_COMMAND_VERSION, SimProcess, WatchedMachine
+from raftpay.sim.loop import SimScheduler
 from raftpay.sim.settings import CLUSTER
 from raftpay.sim.sockets import ConnectedLoop, Sockets
-from raftpay.sim.story import LEASES, Ending, Story, Suspend
-from raftpay.sim.target import Buckets, Way
+from raftpay.sim.story import LEASES, BackupScenario, ScenarioEnding, SuspendKind
+from raftpay.sim.target import Buckets, StoreRoute
 
 # When everything is lost; at the end of the run if that is earlier.
 LOST_S: Final = (3.0, 20.0)
 # Longer than usual, so that the log is often compacted before it is shipped.
 INTERVAL_S: Final = 1.0
 TARGET: Final = "s3://sim/backup"
-FOLLOWS: Final = StandbyConfig(TARGET)
+STANDBY_CONFIG: Final = StandbyConfig(TARGET)
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class BackupSite:
     """What one cluster's file says about backups, and how its nodes reach them.
 
     knock: see Outside. on_shipped: called with the last entry that a node has reported as backed up. on_open: called
@@ -57,21 +57,21 @@ class Site:
     suspend: how its machines are frozen; None if only their processes are.
     """
 
-    way: Way
+    route: StoreRoute
     backup: BackupConfig | None = None
     standby: StandbyConfig | None = None
     knock: Callable[[str], bool | None] = lambda _address: None
     on_shipped: Callable[[int], None] = lambda _index: None
     on_open: Callable[[int], None] = lambda _time: None
     has_own_clocks: bool = False
-    suspend: Suspend | None = None
+    suspend: SuspendKind | None = None
 
     @property
     def is_used(self) -> bool:
         return self.backup is not None or self.standby is not None
 
 
-class Vault:
+class SimBackup:
     """The backup of one run. story: None if it has none. way: the first cluster's.
 
     objects: those in the target. shipped_index: up to which entry nodes have reported them as complete.
@@ -79,16 +79,21 @@ class Vault:
     """
 
     def __init__(
-        self, seed: int, story: Story | None, schedule: Schedule, invariants: Invariants, sizes: WindowSizes
+        self,
+        seed: int,
+        scenario: BackupScenario | None,
+        schedule: SimScheduler,
+        invariants: RaftInvariants,
+        sizes: WindowSizes,
     ) -> None:
-        self.is_used, self.story = story is not None, story or Story()
+        self.is_used, self.scenario = scenario is not None, scenario or BackupScenario()
         self._rng = random.Random(f"target {seed}")
         self._schedule, self._invariants, self._sizes = schedule, invariants, sizes
         self._buckets: Buckets = defaultdict(dict)
-        self._ways: list[Way] = []
+        self._routes: list[StoreRoute] = []
         self._is_over = False
-        self.objects, self.way = self._buckets[TARGET], self.new_way()
-        self.config = BackupConfig(TARGET, lease_s=self.story.lease_s, interval_s=INTERVAL_S)
+        self.objects, self.route = self._buckets[TARGET], self.new_route()
+        self.config = BackupConfig(TARGET, lease_s=self.scenario.lease_s, interval_s=INTERVAL_S)
         self.shipped_index, self.has_lost = 0, False
         # What the target had when everything was lost, and what must be in that; None for no promise.
         self._left: tuple[dict[str, bytes], int | None] | None = None
@@ -97,22 +102,26 @@ class Vault:
         if self.is_used:
             schedule.at(self._rng.uniform(*LOST_S), self._lose_all)
 
-    def site(self) -> Site:
+    def site(self) -> BackupSite:
         """That of the first cluster."""
-        return Site(
-            self.way, self.config if self.is_used else None, on_shipped=self._shipped, suspend=self.story.suspend
+        return BackupSite(
+            self.route, self.config if self.is_used else None, on_shipped=self._shipped, suspend=self.scenario.suspend
         )
 
-    def new_way(self) -> Way:
+    def new_route(self) -> StoreRoute:
         """Another cluster's, with weather of its own."""
         rng = random.Random(self._rng.getrandbits(64))
-        self._ways.append(Way(self._schedule, rng, self._buckets, fair=0 if self._is_over else self.story.fair))
-        return self._ways[-1]
+        self._routes.append(
+            StoreRoute(
+                self._schedule, rng, self._buckets, healthy_weight=0 if self._is_over else self.scenario.healthy_weight
+            )
+        )
+        return self._routes[-1]
 
     def stop_faults(self) -> None:
         self._is_over = True
-        for way in self._ways:
-            way.is_sound = True
+        for route in self._routes:
+            route.is_sound = True
 
     def lose(self, kind: str) -> None:
         """The target loses one object of that kind, the newest, or all. Never the name of a successor."""
@@ -141,62 +150,67 @@ class Vault:
     @contextmanager
     def restored(self) -> Iterator[Ledger | None]:
         """The ledger as it can be restored after the loss of all nodes; None if it cannot, or is not to be."""
-        if not self.is_used or self.story.ending is not Ending.KEPT:
+        if not self.is_used or self.scenario.ending is not ScenarioEnding.KEPT:
             yield None
             return
         self._lose_all()
         assert self._left is not None
         objects, promised = self._left
-        with self.rebuilt(objects) as books:
-            if promised and (isinstance(books, str) or books.index < promised):
-                found = books if isinstance(books, str) else f"the backup reaches to {books.index}"
+        with self.rebuilt(objects) as state:
+            if promised and (isinstance(state, str) or state.index < promised):
+                found = state if isinstance(state, str) else f"the backup reaches to {state.index}"
                 raise self._invariants.trace.violated(
                     "what was backed up can be restored", f"entry {promised} was reported as backed up, but {found}"
                 )
-            yield None if isinstance(books, str) else books.replica.ledger
+            yield None if isinstance(state, str) else state.replica.ledger
 
     @contextmanager
-    def rebuilt(self, objects: dict[str, bytes], *, accepts_gap: bool = True) -> Iterator[Rebuilt | str]:
+    def rebuilt(self, objects: dict[str, bytes], *, accepts_gap: bool = True) -> Iterator[RebuiltLedger | str]:
         """The newest ledger in these objects, or why `raftpay restore` fails.
 
         accepts_gap: if entries are missing, the operator goes without the later ones, as the error tells him he may.
         """
-        backups = Backups(
-            Way(self._schedule, random.Random(0), defaultdict(dict, {TARGET: objects})).open_store(TARGET)
+        backups = BackupRepository(
+            StoreRoute(self._schedule, random.Random(0), defaultdict(dict, {TARGET: objects})).open_store(TARGET)
         )
         loop = ConnectedLoop(Sockets(self._schedule, random.Random(0)), "", rate=1.0, offset_s=0.0)  # type: ignore[abstract]  # nothing runs on it
         parts = ReplicaParts(
             archive=partial(Archive.open, store=PlainStore()),
             machine=partial(
-                WatchedMachine, life=Life("a restore", loop, NEXT_COMMAND_VERSION), invariants=self._invariants
+                WatchedMachine, process=SimProcess("a restore", loop, NEXT_COMMAND_VERSION), invariants=self._invariants
             ),
         )
         with ExitStack() as opened:
-            books: Rebuilt | str
+            state: RebuiltLedger | str
             try:
                 history = backups.history(CLUSTER, is_whole=False)
                 if history.cut_off and not accepts_gap:
                     raise Rejected(history.cut_off)
                 index = history.reach(next(iter(history.snapshots), None)).index if accepts_gap else history.end
                 recipe = history.recipe(index)
-                books = opened.enter_context(rebuilt(backups, recipe, None, self._sizes, parts, on_damage=_ignore))
+                state = opened.enter_context(
+                    rebuild_ledger(backups, recipe, None, self._sizes, parts, on_damage=_ignore)
+                )
             except (Rejected, CorruptionError) as error:
-                books = str(error)
+                state = str(error)
             else:
-                self._note(books)
-            yield books
+                self._note(state)
+            yield state
 
-    def _note(self, books: Rebuilt) -> None:
-        if books.index > self._invariants.commit_max:
+    def _note(self, state: RebuiltLedger) -> None:
+        if state.index > self._invariants.commit_max:
             raise self._invariants.trace.violated(
                 "only what was committed is backed up",
-                f"the backup reaches to {books.index}, and {self._invariants.commit_max} is the last committed",
+                f"the backup reaches to {state.index}, and {self._invariants.commit_max} is the last committed",
             )
-        self._invariants.restored_digests.setdefault(books.index, books.replica.ledger.state_digest())
+        self._invariants.restored_digests.setdefault(state.index, state.replica.ledger.state_digest())
 
-    def check_lease(self, history: History, time: int) -> None:
+    def check_lease(self, history: RequestHistory, time: int) -> None:
         """history: of the first cluster. time: the restored or promoted ledger lacks what is later."""
-        lease_s, end_s = self.story.lease_s, self._lost_s if self.story.ending is Ending.KEPT else math.inf
+        lease_s, end_s = (
+            self.scenario.lease_s,
+            self._lost_s if self.scenario.ending is ScenarioEnding.KEPT else math.inf,
+        )
         answered = [one for one in history.attempts if one.outcome == ANSWERED and one.answered_s <= end_s]
         lost_s = [one.answered_s for one in answered if one.time > time]
         if lease_s is None or self.has_lost or not lost_s:

@@ -24,49 +24,51 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.days import Calendar, date_of
 from raftpay.ledger.transfers import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, TAKE_REST, VOID
-from raftpay.sim.clients import Ask, Operation
+from raftpay.sim.clients import ClientAction, ClientOperation
 from raftpay.sim.settings import EPOCH_NS
-from raftpay.sim.trace import Trace
+from raftpay.sim.trace import SimTrace
 
 # Of the runs; and in those, of what payers would do.
-SHARE: Final = 0.25
-_OFTEN: Final = 0.5
+CARD_SHARE: Final = 0.25
+_CARD_OPERATION_SHARE: Final = 0.5
 _TODAY: Final = Calendar().day_of(EPOCH_NS)
 _STEPS: Final = (*[POST | KEEP_REST] * 4, *[ADJUST] * 4, POST, POST | FORCED, VOID)
 
 
-class Cards:
+class CardGenerator:
     """Those of one run, drawn by themselves, so that other draws stay what they were."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(f"cards {seed}")
-        self.are_used = self.rng.random() < SHARE
+        self.are_used = self.rng.random() < CARD_SHARE
         # Ids that were sent, whatever came of them.
         self._holds: list[str] = []
         self._payments = ["nothing"]
 
-    def draw(self, single: Callable[[], Transfer]) -> Operation | None:
+    def draw(self, single: Callable[[], Transfer]) -> ClientOperation | None:
         """One, or None if it is not time for it. single: makes a transfer with a new id."""
         rng = self.rng
-        if rng.random() >= _OFTEN:
+        if rng.random() >= _CARD_OPERATION_SHARE:
             return None
         choice, new = rng.random(), single()
         if choice < 0.15 or not self._holds:
             self._holds.append(new.id)
-            return Operation([replace(new, flags=PENDING, timeout_s=rng.choice([0, 0, 2, 5]))])
+            return ClientOperation([replace(new, flags=PENDING, timeout_s=rng.choice([0, 0, 2, 5]))])
         if choice < 0.6:
-            return Operation([self._step(new.id)])
+            return ClientOperation([self._step(new.id)])
         if choice < 0.7:
             flags, amount = rng.choice([(0, 3), (TAKE_REST, None), (TAKE_REST | FORCED, None)])
             refund = Transfer(new.id, "", "", amount, flags=REVERSAL | flags, target_id=rng.choice(self._payments))
             # Later refunds aim at this refund, and again at its payment, as in a dispute.
             self._payments += [refund.id, refund.target_id]
-            return Operation([replace(refund, value_date=rng.choice([None, None, date_of(_TODAY - 1)]))])
+            return ClientOperation([replace(refund, value_date=rng.choice([None, None, date_of(_TODAY - 1)]))])
         if choice < 0.82:
             self._payments.append(new.id)
             flags, amount = rng.choice([(0, new.amount), (FORCED, 300), (TAKE_REST, None)])
-            return Operation([replace(new, flags=flags, amount=amount, value_date=date_of(_TODAY - rng.randrange(5)))])
-        return Operation(ask=self._question(new.debit_account))
+            return ClientOperation(
+                [replace(new, flags=flags, amount=amount, value_date=date_of(_TODAY - rng.randrange(5)))]
+            )
+        return ClientOperation(ask=self._question(new.debit_account))
 
     def _step(self, id_: str) -> Transfer:
         rng = self.rng
@@ -77,12 +79,12 @@ class Cards:
         self._payments.append(id_)
         return replace(step, amount=rng.randrange(20) if flags & KEEP_REST else 150 if flags & FORCED else None)
 
-    def _question(self, account: str) -> Ask:
+    def _question(self, account: str) -> ClientAction:
         rng = self.rng
         ids = rng.choices(self._holds, k=2) + rng.choices(self._payments, k=2)
         query, limit = HoldsQuery(rng.choice(["", account]), rng.choice([2, 100])), rng.choice([0, 400])
         day = date_of(_TODAY - rng.randrange(2, 5))
-        asks: list[Ask] = [
+        asks: list[ClientAction] = [
             lambda client: client.close_period(day, confirm=day, mid_month=True),
             lambda client: client.lookup_transfers(ids),
             lambda client: client.open_holds(query),
@@ -93,7 +95,7 @@ class Cards:
         ]
         return rng.choice(asks)
 
-    def check(self, ledger: Ledger, trace: Trace) -> None:
+    def check(self, ledger: Ledger, trace: SimTrace) -> None:
         """ledger: with everything that was committed. Raises ViolationError."""
         made = [one for one in items_of(ledger.query_transfers, TransferQuery(), {}) if not one.is_successor]
         closed = ""

@@ -8,10 +8,18 @@ import random
 from collections.abc import Sequence
 
 from raftpay.errors import RaftError, StorageError
-from raftpay.raft.members import Member, Members, newcomer, seats, swapped, voters, without_vote
-from raftpay.sim.invariants import Invariants
-from raftpay.sim.life import NEXT_COMMAND_VERSION, Life
-from raftpay.sim.loop import Schedule
+from raftpay.raft.members import (
+    Member,
+    Members,
+    intended_voters,
+    new_member,
+    voters,
+    with_replacement_begun,
+    without_vote,
+)
+from raftpay.sim.invariants import RaftInvariants
+from raftpay.sim.life import NEXT_COMMAND_VERSION, SimProcess
+from raftpay.sim.loop import SimScheduler
 from raftpay.sim.node import SimNode, leader_of
 from raftpay.sim.settings import client_address
 
@@ -19,14 +27,16 @@ from raftpay.sim.settings import client_address
 RETIRES_S = (0.2, 3.0)
 
 
-class Churn:
+class MembershipChanger:
     """founders: the initial number of voters; the cluster never gets smaller."""
 
-    def __init__(self, schedule: Schedule, members: Sequence[SimNode], invariants: Invariants, founders: int) -> None:
+    def __init__(
+        self, schedule: SimScheduler, members: Sequence[SimNode], invariants: RaftInvariants, founders: int
+    ) -> None:
         self._schedule, self._members, self.invariants = schedule, members, invariants
         self._founders = founders
         # The leaders that were asked to add a node and have not answered. A stalled one has not even logged it.
-        self._adding: list[tuple[str, SimNode, Life]] = []
+        self._adding: list[tuple[str, SimNode, SimProcess]] = []
         # Nodes that have their own disk again. A leader may have yet to read the hello of the one that stood in for it.
         self.remounted: set[str] = set()
         # Changes that were acknowledged.
@@ -56,9 +66,9 @@ class Churn:
 
     def _possible(self, member: SimNode) -> list[Members]:
         """The configurations that a node uses or may return to."""
-        life = member.life
-        if life is not None and life.is_open:
-            return life.raft.configurations
+        process = member.process
+        if process is not None and process.is_open:
+            return process.raft.configurations
         return self.invariants.configurations_at_end.get(member.name, [])
 
     def change(self, rng: random.Random) -> None:
@@ -69,10 +79,10 @@ class Churn:
 
     def _change(self, rng: random.Random) -> None:
         leader = leader_of(self._members)
-        if leader is None or leader.life is None or not leader.life.raft.is_ready:
+        if leader is None or leader.process is None or not leader.process.raft.is_ready:
             return
-        life = leader.life
-        present = life.raft.members
+        process = leader.process
+        present = process.raft.members
         # A program that is too old would stop at the first entry in a version that the others have agreed on meanwhile.
         # One that was removed with damage would become a voter that `may_lose` has not reckoned with.
         absent = [
@@ -80,34 +90,34 @@ class Churn:
             for member in self._members
             if member.name not in present and member.release == NEXT_COMMAND_VERSION and member.is_sound
         ]
-        staying = {*voters(present)} & {*seats(present)}
+        staying = {*voters(present)} & {*intended_voters(present)}
         leavers = [name for name in present if self.may_lose(name)] if len(staying) > self._founders else []
         if leavers and (not absent or rng.random() < 0.6):
             name = rng.choice(leavers)
-            life.loop.deliver(lambda: life.loop.create_task(self._remove(life, name, rng.uniform(*RETIRES_S))))
+            process.loop.deliver(lambda: process.loop.create_task(self._remove(process, name, rng.uniform(*RETIRES_S))))
         elif absent:
             node, layout = rng.choice(absent), leader.world.layout
             node.is_absent = False
             node.start()
             old = rng.choice(list(present)) if layout.spares and rng.random() < 0.7 else ""
-            new = newcomer(
+            new = new_member(
                 f"{node.name}:1", client_address(node.name), zone=layout.zones.get(node.name, ""), replaces=old
             )
-            self._adding.append((node.name, leader, life))
-            life.loop.deliver(lambda: life.loop.create_task(self._add(node.name, new, leader, life)))
+            self._adding.append((node.name, leader, process))
+            process.loop.deliver(lambda: process.loop.create_task(self._add(node.name, new, leader, process)))
 
-    async def _add(self, name: str, new: Member, leader: SimNode, life: Life) -> None:
+    async def _add(self, name: str, new: Member, leader: SimNode, process: SimProcess) -> None:
         try:
-            await life.raft.add_member(name, new)
+            await process.raft.add_member(name, new)
             self.added += 1
         except (RaftError, StorageError):
             return  # Another change in progress, leadership lost, no room: as for an operator.
         finally:
-            self._adding.remove((name, leader, life))
+            self._adding.remove((name, leader, process))
 
-    async def _remove(self, life: Life, name: str, retires_s: float) -> None:
+    async def _remove(self, process: SimProcess, name: str, retires_s: float) -> None:
         try:
-            await life.raft.remove_member(name)
+            await process.raft.remove_member(name)
         except (RaftError, StorageError):
             return
         self.removed += 1
@@ -116,10 +126,10 @@ class Churn:
     def _retire(self, name: str) -> None:
         """The operator shuts down a removed node, unless it was added again meanwhile."""
         leader = leader_of(self._members)
-        is_asked_for = any(name == wanted and asked.life is life for wanted, asked, life in self._adding)
-        if leader is None or leader.life is None or is_asked_for:
+        is_asked_for = any(name == wanted and asked.process is process for wanted, asked, process in self._adding)
+        if leader is None or leader.process is None or is_asked_for:
             self._schedule.after(1.0, self._retire, name)
-        elif name not in leader.life.raft.members and leader.life.raft.is_ready:
+        elif name not in leader.process.raft.members and leader.process.raft.is_ready:
             member = next(member for member in self._members if member.name == name)
             member.wipe()
             member.is_absent, member.release = True, NEXT_COMMAND_VERSION
@@ -128,14 +138,17 @@ class Churn:
 def _after_replacements(members: Members) -> list[Members]:
     """The configurations through which each spare may take the place of each voter, before any damage is noticed."""
     pairs = [
-        (old, new) for old in seats(members) for new in members if members[new].is_spare and members[new].incarnation
+        (old, new)
+        for old in intended_voters(members)
+        for new in members
+        if members[new].is_spare and members[new].incarnation
     ]
-    begun = [members, *(swapped(members, old=old, new=new) for old, new in pairs)]
+    begun = [members, *(with_replacement_begun(members, old=old, new=new) for old, new in pairs)]
     return begun[1:] + [without_vote(one, name) for one in begun for name in voters(one) if one[name].is_spare]
 
 
 def _is_led(member: SimNode) -> bool:
-    return member.life is not None and member.life.is_open and member.life.raft.leader is not None
+    return member.process is not None and member.process.is_open and member.process.raft.leader is not None
 
 
 def _voters(members: Members) -> int:

@@ -15,41 +15,41 @@ import msgspec
 
 from raftpay.client import AsyncClient, ClientError, NotCommitted, Rejected
 from raftpay.client.arguments import TRANSFER_EVENTS
-from raftpay.client.routing import GO_ON, Router
+from raftpay.client.routing import RESTORED_ADVICE, Router
 from raftpay.ledger.types import Account, Transaction, Transfer
 from raftpay.sim.sockets import ConnectedLoop, Sockets
-from raftpay.sim.told import Told, legs_of
-from raftpay.sim.trace import Trace
+from raftpay.sim.told import ClientHistory, legs_of
+from raftpay.sim.trace import SimTrace
 
 # A payer's deadline for a call: shorter than an election, or long enough for most faults.
 DEADLINES_S: Final = (0.5, 2.0, 4.0)
 SILENCE_S_MAX: Final = 1.5
 # How long he waits before following an error's advice.
-AGAIN_S: Final = (0.01, 0.5)
+RETRY_AFTER_S: Final = (0.01, 0.5)
 # How often a payer who hears that it did not happen pays in another way.
-GIVES_UP: Final = 0.3
+GIVE_UP_SHARE: Final = 0.3
 
-Ask = Callable[[AsyncClient], Awaitable[object]]
+ClientAction = Callable[[AsyncClient], Awaitable[object]]
 
 
-class Operation(msgspec.Struct, eq=False):
+class ClientOperation(msgspec.Struct, eq=False):
     """What a payer wants: transfers, accounts, a transaction, or an answer. pending: a transfer to post."""
 
     transfers: list[Transfer] = []
     accounts: list[Account] = []
-    ask: Ask | None = None
+    ask: ClientAction | None = None
     pending: str = ""
     transaction: Transaction | None = None
 
 
-class Work(Protocol):
+class OperationSource(Protocol):
     """Where payers get their operations."""
 
-    def next_operation(self) -> Operation | None:
+    def next_operation(self) -> ClientOperation | None:
         """The next operation for an idle payer, None if there are no more."""
         ...
 
-    def note_answer(self, operation: Operation, *, is_made: bool) -> None:
+    def note_answer(self, operation: ClientOperation, *, is_made: bool) -> None:
         """He is done with it. is_made: it took effect, or was answered."""
         ...
 
@@ -57,18 +57,25 @@ class Work(Protocol):
         """When he continues."""
         ...
 
-    def note_loss(self, program: "Program") -> None:
+    def note_loss(self, program: "ClientProcess") -> None:
         """Its client is told that the books lack payments: it has to go on with a new one."""
         ...
 
 
-class Program:
+class ClientProcess:
     """A process with one client, shared by several payers."""
 
     def __init__(
-        self, address: str, nodes: list[str], rng: random.Random, *, sockets: Sockets, told: Told, trace: Trace
+        self,
+        address: str,
+        nodes: list[str],
+        rng: random.Random,
+        *,
+        sockets: Sockets,
+        client_history: ClientHistory,
+        trace: SimTrace,
     ) -> None:
-        self.rng, self.told, self._trace = rng, told, trace
+        self.rng, self.client_history, self._trace = rng, client_history, trace
         self.nodes, self._address, self._sockets = nodes, address, sockets
         self._transfers = TRANSFER_EVENTS
         self._start()
@@ -118,30 +125,30 @@ class Program:
 class Payer:
     """Works through the operations of workload.py, one at a time."""
 
-    def __init__(self, program: Program, work: Work) -> None:
+    def __init__(self, program: ClientProcess, work: OperationSource) -> None:
         self.program, self._work = program, work
         # His unanswered operation. It outlives the program.
-        self._operation: Operation | None = None
+        self._operation: ClientOperation | None = None
 
     async def live(self) -> None:
         """Until nothing is left to do; starts with what an earlier process of the program may have done already."""
         if self._operation is not None:
-            await self.see_through(self._operation, sent_before=True)
+            await self.run_to_completion(self._operation, sent_before=True)
         while (operation := self._work.next_operation()) is not None:
-            await self.see_through(operation)
+            await self.run_to_completion(operation)
             await self.program.moment(self._work.next_beat_s())
 
-    async def see_through(self, operation: Operation, *, sent_before: bool = False) -> None:
+    async def run_to_completion(self, operation: ClientOperation, *, sent_before: bool = False) -> None:
         """Until it is done, or known not to happen."""
         self._operation, is_made = operation, None
         while is_made is None:
             is_made = await self._try(operation, sent_before=sent_before)
             if is_made is None:
-                await asyncio.sleep(self.program.rng.uniform(*AGAIN_S))
+                await asyncio.sleep(self.program.rng.uniform(*RETRY_AFTER_S))
         self._operation = None
         self._work.note_answer(operation, is_made=is_made)
 
-    async def _try(self, operation: Operation, *, sent_before: bool) -> bool | None:
+    async def _try(self, operation: ClientOperation, *, sent_before: bool) -> bool | None:
         """Whether it took effect; None if he should try again."""
         program, client, transfers = self.program, self.program.client, operation.transfers
         deadline_s = program.rng.choice(DEADLINES_S)
@@ -149,7 +156,7 @@ class Payer:
             if (whole := operation.transaction) is not None:
                 transfers = legs_of(whole)
                 outcome = await client.create_transaction(whole, deadline_s=deadline_s, sent_before=sent_before)
-                program.told.by_outcome(whole, outcome)
+                program.client_history.by_outcome(whole, outcome)
                 return outcome.is_ok
             if operation.ask is not None:
                 await operation.ask(client)
@@ -158,13 +165,13 @@ class Payer:
                 return (await client.create_accounts(operation.accounts, deadline_s=deadline_s)).are_ok
             outcomes = await client.create_transfers(transfers, deadline_s=deadline_s, sent_before=sent_before)
         except ClientError as error:
-            program.told.by_error(transfers, error)
-            if GO_ON in str(error):
+            program.client_history.by_error(transfers, error)
+            if RESTORED_ADVICE in str(error):
                 self._work.note_loss(program)
                 return None
             if isinstance(error, Rejected):
                 raise  # The request was valid.
-            gives_up = isinstance(error, NotCommitted) and program.rng.random() < GIVES_UP
+            gives_up = isinstance(error, NotCommitted) and program.rng.random() < GIVE_UP_SHARE
             return False if transfers and gives_up else None
-        program.told.by_results(transfers, outcomes)
+        program.client_history.by_results(transfers, outcomes)
         return outcomes.are_ok

@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from raftpay.sim.trace import Trace
+from raftpay.sim.trace import SimTrace
 
 RIGHT_S: Final = 0.3
 # These machines' monotonic clocks drift by 3 %, and a reading of another's clock may be seconds old.
@@ -26,7 +26,7 @@ _time_of: Final = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw])
 BELIEVED_S: Final = 2.0
 
 
-class Clocked(Protocol):
+class HasWallClock(Protocol):
     """The part of a SimNode that is needed here."""
 
     name: str
@@ -35,7 +35,7 @@ class Clocked(Protocol):
     clock_error_max_s: float
 
 
-def begin(rng: random.Random, seed: int, members: Sequence[Clocked]) -> None:
+def begin(rng: random.Random, seed: int, members: Sequence[HasWallClock]) -> None:
     """Set clocks that are right but differ, and how far they are trusted."""
     error_max_s = random.Random(f"clocks {seed}").choice([3.0, 10.0])
     for member in members:
@@ -44,7 +44,7 @@ def begin(rng: random.Random, seed: int, members: Sequence[Clocked]) -> None:
 
 
 def set_wrong(
-    members: Sequence[Clocked], member: Clocked, rng: random.Random, now_s: Callable[[], float]
+    members: Sequence[HasWallClock], member: HasWallClock, rng: random.Random, now_s: Callable[[], float]
 ) -> Callable[[], None] | None:
     """Set one clock wrong if a majority stays right; returns what corrects it. Runs of 4 and 6 nodes change members."""
     wrong = {member.name} | {
@@ -63,7 +63,7 @@ def set_wrong(
     return set_right
 
 
-def check(trace: Trace, member: Clocked, payload: bytes, now_ns: int, *, suspended_s: float) -> None:
+def check(trace: SimTrace, member: HasWallClock, payload: bytes, now_ns: int, *, suspended_s: float) -> None:
     """A proposed command has a time close to the true one, whatever its leader's clock shows.
 
     So a hold, which starts and ends at such times, ends too early by clock_error_max_s at most. A leader that has

@@ -9,11 +9,11 @@ from raftpay.errors import DiskFullError, MembershipError
 from raftpay.raft.members import Members
 from raftpay.service.automation import unlogged_steps
 from raftpay.sim.altered import is_altered
-from raftpay.sim.churn import Churn
-from raftpay.sim.faults import Faults
-from raftpay.sim.node import SimNode, World, leader_of
+from raftpay.sim.churn import MembershipChanger
+from raftpay.sim.faults import FaultInjector
+from raftpay.sim.node import SimNode, SimWorld, leader_of
 from raftpay.sim.spares import check_change
-from raftpay.sim.story import Suspend
+from raftpay.sim.story import SuspendKind
 
 FOUND_AGAIN_S: Final = 0.005
 
@@ -21,7 +21,7 @@ FOUND_AGAIN_S: Final = 0.005
 class SimCluster:
     """world: what its nodes share. rng: gives each node its own. later: the name of a node that may be added later."""
 
-    def __init__(self, world: World, rng: random.Random, *, later: str = "") -> None:
+    def __init__(self, world: SimWorld, rng: random.Random, *, later: str = "") -> None:
         self.world = world
         self._suspend_endings: list[Callable[[], None]] = []
         self.members = [SimNode(world, name, rng.getrandbits(64)) for name in world.names]
@@ -32,9 +32,14 @@ class SimCluster:
         self._voters_count = len(world.names) - len(world.layout.spares)
         if world.layout.spares:
             world.invariants.on_change = self._check_change
-        churn = Churn(world.schedule, self.members, world.invariants, self._voters_count)
-        self.faults = Faults(
-            world.schedule, world.network, self.members, world.invariants.trace, churn=churn, on_restart=self._start
+        membership_changer = MembershipChanger(world.schedule, self.members, world.invariants, self._voters_count)
+        self.faults = FaultInjector(
+            world.schedule,
+            world.network,
+            self.members,
+            world.invariants.trace,
+            membership_changer=membership_changer,
+            on_restart=self._start,
         )
 
     def start(self) -> None:
@@ -44,8 +49,8 @@ class SimCluster:
     def close(self) -> None:
         """Leave no task of a node behind."""
         for member in self.members:
-            if member.life is not None:
-                member.life.loop.die()
+            if member.process is not None:
+                member.process.loop.die()
 
     def retire(self) -> None:
         """Switch it off for good."""
@@ -60,11 +65,11 @@ class SimCluster:
             member.is_off = True
             member.end(why="its site is down", is_power_lost=member.is_sound)
 
-    def suspend(self, kind: Suspend) -> None:
+    def suspend(self, kind: SuspendKind) -> None:
         """Freeze the machines of all running nodes until `switch_on`."""
         self.world.invariants.trace.note("the site is suspended", kind.name)
-        loops = [member.life.loop for member in self.members if member.life is not None]
-        self._suspend_endings += [loop.suspend(stops_boot_clock=kind is Suspend.VM_PAUSE) for loop in loops]
+        loops = [member.process.loop for member in self.members if member.process is not None]
+        self._suspend_endings += [loop.suspend(stops_boot_clock=kind is SuspendKind.VM_PAUSE) for loop in loops]
 
     def switch_on(self) -> None:
         while self._suspend_endings:
@@ -75,28 +80,28 @@ class SimCluster:
 
     def knock(self, address: str) -> bool:
         """Whether a node runs at that peer address."""
-        return any(member.life is not None and address.startswith(f"{member.name}:") for member in self.members)
+        return any(member.process is not None and address.startswith(f"{member.name}:") for member in self.members)
 
     def found(self) -> None:
         """Found the cluster as its operator would, until a node says that it is done."""
-        founders, life, schedule = self.world.names, self.members[0].life, self.world.schedule
+        founders, process, schedule = self.world.names, self.members[0].process, self.world.schedule
 
         def ask() -> None:
-            assert life is not None
+            assert process is not None
             try:
-                life.raft.found(founders)
+                process.raft.found(founders)
             except (MembershipError, DiskFullError):
                 schedule.after(FOUND_AGAIN_S, self.found)
 
-        if life is None or not life.is_open:
+        if process is None or not process.is_open:
             schedule.after(FOUND_AGAIN_S, self.found)
         else:
-            life.loop.deliver(ask)
+            process.loop.deliver(ask)
 
     def _check_change(self, leader: str, members: Members) -> None:
-        life = next(member.life for member in self.members if member.name == leader)
-        if life is not None and life.is_open and life.raft.role == "leader":
-            check_change(self.world.invariants, self.world.layout, life, members, self._voters_count)
+        process = next(member.process for member in self.members if member.name == leader)
+        if process is not None and process.is_open and process.raft.role == "leader":
+            check_change(self.world.invariants, self.world.layout, process, members, self._voters_count)
 
     def _ended(self, member: SimNode, may_start: bool) -> None:
         """A process that ends by itself is restarted."""
@@ -109,7 +114,7 @@ class SimCluster:
 
     # ---- the end
 
-    def is_level(self) -> bool:
+    def is_caught_up(self) -> bool:
         """All members with an intact disk have applied everything committed, and vote or are spares."""
         return (
             not self.faults.is_busy
@@ -117,10 +122,10 @@ class SimCluster:
             and all(
                 member.is_corrupt
                 or (
-                    member.life is not None
-                    and member.life.is_open
-                    and member.life.raft.applied_index == self.world.invariants.commit_max
-                    and (member.life.raft.is_voter or member.life.raft.is_spare)
+                    member.process is not None
+                    and member.process.is_open
+                    and member.process.raft.applied_index == self.world.invariants.commit_max
+                    and (member.process.raft.is_voter or member.process.raft.is_spare)
                 )
                 for member in self.present()
             )
@@ -129,35 +134,35 @@ class SimCluster:
     def _is_replacing(self) -> bool:
         """Whether a replacement has yet to be finished or logged. A disk that stays corrupt may keep it so."""
         leader = leader_of(self.members) if self.world.layout.spares else None
-        if leader is None or leader.life is None or any(member.is_corrupt for member in self.members):
+        if leader is None or leader.process is None or any(member.is_corrupt for member in self.members):
             return False
-        replica = leader.life.replica
+        replica = leader.process.replica
         is_begun = any(one.replaces or (one.is_voter and one.is_spare) for one in replica.raft.members.values())
         return is_begun or (replica.machine.epoch.is_open and bool(unlogged_steps(replica)))
 
     def present(self) -> list[SimNode]:
         """The members according to the leader."""
         leader = leader_of(self.members)
-        present = leader.life.raft.members if leader is not None and leader.life is not None else {}
+        present = leader.process.raft.members if leader is not None and leader.process is not None else {}
         return [member for member in self.members if member.name in present or not present]
 
-    def unmended(self) -> list[str]:
+    def unrepaired(self) -> list[str]:
         """What scrubbing still has to repair, and which nodes have not yet noticed that their books are wrong."""
         # A node that was removed hears of no other books, and gets no copies.
         present = self.present()
-        lives = [(member.name, member.life) for member in present if member.is_scrubbed]
+        processes = [(member.name, member.process) for member in present if member.is_scrubbed]
         return [f"{member.name}: a balance in its memory" for member in present if is_altered(member)] + [
             f"{name}: {', '.join(damaged)}"
-            for name, life in lives
-            if life is not None and life.is_open and (damaged := life.replica.scrubbing.unmended())
+            for name, process in processes
+            if process is not None and process.is_open and (damaged := process.replica.scrubber.unrepaired())
         ]
 
     def states(self) -> str:
         """Where each node stands, for a report."""
         return "; ".join(
-            f"{member.name}: {member.role}, term {life.raft.term}, commit {life.raft.commit_index} of "
-            f"{life.raft.last_index}, leader {life.raft.leader}"
-            if (life := member.life) is not None and life.is_open
+            f"{member.name}: {member.role}, term {process.raft.term}, commit {process.raft.commit_index} of "
+            f"{process.raft.last_index}, leader {process.raft.leader}"
+            if (process := member.process) is not None and process.is_open
             else f"{member.name}: down"
             for member in self.members
         )
@@ -165,6 +170,6 @@ class SimCluster:
     def check_books(self, digest: str) -> None:
         """Every node's books are those that follow from the log."""
         for member in self.present():
-            if member.life is not None and member.life.replica.ledger.state_digest() != digest:
+            if member.process is not None and member.process.replica.ledger.state_digest() != digest:
                 trace = self.world.invariants.trace
                 raise trace.violated("digests are equal", f"{member.name} has another ledger than the log gives")

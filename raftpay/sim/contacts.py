@@ -22,7 +22,7 @@ from raftpay.raft.messages import (
 )
 from raftpay.raft.node import RaftNode
 from raftpay.raft.options import RaftOptions
-from raftpay.sim.trace import Trace
+from raftpay.sim.trace import SimTrace
 
 # Timers fire every quarter of a heartbeat, and an iteration of the loop may take long.
 STEP_DOWN_SLACK_S: Final = 0.1
@@ -30,10 +30,10 @@ STEP_DOWN_SLACK_S: Final = 0.1
 ROUNDING_S: Final = 1e-9
 
 
-class Contacts:
+class TimingChecker:
     """clock: the node's own; reading it here causes no stall."""
 
-    def __init__(self, options: RaftOptions, trace: Trace, clock: Callable[[], float]) -> None:
+    def __init__(self, options: RaftOptions, trace: SimTrace, clock: Callable[[], float]) -> None:
         self._options, self._trace, self._clock = options, trace, clock
         self._leader_s = self._busy_until_s = float("-inf")
         # When each peer last answered this leader, or became a voter in its term.
@@ -64,7 +64,7 @@ class Contacts:
         """As the service does before it decodes a very large request."""
         raft.keep_alive(expects_work=True)
         if raft.role == "leader":
-            self._busy_until_s = self._clock() + BUSY_PATIENCE * raft.pace.election_timeout_max_s
+            self._busy_until_s = self._clock() + BUSY_PATIENCE * raft.timeouts.election_timeout_max_s
 
     def sending(self, message: Message) -> None:
         """Rule 1."""
@@ -76,7 +76,7 @@ class Contacts:
                     f"{self._options.name} grants {message}, {heard_for_s:.3f} s after hearing the leader",
                 )
 
-    def turned(self, raft: RaftNode, standing: tuple[int, int, int, int]) -> None:
+    def check_iteration(self, raft: RaftNode, standing: tuple[int, int, int, int]) -> None:
         """Rule 2, after each iteration of a leader's loop. standing: the node's, now."""
         now_s = self._clock()
         if standing[1] != self._term or standing[3] != self._members_index:
@@ -85,7 +85,7 @@ class Contacts:
         if latest_s is None:
             latest_s = self._majority_s = self._latest_majority_s()
         patience = BUSY_PATIENCE if now_s < self._busy_until_s else 1
-        if now_s - latest_s <= patience * 2 * raft.pace.election_timeout_max_s:
+        if now_s - latest_s <= patience * 2 * raft.timeouts.election_timeout_max_s:
             self._lonely_since_s = None
         elif self._lonely_since_s is None:
             self._lonely_since_s = now_s

@@ -5,7 +5,7 @@ from typing import Self
 import msgspec
 
 
-class Counts(msgspec.Struct):
+class RunCounts(msgspec.Struct):
     """Counts of one run, or sums over many.
 
     answered: requests. commands: committed entries. cuts: truncations of conflicting log tails. starts: of processes;

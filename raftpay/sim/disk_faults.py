@@ -8,7 +8,7 @@ import random
 from collections.abc import Callable
 
 from raftpay.sim.node import SimNode
-from raftpay.sim.trace import Trace
+from raftpay.sim.trace import SimTrace
 from raftpay.storage.disk import SECTOR_BYTES
 
 HEADER_BYTES = 64
@@ -18,7 +18,7 @@ NEWEST_BYTES = 600
 WRITES_BEFORE_MAX = 40
 # Within the room that the next write does not use.
 AHEAD_BYTES = 4096
-RUNS_ON = 0.8
+KEEPS_RUNNING_SHARE = 0.8
 
 
 def flip_bit(member: SimNode, rng: random.Random) -> None:
@@ -33,8 +33,8 @@ def flip_bit(member: SimNode, rng: random.Random) -> None:
 
 def flip_bit_of_snapshot(leader: SimNode, rng: random.Random, asker: SimNode | None = None) -> None:
     """One bit of the newest snapshot, or of one of its files that whoever asks for it lacks."""
-    life = leader.life
-    newest = life.snapshots.newest if life is not None and life.is_open else None
+    process = leader.process
+    newest = process.snapshots.newest if process is not None and process.is_open else None
     if newest is None:
         return
     leader.is_damaged = True
@@ -45,11 +45,11 @@ def flip_bit_of_snapshot(leader: SimNode, rng: random.Random, asker: SimNode | N
 
 def flip_bit_of_entry(leader: SimNode, follower: str, rng: random.Random) -> bool:
     """One bit of an entry that the follower lacks and the leader will read from disk, if there is one."""
-    life = leader.life
-    if life is None or not life.is_open:
+    process = leader.process
+    if process is None or not process.is_open:
         return False
-    journal = life.journal
-    match_index = next((peer.match_index for peer in life.raft.peers() if peer.name == follower), None)
+    journal = process.journal
+    match_index = next((peer.match_index for peer in process.raft.peers() if peer.name == follower), None)
     if match_index is None:
         return False
     lacked = range(max(journal.first_index, match_index + 1), journal.synced_index + 1)
@@ -61,7 +61,7 @@ def flip_bit_of_entry(leader: SimNode, follower: str, rng: random.Random) -> boo
     return True
 
 
-def fail_sectors(member: SimNode, rng: random.Random, trace: Trace) -> None:
+def fail_sectors(member: SimNode, rng: random.Random, trace: SimTrace) -> None:
     """Some sectors of a file cannot be read until they are written again."""
     place = _place(member, rng)
     if place is not None:
@@ -70,7 +70,7 @@ def fail_sectors(member: SimNode, rng: random.Random, trace: Trace) -> None:
         trace.note("unreadable", member.name, *place, length)
 
 
-def misdirect(member: SimNode, rng: random.Random, trace: Trace, landed: Callable[[], None]) -> None:
+def misdirect(member: SimNode, rng: random.Random, trace: SimTrace, landed: Callable[[], None]) -> None:
     """One of the node's next writes lands in another sector of its file, in another file, or nowhere."""
 
     def landing(name: str, offset: int) -> tuple[str, int] | None:
@@ -89,7 +89,7 @@ def misdirect(member: SimNode, rng: random.Random, trace: Trace, landed: Callabl
     member.disk.misdirect(rng.randint(0, WRITES_BEFORE_MAX), landing)
 
 
-def misdirect_newest(member: SimNode, rng: random.Random, trace: Trace) -> None:
+def misdirect_newest(member: SimNode, rng: random.Random, trace: SimTrace) -> None:
     """One of the next entries lands in the free space after its place, in the same segment; soon after, the power fails
     and takes the marks.
 
@@ -101,23 +101,23 @@ def misdirect_newest(member: SimNode, rng: random.Random, trace: Trace) -> None:
         return offset + (size - offset - HEADER_BYTES) // SECTOR_BYTES * SECTOR_BYTES
 
     def is_wanted(name: str, offset: int) -> bool:
-        life = member.life
-        is_append = life is not None and life.is_open and life.journal.next_place == (name, offset)
+        process = member.process
+        is_append = process is not None and process.is_open and process.journal.next_place == (name, offset)
         return is_append and behind(offset, member.disk.open(name).size()) >= offset + AHEAD_BYTES
 
     def landing(name: str, offset: int) -> tuple[str, int]:
         member.is_damaged = True
         target = behind(offset, member.disk.open(name).size())
         trace.note("misdirected", member.name, name, offset, name, target)
-        member.cut_soon(rng.randint(1, 3), is_power_lost=True)
+        member.crash_soon(rng.randint(1, 3), is_power_lost=True)
         return name, target
 
     member.disk.misdirect(rng.randint(0, WRITES_BEFORE_MAX), landing, is_wanted)
 
 
-def runs_on(member: SimNode, rng: random.Random) -> bool:
+def keeps_running(member: SimNode, rng: random.Random) -> bool:
     """Whether a node with a damaged disk keeps running and must find that by itself: usually, if it can."""
-    return member.is_scrubbed and rng.random() < RUNS_ON
+    return member.is_scrubbed and rng.random() < KEEPS_RUNNING_SHARE
 
 
 def _place(member: SimNode, rng: random.Random) -> tuple[str, int] | None:

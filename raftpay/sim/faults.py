@@ -11,15 +11,15 @@ from functools import partial
 from typing import Final
 
 from raftpay.sim import altered, clocks, disk_faults, sickness, volumes
-from raftpay.sim.churn import Churn
-from raftpay.sim.life import NEXT_COMMAND_VERSION, Life
-from raftpay.sim.loop import Schedule
+from raftpay.sim.churn import MembershipChanger
+from raftpay.sim.life import NEXT_COMMAND_VERSION, SimProcess
+from raftpay.sim.loop import SimScheduler
 from raftpay.sim.network import DELAYS_S, Network
 from raftpay.sim.node import SYNC_S, SimNode, leader_of
 from raftpay.sim.plan import AT_THE_END_S, Fault
-from raftpay.sim.story import Suspend
-from raftpay.sim.trace import Trace
-from raftpay.sim.watched import ACTS, FETCH, FETCHED, PROPOSE
+from raftpay.sim.story import SuspendKind
+from raftpay.sim.trace import SimTrace
+from raftpay.sim.watched import DISK_ACTIVITIES, FETCH, FETCHED, PROPOSE
 from raftpay.storage.sim_disk import PLENTY_BYTES
 
 KINDS: Final = {
@@ -54,33 +54,36 @@ ANNOUNCED_PAUSES: Final = 0.25
 # A process that is down cannot be paused or stalled, write elsewhere or hand over.
 IMPOSSIBLE: Final = {
     (kind, "down") for kind in ("pause", "stall", "sick", "misdirect", "transfer")
-} | altered.IMPOSSIBLE
+} | altered.IMPOSSIBLE_ALTERATIONS
 # A node that comes back asks for a snapshot within this time, or does not need one.
 FETCH_S_MAX: Final = 1.5
 # How long to keep a follower down until the leader no longer has the log that it lacks.
 BEHIND_S_MAX: Final = 4.0
 # How often to check whether that has happened.
-LOOK_S: Final = 0.1
+POLL_S: Final = 0.1
 # How often to check whether another node leads.
 RECALL_S: Final = 0.02
 RECALLED_S_MAX: Final = 4.0
 
 
-class Faults:
+class FaultInjector:
     """Carries out a plan. coverage: (kind, victim's role) to count; faults without effect are not counted."""
 
     def __init__(
         self,
-        schedule: Schedule,
+        schedule: SimScheduler,
         network: Network,
         members: list[SimNode],
-        trace: Trace,
+        trace: SimTrace,
         *,
-        churn: Churn,
+        membership_changer: MembershipChanger,
         on_restart: Callable[[str], None],
     ) -> None:
         self._schedule, self._network, self._members, self._trace = schedule, network, members, trace
-        self._churn, self._volumes = churn, volumes.Volumes(schedule, members, churn)
+        self._membership_changer, self._volumes = (
+            membership_changer,
+            volumes.VolumeFaults(schedule, members, membership_changer),
+        )
         self._on_restart = on_restart
         self.coverage: Counter[tuple[str, str]] = Counter()
         # Functions that end the current faults, by number; all are called at the end of the run.
@@ -104,7 +107,7 @@ class Faults:
             self._strike(fault)
         self._is_over = True
         for member in self._members:
-            member.ambushes.clear()
+            member.triggers.clear()
         for number in list(self._endings):
             self._end(number)
         self._volumes.put_back()
@@ -163,13 +166,13 @@ class Faults:
         if fault.at_s != AT_THE_END_S and rng.random() < 0.25:
             act, after_s = rng.choice([FETCH, FETCHED]), rng.uniform(0.0, 0.02)
             for other in self._members:
-                other.ambushes[act] = partial(
+                other.triggers[act] = partial(
                     self._schedule.after, after_s, self._kill_others, other, rng.random() < 0.5
                 )
             return None
-        return self._end_life(fault, member)
+        return self._end_process(fault, member)
 
-    def _end_life(self, fault: Fault, member: SimNode) -> Callable[[], None]:
+    def _end_process(self, fault: Fault, member: SimNode) -> Callable[[], None]:
         ending = self._down([member.name])
         self._hold(fault, ending)
         member.end(why="killed")
@@ -205,47 +208,47 @@ class Faults:
 
     def _torn(self, fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
         """At once, or within a rare act of several steps: when the node, or any node, next starts it."""
-        act, is_power_lost = rng.choice([None, None, *ACTS]), rng.random() < 0.6
-        after = rng.randint(0, ACTS[act or "start"])
+        act, is_power_lost = rng.choice([None, None, *DISK_ACTIVITIES]), rng.random() < 0.6
+        after = rng.randint(0, DISK_ACTIVITIES[act or "start"])
         if act is None:
-            member.cut_soon(after, is_power_lost=is_power_lost)
+            member.crash_soon(after, is_power_lost=is_power_lost)
             return None
         if act != "start":
             for other in self._members:
-                other.ambushes[act] = partial(other.cut_soon, after, is_power_lost=is_power_lost)
+                other.triggers[act] = partial(other.crash_soon, after, is_power_lost=is_power_lost)
             return None
-        member.ambushes[act] = partial(member.cut_soon, after, is_power_lost=is_power_lost)
+        member.triggers[act] = partial(member.crash_soon, after, is_power_lost=is_power_lost)
         ending = self._down([member.name])
         self._hold(fault, ending)
         member.end(why="killed, to end again within its next start")
         return ending
 
     def _pause(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        life = member.life
-        if life is None:
+        process = member.process
+        if process is None:
             return self._miss()
-        if life.is_open and rng.random() < ANNOUNCED_PAUSES:
-            life.loop.deliver(partial(life.contacts.announce_work, life.raft))
+        if process.is_open and rng.random() < ANNOUNCED_PAUSES:
+            process.loop.deliver(partial(process.timing_checker.announce_work, process.raft))
         if (kind := member.world.site.suspend) is not None:
-            return life.loop.suspend(stops_boot_clock=kind is Suspend.VM_PAUSE)
-        life.loop.pause()
-        return life.loop.resume
+            return process.loop.suspend(stops_boot_clock=kind is SuspendKind.VM_PAUSE)
+        process.loop.pause()
+        return process.loop.resume
 
     def _stall(self, fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        if member.life is None:
+        if member.process is None:
             return self._miss()
-        loop, lasts_s = member.life.loop, min(fault.lasts_s, 2.0)
+        loop, lasts_s = member.process.loop, min(fault.lasts_s, 2.0)
         if rng.random() < 0.5:
             loop.stall(rng.randint(1, 200), lasts_s)
         else:
-            member.ambushes[PROPOSE] = partial(loop.stall, rng.randint(1, 3), lasts_s)
+            member.triggers[PROPOSE] = partial(loop.stall, rng.randint(1, 3), lasts_s)
         return None
 
     def _sick(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        if member.life is None:
+        if member.process is None:
             return self._miss()
         if (part := rng.random()) < 0.4:
-            return sickness.starve(self._schedule, member.life.loop, rng)
+            return sickness.starve(self._schedule, member.process.loop, rng)
         if part < 0.8:
             others = [other.name for other in self._members if other is not member]
             return sickness.slow_links(self._network, member.name, others, rng)
@@ -284,10 +287,10 @@ class Faults:
             return None
         if rng.random() < 0.4:
             member.slow_disk((0.05, 0.3))
-        is_killed, life = rng.random() < 0.4, member.life
+        is_killed, process = rng.random() < 0.4, member.process
 
         def end() -> None:
-            if is_killed and member.life is life and member is not self._spared:
+            if is_killed and member.process is process and member is not self._spared:
                 member.end(why="killed, back from its exile", is_power_lost=rng.random() < 0.3)
             unblock()
             member.slow_disk(SYNC_S)
@@ -349,14 +352,14 @@ class Faults:
         if rng.random() < 0.5:
             member.slow_disk((high / 4, high))
             return lambda: member.slow_disk(SYNC_S)
-        ambushes = {other: partial(other.slow_disk, (high, 2 * high)) for other in self._members}
-        for other, ambush in ambushes.items():
-            other.ambushes["snapshot"] = ambush
+        triggers = {other: partial(other.slow_disk, (high, 2 * high)) for other in self._members}
+        for other, trigger in triggers.items():
+            other.triggers["snapshot"] = trigger
 
         def end() -> None:
-            for other, ambush in ambushes.items():
-                if other.ambushes.get("snapshot") is ambush:
-                    del other.ambushes["snapshot"]
+            for other, trigger in triggers.items():
+                if other.triggers.get("snapshot") is trigger:
+                    del other.triggers["snapshot"]
                 other.slow_disk(SYNC_S)
 
         return end
@@ -370,7 +373,7 @@ class Faults:
         if leader is not None and leader is not member and rng.random() < 0.4:
             # A node that stands now, or votes, has no room for its term.
             self._schedule.after(
-                rng.uniform(0.0, 0.2), self._end_if_same, leader, leader.life, "killed, a disk is full"
+                rng.uniform(0.0, 0.2), self._end_if_same, leader, leader.process, "killed, a disk is full"
             )
 
         def relieve() -> None:
@@ -378,8 +381,8 @@ class Faults:
 
         return relieve
 
-    def _end_if_same(self, member: SimNode, life: Life | None, why: str) -> None:
-        if not self._is_over and member.life is life:
+    def _end_if_same(self, member: SimNode, process: SimProcess | None, why: str) -> None:
+        if not self._is_over and member.process is process:
             member.end(why=why)
 
     def _rot(self, fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
@@ -391,21 +394,21 @@ class Faults:
             return self._rot_what_is_lacked(fault, rng)
         if not self._may_damage(member):
             return self._miss()
-        if member.life is not None and rng.random() < (0.8 if member.is_scrubbed else 0.4):
+        if member.process is not None and rng.random() < (0.8 if member.is_scrubbed else 0.4):
             return self._rot_alive(member, rng)
-        ending = self._end_life(fault, member)
+        ending = self._end_process(fault, member)
         member.is_damaged = True
         disk_faults.flip_bit(member, rng)
         return ending
 
     def _rot_alive(self, member: SimNode, rng: random.Random) -> Callable[[], None]:
         """Found when the node reads it again, or when it starts, which may not be necessary if its disk is scrubbed."""
-        member.is_damaged = member.is_astray = True
+        member.is_damaged = member.has_stray_write = True
         disk_faults.flip_bit(member, rng)
-        life = member.life
+        process = member.process
 
         def end() -> None:
-            if member.life is life and not disk_faults.runs_on(member, rng):
+            if member.process is process and not disk_faults.keeps_running(member, rng):
                 member.end(why="killed, a bit of its disk has flipped")
 
         return end
@@ -417,10 +420,10 @@ class Faults:
         leader, followers = leader_of(self._members), [other for other in self._members if other.role == "follower"]
         if leader is None or not followers or leader.is_threatened or not self._may_damage(leader):
             return self._miss()
-        asker, life, disk = rng.choice(followers), leader.life, leader.disk
-        assert asker.life is not None
-        assert life is not None
-        had = asker.life.journal.last_index
+        asker, process, disk = rng.choice(followers), leader.process, leader.disk
+        assert asker.process is not None
+        assert process is not None
+        had = asker.process.journal.last_index
         leader.is_threatened = is_armed = True
 
         def relieve() -> None:
@@ -430,7 +433,7 @@ class Faults:
             is_armed = False
 
         def strike() -> None:
-            is_due = is_armed and not self._is_over and leader.life is life
+            is_due = is_armed and not self._is_over and leader.process is process
             relieve()
             if is_due:
                 disk_faults.flip_bit_of_snapshot(leader, rng, asker)
@@ -438,13 +441,13 @@ class Faults:
         def look() -> None:
             if fault.number not in self._endings:
                 self._schedule.after(FETCH_S_MAX, relieve)
-            elif leader.life is not life or life.journal.first_index > had + 1:
+            elif leader.process is not process or process.journal.first_index > had + 1:
                 self._end(fault.number)
                 look()
             else:
-                self._schedule.after(LOOK_S, look)
+                self._schedule.after(POLL_S, look)
 
-        asker.ambushes[FETCH] = strike
+        asker.triggers[FETCH] = strike
         self._hold(fault, self._down([asker.name]))
         asker.end(why="killed, what it will ask for will rot")
         self._schedule.after(BEHIND_S_MAX, self._end, fault.number)
@@ -457,12 +460,12 @@ class Faults:
         followers = [other for other in self._members if other.role == "follower"]
         if leader is None or not followers or not self._may_damage(leader):
             return self._miss()
-        follower, life = rng.choice(followers), leader.life
+        follower, process = rng.choice(followers), leader.process
 
         def restart(name: str) -> None:
-            is_in_time = not self._is_over and leader.life is life and self._may_damage(leader)
+            is_in_time = not self._is_over and leader.process is process and self._may_damage(leader)
             if is_in_time and disk_faults.flip_bit_of_entry(leader, name, rng):
-                leader.is_damaged = leader.is_astray = True
+                leader.is_damaged = leader.has_stray_write = True
             self._on_restart(name)
 
         self._hold(fault, _Restart([follower.name], restart))
@@ -476,23 +479,23 @@ class Faults:
             return self._miss()
         member.is_damaged = True
         disk_faults.fail_sectors(member, rng, self._trace)
-        is_killed = rng.random() < 0.5 and not disk_faults.runs_on(member, rng)
-        return self._end_life(fault, member) if is_killed else None
+        is_killed = rng.random() < 0.5 and not disk_faults.keeps_running(member, rng)
+        return self._end_process(fault, member) if is_killed else None
 
     def _misdirect(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
         """Found at once if the node reads what it writes, or when it starts again, as in `_rot_alive`."""
-        if member.life is None or member.is_threatened or member.is_astray or not self._may_damage(member):
+        if member.process is None or member.is_threatened or member.has_stray_write or not self._may_damage(member):
             return self._miss()
         member.is_threatened = True
 
         def landed() -> None:
-            member.is_astray = member.is_damaged = True
-            member.astray_start = member.starts
+            member.has_stray_write = member.is_damaged = True
+            member.stray_write_start = member.starts
 
         def end() -> None:
             member.disk.misdirect(0, None)
             member.is_threatened = False
-            if member.is_astray and not disk_faults.runs_on(member, rng):
+            if member.has_stray_write and not disk_faults.keeps_running(member, rng):
                 member.end(why="killed, a write went astray")
 
         if rng.random() < 0.3:
@@ -503,18 +506,18 @@ class Faults:
 
     def _may_damage(self, member: SimNode) -> bool:
         """Whether this node's disk may be damaged, in addition to those already damaged."""
-        if member.is_absent or not self._churn.is_settled(member.name):
+        if member.is_absent or not self._membership_changer.is_settled(member.name):
             return False
-        return member.is_damaged or self._churn.may_lose(member.name)
+        return member.is_damaged or self._membership_changer.may_lose(member.name)
 
     # ---- memory, clocks and leadership
 
     def _alter(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        is_altered = self._may_damage(member) and altered.alter(member, rng, self.coverage, self._endings)
+        is_altered = self._may_damage(member) and altered.corrupt_balance(member, rng, self.coverage, self._endings)
         return None if is_altered else self._miss()
 
     def _clock(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        if member.world.site.suspend is Suspend.VM_PAUSE:
+        if member.world.site.suspend is SuspendKind.VM_PAUSE:
             # A wall clock that is set back would hide such a pause, which the guarantees exclude.
             return self._miss()
         return clocks.set_wrong(self._members, member, rng, lambda: self._schedule.now_s) or self._miss()
@@ -529,7 +532,7 @@ class Faults:
         corrupt = [other for other in self._members if other.is_corrupt]
         if corrupt and rng.random() < 0.7:
             member = rng.choice(corrupt)
-        if member.is_absent or not (member.is_corrupt or self._churn.may_lose(member.name)):
+        if member.is_absent or not (member.is_corrupt or self._membership_changer.may_lose(member.name)):
             return self._miss()
         ending = self._down([member.name])
         self._hold(fault, ending)
@@ -538,7 +541,7 @@ class Faults:
         if fault.at_s == AT_THE_END_S and leader is not None and leader is not member and rng.random() < 0.3:
             # It takes no more snapshots by itself, and the leader, which has everything in memory, survives.
             leader.disk.interrupt(0, None)
-            leader.ambushes.clear()
+            leader.triggers.clear()
             self._spared = leader
             disk_faults.flip_bit_of_snapshot(leader, rng)
         return ending
@@ -559,7 +562,7 @@ class Faults:
 
     def _membership(self, _fault: Fault, _member: SimNode, rng: random.Random) -> Callable[[], None] | None:
         """Now and then the leader is cut off right after it, so that the change is undone when it comes back."""
-        self._churn.change(rng)
+        self._membership_changer.change(rng)
         leader = leader_of(self._members)
         if leader is None or rng.random() < 0.6:
             return None

@@ -16,7 +16,7 @@ effect at any later time or never, but not twice; a refused one never does. For 
 node's own state (`local`) only the second is checked; for one whose answer may be so many seconds old, the first as of
 so long before. A query that has waited for the disk may have seen several states (spanning.py).
 
-Requests are recorded where they enter a node (`watched`), whoever sent them.
+Requests are recorded where they enter a node (`record_requests`), whoever sent them.
 """
 
 from bisect import bisect_left
@@ -27,10 +27,10 @@ from typing import Any
 import msgspec
 
 from raftpay.errors import ClientError
-from raftpay.fronts.rpc_calls import Begin, RpcCall
+from raftpay.fronts.rpc_calls import BeginRequest, RpcCall
 from raftpay.ledger import Ledger
 from raftpay.ledger.cursors import lineage_of
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import Command, CreateAccounts, CreateTransactions, CreateTransfers
 from raftpay.operations import Operation, Operations, Read
@@ -38,12 +38,12 @@ from raftpay.raft.entries import REGULAR
 from raftpay.replica.epochs import Epoch, advance
 from raftpay.service.calls import UNKNOWN as UNKNOWN_CODE
 from raftpay.service.calls import Call
-from raftpay.service.cursors import read_cursor, with_lineage
+from raftpay.service.cursors import strip_lineage, with_lineage
 from raftpay.service.requests import CheckedRequest
-from raftpay.service.service import ENTRIES, Setting
-from raftpay.sim.invariants import Committed
-from raftpay.sim.spanning import Spanning
-from raftpay.sim.trace import Trace
+from raftpay.service.service import HANDLERS, QueryContext
+from raftpay.sim.invariants import CommittedEntry
+from raftpay.sim.spanning import SpanningAnswer
+from raftpay.sim.trace import SimTrace
 from raftpay.wire.rpc import RpcResponse
 
 # A node measures the age of its state by its own clock.
@@ -75,7 +75,7 @@ class Attempt(msgspec.Struct, eq=False, gc=False):
     answered_s: float = 0.0
 
 
-class Question(msgspec.Struct, eq=False, gc=False):
+class RecordedQuery(msgspec.Struct, eq=False, gc=False):
     """One arrival of a query. response: as sent. index: of the last entry applied at that moment.
 
     since: if it may have waited for the disk, the time of the earliest state that it may have seen.
@@ -92,13 +92,13 @@ class Question(msgspec.Struct, eq=False, gc=False):
     since: int | None = None
 
 
-class History:
+class RequestHistory:
     """All requests that came to any node of a cluster, in order of arrival.
 
     sizes: of all ledgers in the run.
     """
 
-    def __init__(self, trace: Trace, sizes: WindowSizes) -> None:
+    def __init__(self, trace: SimTrace, sizes: WindowSizes) -> None:
         self._trace, self._sizes = trace, sizes
         # The latest time in any answer so far: later requests must not be earlier.
         self.floor = 0
@@ -107,7 +107,7 @@ class History:
         # See `close`.
         self._end: int | None = None
         self.attempts: list[Attempt] = []
-        self.questions: list[Question] = []
+        self.questions: list[RecordedQuery] = []
 
     def attempt(self, *key: str) -> Attempt:
         made = Attempt(key, self.floor)
@@ -115,8 +115,8 @@ class History:
         return made
 
     # Any: as in Question.
-    def question(self, operation: Operation[Any, Any], request: Any) -> Question:
-        made = Question(operation, request, request.read != "linearizable", self._floor_for(request.read))
+    def question(self, operation: Operation[Any, Any], request: Any) -> RecordedQuery:
+        made = RecordedQuery(operation, request, request.read != "linearizable", self._floor_for(request.read))
         self.questions.append(made)
         return made
 
@@ -140,12 +140,12 @@ class History:
             )
         self._note_answer(attempt, is_late_enough=attempt.time > attempt.floor)
 
-    def seen(self, question: Question, response: bytes, *, time: int, index: int) -> None:
+    def seen(self, question: RecordedQuery, response: bytes, *, time: int, index: int) -> None:
         """time, index: of the state that the answer is based on."""
         question.response, question.time, question.index = response, time, index
         self._note_answer(question, is_late_enough=time >= question.floor)
 
-    def _note_answer(self, request: Attempt | Question, *, is_late_enough: bool) -> None:
+    def _note_answer(self, request: Attempt | RecordedQuery, *, is_late_enough: bool) -> None:
         assert request.outcome == OPEN, "a request has one outcome"
         request.outcome = ANSWERED
         if not is_late_enough:
@@ -161,18 +161,18 @@ class History:
         """Another cluster goes on with the books as of that time: nothing later may be acknowledged any more."""
         self._end = time
 
-    def refused(self, request: Attempt | Question, *, is_unknown: bool) -> None:
+    def refused(self, request: Attempt | RecordedQuery, *, is_unknown: bool) -> None:
         assert request.outcome == OPEN, "a request has one outcome"
         request.outcome = UNKNOWN if is_unknown else REFUSED
 
     # ---- at the end
 
-    def inherit(self, before: "History", time: int) -> None:
+    def inherit(self, before: "RequestHistory", time: int) -> None:
         """These books have what was acknowledged by that other cluster up to that time."""
         self.attempts += [attempt for attempt in before.attempts if attempt.outcome != ANSWERED or attempt.time <= time]
 
     def audit(
-        self, committed: dict[int, Committed], restored: dict[int, str], begun: tuple[int, Epoch] = FOUNDED
+        self, committed: dict[int, CommittedEntry], restored: dict[int, str], begun: tuple[int, Epoch] = FOUNDED
     ) -> Ledger:
         """Replay the log and compare every answer, and every state restored, by index; returns the ledger.
 
@@ -213,8 +213,8 @@ class _Write(RpcCall):
 
     __slots__ = ("_attempt", "_history")
 
-    def __init__(self, call: RpcCall, history: History, attempt: Attempt) -> None:
-        super().__init__(call.outlet, call.message_id, call.size_bytes)
+    def __init__(self, call: RpcCall, history: RequestHistory, attempt: Attempt) -> None:
+        super().__init__(call.connection, call.message_id, call.size_bytes)
         self._history, self._attempt = history, attempt
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
@@ -232,9 +232,14 @@ class _Ask(RpcCall):
     __slots__ = ("_arrived", "_history", "_is_altered", "_question", "_state")
 
     def __init__(
-        self, call: RpcCall, history: History, question: Question, state: State, is_altered: Callable[[], bool]
+        self,
+        call: RpcCall,
+        history: RequestHistory,
+        question: RecordedQuery,
+        state: State,
+        is_altered: Callable[[], bool],
     ) -> None:
-        super().__init__(call.outlet, call.message_id, call.size_bytes)
+        super().__init__(call.connection, call.message_id, call.size_bytes)
         self._history, self._question, self._state = history, question, state
         self._arrived, self._is_altered = state(), is_altered
 
@@ -253,7 +258,9 @@ class _Ask(RpcCall):
         super().refuse(code, message, leader=leader)
 
 
-def watched(history: History, begin: Begin, state: State, is_altered: Callable[[], bool]) -> Begin:
+def record_requests(
+    history: RequestHistory, begin: BeginRequest, state: State, is_altered: Callable[[], bool]
+) -> BeginRequest:
     """Service.begin, with every request and reply recorded. is_altered: see altered.py."""
 
     def watch(call: Call, operation: Operation[Any, Any], read: Callable[[], Any]) -> None:
@@ -273,24 +280,24 @@ def watched(history: History, begin: Begin, state: State, is_altered: Callable[[
 _decode_response = msgspec.msgpack.Decoder(RpcResponse).decode
 
 
-def _ask_again(ledger: Ledger, question: Question, epoch: Epoch) -> bytes:
+def _ask_again(ledger: Ledger, question: RecordedQuery, epoch: Epoch) -> bytes:
     """The encoded answer of this ledger, with cursors of that epoch."""
-    setting, lineage = Setting(question.index), epoch.lineage
+    setting, lineage = QueryContext(question.index), epoch.lineage
     if question.operation in (Operations.changes, Operations.packed_changes):
         page = Operations.changes.reply_decoder.decode(_decode_response(question.response).result)
-        setting = Setting(question.index, epoch, epoch.lineage or int(lineage_of(page.cursor), 16))
-    ask = ENTRIES[question.operation].answer
+        setting = QueryContext(question.index, epoch, epoch.lineage or int(lineage_of(page.cursor), 16))
+    ask = HANDLERS[question.operation].answer
     assert ask is not None
-    answer = ask(ledger, setting, read_cursor(question.request, lineage))
-    reply = with_lineage(at_once(answer) if isinstance(answer, Generator) else answer, lineage)
+    answer = ask(ledger, setting, strip_lineage(question.request, lineage))
+    reply = with_lineage(run_slices(answer) if isinstance(answer, Generator) else answer, lineage)
     return _meaning(question, msgspec.msgpack.encode(reply))
 
 
-def _sent(question: Question) -> bytes:
+def _sent(question: RecordedQuery) -> bytes:
     return _meaning(question, bytes(_decode_response(question.response).result))
 
 
-def _meaning(question: Question, answer: bytes) -> bytes:
+def _meaning(question: RecordedQuery, answer: bytes) -> bytes:
     """Which events of a page are packed depends on when they came."""
     if question.operation is not Operations.packed_changes:
         return answer
@@ -298,7 +305,9 @@ def _meaning(question: Question, answer: bytes) -> bytes:
 
 
 class _Audit:
-    def __init__(self, trace: Trace, attempts: list[Attempt], questions: list[Question], sizes: WindowSizes) -> None:
+    def __init__(
+        self, trace: SimTrace, attempts: list[Attempt], questions: list[RecordedQuery], sizes: WindowSizes
+    ) -> None:
         self._trace = trace
         # epoch: of the books so far.
         self.ledger, self.epoch = Ledger(sizes=sizes), Epoch()
@@ -312,7 +321,7 @@ class _Audit:
         answered = [question for question in questions if question.outcome == ANSWERED]
         self._questions = sorted(answered, key=lambda question: question.time, reverse=True)
         self._spanning = {
-            question: Spanning(_sent(question))
+            question: SpanningAnswer(_sent(question))
             for question in answered
             if question.since is not None and question.since < question.time
         }
@@ -331,7 +340,7 @@ class _Audit:
                         raise self._trace.violated("at most once", f"{name} was created again at {results.timestamp}")
                     self._created.add(name)
 
-    def _ask(self, is_due: Callable[[Question], bool]) -> None:
+    def _ask(self, is_due: Callable[[RecordedQuery], bool]) -> None:
         for question, spanning in self._spanning.items():
             if (question.since or 0) <= self.ledger.time and not spanning.is_explained:
                 # The cursor of a waiting reader may be of a later state.

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from raftpay.ledger.records import Results
 from raftpay.raft.catch_up import holds_entry
 from raftpay.raft.entries import MEMBERS, NO_OP
-from raftpay.raft.members import FOUNDING_INDEX, Members, decode_members
+from raftpay.raft.members import BOOTSTRAP_INDEX, Members, decode_members
 from raftpay.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -27,14 +27,14 @@ from raftpay.raft.messages import (
     Vote,
 )
 from raftpay.raft.node import RaftNode
-from raftpay.sim.counts import Counts
-from raftpay.sim.trace import Trace
+from raftpay.sim.counts import RunCounts
+from raftpay.sim.trace import SimTrace
 from raftpay.sim.watched_journal import WatchedJournal
 from raftpay.storage.hard_state import HARD_STATE_NAME, HardStateFile
 from raftpay.storage.snapshots import FOLDER, SnapshotStore
 
 
-class Watched(Protocol):
+class CheckedProcess(Protocol):
     """One life of a node, as the checks see it."""
 
     name: str
@@ -49,7 +49,7 @@ class Watched(Protocol):
 
 
 @dataclass(slots=True)
-class Claims:
+class DurabilityClaims:
     """What a node has claimed to be on its disk; compared with what its next life finds there."""
 
     synced_index: int = 0
@@ -60,7 +60,7 @@ class Claims:
 
 
 @dataclass(slots=True)
-class Committed:
+class CommittedEntry:
     """One committed entry, and the results of its first application.
 
     commit_term: in which it was committed. A candidate of an earlier term may still win without it, by late votes.
@@ -73,7 +73,7 @@ class Committed:
 
 
 @dataclass(slots=True)
-class Invariants:
+class RaftInvariants:
     """The whole cluster through the whole run.
 
     committed: by index; index 1 is PySyncObj's own first entry. founding: the members that all start with.
@@ -88,14 +88,14 @@ class Invariants:
     on_change: called with the leader's name when it writes a configuration.
     """
 
-    trace: Trace
+    trace: SimTrace
     incarnations: dict[str, int] = field(default_factory=dict)
     configurations: dict[str, tuple[int, Members]] = field(default_factory=dict)
     configurations_at_end: dict[str, list[Members]] = field(default_factory=dict)
     changes: list[tuple[int, Members]] = field(default_factory=list)
-    committed: dict[int, Committed] = field(default_factory=dict)
+    committed: dict[int, CommittedEntry] = field(default_factory=dict)
     commit_max: int = 1
-    founding: Members | None = None
+    bootstrap_config: Members | None = None
     leaders: dict[int, str] = field(default_factory=dict)
     votes: dict[tuple[str, int, int], str] = field(default_factory=dict)
     grants: dict[tuple[str, int], set[tuple[str, int]]] = field(default_factory=dict)
@@ -104,8 +104,8 @@ class Invariants:
     attempted: dict[str, tuple[int, int, tuple[bytes, int]]] = field(default_factory=dict)
     journals: dict[str, WatchedJournal] = field(default_factory=dict)
     lost: dict[tuple[str, int], WatchedJournal] = field(default_factory=dict)
-    claims: dict[str, Claims] = field(default_factory=dict)
-    counts: Counts = field(default_factory=Counts)
+    claims: dict[str, DurabilityClaims] = field(default_factory=dict)
+    counts: RunCounts = field(default_factory=RunCounts)
     restored_digests: dict[int, str] = field(default_factory=dict)
     on_change: Callable[[str, Members], None] = lambda leader, members: None
 
@@ -149,23 +149,23 @@ class Invariants:
 
     # ---- messages of a node
 
-    def sending(self, life: Watched, receiver: str, message: Message) -> None:
+    def sending(self, process: CheckedProcess, receiver: str, message: Message) -> None:
         """Persist before you send: term, vote and entries are on disk before anybody hears of them."""
-        name, durable = life.name, life.hard_state
+        name, durable = process.name, process.hard_state
         match message:
             case AppendEntries() | Heartbeat():
                 self._check_sent(name, message.term == durable.term, message, durable)
             case HeartbeatReply():
                 self._check_sent(name, message.term <= durable.term, message, durable)
             case AppendReply():
-                is_synced = not message.matched or message.match_index <= max(1, life.journal.synced_index)
+                is_synced = not message.matched or message.match_index <= max(1, process.journal.synced_index)
                 self._check_sent(name, message.term <= durable.term and is_synced, message, durable)
             case RequestVote():
-                self._vote(life, message.term, name)
-                self._check_pre_vote(life, message.term)
+                self._vote(process, message.term, name)
+                self._check_pre_vote(process, message.term)
                 self._check_sent(name, message.term == durable.term and durable.voted_for == name, message, durable)
             case Vote():
-                self._vote(life, message.term, receiver)
+                self._vote(process, message.term, receiver)
                 voted = durable.voted_for
                 self._check_sent(name, message.term == durable.term and voted == receiver, message, durable)
             case PreVote():
@@ -179,14 +179,14 @@ class Invariants:
             case _:
                 return
 
-    def _check_pre_vote(self, life: Watched, term: int) -> None:
+    def _check_pre_vote(self, process: CheckedProcess, term: int) -> None:
         """A node stands once a majority would vote for it (thesis 9.6), or when its leader asks it to (3.10)."""
-        granted = self.grants.get((life.name, term), set()) | {(life.name, life.hard_state.incarnation)}
-        voters = [(name, member.incarnation) for name, member in life.raft.members.items() if member.is_voter]
-        if len(granted.intersection(voters)) <= len(voters) // 2 and (life.name, term) not in self.successors:
+        granted = self.grants.get((process.name, term), set()) | {(process.name, process.hard_state.incarnation)}
+        voters = [(name, member.incarnation) for name, member in process.raft.members.items() if member.is_voter]
+        if len(granted.intersection(voters)) <= len(voters) // 2 and (process.name, term) not in self.successors:
             raise self.trace.violated(
                 "a majority grants the pre-vote",
-                f"{life.name} stands in term {term}, granted by {sorted(granted)} only",
+                f"{process.name} stands in term {term}, granted by {sorted(granted)} only",
             )
 
     def _check_sent(self, name: str, is_durable: bool, message: Message, durable: HardStateFile) -> None:
@@ -198,25 +198,25 @@ class Invariants:
                 f"{journal.synced_index} of {journal.last_index} on its disk",
             )
 
-    def _vote(self, life: Watched, term: int, candidate: str) -> None:
-        known = self.votes.setdefault((life.name, life.hard_state.incarnation, term), candidate)
+    def _vote(self, process: CheckedProcess, term: int, candidate: str) -> None:
+        known = self.votes.setdefault((process.name, process.hard_state.incarnation, term), candidate)
         if known != candidate:
             raise self.trace.violated(
-                "one vote a term", f"{life.name} votes for {known} and for {candidate} in term {term}"
+                "one vote a term", f"{process.name} votes for {known} and for {candidate} in term {term}"
             )
 
     # ---- a node's lives
 
-    def starting(self, life: Watched, *, is_damaged: bool, is_read: bool) -> None:
+    def starting(self, process: CheckedProcess, *, is_damaged: bool, is_read: bool) -> None:
         """Everything claimed to be durable is there: in the journal, or in a snapshot that covers it.
 
         is_read: the disk still has what the node read there; no write of this start has gone elsewhere since.
         """
-        name, journal, hard_state = life.name, life.journal, life.hard_state
+        name, journal, hard_state = process.name, process.journal, process.hard_state
         self.journals[name] = journal
         self.incarnations[name] = hard_state.incarnation
-        claims = self.claims.setdefault(name, Claims())
-        newest = life.snapshots.newest
+        claims = self.claims.setdefault(name, DurabilityClaims())
+        newest = process.snapshots.newest
         reached = 0 if newest is None else newest.index
         if reached < claims.snapshot_index and not is_damaged:
             raise self.trace.violated(
@@ -240,7 +240,7 @@ class Invariants:
                 f"{name} starts with a snapshot of entry {newest.index} of term {newest.term}, and a journal of "
                 f"{journal.first_index} to {journal.last_index}",
             )
-        life.commit_seen = max(1, reached)
+        process.commit_seen = max(1, reached)
         found = (hard_state.term, hard_state.voted_for)
         if found[0] < claims.term or (found[0] == claims.term and claims.voted_for not in (None, found[1])):
             raise self.trace.violated(
@@ -267,31 +267,33 @@ class Invariants:
                 "durability", f"{name} finds an entry {index} of term {term} that nobody has written"
             )
 
-    def restored(self, life: Watched, index: int, digest: str) -> None:
+    def restored(self, process: CheckedProcess, index: int, digest: str) -> None:
         """Record a state restored from a snapshot: the audit compares it with the log up to there."""
         if index > self.commit_max:
             raise self.trace.violated(
-                "state machine safety", f"{life.name} restores entry {index}, {self.commit_max} is the last committed"
+                "state machine safety",
+                f"{process.name} restores entry {index}, {self.commit_max} is the last committed",
             )
-        if index < life.applied_index:
+        if index < process.applied_index:
             raise self.trace.violated(
-                "state machine safety", f"{life.name} has applied {life.applied_index} and goes back to entry {index}"
+                "state machine safety",
+                f"{process.name} has applied {process.applied_index} and goes back to entry {index}",
             )
         known = self.restored_digests.setdefault(index, digest)
         if known != digest:
-            raise self.trace.violated("state machine safety", f"{life.name} restores another state of entry {index}")
+            raise self.trace.violated("state machine safety", f"{process.name} restores another state of entry {index}")
         self.counts.restored += 1
-        life.applied_index = index
+        process.applied_index = index
 
-    def ending(self, life: Watched) -> None:
+    def ending(self, process: CheckedProcess) -> None:
         """Record what the node had claimed when its life ended."""
-        journal, hard_state = self.journals[life.name], life.hard_state
+        journal, hard_state = self.journals[process.name], process.hard_state
         synced_index = journal.synced_index
         if journal.cut_index is not None:
             synced_index = max(journal.first_index - 1, min(synced_index, journal.cut_index - 1))
-        newest = life.snapshots.newest
-        self.configurations_at_end[life.name] = life.raft.configurations
-        self.claims[life.name] = Claims(
+        newest = process.snapshots.newest
+        self.configurations_at_end[process.name] = process.raft.configurations
+        self.claims[process.name] = DurabilityClaims(
             0 if journal.is_resetting else synced_index,
             journal.term_at(synced_index),
             hard_state.term,
@@ -323,98 +325,101 @@ class Invariants:
             if member.is_voter and name not in unsound and self.incarnations.get(name) == member.incarnation
         ]
 
-    def turned(self, life: Watched) -> tuple[int, int, int, int]:
+    def check_iteration(self, process: CheckedProcess) -> tuple[int, int, int, int]:
         """After each iteration of a node's loop: elections and commits. Most iterations change nothing relevant.
 
         Returns the values that this depends on: RaftNode.standing.
         """
-        raft = life.raft
-        self.incarnations[life.name] = life.hard_state.incarnation
+        raft = process.raft
+        self.incarnations[process.name] = process.hard_state.incarnation
         standing = raft.standing
-        if standing == life.standing_seen:
+        if standing == process.standing_seen:
             return standing
-        life.standing_seen = standing
-        if self.configurations.get(life.name, (0, {}))[0] != raft.members_index:
-            self.configurations[life.name] = raft.members_index, raft.members
-            self.trace.note("members", life.name, raft.members_index, _shown(raft.members))
-            if raft.members_index == FOUNDING_INDEX and self.founding is None:
-                self.founding = raft.members
-            elif raft.members_index == FOUNDING_INDEX and raft.members != self.founding:
-                raise self.trace.violated("bootstrapped once", f"{life.name} begins with {raft.members}")
+        process.standing_seen = standing
+        if self.configurations.get(process.name, (0, {}))[0] != raft.members_index:
+            self.configurations[process.name] = raft.members_index, raft.members
+            self.trace.note("members", process.name, raft.members_index, _shown(raft.members))
+            if raft.members_index == BOOTSTRAP_INDEX and self.bootstrap_config is None:
+                self.bootstrap_config = raft.members
+            elif raft.members_index == BOOTSTRAP_INDEX and raft.members != self.bootstrap_config:
+                raise self.trace.violated("bootstrapped once", f"{process.name} begins with {raft.members}")
         role = raft.role
-        if role != life.role_seen:
-            life.role_seen = role
-            self.trace.note("role", life.name, role, raft.term)
+        if role != process.role_seen:
+            process.role_seen = role
+            self.trace.note("role", process.name, role, raft.term)
             if role == "leader":
-                self._elected(life, raft.term)
+                self._elected(process, raft.term)
         commit_index = raft.commit_index
-        if commit_index > life.commit_seen:
-            self._check_members(life, raft.members_index)
-            for index in range(life.commit_seen + 1, commit_index + 1):
-                if index >= life.journal.first_index:
-                    self._commit(life, index)
+        if commit_index > process.commit_seen:
+            self._check_members(process, raft.members_index)
+            for index in range(process.commit_seen + 1, commit_index + 1):
+                if index >= process.journal.first_index:
+                    self._commit(process, index)
                 elif index not in self.committed:
                     raise self.trace.violated(
-                        "state machine safety", f"{life.name} has entry {index} in a snapshot, and nobody committed it"
+                        "state machine safety",
+                        f"{process.name} has entry {index} in a snapshot, and nobody committed it",
                     )
-            if role == "leader" and life.journal.term_at(commit_index) != raft.term:
+            if role == "leader" and process.journal.term_at(commit_index) != raft.term:
                 raise self.trace.violated(
                     "commit through the current term only",
-                    f"{life.name} leads in term {raft.term} and commits up to entry {commit_index} of term "
-                    f"{life.journal.term_at(commit_index)}",
+                    f"{process.name} leads in term {raft.term} and commits up to entry {commit_index} of term "
+                    f"{process.journal.term_at(commit_index)}",
                 )
-            life.commit_seen = commit_index
+            process.commit_seen = commit_index
         return standing
 
-    def _check_members(self, life: Watched, index: int) -> None:
+    def _check_members(self, process: CheckedProcess, index: int) -> None:
         """The members come from an entry in the log, or from the snapshot that replaced the log before it."""
-        journal, newest = life.journal, life.snapshots.newest
+        journal, newest = process.journal, process.snapshots.newest
         # A snapshot that turned out to be damaged counts all the same.
-        lost = [int(name[len(FOLDER) + 1 :][:20]) for name, _ in life.snapshots.damaged]
+        lost = [int(name[len(FOLDER) + 1 :][:20]) for name, _ in process.snapshots.damaged]
         if index <= max([1, *lost] if newest is None else [newest.index, *lost]):
             return
         entry = self.entries[index, journal.term_at(index)] if index <= journal.last_index else None
         if entry is None or entry[0][:1] != MEMBERS:
             raise self.trace.violated(
-                "the members are those of the log", f"{life.name} goes by entry {index}, which is not in its log"
+                "the members are those of the log", f"{process.name} goes by entry {index}, which is not in its log"
             )
 
-    def _elected(self, life: Watched, term: int) -> None:
+    def _elected(self, process: CheckedProcess, term: int) -> None:
         """Election safety (5.2), leader completeness (5.4)."""
         self.counts.elections += 1
-        voters = {name: member for name, member in life.raft.members.items() if member.is_voter}
+        voters = {name: member for name, member in process.raft.members.items() if member.is_voter}
         votes = {name: self.votes.get((name, member.incarnation, term)) for name, member in voters.items()}
-        if list(votes.values()).count(life.name) <= len(voters) // 2:
-            raise self.trace.violated("election by a majority", f"{life.name} leads in term {term} by {votes}")
-        known = self.leaders.setdefault(term, life.name)
-        if known != life.name:
-            raise self.trace.violated("election safety", f"{known} and {life.name} both lead in term {term}")
-        journal = life.journal
+        if list(votes.values()).count(process.name) <= len(voters) // 2:
+            raise self.trace.violated("election by a majority", f"{process.name} leads in term {term} by {votes}")
+        known = self.leaders.setdefault(term, process.name)
+        if known != process.name:
+            raise self.trace.violated("election safety", f"{known} and {process.name} both lead in term {term}")
+        journal = process.journal
         for index in range(max(2, journal.first_index), self.commit_max + 1):
             committed = self.committed[index]
             is_missing = index > journal.last_index or journal.term_at(index) != committed.term
             if is_missing and committed.commit_term < term:
                 raise self.trace.violated(
                     "leader completeness",
-                    f"{life.name} leads in term {term} without entry {index} of term {committed.term}, which is "
+                    f"{process.name} leads in term {term} without entry {index} of term {committed.term}, which is "
                     f"committed; its log ends at {journal.last_index}",
                 )
 
-    def _commit(self, life: Watched, index: int) -> None:
+    def _commit(self, process: CheckedProcess, index: int) -> None:
         """State machine safety (5.4.3), and: a majority has fsynced what is committed."""
-        journal = life.journal
+        journal = process.journal
         term = journal.term_at(index)
         known = self.committed.get(index)
         if known is not None:
             if known.term != term:
                 raise self.trace.violated(
                     "state machine safety",
-                    f"{life.name} commits entry {index} of term {term}, it is committed with term {known.term}",
+                    f"{process.name} commits entry {index} of term {term}, it is committed with term {known.term}",
                 )
             return
-        self.committed[index] = Committed(term, self.entries[index, term][0], journal.term_at(life.raft.commit_index))
+        self.committed[index] = CommittedEntry(
+            term, self.entries[index, term][0], journal.term_at(process.raft.commit_index)
+        )
         self.commit_max = index
-        members = life.raft.members
+        members = process.raft.members
         holders = [
             name
             for name, member in members.items()
@@ -427,7 +432,7 @@ class Invariants:
         if len(holders) <= len([name for name, member in members.items() if member.is_voter]) // 2:
             raise self.trace.violated(
                 "commit only what a majority has fsynced",
-                f"{life.name} commits entry {index} of term {term}, which is on the disks of {holders} only",
+                f"{process.name} commits entry {index} of term {term}, which is on the disks of {holders} only",
             )
 
     def _journals(self, name: str, incarnation: int) -> list[WatchedJournal]:
@@ -438,29 +443,29 @@ class Invariants:
         lost = self.lost.get((name, incarnation))
         return present if lost is None else [*present, lost]
 
-    def applied(self, life: Watched, index: int, payload: bytes, results: Sequence[Results]) -> None:
+    def applied(self, process: CheckedProcess, index: int, payload: bytes, results: Sequence[Results]) -> None:
         """All nodes apply the same entries in order, with the same results."""
-        for skipped in range(life.applied_index + 1, index):
-            if self.committed_at(life, skipped).payload[:1] not in (NO_OP, MEMBERS):
-                raise self.trace.violated("state machine safety", f"{life.name} skips entry {skipped}")
-        if index <= life.applied_index:
-            raise self.trace.violated("state machine safety", f"{life.name} applies entry {index} again")
-        life.applied_index = index
-        committed = self.committed_at(life, index)
+        for skipped in range(process.applied_index + 1, index):
+            if self.committed_at(process, skipped).payload[:1] not in (NO_OP, MEMBERS):
+                raise self.trace.violated("state machine safety", f"{process.name} skips entry {skipped}")
+        if index <= process.applied_index:
+            raise self.trace.violated("state machine safety", f"{process.name} applies entry {index} again")
+        process.applied_index = index
+        committed = self.committed_at(process, index)
         if committed.payload[1:] != payload:
-            raise self.trace.violated("state machine safety", f"{life.name} applies another entry {index}")
+            raise self.trace.violated("state machine safety", f"{process.name} applies another entry {index}")
         if committed.results is None:
             committed.results = results
         elif committed.results != results:
-            raise self.trace.violated("state machine safety", f"{life.name} answers entry {index} differently")
+            raise self.trace.violated("state machine safety", f"{process.name} answers entry {index} differently")
 
-    def committed_at(self, life: Watched, index: int) -> Committed:
+    def committed_at(self, process: CheckedProcess, index: int) -> CommittedEntry:
         """The entry, which is applied in the same iteration in which it was committed."""
         if index not in self.committed:
-            self.turned(life)
+            self.check_iteration(process)
         if index not in self.committed:
             raise self.trace.violated(
-                "state machine safety", f"{life.name} applies entry {index}, which is not committed"
+                "state machine safety", f"{process.name} applies entry {index}, which is not committed"
             )
         return self.committed[index]
 

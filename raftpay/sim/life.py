@@ -8,10 +8,10 @@ from raftpay.ledger import Command, Ledger, Results
 from raftpay.node.node import Node
 from raftpay.raft.node import RaftNode
 from raftpay.raft.transport import PeerEvents
-from raftpay.replica.machine import COMMAND_VERSION, Machine, StateImage
+from raftpay.replica.machine import COMMAND_VERSION, LedgerStateMachine, ReplicaSnapshot
 from raftpay.replica.replica import Replica
-from raftpay.sim.contacts import Contacts
-from raftpay.sim.invariants import Invariants
+from raftpay.sim.contacts import TimingChecker
+from raftpay.sim.invariants import RaftInvariants
 from raftpay.sim.scrubs import WatchedScrubbing
 from raftpay.sim.sockets import ConnectedLoop
 from raftpay.sim.watched import WatchedArchive, WatchedHardState, WatchedRaft, WatchedStore
@@ -25,25 +25,25 @@ if TYPE_CHECKING:
 NEXT_COMMAND_VERSION: Final = COMMAND_VERSION + 1
 
 
-class _NumberedImage(StateImage):
+class _NumberedImage(ReplicaSnapshot):
     """An image that tells the last applied entry, so that the audit can compare it with the log."""
 
-    def __init__(self, image: StateImage, applied_index: int) -> None:
+    def __init__(self, snapshot: ReplicaSnapshot, applied_index: int) -> None:
 
         def chunks() -> Iterator[bytes]:
             yield applied_index.to_bytes(8, "big")
-            yield from image.chunks()
+            yield from snapshot.chunks()
 
-        self.chunks, self.release, self.files = chunks, image.release, image.files
+        self.chunks, self.release, self.files = chunks, snapshot.release, snapshot.files
 
 
-class WatchedMachine(Machine):
-    def __init__(self, ledger: Ledger, archive: Archive, life: "Life", invariants: Invariants) -> None:
+class WatchedMachine(LedgerStateMachine):
+    def __init__(self, ledger: Ledger, archive: Archive, process: "SimProcess", invariants: RaftInvariants) -> None:
         super().__init__(ledger, archive)
-        self._life, self._invariants, self._books = life, invariants, ledger
+        self._process, self._invariants, self._observed_ledger = process, invariants, ledger
 
-    def image(self) -> StateImage:
-        return _NumberedImage(super().image(), self._life.applied_index)
+    def snapshot(self) -> ReplicaSnapshot:
+        return _NumberedImage(super().snapshot(), self._process.applied_index)
 
     def load(self, chunks: Iterable[bytes]) -> Callable[[], object]:
         stream = iter(chunks)
@@ -52,20 +52,20 @@ class WatchedMachine(Machine):
 
         def watched() -> object:
             was = become()
-            self._invariants.counts.snapshots_installed += self._life.is_open
-            self._invariants.restored(self._life, index, self._books.state_digest())
+            self._invariants.counts.snapshots_installed += self._process.is_open
+            self._invariants.restored(self._process, index, self._observed_ledger.state_digest())
             return was
 
         return watched
 
     def _decode(self, index: int, payload: bytes) -> "Command | TransferCommand":
         """The next release has another version byte for the same commands, which this one does not know."""
-        is_next = self._life.release > COMMAND_VERSION and payload[0] == NEXT_COMMAND_VERSION
+        is_next = self._process.release > COMMAND_VERSION and payload[0] == NEXT_COMMAND_VERSION
         return super()._decode(index, bytes((COMMAND_VERSION,)) + payload[1:] if is_next else payload)
 
     def apply(self, index: int, payload: bytes) -> list[Results]:
         results = super().apply(index, payload)
-        self._invariants.applied(self._life, index, payload, results)
+        self._invariants.applied(self._process, index, payload, results)
         return results
 
 
@@ -77,10 +77,10 @@ class WatchedReplica(Replica):
     snapshots: WatchedStore
     archive: WatchedArchive
     raft: WatchedRaft
-    scrubbing: WatchedScrubbing
+    scrubber: WatchedScrubbing
 
 
-class Life:
+class SimProcess:
     """One life of a node's process. release: the newest version of commands that it knows."""
 
     def __init__(self, name: str, loop: ConnectedLoop, release: int) -> None:
@@ -90,7 +90,7 @@ class Life:
         self.hard_state: HardStateFile
         self.snapshots: SnapshotStore
         self.raft: RaftNode
-        self.contacts: Contacts
+        self.timing_checker: TimingChecker
         self.events: PeerEvents
         self.node: Node
         # False until everything was opened.
@@ -105,4 +105,4 @@ class Life:
         # By peer: when it last answered a heartbeat of this node, in true time.
         self.heard_s: dict[str, float] = {}
         # The next leader; "" for any.
-        self.heir = ""
+        self.successor = ""

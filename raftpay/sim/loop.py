@@ -16,16 +16,16 @@ from typing import Any, Final
 import msgspec
 
 # The cost of a loop iteration.
-TURN_S: Final = 0.00005
+ITERATION_S: Final = 0.00005
 # Finished tasks are forgotten once there are so many.
 TASKS_KEPT: Final = 64
 # Check whether a run is over only every so many events: checking after each would take a twentieth of the run.
-LOOK_EVERY: Final = 16
+CHECK_EVERY: Final = 16
 
-Act = Callable[..., object]
+Callback = Callable[..., object]
 
 
-class Schedule:
+class SimScheduler:
     """Simulated seconds, and the events in them. Events of one moment run in the order in which they were scheduled.
 
     running: the loop whose iteration it is, so that the engines' shared clock asks the right node. entered: the loop
@@ -36,7 +36,7 @@ class Schedule:
         self.now_s = 0.0
         self.running: NodeLoop | None = None
         self.entered: NodeLoop | None = None
-        self._heap: list[tuple[float, int, Act, tuple[object, ...]]] = []
+        self._heap: list[tuple[float, int, Callback, tuple[object, ...]]] = []
         self._count = 0
 
     @property
@@ -44,23 +44,23 @@ class Schedule:
         """The time for the code that is running: a stall within its iteration has passed, for all else it has not."""
         return self.now_s if self.running is None else self.now_s + self.running.spent_s
 
-    def at(self, when_s: float, act: Act, *args: object) -> None:
+    def at(self, when_s: float, act: Callback, *args: object) -> None:
         self._count += 1
         now_s = self.now_s
         heappush(self._heap, (when_s if when_s > now_s else now_s, self._count, act, args))
 
-    def after(self, delay_s: float, act: Act, *args: object) -> None:
+    def after(self, delay_s: float, act: Callback, *args: object) -> None:
         self._count += 1
         heappush(self._heap, (self.now_s + delay_s if delay_s > 0.0 else self.now_s, self._count, act, args))
 
     def run_until(self, end_s: float, is_over: Callable[[], bool]) -> None:
-        """Run events until then, or until it is over, which is checked before the first and every LOOK_EVERY."""
+        """Run events until then, or until it is over, which is checked before the first and every CHECK_EVERY."""
         heap, left = self._heap, 0
         while heap and heap[0][0] <= end_s:
             if left == 0:
                 if is_over():
                     return
-                left = LOOK_EVERY
+                left = CHECK_EVERY
             left -= 1
             self.now_s, _, act, args = heappop(heap)
             act(*args)
@@ -90,7 +90,7 @@ class SimHandle(msgspec.Struct, eq=False):
     callback: None once it is cancelled.
     """
 
-    callback: Act | None
+    callback: Callback | None
     args: tuple[Any, ...]
 
     def cancel(self) -> None:
@@ -104,23 +104,23 @@ class SimHandle(msgspec.Struct, eq=False):
 class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and GroupCommit use
     """The loop of one life of one node.
 
-    rate, offset_s: relate its monotonic clock to simulated seconds. after_turn: called after each iteration; set by the
-        owner. is_cut: the process has ended within the current iteration.
+    rate, offset_s: relate its monotonic clock to simulated seconds. after_iteration: called after each iteration; set by the
+        owner. has_crashed: the process has ended within the current iteration.
     """
 
     def __init__(
         self,
-        schedule: Schedule,
+        schedule: SimScheduler,
         *,
         rate: float,
         offset_s: float,
     ) -> None:
         self._schedule = schedule
         self.rate, self.offset_s = rate, offset_s
-        self.after_turn: Callable[[], None] = lambda: None
+        self.after_iteration: Callable[[], None] = lambda: None
         self._ready: deque[SimHandle] = deque()
         # Events from outside, waiting for their iteration.
-        self._inbox: deque[tuple[Act, tuple[object, ...]]] = deque()
+        self._inbox: deque[tuple[Callback, tuple[object, ...]]] = deque()
         self._busy_until_s = 0.0
         self._is_wake_due = False
         # Time that has passed within the current iteration.
@@ -135,11 +135,11 @@ class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and G
         self._held_timers: list[tuple[SimHandle, float]] = []
         self.is_paused = False
         self.is_dead = False
-        self.is_cut = False
+        self.has_crashed = False
 
     # ---- from outside
 
-    def deliver(self, act: Act, *args: object) -> None:
+    def deliver(self, act: Callback, *args: object) -> None:
         """Run something on this loop, now or as soon as it has time."""
         schedule = self._schedule
         assert schedule.running is not self, "code on a loop uses call_soon"
@@ -154,20 +154,20 @@ class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and G
             schedule.enter(self)
         try:
             act(*args)
-            while ready and not self.is_cut:
+            while ready and not self.has_crashed:
                 handle = ready.popleft()
                 if handle.callback is not None:
                     handle.callback(*handle.args)
         except Exception:
             # If power loss or a kill interrupted a write, the rest of the iteration never happened; the owner ends this
             # life.
-            if not self.is_cut:
+            if not self.has_crashed:
                 raise
         finally:
             schedule.running = None
-            self._busy_until_s = schedule.now_s + TURN_S + self.spent_s
+            self._busy_until_s = schedule.now_s + ITERATION_S + self.spent_s
             self.spent_s = 0.0
-        self.after_turn()
+        self.after_iteration()
 
     @property
     def busy_s(self) -> float:
@@ -309,6 +309,6 @@ class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and G
             raise AssertionError(f"unhandled on a simulated loop: {context}")
 
 
-def _do_all(acts: Iterable[tuple[Act, tuple[object, ...]]]) -> None:
+def _do_all(acts: Iterable[tuple[Callback, tuple[object, ...]]]) -> None:
     for act, args in acts:
         act(*args)

@@ -14,7 +14,7 @@ class WrongChangeError(AssertionError):
     """An event that does not follow from those before it."""
 
 
-class Mirror:
+class LedgerMirror:
     """accounts: as the events have left them. ids: of all transfers and transactions. cursor: after the last event."""
 
     def __init__(self) -> None:

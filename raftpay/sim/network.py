@@ -12,13 +12,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftpay.raft.messages import FileChunk, Hello, Message, decode, encode, lane_of
+from raftpay.raft.messages import FileChunk, Hello, Message, decode, encode, priority_of
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.transport import HELLO_TIMEOUT_S, PeerEvents, refusal
-from raftpay.sim.loop import NodeLoop, Schedule
-from raftpay.sim.trace import Trace
-from raftpay.sim.wires import Wires
-from raftpay.wire.frames import Lane, Outbox
+from raftpay.sim.loop import NodeLoop, SimScheduler
+from raftpay.sim.trace import SimTrace
+from raftpay.sim.wires import LinkProfiles
+from raftpay.wire.frames import FramePriority, Outbox
 from raftpay.wire.sockets import UNACKNOWLEDGED_MS_MAX
 
 DELAYS_S: Final = (0.0002, 0.002)
@@ -118,7 +118,9 @@ class Network:
     the long and narrow links; is_narrow: so narrow that an entry takes as long as an election.
     """
 
-    def __init__(self, schedule: Schedule, rng: random.Random, trace: Trace, wires: Wires | None = None) -> None:
+    def __init__(
+        self, schedule: SimScheduler, rng: random.Random, trace: SimTrace, wires: LinkProfiles | None = None
+    ) -> None:
         self.wires, self.is_narrow = wires or {}, bool(wires)
         self._schedule, self._rng, self._trace = schedule, rng, trace
         self._hosts: dict[str, _Host] = {}
@@ -281,7 +283,7 @@ class Network:
         if link.sender not in host.links:
             self._link(host, link.sender)
         self.dial(host.links[link.sender])
-        host.events.introduced(link.hello)
+        host.events.hello_received(link.hello)
         self._schedule.after(self._delay_s(link.receiver, link.sender), self._accepted, link, epoch)
 
     def _accepted(self, link: _Link, epoch: int) -> None:
@@ -334,11 +336,11 @@ class Network:
         if not self.wires:
             self._push(link, self._encoded[1])
             return
-        wire, lane = self.wires[link.sender, link.receiver], lane_of(message)
-        if lane == Lane.URGENT and not (wire.is_deep and link.is_sending):
+        wire, priority = self.wires[link.sender, link.receiver], priority_of(message)
+        if priority == FramePriority.URGENT and not (wire.is_deep and link.is_sending):
             self._push(link, self._encoded[1])
         else:
-            link.outbox.put(Lane.URGENT if wire.is_deep else lane, [self._encoded[1]])
+            link.outbox.put(FramePriority.URGENT if wire.is_deep else priority, [self._encoded[1]])
             link.written_s = self._schedule.moment_s
             if not link.is_sending:
                 self._send_next(link, link.epoch)

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 from raftpay.archive.parquet.plain_store import PlainStore
-from raftpay.errors import CorruptionError, DiskFullError, StorageError, WrongBooksError
+from raftpay.errors import CorruptionError, DiskFullError, DivergedLedgerError, StorageError
 from raftpay.lease_clock import LeaseClock
 from raftpay.node.node import Node, NodeParts
 from raftpay.raft.messages import AppendEntries, AppendReply, FileFetch, Heartbeat, HeartbeatReply, Message, Ping, Pong
@@ -22,19 +22,27 @@ from raftpay.replica.epochs import advance
 from raftpay.replica.machine import COMMAND_VERSION
 from raftpay.replica.replica import ReplicaParts
 from raftpay.sim import clocks
-from raftpay.sim.backups import Site
-from raftpay.sim.contacts import Contacts
-from raftpay.sim.history import History, watched
-from raftpay.sim.invariants import Invariants
-from raftpay.sim.life import NEXT_COMMAND_VERSION, Life, WatchedMachine, WatchedReplica
-from raftpay.sim.loop import Schedule
+from raftpay.sim.backups import BackupSite
+from raftpay.sim.contacts import TimingChecker
+from raftpay.sim.history import RequestHistory, record_requests
+from raftpay.sim.invariants import RaftInvariants
+from raftpay.sim.life import NEXT_COMMAND_VERSION, SimProcess, WatchedMachine, WatchedReplica
+from raftpay.sim.loop import SimScheduler
 from raftpay.sim.network import Network, SimLinks
 from raftpay.sim.scrubs import WatchedScrubbing
-from raftpay.sim.settings import CLUSTER, EPOCH_NS, Layout, Settings, client_address, cluster_config, peer_address
-from raftpay.sim.sickness import STEP_ASIDE_S, Asides
+from raftpay.sim.settings import (
+    CLUSTER,
+    EPOCH_NS,
+    SimSettings,
+    SpareLayout,
+    client_address,
+    cluster_config,
+    peer_address,
+)
+from raftpay.sim.sickness import STEP_ASIDE_S, StepAsideChecker
 from raftpay.sim.sockets import ConnectedLoop, Sockets
-from raftpay.sim.talk import TALKED_ABOUT, Talk
-from raftpay.sim.threads import Host, SimSteps, SimSyncs
+from raftpay.sim.talk import CHECKED_MESSAGES, MessageChecker
+from raftpay.sim.threads import SimSteps, SimSyncs, ThreadHost
 from raftpay.sim.watched import FETCH, WatchedArchive, WatchedHardState, WatchedRaft, WatchedStore
 from raftpay.sim.watched_journal import WatchedJournal
 from raftpay.storage.sim_disk import PowerLossError, SimDelays, SimDisk
@@ -49,23 +57,23 @@ _MOST: Final = (Heartbeat, HeartbeatReply, AppendEntries, AppendReply, Ping, Pon
 
 
 @dataclass(frozen=True, slots=True)
-class World:
+class SimWorld:
     """What all nodes share.
 
     names: of the founders.
     """
 
-    schedule: Schedule
+    schedule: SimScheduler
     network: Network
     sockets: Sockets
-    history: History
-    invariants: Invariants
-    talk: Talk
+    history: RequestHistory
+    invariants: RaftInvariants
+    message_checker: MessageChecker
     rng: random.Random
     names: list[str]
-    settings: Settings
-    site: Site
-    layout: Layout = field(default_factory=Layout)
+    settings: SimSettings
+    site: BackupSite
+    layout: SpareLayout = field(default_factory=SpareLayout)
 
 
 class SimNode:
@@ -73,7 +81,7 @@ class SimNode:
 
     is_damaged: something on its disk is wrong, or was and may not be repaired yet. is_threatened: that may happen at
         any moment.
-    is_astray: a write went elsewhere, in this life or, if none is running, in the last one. astray_start: the number of
+    has_stray_write: a write went elsewhere, in this life or, if none is running, in the last one. stray_write_start: the number of
         the start in whose life that last happened.
     sync_s: shortest and longest duration of its fsyncs. wall_offset_ns: how far its wall clock is off.
     clock_right_s: when it was last set right.
@@ -81,15 +89,15 @@ class SimNode:
     damage_stops: how often it has stopped because this disk is damaged. is_corrupt: it refuses to start for that
         reason, or has stopped too often; it stays down until it gets another disk. is_absent: it is not a member, and
         does not run. is_off: its whole site is down.
-    is_cut_by_power: whether power loss rather than a kill ends it within a coming write, if that is armed.
+    crashes_by_power_loss: whether power loss rather than a kill ends it within a coming write, if that is armed.
     ambushes: what happens, once, when the node starts an act.
     on_end: called when its process has ended, with whether it may start again.
     """
 
-    def __init__(self, world: World, name: str, seed: int, *, is_absent: bool = False) -> None:
+    def __init__(self, world: SimWorld, name: str, seed: int, *, is_absent: bool = False) -> None:
         self.world, self.name = world, name
         self.disk = self._new_disk(seed)
-        self.life: Life | None = None
+        self.process: SimProcess | None = None
         self.sync_s = SYNC_S
         self.clock_drift = 0.0
         self.wall_offset_ns = 0
@@ -98,15 +106,15 @@ class SimNode:
         self.altered_row: int | None = None
         self.is_damaged = False
         self.is_threatened = False
-        self.is_astray = False
-        self.astray_start = 0
+        self.has_stray_write = False
+        self.stray_write_start = 0
         self.is_corrupt = False
         self.damage_stops = 0
         self.is_absent, self.is_off = is_absent, False
         # The newest version of commands that its program knows. An added node has the newest program.
         self.release = NEXT_COMMAND_VERSION if is_absent else COMMAND_VERSION
-        self.is_cut_by_power = False
-        self.ambushes: dict[str, Callable[[], None]] = {}
+        self.crashes_by_power_loss = False
+        self.triggers: dict[str, Callable[[], None]] = {}
         self.on_end: Callable[[bool], None] = lambda _may_start: None
         self.starts = 0
         self.rng = random.Random(seed)
@@ -115,7 +123,7 @@ class SimNode:
 
     def start(self) -> None:
         """Start a life, if none is running and the disk allows it."""
-        if self.life is not None or self.is_corrupt or self.is_absent or self.is_off:
+        if self.process is not None or self.is_corrupt or self.is_absent or self.is_off:
             return
         self.starts += 1
         rate = 1.0 + self.clock_drift * self.rng.uniform(-1.0, 1.0)
@@ -125,15 +133,15 @@ class SimNode:
             rate=rate,
             offset_s=self.rng.uniform(100.0, 10_000.0),
         )
-        self.life = life = Life(self.name, loop, self.release)
-        loop.after_turn = partial(self.after_turn, life)
+        self.process = process = SimProcess(self.name, loop, self.release)
+        loop.after_iteration = partial(self.after_iteration, process)
         self.world.invariants.trace.note("start", self.name)
-        loop.deliver(self._open, life)
+        loop.deliver(self._open, process)
 
-    def _open(self, life: Life) -> None:
+    def _open(self, process: SimProcess) -> None:
         try:
-            self._open_disk(life)
-            self._join(life)
+            self._open_disk(process)
+            self._join(process)
         except CorruptionError as error:
             if not self.is_damaged and self.altered_row is None:
                 raise self.world.invariants.trace.violated(
@@ -147,41 +155,41 @@ class SimNode:
 
     def begins(self, act: str) -> None:
         """The node starts something that a fault may be waiting for."""
-        ambush = self.ambushes.pop(act, None)
-        if ambush is not None:
-            ambush()
+        trigger = self.triggers.pop(act, None)
+        if trigger is not None:
+            trigger()
 
-    def _open_disk(self, life: Life) -> None:
+    def _open_disk(self, process: SimProcess) -> None:
         invariants = self.world.invariants
         self.begins("start")
-        life.replica = replica = WatchedReplica.open(self.disk, self.world.settings.replica, self._parts(life))
-        life.journal, life.hard_state, life.snapshots = replica.journal, replica.hard_state, replica.snapshots
-        life.first_incarnation = replica.hard_state.incarnation
+        process.replica = replica = WatchedReplica.open(self.disk, self.world.settings.replica, self._parts(process))
+        process.journal, process.hard_state, process.snapshots = replica.journal, replica.hard_state, replica.snapshots
+        process.first_incarnation = replica.hard_state.incarnation
         replica.snapshots.counts = invariants.counts
         for part in (replica.journal, replica.hard_state, replica.snapshots, replica.archive):
-            part.on_act = self.begins
-        invariants.starting(life, is_damaged=self.is_damaged, is_read=self.astray_start < self.starts)
-        life.journal.is_damaged = lambda: self.is_damaged
-        self.is_astray = False
+            part.on_activity = self.begins
+        invariants.starting(process, is_damaged=self.is_damaged, is_read=self.stray_write_start < self.starts)
+        process.journal.is_damaged = lambda: self.is_damaged
+        self.has_stray_write = False
 
-    def _parts(self, life: Life) -> ReplicaParts:
+    def _parts(self, process: SimProcess) -> ReplicaParts:
         invariants = self.world.invariants
         return ReplicaParts(
             journal=WatchedJournal.open,
             hard_state=partial(WatchedHardState.open, draw=lambda: self.rng.getrandbits(62) + 1),
             snapshots=WatchedStore.open,
             archive=partial(WatchedArchive.open, store=PlainStore()),
-            machine=partial(WatchedMachine, life=life, invariants=invariants),
+            machine=partial(WatchedMachine, process=process, invariants=invariants),
             raft=WatchedRaft,
-            steps=lambda _loop: SimSteps(self._host(life)),
-            scrubbing=partial(WatchedScrubbing, name=self.name, invariants=invariants, on_whole=self._is_whole),
+            steps=lambda _loop: SimSteps(self._host(process)),
+            scrubber=partial(WatchedScrubbing, name=self.name, invariants=invariants, on_whole=self._is_whole),
         )
 
-    def _host(self, life: Life) -> Host:
-        return Host(self.world.schedule, self.world.rng, life.loop, partial(self.after_turn, life))
+    def _host(self, process: SimProcess) -> ThreadHost:
+        return ThreadHost(self.world.schedule, self.world.rng, process.loop, partial(self.after_iteration, process))
 
-    def _join(self, life: Life) -> None:
-        world, loop = self.world, life.loop
+    def _join(self, process: SimProcess) -> None:
+        world, loop = self.world, process.loop
         known = {name: peer_address(name) for name in [*world.names, self.name]}
         options = RaftOptions(
             self.name,
@@ -193,120 +201,128 @@ class SimNode:
             spares=world.layout.spares,
             replace_after_s=world.layout.replace_after_s,
             zones=world.layout.zones,
-            command_version=life.release,
+            command_version=process.release,
             clock_error_max_s=self.clock_error_max_s,
             step_aside_s=STEP_ASIDE_S,
         )
 
-        contacts = life.contacts = Contacts(options, world.invariants.trace, loop.reading)
-        asides = Asides(self.name, world.invariants.trace, world.invariants.counts)
+        timing_checker = process.timing_checker = TimingChecker(options, world.invariants.trace, loop.reading)
+        asides = StepAsideChecker(self.name, world.invariants.trace, world.invariants.counts)
 
         def received(peer: str, message: Message) -> None:
-            contacts.received(life.raft, message)
-            if isinstance(message, HeartbeatReply) and message.term == life.raft.term:
-                life.heard_s[peer] = world.schedule.now_s
-            life.events.received(peer, message)
+            timing_checker.received(process.raft, message)
+            if isinstance(message, HeartbeatReply) and message.term == process.raft.term:
+                process.heard_s[peer] = world.schedule.now_s
+            process.events.received(peer, message)
             if isinstance(message, HeartbeatReply | AppendReply):
-                contacts.answered(life.raft, peer, message)
+                timing_checker.answered(process.raft, peer, message)
             elif isinstance(message, Ping):
                 asides.received(peer, message)
 
         def hung_up(peer: str) -> None:
-            contacts.hung_up(life.raft, peer)
-            life.events.hung_up(peer)
+            timing_checker.hung_up(process.raft, peer)
+            process.events.hung_up(peer)
 
         def links(options: RaftOptions, events: PeerEvents) -> SimLinks:
-            life.events = events
+            process.events = events
             host = world.network.attach(loop, options, replace(events, received=received, hung_up=hung_up))
             return SimLinks(world.network, host, self._sending)
 
         parts = RaftParts(
             links=links,
-            syncs=lambda _loop, done: SimSyncs(self._host(life), lambda: self.sync_s, done),
+            syncs=lambda _loop, done: SimSyncs(self._host(process), lambda: self.sync_s, done),
             rng=random.Random(self.rng.getrandbits(64)),
             clock_ns=self._wall_clock_ns,
             cpu_s=lambda: 0.0,
         )
-        life.replica.join(options, parts)
-        life.raft = raft = life.replica.raft
+        process.replica.join(options, parts)
+        process.raft = raft = process.replica.raft
         raft.watch_asides(asides.stepping_aside)
-        raft.on_propose = partial(self._proposing, life)
-        raft.on_act, raft.heir, life.journal.commit_index = self.begins, lambda: life.heir, lambda: raft.commit_index
+        raft.on_propose = partial(self._proposing, process)
+        raft.on_activity, raft.successor, process.journal.commit_index = (
+            self.begins,
+            lambda: process.successor,
+            lambda: raft.commit_index,
+        )
         raft.failure.add_done_callback(lambda future: self._failed(future.result()))
-        life.node = self._make_node(life)
-        life.is_open = True
-        loop.create_task(life.node.take_part())
+        process.node = self._make_node(process)
+        process.is_open = True
+        loop.create_task(process.node.take_part())
 
-    def _proposing(self, life: Life, payload: bytes) -> None:
-        epoch = life.replica.machine.epoch
+    def _proposing(self, process: SimProcess, payload: bytes) -> None:
+        epoch = process.replica.machine.epoch
         after, command = advance(epoch, payload)
         # What closed books follow has times of its own.
         if epoch.is_open and command is not None:
-            clocks.check(self.world.invariants.trace, self, command, self._true_ns(), suspended_s=life.loop.suspended_s)
+            clocks.check(
+                self.world.invariants.trace, self, command, self._true_ns(), suspended_s=process.loop.suspended_s
+            )
         elif after.is_open and not epoch.is_open:
-            self.world.site.on_open(life.replica.ledger.time)
+            self.world.site.on_open(process.replica.ledger.time)
 
-    def _make_node(self, life: Life) -> Node:
+    def _make_node(self, process: SimProcess) -> Node:
         """The product's node, with requests and answers recorded."""
         world, site = self.world, self.world.site
 
         def state() -> tuple[int, int, int]:
-            return life.replica.ledger.time, life.raft.applied_index, life.replica.jobs.count
+            return process.replica.ledger.time, process.raft.applied_index, process.replica.jobs.count
 
         config = cluster_config([*world.names, self.name], world.settings.commit, site.backup, site.standby)
-        outside = site.way.outside(self._host(life), self.name, site.knock)
-        outside = replace(outside, lease_clock=partial(LeaseClock, life.loop.boot_clock_ns, self._wall_clock_ns))
+        environment = site.route.environment(self._host(process), self.name, site.knock)
+        environment = replace(
+            environment, lease_clock=partial(LeaseClock, process.loop.boot_clock_ns, self._wall_clock_ns)
+        )
         if site.has_own_clocks:
-            outside = replace(outside, clock_ns=lambda: max(0, site.way.clock_ns() + self.wall_offset_ns))
-        watch = partial(watched, world.history, state=state, is_altered=lambda: self.altered_row is not None)
-        parts = NodeParts(outside, watch)
-        return Node(config, self.name, life.replica, parts, ExitStack())
+            environment = replace(environment, clock_ns=lambda: max(0, site.route.clock_ns() + self.wall_offset_ns))
+        watch = partial(record_requests, world.history, state=state, is_altered=lambda: self.altered_row is not None)
+        parts = NodeParts(environment, watch)
+        return Node(config, self.name, process.replica, parts, ExitStack())
 
     def _is_whole(self) -> None:
         """Nothing on its disk is damaged any more: treat it as if it never was."""
         if self.is_damaged:
             self.world.invariants.trace.note("whole again", self.name)
             self.world.invariants.counts.healed += 1
-            self.is_damaged = self.is_astray = False
+            self.is_damaged = self.has_stray_write = False
             self.damage_stops = 0
 
-    def hand_over(self, heir: str = "") -> bool:
+    def hand_over(self, successor: str = "") -> bool:
         """Make it hand over leadership, to this node or to any that has everything. False if it is not running."""
-        life = self.life
-        if life is None or not life.is_open or life.raft.failure.done():
+        process = self.process
+        if process is None or not process.is_open or process.raft.failure.done():
             return False
 
         async def transfer() -> None:
-            life.heir = heir
-            await life.raft.transfer_leadership(1.0)
-            life.heir = ""
+            process.successor = successor
+            await process.raft.transfer_leadership(1.0)
+            process.successor = ""
 
-        life.loop.deliver(lambda: life.loop.create_task(transfer()))
+        process.loop.deliver(lambda: process.loop.create_task(transfer()))
         return True
 
     def end(self, *, why: str, is_power_lost: bool = False) -> None:
         """End the process: by a kill, or by a power loss, which takes what was not synced."""
-        life, self.life = self.life, None
-        if life is None:
+        process, self.process = self.process, None
+        if process is None:
             return
         self.world.invariants.trace.note("end", self.name, why)
-        life.loop.die()
-        if life.is_open:
-            self.world.invariants.ending(life)
-            life.journal.invariants = None
+        process.loop.die()
+        if process.is_open:
+            self.world.invariants.ending(process)
+            process.journal.invariants = None
         self.world.network.detach(self.name, is_power_lost=is_power_lost)
         self.disk.interrupt(0, None)
         # If a misdirected write is then lost as well, recovery.py cannot tell it from a torn tail.
-        if is_power_lost and not self.is_astray:
+        if is_power_lost and not self.has_stray_write:
             self.disk.crash()
-        self.world.sockets.end(life.loop.host, is_power_lost=is_power_lost)
+        self.world.sockets.end(process.loop.host, is_power_lost=is_power_lost)
         self.on_end(not self.is_corrupt)
 
     def _failed(self, error: Exception) -> None:
         """The engine has stopped itself. That is correct after a disk error, and only then."""
-        if self.life is not None and self.life.loop.is_cut:
-            return  # after_turn ends this life.
-        if isinstance(error, WrongBooksError) and self.altered_row is not None:
+        if self.process is not None and self.process.loop.has_crashed:
+            return  # after_iteration ends this life.
+        if isinstance(error, DivergedLedgerError) and self.altered_row is not None:
             self.world.invariants.counts.wrong_books += 1
             self.end(why=f"stops: {error}")
             return
@@ -322,36 +338,36 @@ class SimNode:
             "the engine keeps running", f"{self.name} stopped: {error!r}"
         ) from error
 
-    def after_turn(self, life: Life) -> None:
-        if life is not self.life:
+    def after_iteration(self, process: SimProcess) -> None:
+        if process is not self.process:
             return
-        if life.loop.is_cut:
-            self.end(why="within a write", is_power_lost=self.is_cut_by_power)
-        elif life.is_open:
-            standing = self.world.invariants.turned(life)
-            if life.role_seen == "leader":
-                life.contacts.turned(life.raft, standing)
-            if life.node.shipping is not None:
-                self.world.site.on_shipped(life.node.shipping.shipped_index)
+        if process.loop.has_crashed:
+            self.end(why="within a write", is_power_lost=self.crashes_by_power_loss)
+        elif process.is_open:
+            standing = self.world.invariants.check_iteration(process)
+            if process.role_seen == "leader":
+                process.timing_checker.check_iteration(process.raft, standing)
+            if process.node.shipping is not None:
+                self.world.site.on_shipped(process.node.shipping.shipped_index)
 
-    def cut_soon(self, after: int, *, is_power_lost: bool) -> None:
+    def crash_soon(self, after: int, *, is_power_lost: bool) -> None:
         """End the process within a write or fsync, after so many others."""
-        self.is_cut_by_power = is_power_lost
+        self.crashes_by_power_loss = is_power_lost
         self.disk.interrupt(after, PowerLossError())
 
     def _cut(self) -> None:
-        if self.life is not None:
-            self.life.loop.is_cut = True
+        if self.process is not None:
+            self.process.loop.has_crashed = True
 
     def _sending(self, receiver: str, message: Message) -> None:
-        life = self.life
-        if life is not None:
-            self.world.invariants.sending(life, receiver, message)
+        process = self.process
+        if process is not None:
+            self.world.invariants.sending(process, receiver, message)
             if isinstance(message, _MOST):
                 return
-            life.contacts.sending(message)
-            if isinstance(message, TALKED_ABOUT):
-                self.world.talk.sending(life, receiver, message)
+            process.timing_checker.sending(message)
+            if isinstance(message, CHECKED_MESSAGES):
+                self.world.message_checker.sending(process, receiver, message)
             elif isinstance(message, FileFetch) and message.name.startswith(FOLDER) and not message.offset:
                 self.begins(FETCH)
 
@@ -362,7 +378,7 @@ class SimNode:
         """End the process; the next one finds an empty disk."""
         self.end(why="killed, its disk is replaced")
         self.disk = self._new_disk(self.rng.getrandbits(64))
-        self.is_damaged = self.is_threatened = self.is_astray = self.is_corrupt = False
+        self.is_damaged = self.is_threatened = self.has_stray_write = self.is_corrupt = False
         self.damage_stops, self.altered_row = 0, None
         self.world.invariants.forget(self.name)
 
@@ -391,18 +407,18 @@ class SimNode:
         self.disk.delays = SimDelays(sync_s=sync_s[1] / 4 if sync_s is not SYNC_S else 0.0)
 
     def _disk_delayed(self, seconds: float) -> None:
-        life = self.life
-        if life is not None and self.world.schedule.running is life.loop:
-            life.loop.spend(seconds)
+        process = self.process
+        if process is not None and self.world.schedule.running is process.loop:
+            process.loop.spend(seconds)
 
     @property
     def role(self) -> str:
         """leader, follower, candidate, or down."""
-        life = self.life
-        return life.role_seen if life is not None and life.is_open else "down"
+        process = self.process
+        return process.role_seen if process is not None and process.is_open else "down"
 
 
 def leader_of(members: Sequence[SimNode]) -> SimNode | None:
     """The leader in the highest term, or None."""
     leading = [member for member in members if member.role == "leader"]
-    return max(leading, key=lambda member: member.life.raft.term if member.life else 0, default=None)
+    return max(leading, key=lambda member: member.process.raft.term if member.process else 0, default=None)

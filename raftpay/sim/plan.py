@@ -43,7 +43,7 @@ class Fault:
         return f"#{self.number} {when}: {self.kind} of {self.whom}, {self.lasts_s:.2f} s"
 
 
-def plan(rng: random.Random, kinds: Sequence[str], *, first_s: float, last_s: float) -> list[Fault]:
+def draw_fault_plan(rng: random.Random, kinds: Sequence[str], *, first_s: float, last_s: float) -> list[Fault]:
     """Faults of these kinds over that time, in order. Each run has its own mix and pace."""
     others = [kind for kind in kinds if kind in volumes.KINDS]
     has_sickness = sickness.KIND in kinds

@@ -9,29 +9,35 @@ from typing import Final
 
 from raftpay.client import AsyncClient, Read, Rejected
 from raftpay.ledger.records import AccountQuery, AccountsQuery, TransferQuery
-from raftpay.service.cursors import BEGIN_AGAIN
-from raftpay.sim.clients import Ask
-from raftpay.sim.told import Told
+from raftpay.service.cursors import RESTART_ADVICE
+from raftpay.sim.clients import ClientAction
+from raftpay.sim.told import ClientHistory
 
 # Records per page: so few that there are many pages.
-PAGE: Final = (1, 3, 20)
+PAGE_SIZES: Final = (1, 3, 20)
 # Answered from one node's state, however old or at most AGE_MAX_S old.
-LOCAL: Final = 0.1
-RECENT: Final = 0.1
+LOCAL_READ_SHARE: Final = 0.1
+RECENT_READ_SHARE: Final = 0.1
 AGE_MAX_S: Final = 0.4
 
 
-class Questions:
+class QueryGenerator:
     """Draws queries. accounts: the accounts to query."""
 
-    def __init__(self, rng: random.Random, accounts: list[str], told: Told) -> None:
-        self._rng, self._accounts, self._told = rng, accounts, told
+    def __init__(self, rng: random.Random, accounts: list[str], client_history: ClientHistory) -> None:
+        self._rng, self._accounts, self._client_history = rng, accounts, client_history
 
-    def draw(self) -> Ask:
+    def draw(self) -> ClientAction:
         rng = self._rng
         choice = rng.random()
-        read: Read = "local" if choice < LOCAL else AGE_MAX_S if choice < LOCAL + RECENT else "linearizable"
-        account, limit, is_new = rng.choice(self._accounts), rng.choice(PAGE), rng.random() < 0.5
+        read: Read = (
+            "local"
+            if choice < LOCAL_READ_SHARE
+            else AGE_MAX_S
+            if choice < LOCAL_READ_SHARE + RECENT_READ_SHARE
+            else "linearizable"
+        )
+        account, limit, is_new = rng.choice(self._accounts), rng.choice(PAGE_SIZES), rng.random() < 0.5
         choice = rng.random()
         if choice < 0.4:
             ids = rng.sample(self._accounts, 2)
@@ -45,7 +51,11 @@ class Questions:
             query = AccountQuery(account, limit=limit, newest_first=is_new, direction="debit")
             return lambda client: client.account_balances(query, read=read)
         if choice < 0.85:
-            time = 0 if self._told.latest_time == 0 else rng.randint(self._told.first_time, self._told.latest_time)
+            time = (
+                0
+                if self._client_history.latest_time == 0
+                else rng.randint(self._client_history.first_time, self._client_history.latest_time)
+            )
             return lambda client: client.balance_at(account, time, read=read)
         if choice < 0.9:
             search = TransferQuery(currency="EUR", limit=limit, newest_first=is_new)
@@ -54,14 +64,14 @@ class Questions:
             return lambda client: client.list_accounts(AccountsQuery(prefix="a", limit=limit), read=read)
         return lambda client: client.trial_balance(read=read)
 
-    def _lookup(self, read: Read) -> Ask:
+    def _lookup(self, read: Read) -> ClientAction:
         """Look up the latest transfers that were made, and one that never was."""
-        ids = [*self._told.latest_made, "nobody's"]
+        ids = [*self._client_history.latest_made, "nobody's"]
 
         async def ask(client: AsyncClient) -> None:
             found = await client.lookup_transfers(ids, read=read)
             if read == "linearizable":
-                self._told.check_found(ids, found)
+                self._client_history.check_found(ids, found)
 
         return ask
 
@@ -78,6 +88,6 @@ async def _pages(client: AsyncClient, query: AccountQuery, read: Read) -> None:
         )
     except Rejected as error:
         # A standby has taken over with a loss, and only one of the two pages was asked of its books.
-        if BEGIN_AGAIN not in str(error):
+        if RESTART_ADVICE not in str(error):
             raise
         await _pages(client, query, read)

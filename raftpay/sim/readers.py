@@ -14,23 +14,23 @@ from msgspec.structs import replace
 from raftpay.errors import CursorLost, NotCommitted
 from raftpay.ledger import QUERY_LIMIT_MAX, AccountsQuery, Change, Ledger, Loss
 from raftpay.ledger.cursors import Lineages, lineage_of, try_position
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.slices import run_slices
 from raftpay.recovery.reconcile.comparing import pages
-from raftpay.sim.clients import AGAIN_S, DEADLINES_S, Program
-from raftpay.sim.mirror import Mirror, WrongChangeError
-from raftpay.sim.trace import Trace
+from raftpay.sim.clients import DEADLINES_S, RETRY_AFTER_S, ClientProcess
+from raftpay.sim.mirror import LedgerMirror, WrongChangeError
+from raftpay.sim.trace import SimTrace
 
 LIMITS: Final = (1, 7, 100)
 WAITS_S: Final = (0.0, 0.3, 3.0)
-_NAME: Final = "the events are those of the log"
+_EVENTS_PROPERTY: Final = "the events are those of the log"
 
 
-class Reader:
+class ChangeReader:
     """is_done: it has reached the end after `catch_up`."""
 
-    def __init__(self, program: Program, trace: Trace) -> None:
+    def __init__(self, program: ClientProcess, trace: SimTrace) -> None:
         self.program, self._trace = program, trace
-        self._mirror = Mirror()
+        self._mirror = LedgerMirror()
         self._seen: list[Change] = []
         self._undone: list[Change] = []
         self._losses: list[Loss] = []
@@ -57,26 +57,28 @@ class Reader:
                 self._take(page.items)
                 self._losses = page.losses
                 self.is_done = is_last and page.is_end
-            await asyncio.sleep(rng.uniform(*AGAIN_S))
+            await asyncio.sleep(rng.uniform(*RETRY_AFTER_S))
 
     def _rewind(self, error: CursorLost) -> None:
-        if not self.program.told.is_torn:
-            raise self._trace.violated(_NAME, f"nothing was lost, but a reader is told: {error}") from error
+        if not self.program.client_history.has_lost_writes:
+            raise self._trace.violated(_EVENTS_PROPERTY, f"nothing was lost, but a reader is told: {error}") from error
         kept, undone = self._seen[: error.sequence], self._seen[error.sequence :]
         if not error.rewind_to or not undone or (kept and kept[-1].cursor != error.rewind_to):
-            raise self._trace.violated(_NAME, f"a reader of {len(self._seen)} events is told: {error}") from error
+            raise self._trace.violated(
+                _EVENTS_PROPERTY, f"a reader of {len(self._seen)} events is told: {error}"
+            ) from error
         self._trace.note("rewound", len(undone))
-        self._mirror, self._seen, self._undone = Mirror(), [], self._undone + undone
+        self._mirror, self._seen, self._undone = LedgerMirror(), [], self._undone + undone
         self._take(kept)
 
     def _take(self, changes: list[Change]) -> None:
         if changes and changes[-1].is_linked:
-            raise self._trace.violated(_NAME, f"a page ends inside a chain, with {changes[-1]}")
+            raise self._trace.violated(_EVENTS_PROPERTY, f"a page ends inside a chain, with {changes[-1]}")
         try:
             for change in changes:
                 self._mirror.add(change)
         except WrongChangeError as error:
-            raise self._trace.violated(_NAME, str(error)) from error
+            raise self._trace.violated(_EVENTS_PROPERTY, str(error)) from error
         self._seen += changes
 
     def check(self, ledger: Ledger) -> None:
@@ -86,21 +88,23 @@ class Reader:
         for undone in self._undone:
             for now in logged[undone.sequence - 1 : undone.sequence]:
                 if now.cursor == undone.cursor or replace(now, cursor=undone.cursor) == undone:
-                    raise self._trace.violated(_NAME, f"{undone} was called lost, but there is {now}")
+                    raise self._trace.violated(_EVENTS_PROPERTY, f"{undone} was called lost, but there is {now}")
         if logged[:count] != self._seen or any(change.kind != "hold.expired" for change in logged[count:]):
             wrong = next((one for one, other in zip(self._seen, logged, strict=False) if one != other), None)
-            raise self._trace.violated(_NAME, f"of {len(logged)} it has read {count}; the first wrong one: {wrong}")
+            raise self._trace.violated(
+                _EVENTS_PROPERTY, f"of {len(logged)} it has read {count}; the first wrong one: {wrong}"
+            )
         self._take(logged[count:])
         try:
             self._mirror.check(one for page in pages(ledger.list_accounts, AccountsQuery()) for one in page)
         except WrongChangeError as error:
-            raise self._trace.violated(_NAME, str(error)) from error
+            raise self._trace.violated(_EVENTS_PROPERTY, str(error)) from error
 
 
 def all_changes(ledger: Ledger, lineages: Lineages) -> Iterator[Change]:
     after, is_end = "start", False
     while not is_end:
         at = try_position(after) or ledger.changes.start
-        page = at_once(ledger.changes.page(at, limit=QUERY_LIMIT_MAX, lineages=lineages))
+        page = run_slices(ledger.changes.page(at, limit=QUERY_LIMIT_MAX, lineages=lineages))
         yield from page.items
         after, is_end = page.cursor, page.is_end

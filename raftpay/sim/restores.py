@@ -4,34 +4,40 @@ import random
 from collections.abc import Sequence
 
 from raftpay.raft.members import Member
-from raftpay.recovery.rebuilding import Rebuilt
-from raftpay.recovery.restoring import fill
-from raftpay.sim.backups import Site
-from raftpay.sim.clients import Program
+from raftpay.recovery.rebuilding import RebuiltLedger
+from raftpay.recovery.restoring import fill_disks
+from raftpay.sim.backups import BackupSite
+from raftpay.sim.clients import ClientProcess
 from raftpay.sim.cluster import SimCluster
-from raftpay.sim.history import History
-from raftpay.sim.invariants import Invariants
+from raftpay.sim.history import RequestHistory
+from raftpay.sim.invariants import RaftInvariants
 from raftpay.sim.life import NEXT_COMMAND_VERSION
 from raftpay.sim.network import Network
-from raftpay.sim.node import World
+from raftpay.sim.node import SimWorld
 from raftpay.sim.settings import client_address, peer_address
-from raftpay.sim.talk import Talk
-from raftpay.sim.told import Told
+from raftpay.sim.talk import MessageChecker
+from raftpay.sim.told import ClientHistory
 
 
 def restored_cluster(
-    first: World, books: Rebuilt, names: list[str], site: Site, rng: random.Random, *, is_copy: bool = False
+    first: SimWorld,
+    state: RebuiltLedger,
+    names: list[str],
+    site: BackupSite,
+    rng: random.Random,
+    *,
+    is_copy: bool = False,
 ) -> SimCluster:
     """Its nodes are not started. Raises Rejected if there is next to nothing in the backup yet."""
     trace = first.invariants.trace
-    shared = {index: entry for index, entry in first.invariants.committed.items() if index <= books.index}
-    own = World(
+    shared = {index: entry for index, entry in first.invariants.committed.items() if index <= state.index}
+    own = SimWorld(
         first.schedule,
         Network(first.schedule, random.Random(rng.getrandbits(64)), trace),
         first.sockets,
-        History(trace, first.settings.replica.sizes),
-        Invariants(trace, committed=shared, commit_max=books.index),
-        Talk(trace),
+        RequestHistory(trace, first.settings.replica.sizes),
+        RaftInvariants(trace, committed=shared, commit_max=state.index),
+        MessageChecker(trace),
         rng,
         names,
         first.settings,
@@ -43,13 +49,13 @@ def restored_cluster(
         for name in names
     }
     disks = {member.name: member.disk for member in cluster.members}
-    fill(disks, members, books, is_standby=site.standby is not None, is_copy=is_copy)
+    fill_disks(disks, members, state, is_standby=site.standby is not None, is_copy=is_copy)
     for member in cluster.members:
         member.release = NEXT_COMMAND_VERSION
     return cluster
 
 
-def program_for(world: World, address: str, names: Sequence[str], rng: random.Random) -> Program:
+def program_for(world: SimWorld, address: str, names: Sequence[str], rng: random.Random) -> ClientProcess:
     """A process at that address, beside those of the payers, with a client for these nodes."""
     trace, nodes = world.invariants.trace, [*map(client_address, names)]
-    return Program(address, nodes, rng, sockets=world.sockets, told=Told(trace), trace=trace)
+    return ClientProcess(address, nodes, rng, sockets=world.sockets, client_history=ClientHistory(trace), trace=trace)

@@ -15,28 +15,28 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from raftpay.raft.determinism import clock_replaced
-from raftpay.recovery.threads import one_by_one
+from raftpay.recovery.threads import sequential_mode
 from raftpay.sim import clocks, full_disks, scrubs, spares, wires
-from raftpay.sim.acts import Acts
-from raftpay.sim.backups import Vault
+from raftpay.sim.acts import AdminGenerator
+from raftpay.sim.backups import SimBackup
 from raftpay.sim.cluster import SimCluster
-from raftpay.sim.counts import Counts
+from raftpay.sim.counts import RunCounts
 from raftpay.sim.faults import KINDS
-from raftpay.sim.history import History
-from raftpay.sim.invariants import Invariants
-from raftpay.sim.loop import Schedule
+from raftpay.sim.history import RequestHistory
+from raftpay.sim.invariants import RaftInvariants
+from raftpay.sim.loop import SimScheduler
 from raftpay.sim.network import Network
-from raftpay.sim.node import World, leader_of
-from raftpay.sim.plan import Fault, plan
-from raftpay.sim.settings import Layout, Settings, client_address, first_number
+from raftpay.sim.node import SimWorld, leader_of
+from raftpay.sim.plan import Fault, draw_fault_plan
+from raftpay.sim.settings import SimSettings, SpareLayout, client_address, first_number
 from raftpay.sim.sockets import Sockets
-from raftpay.sim.standby import Standby
-from raftpay.sim.story import Story
-from raftpay.sim.story import draw as draw_story
-from raftpay.sim.talk import Talk
-from raftpay.sim.trace import Trace, ViolationError
-from raftpay.sim.trials import Trials
-from raftpay.sim.upkeep import Upkeep
+from raftpay.sim.standby import SimStandby
+from raftpay.sim.story import BackupScenario
+from raftpay.sim.story import draw_scenario as draw_story
+from raftpay.sim.talk import MessageChecker
+from raftpay.sim.trace import SimTrace, ViolationError
+from raftpay.sim.trials import RestoreTrial
+from raftpay.sim.upkeep import BackupHealthChecker
 from raftpay.sim.workload import Workload
 
 FIRST_FAULT_S: Final = 0.2
@@ -48,14 +48,14 @@ UNATTENDED_S_MAX: Final = 90.0
 # After the last fault: dials waiting for an answer (3 s), connections that the kernel gives up (5 s), elections.
 RECOVERY_S: Final = 12.0
 # After that: two passes of the slowest scrub, or a sample of the books of an idle cluster.
-MENDED_S: Final = 12.0
+REPAIR_S: Final = 12.0
 LAST_EVENTS: Final = 60
 # To shorten a failing run, try these numbers of requests, the fewest first.
 SHORTER_REQUESTS: Final = (50, 150)
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class SimPlan:
     """What to run. only: the numbers of the planned faults to use, all if None.
 
     spares: the seed may give the cluster a spare.
@@ -68,7 +68,7 @@ class Plan:
     requests: int = 300
     kinds: tuple[str, ...] = tuple(KINDS)
     only: tuple[int, ...] | None = None
-    story: Story | None = None
+    scenario: BackupScenario | None = None
     spares: bool = False
     may_use_cards: bool = True
 
@@ -79,21 +79,21 @@ class Plan:
             parts.append(f"--faults {','.join(self.kinds) or 'none'}")
         if self.only is not None:
             parts.append(f"--only {','.join(map(str, self.only)) or 'none'}")
-        if not self.spares and spares.draw(self.seed, self.nodes).spares:
+        if not self.spares and spares.draw_layout(self.seed, self.nodes).spares:
             parts.append("--no-spares")
         return " ".join(parts)
 
 
 @dataclass(slots=True)
-class Outcome:
+class SimOutcome:
     """The result of a run. violation: the broken property and the details, "" if none."""
 
-    plan: Plan
+    plan: SimPlan
     violation: str = ""
     what: str = ""
     trace_digest: str = ""
     simulated_s: float = 0.0
-    counts: Counts = field(default_factory=Counts)
+    counts: RunCounts = field(default_factory=RunCounts)
     recovery_s: float = 0.0
     faults: list[Fault] = field(default_factory=list)
     coverage: Counter[tuple[str, str]] = field(default_factory=Counter)
@@ -110,55 +110,57 @@ class Simulation:
 
     def __init__(
         self,
-        run: Plan,
+        run: SimPlan,
         on_line: Callable[[str], None] | None = None,
         *,
-        links: wires.Wires | None = None,
-        settings: Settings | None = None,
+        links: wires.LinkProfiles | None = None,
+        settings: SimSettings | None = None,
     ) -> None:
         """links, settings: drawn from the seed if None."""
         self.plan = run
         rng = random.Random(run.seed)
-        self.schedule = Schedule()
-        self.trace = Trace(lambda: self.schedule.now_s, on_line)
-        layout = spares.draw(run.seed, run.nodes) if run.spares else Layout()
+        self.schedule = SimScheduler()
+        self.trace = SimTrace(lambda: self.schedule.now_s, on_line)
+        layout = spares.draw_layout(run.seed, run.nodes) if run.spares else SpareLayout()
         names = [*(f"n{number}" for number in range(1, run.nodes + 1)), *layout.spares]
-        drawn = wires.draw(run.seed, [*names, f"n{len(names) + 1}"]) if links is None else links
+        drawn = wires.draw_link_profiles(run.seed, [*names, f"n{len(names) + 1}"]) if links is None else links
         self.network = Network(self.schedule, random.Random(rng.getrandbits(64)), self.trace, drawn)
-        self.invariants = Invariants(self.trace)
+        self.invariants = RaftInvariants(self.trace)
         self._rng = random.Random(rng.getrandbits(64))
-        settings = settings or Settings.draw(self._rng, scrubs.draw(run.seed), first_number=first_number(run.seed))
-        self.sockets = sockets = Sockets(self.schedule, random.Random(run.seed))
-        self.history = History(self.trace, settings.replica.sizes)
-        self.vault = Vault(
-            run.seed, run.story or draw_story(run.seed), self.schedule, self.invariants, settings.replica.sizes
+        settings = settings or SimSettings.draw(
+            self._rng, scrubs.draw_scrub_config(run.seed), first_number=first_number(run.seed)
         )
-        if self.vault.story.has_standby:
+        self.sockets = sockets = Sockets(self.schedule, random.Random(run.seed))
+        self.history = RequestHistory(self.trace, settings.replica.sizes)
+        self.backup = SimBackup(
+            run.seed, run.scenario or draw_story(run.seed), self.schedule, self.invariants, settings.replica.sizes
+        )
+        if self.backup.scenario.has_standby:
             settings = settings.with_long_log()
-        world = World(
+        world = SimWorld(
             self.schedule,
             self.network,
             sockets,
             self.history,
             self.invariants,
-            Talk(self.trace),
+            MessageChecker(self.trace),
             self._rng,
             names,
             settings,
-            self.vault.site(),
+            self.backup.site(),
             layout,
         )
         self.cluster = SimCluster(world, rng, later=f"n{len(names) + 1}" if "membership" in run.kinds else "")
         self.members, self.faults = self.cluster.members, self.cluster.faults
-        self.standby = Standby(run.seed, self.cluster, self.vault, number=len(names) + 2)
-        self.trials = Trials(run.seed, self.cluster, self.vault, number=len(names) + 2)
-        self.upkeep = Upkeep(run.seed, self.cluster, self.vault, wait=self._wait, pay=self._pay)
+        self.standby = SimStandby(run.seed, self.cluster, self.backup, number=len(names) + 2)
+        self.trials = RestoreTrial(run.seed, self.cluster, self.backup, number=len(names) + 2)
+        self.backup_health = BackupHealthChecker(run.seed, self.cluster, self.backup, wait=self._wait, pay=self._pay)
         self.workload = Workload(
             [*map(client_address, names), *self.standby.addresses, *self.trials.addresses],
             random.Random(rng.getrandbits(64)),
             sockets,
             self.trace,
-            acts=Acts(run.seed, has_spare=bool(layout.spares)),
+            acts=AdminGenerator(run.seed, has_spare=bool(layout.spares)),
             requests=run.requests,
             # So that enough of them come after the succession.
             spread_s=FAULTS_MAX_S if self.standby.is_used else FAULTS_MIN_S,
@@ -177,7 +179,7 @@ class Simulation:
             clocks.begin(self._rng, run.seed, self.members)
             for member in self.members:
                 member.clock_drift = 0.03
-        self.planned = plan(self._fault_rng, run.kinds, first_s=first_s, last_s=FAULTS_MAX_S)
+        self.planned = draw_fault_plan(self._fault_rng, run.kinds, first_s=first_s, last_s=FAULTS_MAX_S)
         self.standby.draw_faults(run.kinds, number=len(self.planned), last_s=FAULTS_MAX_S)
         self.planned += spares.outages(run.seed, self.cluster.world.layout, run.kinds, first_s=first_s)
         if run.only is not None:
@@ -189,14 +191,14 @@ class Simulation:
         self.begin()
         self._pass_time(FAULTS_MIN_S, lambda: False)
         self._pass_time(FAULTS_MAX_S, lambda: self.workload.is_done)
-        if self.vault.story.is_armed:
+        if self.backup.scenario.is_armed:
             self._pass_time(UNATTENDED_S_MAX, lambda: self.standby.unattended.is_over)
         self.workload.close()
         self._recover()
         self._fill_all_disks()
         self._go_on()
         self._finish_reading()
-        with one_by_one():
+        with sequential_mode():
             self._compare()
 
     def begin(self) -> None:
@@ -207,17 +209,17 @@ class Simulation:
         self.faults.start(self.planned)
         self.standby.begin(self.workload)
         self.trials.begin()
-        self.upkeep.begin()
+        self.backup_health.begin()
         if self.network.wires:
             self._stay_calm()
 
     def _stay_calm(self) -> None:
         """Before the first fault, a leader that all follow is not deposed, however long an entry takes to arrive."""
-        followed = {member.name: member for member in self.members if member.life is not None}
+        followed = {member.name: member for member in self.members if member.process is not None}
         self._pass_time(
             wires.CALM_S,
             lambda: (
-                len({member.life.raft.leader for member in followed.values() if member.life is not None}) == 1
+                len({member.process.raft.leader for member in followed.values() if member.process is not None}) == 1
                 and leader_of(self.members) is not None
             ),
         )
@@ -231,7 +233,7 @@ class Simulation:
                 )
         self.network.is_narrow = False
 
-    def counted(self) -> Counts:
+    def counted(self) -> RunCounts:
         """What has happened so far."""
         counts = self.invariants.counts
         counts.answered, counts.commands = self.workload.answered, len(self.invariants.committed)
@@ -248,7 +250,7 @@ class Simulation:
         self.schedule.enter(None)
 
     def _pass_time(self, end_s: float, is_over: Callable[[], bool]) -> None:
-        with one_by_one():
+        with sequential_mode():
             self.schedule.run_until(end_s, lambda: self.trace.violation is not None or is_over())
         if self.trace.violation is not None:
             raise self.trace.violation
@@ -271,32 +273,32 @@ class Simulation:
         """
         self.faults.stop()
         self.standby.stop_faults()
-        self.vault.stop_faults()
-        self.upkeep.stop_faults()
+        self.backup.stop_faults()
+        self.backup_health.stop_faults()
         self.stopped_s = self.schedule.now_s
         end_s = self.stopped_s + RECOVERY_S + self.standby.waits_s
         self._pass_time(end_s, lambda: self.workload.is_done)
         answered = self.workload.answered
         if self.workload.is_done:
             self.workload.one_more()
-            self._pass_time(end_s, lambda: self.workload.answered > answered and self._is_level())
-        if not (self.workload.is_done and self.workload.answered > answered and self._is_level()):
+            self._pass_time(end_s, lambda: self.workload.answered > answered and self._is_caught_up())
+        if not (self.workload.is_done and self.workload.answered > answered and self._is_caught_up()):
             states = f"{self.cluster.states()}{self.standby.states()}"
             raise self.trace.violated("liveness", f"{RECOVERY_S} s after the last fault: {states}; answered {answered}")
         self.recovered_s = self.schedule.now_s
         # A sweep of expiries may be committed meanwhile: compare the books when all have applied that, too.
-        self._pass_time(self.recovered_s + MENDED_S, lambda: not self._unmended() and self._is_level())
-        if unmended := self._unmended():
-            raise self.trace.violated("damage is repaired", f"{MENDED_S} s later: {'; '.join(unmended)}")
-        if not self._is_level():
-            raise self.trace.violated("liveness", f"{MENDED_S} s after they were level some have not applied all")
+        self._pass_time(self.recovered_s + REPAIR_S, lambda: not self._unrepaired() and self._is_caught_up())
+        if unrepaired := self._unrepaired():
+            raise self.trace.violated("damage is repaired", f"{REPAIR_S} s later: {'; '.join(unrepaired)}")
+        if not self._is_caught_up():
+            raise self.trace.violated("liveness", f"{REPAIR_S} s after they were level some have not applied all")
 
     def _go_on(self) -> None:
         """Check the backup of the recovered cluster, and let a test restore end."""
-        self.upkeep.check()
+        self.backup_health.check()
         self.trials.relent()
-        self._pass_time(self.schedule.now_s + 2 * RECOVERY_S, lambda: self.trials.is_done and self._is_level())
-        if not (self.trials.is_done and self._is_level()):
+        self._pass_time(self.schedule.now_s + 2 * RECOVERY_S, lambda: self.trials.is_done and self._is_caught_up())
+        if not (self.trials.is_done and self._is_caught_up()):
             what = self.cluster.states() if self.trials.is_done else "a test copy does not take payments"
             raise self.trace.violated("liveness", f"after the check of the backup: {what}")
 
@@ -306,45 +308,45 @@ class Simulation:
             return
         act = full_disks.AllDisksFull(self.plan.seed, self.cluster)
         try:
-            self._pass_time(self.schedule.now_s + full_disks.LASTS_S_MAX, lambda: act.is_done and self._is_level())
+            self._pass_time(self.schedule.now_s + full_disks.LASTS_S_MAX, lambda: act.is_done and self._is_caught_up())
         finally:
             act.program.loop.die()
-        if not (act.is_done and self._is_level()):
+        if not (act.is_done and self._is_caught_up()):
             raise self.trace.violated("liveness", f"after all disks were full: {self.cluster.states()}")
 
     def _finish_reading(self) -> None:
         if (reader := self.workload.reader) is not None:
             reader.catch_up()
-            self._pass_time(self.schedule.now_s + RECOVERY_S, lambda: reader.is_done and self._is_level())
+            self._pass_time(self.schedule.now_s + RECOVERY_S, lambda: reader.is_done and self._is_caught_up())
             if not reader.is_done:
                 raise self.trace.violated("liveness", f"the reader of changes is stuck: {self.cluster.states()}")
 
-    def _is_level(self) -> bool:
-        return self.cluster.is_level() and self.standby.is_level()
+    def _is_caught_up(self) -> bool:
+        return self.cluster.is_caught_up() and self.standby.is_caught_up()
 
-    def _unmended(self) -> list[str]:
+    def _unrepaired(self) -> list[str]:
         """What has to be repaired or noticed yet."""
-        return self.cluster.unmended() + self.standby.unmended()
+        return self.cluster.unrepaired() + self.standby.unrepaired()
 
     def _compare(self) -> None:
         """Every node's books are those that follow from the log."""
-        with self.vault.restored() as restored:
+        with self.backup.restored() as restored:
             ledger = self.history.audit(self.invariants.committed, self.invariants.restored_digests)
             digest = ledger.state_digest()
             if restored is not None:
-                self.vault.check_missing(ledger, restored)
-                self.vault.check_lease(self.history, restored.time)
+                self.backup.check_missing(ledger, restored)
+                self.backup.check_lease(self.history, restored.time)
         self.cluster.check_books(digest)
         ledger, lost = self.standby.check(ledger)
-        self.workload.told.check(ledger, lost)
+        self.workload.client_history.check(ledger, lost)
         if self.workload.cards is not None:
             self.workload.cards.check(ledger, self.trace)
-        for program in self.workload.onlookers:
+        for program in self.workload.observers:
             program.check(ledger)
 
 
 @contextmanager
-def undisturbed() -> Iterator[None]:
+def without_logs_and_gc() -> Iterator[None]:
     """Without log lines, and without the cyclic garbage collector: it takes a fifth of a run, and finds little before
     the end.
     """
@@ -359,12 +361,12 @@ def undisturbed() -> Iterator[None]:
             gc.enable()
 
 
-def simulate(run: Plan, on_line: Callable[[str], None] | None = None) -> Outcome:
+def simulate(run: SimPlan, on_line: Callable[[str], None] | None = None) -> SimOutcome:
     """Run one seed. Never raises for what it finds: that is in the outcome."""
-    outcome = Outcome(run)
+    outcome = SimOutcome(run)
     simulation = Simulation(run, on_line)
     try:
-        with clock_replaced(simulation.schedule.engine_clock), undisturbed():
+        with clock_replaced(simulation.schedule.engine_clock), without_logs_and_gc():
             simulation.run()
     except ViolationError as error:
         outcome.violation, outcome.what = error.name, error.what
@@ -383,7 +385,7 @@ def simulate(run: Plan, on_line: Callable[[str], None] | None = None) -> Outcome
     return outcome
 
 
-def shrink(failed: Outcome, *, runs_max: int = 120) -> Outcome:
+def shrink(failed: SimOutcome, *, runs_max: int = 120) -> SimOutcome:
     """Reduce a failure to fewer requests and faults: leave out halves, then single faults, as long as the same property
     is violated.
     """

@@ -19,13 +19,13 @@ from typing import Final
 
 from raftpay.config import ScrubConfig
 from raftpay.errors import StorageError
-from raftpay.replica.scrub_items import Item, Parts
-from raftpay.replica.scrubbing import Scrubbing
-from raftpay.sim.invariants import Invariants
+from raftpay.replica.scrub_items import ScrubItem, ScrubParts
+from raftpay.replica.scrubbing import Scrubber
+from raftpay.sim.invariants import RaftInvariants
 from raftpay.sim.trace import ViolationError
 from raftpay.sim.watched_journal import WatchedJournal
 from raftpay.storage.records import RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, decode_segment_header
-from raftpay.storage.scrub import SegmentReading
+from raftpay.storage.scrub import ExpectedSegment
 from raftpay.storage.segment import segment_number
 from raftpay.storage.sim_disk import SimDisk
 from raftpay.storage.snapshots import FOLDER
@@ -38,7 +38,7 @@ NEVER: Final = ScrubConfig(rate_bytes_max=0)
 HEADER_BYTES: Final = 48
 
 
-def draw(seed: int) -> ScrubConfig:
+def draw_scrub_config(seed: int) -> ScrubConfig:
     """The configuration for that seed's run. Uses its own random numbers, so that other draws stay the same."""
     rng = random.Random(f"scrub {seed}")
     if rng.random() >= SCRUBBED:
@@ -48,17 +48,17 @@ def draw(seed: int) -> ScrubConfig:
     )
 
 
-class WatchedScrubbing(Scrubbing):
+class WatchedScrubbing(Scrubber):
     """Scrubbing in one life of a node. on_whole: called when nothing on the disk is damaged."""
 
     def __init__(
         self,
         config: ScrubConfig,
-        parts: Parts,
+        parts: ScrubParts,
         clock_ns: Callable[[], int],
         *,
         name: str,
-        invariants: Invariants,
+        invariants: RaftInvariants,
         on_whole: Callable[[], None],
     ) -> None:
         assert isinstance(parts.journal, WatchedJournal)
@@ -81,7 +81,7 @@ class WatchedScrubbing(Scrubbing):
         if not self._sim_disk.damaged():
             self._on_whole()
 
-    async def _look_at(self, item: Item) -> None:
+    async def _look_at(self, item: ScrubItem) -> None:
         self._looked = self._sim_disk.strikes, self._sim_disk.is_damaged(item.name)
         await super()._look_at(item)
 
@@ -92,7 +92,7 @@ class WatchedScrubbing(Scrubbing):
         disk = self._sim_disk
         if self._looked == (disk.strikes, False):
             raise self._violated("scrubbing reports only damage", f"calls {name} damaged, and it is not")
-        self._found[name] = disk.strikes, disk.right_bytes(name)
+        self._found[name] = disk.strikes, disk.undamaged_bytes(name)
 
     def _note_repaired(self, name: str) -> None:
         super()._note_repaired(name)
@@ -106,10 +106,10 @@ class WatchedScrubbing(Scrubbing):
         number = segment_number(name.rpartition("/")[2])
         if number is not None:
             self._check_segment(name, number)
-        elif not name.startswith(FOLDER) and right is not None and disk.right_bytes(name) is not None:
+        elif not name.startswith(FOLDER) and right is not None and disk.undamaged_bytes(name) is not None:
             self._check_same(name, right)
 
-    def unmended(self) -> list[str]:
+    def unrepaired(self) -> list[str]:
         """Damage on the disk that a pass would find and could have repaired.
 
         Not the snapshots: if nothing has been applied since the newest one, no other can be taken. Nor segments of the
@@ -124,7 +124,7 @@ class WatchedScrubbing(Scrubbing):
             if reading.name in damaged - self._left.keys() and self._is_damaged(reading)
         ]
 
-    def _is_damaged(self, reading: SegmentReading) -> bool:
+    def _is_damaged(self, reading: ExpectedSegment) -> bool:
         """Whether header or entries differ from what was written; the bytes between them do not matter."""
         disk, entries, first = self._sim_disk, self._invariants.entries, reading.header.first_index
         places = [(0, HEADER_BYTES)]

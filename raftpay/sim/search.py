@@ -1,6 +1,6 @@
 """Runs many seeds: one after another in this process, or for a given time in child processes on all cores.
 
-Results are summed up in a `Tally`, which a child sends as one JSON document on stdout. Called by `raftpay sim`; run as
+Results are summed up in a `SeedTally`, which a child sends as one JSON document on stdout. Called by `raftpay sim`; run as
 `python -m raftpay.sim.search` it is such a child.
 """
 
@@ -18,13 +18,13 @@ from typing import Final
 
 import msgspec
 
-from raftpay.sim.counts import Counts
-from raftpay.sim.run import Outcome, Plan, simulate
+from raftpay.sim.counts import RunCounts
+from raftpay.sim.run import SimOutcome, SimPlan, simulate
 
 FAILURES_KEPT: Final = 20
 
 
-class Failure(msgspec.Struct):
+class FailedSeed(msgspec.Struct):
     """A seed that failed. command: repeats it."""
 
     seed: int
@@ -33,7 +33,7 @@ class Failure(msgspec.Struct):
     command: str
 
 
-class Tally(msgspec.Struct):
+class SeedTally(msgspec.Struct):
     """The results of many runs.
 
     answered_min: in one run. fully_answered: runs in which every request was answered. faults: by kind and role of the
@@ -44,18 +44,18 @@ class Tally(msgspec.Struct):
     failed: int = 0
     simulated_s: float = 0.0
     cpu_s: float = 0.0
-    counts: Counts = msgspec.field(default_factory=Counts)
+    counts: RunCounts = msgspec.field(default_factory=RunCounts)
     answered_min: int = sys.maxsize
     fully_answered: int = 0
     recovery_max_s: float = 0.0
     faults: dict[str, int] = {}
-    failures: list[Failure] = []
+    failures: list[FailedSeed] = []
 
-    def add(self, outcome: Outcome) -> None:
+    def add(self, outcome: SimOutcome) -> None:
         plan = outcome.plan
         hits = {f"{kind} {role}": hits for (kind, role), hits in outcome.coverage.items()}
         self.merge(
-            Tally(
+            SeedTally(
                 seeds=1,
                 failed=int(bool(outcome.violation)),
                 simulated_s=outcome.simulated_s,
@@ -64,13 +64,13 @@ class Tally(msgspec.Struct):
                 fully_answered=int(outcome.answered >= plan.requests + 2),
                 recovery_max_s=outcome.recovery_s,
                 faults=hits,
-                failures=[Failure(plan.seed, outcome.violation, outcome.what, plan.command())]
+                failures=[FailedSeed(plan.seed, outcome.violation, outcome.what, plan.command())]
                 if outcome.violation
                 else [],
             )
         )
 
-    def merge(self, other: "Tally") -> None:
+    def merge(self, other: "SeedTally") -> None:
         for name in ("seeds", "failed", "simulated_s", "cpu_s", "fully_answered"):
             setattr(self, name, getattr(self, name) + getattr(other, name))
         self.counts.add(other.counts)
@@ -86,15 +86,15 @@ class Tally(msgspec.Struct):
 
 
 def search(
-    seeds: Iterator[int], like: Plan, *, until_s: float = float("inf"), told: Callable[[Outcome], None]
-) -> Tally:
+    seeds: Iterator[int], like: SimPlan, *, until_s: float = float("inf"), report: Callable[[SimOutcome], None]
+) -> SeedTally:
     """Run these seeds one after another, as long as `time.monotonic` is below until_s; calls told after each."""
-    tally, began_s = Tally(), time.process_time()
+    tally, began_s = SeedTally(), time.process_time()
     with _frozen():
         for seed in seeds:
             outcome = simulate(replace(like, seed=seed))
             tally.add(outcome)
-            told(outcome)
+            report(outcome)
             gc.collect()  # A run leaves thousands of cycles, and is not collected while it lasts.
             if time.monotonic() >= until_s:
                 break
@@ -102,7 +102,7 @@ def search(
     return tally
 
 
-def soak(like: Plan, *, seconds: float, jobs: int, told: Callable[[str], None]) -> Tally:
+def soak(like: SimPlan, *, seconds: float, jobs: int, report: Callable[[str], None]) -> SeedTally:
     """Run fresh seeds from like.seed on, on so many cores for so long. told gets the children's progress lines."""
     children = []
     for place in range(jobs):
@@ -111,14 +111,14 @@ def soak(like: Plan, *, seconds: float, jobs: int, told: Callable[[str], None]) 
             msgspec.json.encode(like).decode(),
         ]
         children.append(subprocess.Popen(command, stdout=subprocess.PIPE))
-    tally = Tally()
+    tally = SeedTally()
     for child in children:
         out, _ = child.communicate()
         if child.returncode != 0:
-            told(f"a child process ended with {child.returncode}")
+            report(f"a child process ended with {child.returncode}")
             tally.failed += 1
             continue
-        tally.merge(msgspec.json.decode(out, type=Tally))
+        tally.merge(msgspec.json.decode(out, type=SeedTally))
     return tally
 
 
@@ -149,14 +149,14 @@ def _frozen() -> Iterator[None]:
 def main(arguments: Sequence[str]) -> None:
     """A child of `soak`: first seed, step, seconds, and the plan to run as JSON. Reports failures on stderr at once."""
     first, step, seconds = int(arguments[0]), int(arguments[1]), float(arguments[2])
-    like = msgspec.json.decode(arguments[3], type=Plan)
+    like = msgspec.json.decode(arguments[3], type=SimPlan)
 
-    def told(outcome: Outcome) -> None:
+    def report(outcome: SimOutcome) -> None:
         if outcome.violation:
             sys.stderr.write(f"FAILED {outcome.plan.command()}\n  {outcome.violation}: {outcome.what}\n")
             sys.stderr.flush()
 
-    tally = search(count(first, step), like, until_s=time.monotonic() + seconds, told=told)
+    tally = search(count(first, step), like, until_s=time.monotonic() + seconds, report=report)
     sys.stdout.buffer.write(msgspec.json.encode(tally))
 
 

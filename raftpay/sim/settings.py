@@ -75,7 +75,7 @@ def cluster_config(
 
 
 @dataclass(frozen=True, slots=True)
-class Settings:
+class SimSettings:
     """The settings of one run. heartbeat_s: as configured, or slower, with fewer events between two elections.
 
     replica: the entries that followers lack are mostly in memory, or mostly read from disk; in some runs more followers
@@ -106,7 +106,7 @@ class Settings:
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class SpareLayout:
     """spares: the last of the founders, or none. zones: by name, also of a node that may be added later."""
 
     spares: tuple[str, ...] = ()

@@ -9,10 +9,10 @@ from collections.abc import Callable
 from typing import Final
 
 from raftpay.raft.messages import Ping
-from raftpay.sim.counts import Counts
-from raftpay.sim.loop import NodeLoop, Schedule
+from raftpay.sim.counts import RunCounts
+from raftpay.sim.loop import NodeLoop, SimScheduler
 from raftpay.sim.network import Network
-from raftpay.sim.trace import Trace
+from raftpay.sim.trace import SimTrace
 
 KIND: Final = "sick"
 # A run is too short for the default.
@@ -23,7 +23,7 @@ QUOTA_PERIOD_S: Final = 0.1
 APART_S: Final = 4.5
 
 
-def starve(schedule: Schedule, loop: NodeLoop, rng: random.Random) -> Callable[[], None]:
+def starve(schedule: SimScheduler, loop: NodeLoop, rng: random.Random) -> Callable[[], None]:
     """Let a process run for only a part of each period, as a quota does. Returns the cure."""
     stalled_s, is_cured = rng.uniform(0.5, 0.9) * QUOTA_PERIOD_S, False
 
@@ -53,18 +53,18 @@ def slow_links(network: Network, name: str, others: list[str], rng: random.Rando
     return cure
 
 
-class Asides:
+class StepAsideChecker:
     """When the leaders of one cluster stepped aside, as far as one life of a node has done it or been told."""
 
-    def __init__(self, name: str, trace: Trace, counts: Counts) -> None:
+    def __init__(self, name: str, trace: SimTrace, counts: RunCounts) -> None:
         self._name, self._trace, self._counts = name, trace, counts
         # The latest time of each node that has.
         self._known_s: dict[str, float] = {}
 
     def received(self, peer: str, ping: Ping) -> None:
-        if ping.vitals.aside_s is not None:
+        if ping.health.aside_s is not None:
             # Pings repeat their figures for a second, and may be delayed: the earliest guess at a time is the best.
-            at_s, known_s = self._trace.now_s() - ping.vitals.aside_s, self._known_s.get(peer, float("-inf"))
+            at_s, known_s = self._trace.now_s() - ping.health.aside_s, self._known_s.get(peer, float("-inf"))
             self._known_s[peer] = at_s if at_s > known_s + APART_S else min(at_s, known_s)
 
     def stepping_aside(self) -> None:

@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftpay.sim.loop import NodeLoop, Schedule
+from raftpay.sim.loop import NodeLoop, SimScheduler
 from raftpay.wire.tls import client_name
 
 WAY_S: Final = (0.0002, 0.0015)
@@ -32,7 +32,7 @@ class Socket(asyncio.Transport):
 
     other: "Socket"
 
-    def __init__(self, net: "Sockets", host: "Host", peer: str) -> None:
+    def __init__(self, net: "Sockets", host: "SocketHost", peer: str) -> None:
         super().__init__()
         self.host, self.peer = host, peer
         self._net = net
@@ -126,7 +126,7 @@ class Socket(asyncio.Transport):
             self._protocol.connection_lost(error)
 
 
-class Host:
+class SocketHost:
     """One process, as the network sees it. listener: creates the protocol for each accepted connection."""
 
     def __init__(self, address: str, loop: "ConnectedLoop") -> None:
@@ -138,11 +138,11 @@ class Host:
 class Sockets:
     """All connections of a run. Addresses are "host:port", one per process."""
 
-    def __init__(self, schedule: Schedule, rng: random.Random) -> None:
+    def __init__(self, schedule: SimScheduler, rng: random.Random) -> None:
         self.schedule, self._rng = schedule, rng
         # Shortest and longest time one way.
         self.delays_s = WAY_S
-        self._listening: dict[str, Host] = {}
+        self._listening: dict[str, SocketHost] = {}
         # Machines without power: nobody answers there, not even to refuse.
         self._dark: set[str] = set()
         # Far ends of connections to machines that lost power.
@@ -156,14 +156,14 @@ class Sockets:
         sender.arrival_s = arrival_s = max(arrival_s, sender.arrival_s)
         self.schedule.at(arrival_s, act, *args)
 
-    def listen(self, host: Host, listener: MakeProtocol) -> None:
+    def listen(self, host: SocketHost, listener: MakeProtocol) -> None:
         host.listener = listener
         self._listening[host.address] = host
         self._dark.discard(host.address)
         for orphan in self._orphans.pop(host.address, []):
             self.schedule.after(self._rng.uniform(0.0, RETRANSMIT_S), orphan.hear_end)
 
-    def end(self, host: Host, *, is_power_lost: bool = False) -> None:
+    def end(self, host: SocketHost, *, is_power_lost: bool = False) -> None:
         """The process is gone, and with it all data that had arrived but was not read."""
         self._listening.pop(host.address, None)
         if is_power_lost:
@@ -174,14 +174,14 @@ class Sockets:
                 self.carry(socket, socket.other.hear_end)
         host.sockets.clear()
 
-    def dial(self, host: Host, address: str, dialled: "asyncio.Future[Socket]") -> None:
+    def dial(self, host: SocketHost, address: str, dialled: "asyncio.Future[Socket]") -> None:
         """Connect: the other kernel accepts, whatever the process is doing."""
         there = self._listening.get(address)
         if there is None and address in self._dark:
             return
         self.schedule.after(self._way_s(), self._reach, host, address, dialled)
 
-    def _reach(self, host: Host, address: str, dialled: "asyncio.Future[Socket]") -> None:
+    def _reach(self, host: SocketHost, address: str, dialled: "asyncio.Future[Socket]") -> None:
         there = self._listening.get(address)
         if there is None or there.listener is None:
             self.schedule.after(self._way_s(), host.loop.deliver, _refuse, dialled, address)
@@ -225,7 +225,7 @@ class ConnectedLoop(NodeLoop):
     def __init__(self, sockets: Sockets, address: str, *, rate: float, offset_s: float) -> None:
         super().__init__(sockets.schedule, rate=rate, offset_s=offset_s)
         self._sockets = sockets
-        self.host: Final = Host(address, self)
+        self.host: Final = SocketHost(address, self)
 
     # asyncio's declarations have two dozen more parameters, and are abstract.
     async def create_connection(  # type: ignore[override]  # as above

@@ -15,7 +15,7 @@ _STATUS: Final = ("pending_status", "captured", "remaining", "expires_at", "refu
 _Status = tuple[str, tuple[object, ...]]
 
 
-class Spanning:
+class SpanningAnswer:
     """answer: as it was sent."""
 
     def __init__(self, answer: bytes) -> None:

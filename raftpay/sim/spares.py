@@ -7,12 +7,12 @@ import random
 from collections import Counter
 from typing import Final
 
-from raftpay.raft.members import Members, seats, voters
+from raftpay.raft.members import Members, intended_voters, voters
 from raftpay.replica.automatic import pause_of
-from raftpay.sim.invariants import Invariants
-from raftpay.sim.life import Life
+from raftpay.sim.invariants import RaftInvariants
+from raftpay.sim.life import SimProcess
 from raftpay.sim.plan import Fault
-from raftpay.sim.settings import Layout
+from raftpay.sim.settings import SpareLayout
 
 # Of the runs.
 SHARE: Final = 0.25
@@ -23,16 +23,16 @@ _FIRST_NUMBER: Final = 1000
 _DRIFT: Final = 1.05
 
 
-def draw(seed: int, nodes: int) -> Layout:
+def draw_layout(seed: int, nodes: int) -> SpareLayout:
     rng = random.Random(f"spares {seed}")
     if rng.random() >= SHARE:
-        return Layout()
+        return SpareLayout()
     zones = rng.choice(["", "", "abc", "abcd", "aab"]) * nodes
     names = [f"n{number}" for number in range(1, nodes + 3)]
-    return Layout((names[nodes],), rng.choice([0.6, 1.0, 2.0]), dict(zip(names, zones, strict=False)))
+    return SpareLayout((names[nodes],), rng.choice([0.6, 1.0, 2.0]), dict(zip(names, zones, strict=False)))
 
 
-def outages(seed: int, layout: Layout, kinds: tuple[str, ...], *, first_s: float) -> list[Fault]:
+def outages(seed: int, layout: SpareLayout, kinds: tuple[str, ...], *, first_s: float) -> list[Fault]:
     """Some end just before a replacement is due, some during it, and some long after."""
     rng, usable = random.Random(f"outages {seed}"), [kind for kind in _OUTAGES if kind in kinds]
     faults, at_s = [], first_s
@@ -44,7 +44,9 @@ def outages(seed: int, layout: Layout, kinds: tuple[str, ...], *, first_s: float
     return faults
 
 
-def check_change(invariants: Invariants, layout: Layout, leader: Life, after: Members, configured: int) -> None:
+def check_change(
+    invariants: RaftInvariants, layout: SpareLayout, leader: SimProcess, after: Members, configured: int
+) -> None:
     """The leader writes this configuration. configured: the number of voters at the bootstrap."""
     before, trace = leader.raft.members, invariants.trace
     if len({*voters(before)} ^ {*voters(after)}) > 1:
@@ -52,7 +54,7 @@ def check_change(invariants: Invariants, layout: Layout, leader: Life, after: Me
     # A lost disk takes its vote with it, but keeps its seat.
     demoted = [name for name in voters(before) if name in after and not after[name].is_voter]
     has_disk = any(before[name].incarnation == after[name].incarnation for name in demoted)
-    if len(voters(after) if has_disk else seats(after)) < configured:
+    if len(voters(after) if has_disk else intended_voters(after)) < configured:
         raise trace.violated("never fewer voters than configured", f"{leader.name} leaves {voters(after)}")
     for name, member in after.items():
         if member.replaced is None or member.replaced == before[name].replaced:
@@ -68,6 +70,6 @@ def check_change(invariants: Invariants, layout: Layout, leader: Life, after: Me
             raise trace.violated("a pause holds back replacements", what)
 
 
-def _majorities(layout: Layout, members: Members) -> set[str]:
-    counts = Counter(layout.zones.get(name, "") for name in seats(members))
+def _majorities(layout: SpareLayout, members: Members) -> set[str]:
+    counts = Counter(layout.zones.get(name, "") for name in intended_voters(members))
     return {zone for zone, count in counts.items() if zone and 2 * count > counts.total()}

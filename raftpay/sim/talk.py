@@ -12,31 +12,31 @@ from collections import Counter
 from typing import Final
 
 from raftpay.raft.messages import FileChunk, Message, ReadIndex
-from raftpay.sim.invariants import Watched
-from raftpay.sim.trace import Trace
+from raftpay.sim.invariants import CheckedProcess
+from raftpay.sim.trace import SimTrace
 
-TALKED_ABOUT: Final = (ReadIndex, FileChunk)
+CHECKED_MESSAGES: Final = (ReadIndex, FileChunk)
 # A follower that lost what it had fetched fetches it again; so does one that got it from a leader with a damaged disk,
 # until that leader has checked it.
-GIVEN_MAX: Final = 8
+FILE_SENDS_MAX: Final = 8
 
 
-class Talk:
+class MessageChecker:
     """Of one run."""
 
-    def __init__(self, trace: Trace) -> None:
+    def __init__(self, trace: SimTrace) -> None:
         self._trace = trace
         self._asked: set[tuple[str, int]] = set()
         # How often a node has sent another the last piece of a file, per incarnation of its disk.
         self._given: Counter[tuple[str, int, str, str]] = Counter()
 
-    def sending(self, life: Watched, receiver: str, message: Message) -> None:
+    def sending(self, process: CheckedProcess, receiver: str, message: Message) -> None:
         """A message is about to leave a node."""
         match message:
             case ReadIndex():
-                self._check_question(life.name, message.number)
+                self._check_question(process.name, message.number)
             case FileChunk() if message.data and message.offset + len(message.data) == message.total_bytes:
-                self._check_given(life, receiver, message.name)
+                self._check_given(process, receiver, message.name)
             case _:
                 return
 
@@ -45,11 +45,11 @@ class Talk:
             raise self._trace.violated("query numbers are unique", f"{name} uses query number {number} again")
         self._asked.add((name, number))
 
-    def _check_given(self, life: Watched, receiver: str, file: str) -> None:
-        key = (life.name, life.hard_state.incarnation, receiver, file)
+    def _check_given(self, process: CheckedProcess, receiver: str, file: str) -> None:
+        key = (process.name, process.hard_state.incarnation, receiver, file)
         self._given[key] += 1
-        if self._given[key] > GIVEN_MAX and not file.startswith("entry/"):
+        if self._given[key] > FILE_SENDS_MAX and not file.startswith("entry/"):
             raise self._trace.violated(
                 "damaged files are not sent again and again",
-                f"{life.name} sends {receiver} {file} for the {self._given[key]}th time",
+                f"{process.name} sends {receiver} {file} for the {self._given[key]}th time",
             )

@@ -12,15 +12,15 @@ from functools import partial
 from http import HTTPStatus
 from typing import Final
 
-from raftpay.recovery.outside import Outside
-from raftpay.recovery.stores.bucket import BucketStore, ReplyError
-from raftpay.recovery.stores.store import Store
-from raftpay.sim.loop import Schedule
+from raftpay.recovery.outside import BackupEnvironment
+from raftpay.recovery.stores.bucket import BucketStore, S3ReplyError
+from raftpay.recovery.stores.store import ObjectStore
+from raftpay.sim.loop import SimScheduler
 from raftpay.sim.settings import EPOCH_NS
-from raftpay.sim.threads import Host, SimSteps
+from raftpay.sim.threads import SimSteps, ThreadHost
 
 # How long the weather stays as it is.
-WEATHER_S: Final = (0.2, 3.0)
+CONDITION_S: Final = (0.2, 3.0)
 QUICK_S: Final = (0.001, 0.03)
 SLOW_S: Final = (0.2, 2.0)
 # A request that its sender has given up may still take effect within this time.
@@ -37,7 +37,7 @@ EVERYONE: Final = "all nodes"
 Buckets = defaultdict[str, dict[str, bytes]]
 
 
-class Weather(Enum):
+class StoreCondition(Enum):
     """How the target answers."""
 
     WELL = "in time"
@@ -56,86 +56,96 @@ class Weather(Enum):
 
 # Those in which no request succeeds, with the status and code of each reply.
 OUTAGES: Final = {
-    Weather.THROTTLING: (HTTPStatus.SERVICE_UNAVAILABLE, "SlowDown"),
-    Weather.AWAY: (0, ""),
-    Weather.LOSING_ANSWERS: (0, ""),
-    Weather.GATEWAY: (HTTPStatus.NOT_FOUND, ""),
-    Weather.NO_BUCKET: (HTTPStatus.NOT_FOUND, "NoSuchBucket"),
-    Weather.WELCOME_PAGE: (HTTPStatus.OK, ""),
+    StoreCondition.THROTTLING: (HTTPStatus.SERVICE_UNAVAILABLE, "SlowDown"),
+    StoreCondition.AWAY: (0, ""),
+    StoreCondition.LOSING_ANSWERS: (0, ""),
+    StoreCondition.GATEWAY: (HTTPStatus.NOT_FOUND, ""),
+    StoreCondition.NO_BUCKET: (HTTPStatus.NOT_FOUND, "NoSuchBucket"),
+    StoreCondition.WELCOME_PAGE: (HTTPStatus.OK, ""),
 }
-_SLOW: Final = (Weather.SLOW, Weather.AWAY, Weather.LOSING_ANSWERS)
-_FLAKES: Final = (*OUTAGES, Weather.CONFLICTS, Weather.STORED_BUT_500)
+_SLOW: Final = (StoreCondition.SLOW, StoreCondition.AWAY, StoreCondition.LOSING_ANSWERS)
+_FLAKES: Final = (*OUTAGES, StoreCondition.CONFLICTS, StoreCondition.STORED_BUT_500)
 
 
-class Way:
+class StoreRoute:
     """How one cluster reaches the buckets. fair: the more, the rarer is bad weather.
 
     is_sound: no more bad weather. cuts: lasting outages, by the name of a node or EVERYONE.
     changes: the objects that this cluster has tried to write or remove.
     """
 
-    def __init__(self, schedule: Schedule, rng: random.Random, buckets: Buckets, *, fair: int = 0) -> None:
+    def __init__(
+        self, schedule: SimScheduler, rng: random.Random, buckets: Buckets, *, healthy_weight: int = 0
+    ) -> None:
         self.schedule, self.rng, self.buckets = schedule, rng, buckets
         # A target stays full for longer than weather lasts, so that comes only as a cut.
-        self._weathers = [Weather.WELL] * fair + [weather for weather in Weather if weather is not Weather.FULL]
-        self._weather, self._until_s = Weather.WELL, 0.0
-        self.is_sound = not fair
-        self.cuts: dict[str, Weather] = {}
+        self._conditions = [StoreCondition.WELL] * healthy_weight + [
+            condition for condition in StoreCondition if condition is not StoreCondition.FULL
+        ]
+        self._condition, self._until_s = StoreCondition.WELL, 0.0
+        self.is_sound = not healthy_weight
+        self.cuts: dict[str, StoreCondition] = {}
         self.changes: list[str] = []
 
-    def outside(self, host: Host, name: str, knock: Callable[[str], bool | None]) -> Outside:
+    def environment(self, host: ThreadHost, name: str, knock: Callable[[str], bool | None]) -> BackupEnvironment:
         """What a life of that node needs to reach the buckets."""
-        return Outside(
+        return BackupEnvironment(
             open_store=partial(self.open_store, name=name),
             threads=lambda _loop: SimSteps(host, partial(self._lasts_s, name)),
             clock_ns=self.clock_ns,
             knock=knock,
         )
 
-    def open_store(self, url: str, name: str = "") -> Store:
+    def open_store(self, url: str, name: str = "") -> ObjectStore:
         return BucketStore(SimRequests(self, self.buckets[url], name), url, pause=lambda _seconds: None)
 
     def clock_ns(self) -> int:
         return EPOCH_NS + int(self.schedule.moment_s * 1e9)
 
-    def weather(self, name: str) -> Weather:
+    def condition(self, name: str) -> StoreCondition:
         """As that node finds it now."""
         if self.schedule.now_s >= self._until_s and not self.is_sound:
-            self._until_s = self.schedule.now_s + self.rng.uniform(*WEATHER_S)
-            self._weather = self.rng.choice(self._weathers)
-        return self.cuts.get(EVERYONE) or self.cuts.get(name) or (Weather.WELL if self.is_sound else self._weather)
+            self._until_s = self.schedule.now_s + self.rng.uniform(*CONDITION_S)
+            self._condition = self.rng.choice(self._conditions)
+        return (
+            self.cuts.get(EVERYONE)
+            or self.cuts.get(name)
+            or (StoreCondition.WELL if self.is_sound else self._condition)
+        )
 
     def _lasts_s(self, name: str) -> float:
-        return self.rng.uniform(*(SLOW_S if self.weather(name) in _SLOW else QUICK_S))
+        return self.rng.uniform(*(SLOW_S if self.condition(name) in _SLOW else QUICK_S))
 
 
 class SimRequests:
     """The requests of one node to one bucket."""
 
-    def __init__(self, way: Way, objects: dict[str, bytes], name: str) -> None:
-        self._way, self._objects, self._name = way, objects, name
+    def __init__(self, route: StoreRoute, objects: dict[str, bytes], name: str) -> None:
+        self._route, self._objects, self._name = route, objects, name
 
     def put(self, name: str, data: bytes, *, has_checksum: bool) -> None:
-        way, weather = self._way, self._weather()
-        way.changes.append(name)
-        if weather is Weather.LOSING_ANSWERS:
-            way.schedule.after(way.rng.choice([0.0, LATE_S]) * way.rng.random(), self._objects.setdefault, name, data)
-        _check(weather)
-        if weather is Weather.CONFLICTS:
-            raise ReplyError(HTTPStatus.CONFLICT, "ConditionalRequestConflict")
-        if weather is Weather.FULL and len(data) > ROOM_BYTES:
-            raise ReplyError(HTTPStatus.INSUFFICIENT_STORAGE, "StorageFull")
+        route, condition = self._route, self._condition()
+        route.changes.append(name)
+        if condition is StoreCondition.LOSING_ANSWERS:
+            route.schedule.after(
+                route.rng.choice([0.0, LATE_S]) * route.rng.random(), self._objects.setdefault, name, data
+            )
+        _check(condition)
+        if condition is StoreCondition.CONFLICTS:
+            raise S3ReplyError(HTTPStatus.CONFLICT, "ConditionalRequestConflict")
+        if condition is StoreCondition.FULL and len(data) > ROOM_BYTES:
+            raise S3ReplyError(HTTPStatus.INSUFFICIENT_STORAGE, "StorageFull")
         is_new = name not in self._objects
         self._objects.setdefault(name, data)
-        if weather is Weather.STORED_BUT_500 and way.rng.random() < 0.5:
-            raise ReplyError(HTTPStatus.INTERNAL_SERVER_ERROR, "InternalError")
-        if weather is Weather.STORED_BUT_500 or not is_new:
-            raise ReplyError(HTTPStatus.PRECONDITION_FAILED, "PreconditionFailed")
+        if condition is StoreCondition.STORED_BUT_500 and route.rng.random() < 0.5:
+            raise S3ReplyError(HTTPStatus.INTERNAL_SERVER_ERROR, "InternalError")
+        if condition is StoreCondition.STORED_BUT_500 or not is_new:
+            raise S3ReplyError(HTTPStatus.PRECONDITION_FAILED, "PreconditionFailed")
 
     def get(self, name: str) -> bytes:
-        _check(self._weather())
+        _check(self._condition())
         if name not in self._objects:
-            raise ReplyError(HTTPStatus.NOT_FOUND, "NoSuchKey")
+            raise S3ReplyError(HTTPStatus.NOT_FOUND, "NoSuchKey")
         return self._objects[name]
 
     def peek(self, name: str) -> None:
@@ -143,24 +153,24 @@ class SimRequests:
 
     def pages(self, folder: str, after: str) -> Iterator[Mapping[str, int]]:
         # A wrong server is no flake: it also answers the next request.
-        if self._way.weather(self._name) is Weather.WELCOME_PAGE:
+        if self._route.condition(self._name) is StoreCondition.WELCOME_PAGE:
             return
         prefix = f"{folder}/"
         names = sorted(name for name in self._objects if name.startswith(prefix) and name > prefix + after)
         for first in range(0, len(names) or 1, PAGE_KEYS):
-            _check(self._weather())
+            _check(self._condition())
             yield {name: len(self._objects[name]) for name in names[first : first + PAGE_KEYS]}
 
     def delete(self, name: str) -> None:
-        self._way.changes.append(name)
-        _check(self._weather())
+        self._route.changes.append(name)
+        _check(self._condition())
         self._objects.pop(name, None)
 
-    def _weather(self) -> Weather:
-        weather, rng = self._way.weather(self._name), self._way.rng
-        return rng.choice(_FLAKES) if weather is Weather.FLAKY and rng.random() < FLAKY_SHARE else weather
+    def _condition(self) -> StoreCondition:
+        condition, rng = self._route.condition(self._name), self._route.rng
+        return rng.choice(_FLAKES) if condition is StoreCondition.FLAKY and rng.random() < FLAKY_SHARE else condition
 
 
-def _check(weather: Weather) -> None:
-    if weather in OUTAGES:
-        raise ReplyError(*OUTAGES[weather], f"the target answers {weather.value}")
+def _check(condition: StoreCondition) -> None:
+    if condition in OUTAGES:
+        raise S3ReplyError(*OUTAGES[condition], f"the target answers {condition.value}")

@@ -8,8 +8,8 @@ from functools import partial
 from typing import Final
 
 from raftpay.errors import StorageError
-from raftpay.sim.loop import NodeLoop, Schedule
-from raftpay.storage.background import Done, Steps
+from raftpay.sim.loop import NodeLoop, SimScheduler
+from raftpay.storage.background import Steps, StepsDone
 from raftpay.storage.journal import SyncJob
 from raftpay.storage.sim_disk import PowerLossError
 
@@ -18,13 +18,13 @@ STEP_S: Final = (0.0001, 0.004)
 
 
 @dataclass(frozen=True, slots=True)
-class Host:
-    """Where the threads of one life run. on_cut: called when the process ends within their work."""
+class ThreadHost:
+    """Where the threads of one life run. on_crash: called when the process ends within their work."""
 
-    schedule: Schedule
+    schedule: SimScheduler
     rng: random.Random
     loop: NodeLoop
-    on_cut: Callable[[], None]
+    on_crash: Callable[[], None]
 
 
 class SimSyncs:
@@ -32,7 +32,7 @@ class SimSyncs:
 
     def __init__(
         self,
-        host: Host,
+        host: ThreadHost,
         lasts_s: Callable[[], tuple[float, float]],
         done: Callable[[SyncJob, StorageError | None], None],
     ) -> None:
@@ -58,7 +58,7 @@ class SimSyncs:
         except StorageError as failure:
             error = failure
         except PowerLossError:
-            host.on_cut()
+            host.on_crash()
             return
         host.schedule.after(left_s + host.rng.uniform(0.0, 0.0003), host.loop.deliver, self._done, job, error)
 
@@ -69,11 +69,11 @@ class SimSteps:
     lasts_s: returns the duration of the next step.
     """
 
-    def __init__(self, host: Host, lasts_s: Callable[[], float] | None = None) -> None:
+    def __init__(self, host: ThreadHost, lasts_s: Callable[[], float] | None = None) -> None:
         self._host, self._lasts_s = host, lasts_s or partial(host.rng.uniform, *STEP_S)
-        self._series: deque[tuple[Steps, Done]] = deque()
+        self._series: deque[tuple[Steps, StepsDone]] = deque()
 
-    def submit(self, steps: Steps, done: Done) -> None:
+    def submit(self, steps: Steps, done: StepsDone) -> None:
         self._series.append((steps, done))
         if len(self._series) == 1:
             self._later()
@@ -98,11 +98,11 @@ class SimSteps:
         except StorageError as failure:
             self._end(done, failure)
         except PowerLossError:
-            self._host.on_cut()
+            self._host.on_crash()
         else:
             self._later()
 
-    def _end(self, done: Done, error: StorageError | None) -> None:
+    def _end(self, done: StepsDone, error: StorageError | None) -> None:
         self._series.popleft()
         if self._series:
             self._later()

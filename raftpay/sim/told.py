@@ -16,7 +16,7 @@ from raftpay.ledger import CreateTransferResult, Ledger, ResultClass, TransferRe
 from raftpay.ledger.successors import hold_id
 from raftpay.ledger.transfers import ADJUST, TAKE_REST, VOID
 from raftpay.ledger.types import Transaction, Transfer, TransferFlag
-from raftpay.sim.trace import Trace
+from raftpay.sim.trace import SimTrace
 
 _SPENT = CreateTransferResult.ID_ALREADY_FAILED
 
@@ -35,10 +35,10 @@ def _is_record_of(found: TransferRecord, sent: Transfer) -> bool:
     return (found.flags, hold_id(found.target_id), found.value_date) == (flags, sent.target_id, sent.value_date)
 
 
-class Told:
+class ClientHistory:
     """The transfers sent in one run, and what was last said about each."""
 
-    def __init__(self, trace: Trace) -> None:
+    def __init__(self, trace: SimTrace) -> None:
         self._trace = trace
         # By id; None if it may have happened.
         self._is_made: dict[str, bool | None] = {}
@@ -53,7 +53,7 @@ class Told:
         # The ids that were sent again after their answer.
         self._repeated: set[str] = set()
         # Another cluster goes on without the latest payments, while this one still answers queries.
-        self.is_torn = False
+        self.has_lost_writes = False
         # In all answers, nanoseconds since the epoch; 0 before the first.
         self.first_time = self.latest_time = 0
 
@@ -91,7 +91,7 @@ class Told:
         self._repeated.update(transfer.id for transfer in transfers)
 
     def check_retry(self, sent: object, outcome: object, *, is_right: bool) -> None:
-        if not is_right and not self.is_torn:
+        if not is_right and not self.has_lost_writes:
             raise self._trace.violated("a retry gets the same answer", f"{sent} is now told {outcome}")
 
     def _note(self, transfer: Transfer, is_made: bool | None, words: str) -> None:
@@ -100,7 +100,7 @@ class Told:
 
     def check_found(self, ids: Sequence[str], found: Sequence[TransferRecord | None]) -> None:
         """Transfers that the payer was told exist are found by id, and no others."""
-        if self.is_torn:
+        if self.has_lost_writes:
             return
         names = [None if record is None else record.id for record in found]
         if names != [id_ if self._is_made.get(id_) else None for id_ in ids]:
@@ -114,14 +114,16 @@ class Told:
         for transfer_id, found in zip(ids, ledger.lookup_transfers(ids), strict=True):
             transfer, words = self._sent[transfer_id]
             is_his = found is not None and _is_record_of(found, transfer)
-            is_excused = self.is_torn and transfer_id in self._repeated if is_his else transfer_id in lost
+            is_excused = self.has_lost_writes and transfer_id in self._repeated if is_his else transfer_id in lost
             if is_his is not self._is_made[transfer_id] and not is_excused:
                 raise self._trace.violated(
                     "what the payer was told last is true",
                     f"of {transfer} he was told {words!r}; the ledger has {found}",
                 )
-        told = {} if self.is_torn else self._answers
-        for (id_, outcome), record in zip(told.items(), ledger.lookup_transactions(list(told)), strict=True):
+        client_history = {} if self.has_lost_writes else self._answers
+        for (id_, outcome), record in zip(
+            client_history.items(), ledger.lookup_transactions(list(client_history)), strict=True
+        ):
             balances = {name: after.balance for name, after in (record.balances if record else {}).items()}
             if balances != {name: after.balance for name, after in outcome.balances.items()}:
                 raise self._trace.violated(

@@ -21,7 +21,7 @@ class ViolationError(BaseException):
         self.name, self.what = name, what
 
 
-class Trace:
+class SimTrace:
     """now_s: returns simulated seconds. on_line: called with every line as it happens, if all are wanted."""
 
     def __init__(self, now_s: Callable[[], float], on_line: Callable[[str], None] | None = None) -> None:

@@ -16,37 +16,37 @@ from typing import Final
 from raftpay.client import ClientError
 from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
 from raftpay.ledger.types import Account
-from raftpay.sim.backups import FOLLOWS, Site, Vault
-from raftpay.sim.clients import Program
+from raftpay.sim.backups import STANDBY_CONFIG, BackupSite, SimBackup
+from raftpay.sim.clients import ClientProcess
 from raftpay.sim.cluster import SimCluster
 from raftpay.sim.history import ANSWERED
 from raftpay.sim.restores import program_for, restored_cluster
 from raftpay.sim.settings import client_address
-from raftpay.sim.story import Trial
+from raftpay.sim.story import TrialKind
 from raftpay.sim.target import EVERYONE
 
 NODES: Final = 3
 BEGINS_S: Final = (2.0, 6.0)
-AGAIN_S: Final = 1.0
+RETRY_S: Final = 1.0
 # Long enough for every node of the copy to begin shipping, if it did.
 RUNS_S: Final = 4.0
 ADVICE: Final = "raftpay restore --copy"
 ACCOUNT: Final = "a test"
 
 
-class Trials:
+class RestoreTrial:
     """first: production. number: of the restored cluster's first node. is_done: the copy is used and stopped."""
 
-    def __init__(self, seed: int, first: SimCluster, vault: Vault, *, number: int) -> None:
+    def __init__(self, seed: int, first: SimCluster, backup: SimBackup, *, number: int) -> None:
         self._rng = random.Random(f"trial {seed}")
-        self._first, self._vault = first, vault
+        self._first, self._backup = first, backup
         self._schedule, self._trace = first.world.schedule, first.world.invariants.trace
-        self.is_done = vault.story.trial is None
-        self._is_copy = vault.story.trial is Trial.COPY
-        self._is_stubborn = vault.story.outage == EVERYONE
+        self.is_done = backup.scenario.trial is None
+        self._is_copy = backup.scenario.trial is TrialKind.COPY
+        self._is_stubborn = backup.scenario.outage == EVERYONE
         self._names = [] if self.is_done else [f"n{number + place}" for place in range(NODES)]
         self._cluster: SimCluster | None = None
-        self._operator: Program | None = None
+        self._operator: ClientProcess | None = None
 
     @property
     def addresses(self) -> list[str]:
@@ -71,19 +71,19 @@ class Trials:
     def _restore(self) -> None:
         # A firewall may stand between the test and production.
         knock = self._rng.choice([self._first.knock, lambda _address: None])
-        follows = self._rng.choice([None, FOLLOWS]) if self._is_copy else None
-        site = Site(self._vault.new_way(), self._vault.config, follows, knock, on_open=self._opening)
-        with self._vault.rebuilt(self._vault.objects) as books:
+        follows = self._rng.choice([None, STANDBY_CONFIG]) if self._is_copy else None
+        site = BackupSite(self._backup.new_route(), self._backup.config, follows, knock, on_open=self._opening)
+        with self._backup.rebuilt(self._backup.objects) as state:
             try:
-                if isinstance(books, str):
-                    raise Rejected(books)
+                if isinstance(state, str):
+                    raise Rejected(state)
                 cluster = restored_cluster(
-                    self._first.world, books, self._names, site, self._rng, is_copy=self._is_copy
+                    self._first.world, state, self._names, site, self._rng, is_copy=self._is_copy
                 )
             except Rejected:
-                self._schedule.after(AGAIN_S, self._restore)
+                self._schedule.after(RETRY_S, self._restore)
                 return
-        self._trace.note("test restore", books.index, f"is_copy={self._is_copy}")
+        self._trace.note("test restore", state.index, f"is_copy={self._is_copy}")
         self._cluster = cluster
         cluster.start()
         self._operator = program_for(self._first.world, "127.0.0.4:1", self._names, self._rng)
@@ -98,8 +98,8 @@ class Trials:
         client = self._operator.client
         while True:
             try:
-                await client.open_books(deadline_s=AGAIN_S)
-                await client.create_accounts([Account(ACCOUNT, "EUR")], deadline_s=AGAIN_S)
+                await client.open_books(deadline_s=RETRY_S)
+                await client.create_accounts([Account(ACCOUNT, "EUR")], deadline_s=RETRY_S)
             except ClientError as error:
                 self._check()
                 if ADVICE in str(error) and not self._is_copy:
@@ -107,7 +107,7 @@ class Trials:
                         break
                 elif not isinstance(error, NotCommitted | OutcomeUnknown):
                     raise
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_S)
             else:
                 await asyncio.sleep(RUNS_S)
                 break
@@ -125,7 +125,7 @@ class Trials:
     def _check(self) -> None:
         assert self._cluster is not None
         world = self._cluster.world
-        if changed := world.site.way.changes:
+        if changed := world.site.route.changes:
             raise self._trace.violated("a test restore leaves production alone", f"it has written {changed[0]}")
         for attempt in world.history.attempts:
             if attempt.outcome == ANSWERED and attempt.key != (ACCOUNT,):

@@ -2,7 +2,7 @@
 
 During the faults the target loses objects, and the node that ships is cut off from it. In some runs a long outage
 follows, while all else is well. It must hold that
-1. the status is not healthy while a restore fails, or lacks what was committed, for longer than TOLD_S;
+1. the status is not healthy while a restore fails, or lacks what was committed, for longer than REPORTED_S;
 2. if only the node that ships is cut off, another one has shipped within REPLACED_S;
 3. once the target answers, the backup is whole and the status healthy within REPAIRED_S.
 
@@ -15,50 +15,50 @@ from typing import Final
 
 from raftpay.health import backup_problem
 from raftpay.operations import NodeStatus
-from raftpay.sim.backups import Vault
+from raftpay.sim.backups import SimBackup
 from raftpay.sim.cluster import SimCluster
-from raftpay.sim.life import Life
+from raftpay.sim.life import SimProcess
 from raftpay.sim.node import SimNode
-from raftpay.sim.story import SHIPPER, Ending
+from raftpay.sim.story import SHIPPER, ScenarioEnding
 from raftpay.sim.target import EVERYONE
 
 # As docs/guides/backup.md states them.
-TOLD_S: Final = 60.0
+REPORTED_S: Final = 60.0
 REPLACED_S: Final = 15.0
 REPAIRED_S: Final = 30.0
-# For so long after TOLD_S the status must stay unhealthy.
+# For so long after REPORTED_S the status must stay unhealthy.
 WATCHED_S: Final = 8.0
 RESTARTS_S: Final = (5.0, 15.0)
-LOOK_S: Final = 0.5
+POLL_S: Final = 0.5
 RESTORE_EVERY_S: Final = 2.0
 ANSWER_S: Final = 0.05
 
 
-class Upkeep:
+class BackupHealthChecker:
     """wait: lets so many seconds pass. pay: makes a payment, and returns once it is acknowledged."""
 
     def __init__(
-        self, seed: int, first: SimCluster, vault: Vault, *, wait: Callable[[float], None], pay: Callable[[], None]
+        self, seed: int, first: SimCluster, backup: SimBackup, *, wait: Callable[[float], None], pay: Callable[[], None]
     ) -> None:
         self._rng = random.Random(f"upkeep {seed}")
-        self._first, self._vault, self._wait, self._pay = first, vault, wait, pay
+        self._first, self._backup, self._wait, self._pay = first, backup, wait, pay
         self._schedule, self._trace = first.world.schedule, first.world.invariants.trace
         self._is_over = False
 
     def begin(self) -> None:
-        for at_s, kind in self._vault.story.losses:
-            self._schedule.at(at_s, self._vault.lose, kind)
-        for at_s, lasts_s in self._vault.story.lone_cuts:
+        for at_s, kind in self._backup.scenario.losses:
+            self._schedule.at(at_s, self._backup.lose, kind)
+        for at_s, lasts_s in self._backup.scenario.shipper_cuts:
             self._schedule.at(at_s, self._cut_alone, lasts_s)
 
     def _cut_alone(self, lasts_s: float) -> None:
         if not self._is_over and (name := self._shipper()):
             self._cut(name)
-            self._schedule.after(lasts_s, lambda: self._is_over or self._vault.way.cuts.pop(name, None))
+            self._schedule.after(lasts_s, lambda: self._is_over or self._backup.route.cuts.pop(name, None))
 
     def _cut(self, name: str) -> None:
-        self._trace.note("cut off from the target", name, self._vault.story.cut.name)
-        self._vault.way.cuts[name] = self._vault.story.cut
+        self._trace.note("cut off from the target", name, self._backup.scenario.cut.name)
+        self._backup.route.cuts[name] = self._backup.scenario.cut
 
     def _shipper(self) -> str:
         """The first follower by name, which is the one that ships unless it has made way."""
@@ -67,22 +67,22 @@ class Upkeep:
     def stop_faults(self) -> None:
         self._is_over = True
         for member in self._first.members:
-            self._vault.way.cuts.pop(member.name, None)
+            self._backup.route.cuts.pop(member.name, None)
 
     # ---- after the faults
 
     def check(self) -> None:
         """Go through the outage, if there is one, and wait for the repair. Raises ViolationError."""
-        story, cuts = self._vault.story, self._vault.way.cuts
-        if not self._vault.is_used or story.ending is not Ending.KEPT:
+        scenario, cuts = self._backup.scenario, self._backup.route.cuts
+        if not self._backup.is_used or scenario.ending is not ScenarioEnding.KEPT:
             return
-        if story.outage == EVERYONE:
+        if scenario.outage == EVERYONE:
             self._cut(EVERYONE)
             # With a lease, payments may have to wait for the target.
-            if story.lease_s is None:
+            if scenario.lease_s is None:
                 self._pay()
             self._watch()
-        elif story.outage == SHIPPER:
+        elif scenario.outage == SHIPPER:
             self._wait_until_whole("the backup is repaired", REPAIRED_S)
             self._cut(self._shipper())
             self._pay()
@@ -94,12 +94,12 @@ class Upkeep:
         """Nothing can be shipped meanwhile, so what a restore lacks now it lacks until the end."""
         index, begun_s = self._first.world.invariants.commit_max, self._schedule.now_s
         restart_s = begun_s + self._rng.uniform(*RESTARTS_S)
-        while (lasted_s := self._schedule.now_s - begun_s) < TOLD_S + WATCHED_S:
-            if self._vault.story.restarts and self._schedule.now_s > restart_s:
+        while (lasted_s := self._schedule.now_s - begun_s) < REPORTED_S + WATCHED_S:
+            if self._backup.scenario.restarts and self._schedule.now_s > restart_s:
                 restart_s += self._rng.uniform(*RESTARTS_S)
                 self._rng.choice(self._first.present()).end(why="restarted by its operator")
-            self._wait(LOOK_S)
-            if lasted_s > TOLD_S and not self._complaint() and (lack := self._lack(index)):
+            self._wait(POLL_S)
+            if lasted_s > REPORTED_S and not self._complaint() and (lack := self._lack(index)):
                 raise self._trace.violated("a healthy status is true", f"for {lasted_s:.0f} s {lack}")
 
     def _wait_until_whole(self, promise: str, within_s: float) -> None:
@@ -111,28 +111,28 @@ class Upkeep:
 
     def _lack(self, index: int) -> str:
         """Why a plain `raftpay restore` does not give the ledger up to that entry, or ""."""
-        with self._vault.rebuilt(self._vault.objects, accepts_gap=False) as books:
-            if isinstance(books, str):
-                return f"a restore fails: {books}"
-            return f"a restore ends at entry {books.index}, before {index}" if books.index < index else ""
+        with self._backup.rebuilt(self._backup.objects, accepts_gap=False) as state:
+            if isinstance(state, str):
+                return f"a restore fails: {state}"
+            return f"a restore ends at entry {state.index}, before {index}" if state.index < index else ""
 
     def _complaint(self) -> str:
         """Why `raftpay status` does not exit with 0, or ""."""
         nodes: list[NodeStatus] = []
 
-        def ask(life: Life) -> None:
-            nodes.append(life.node.service.overview.status())
+        def ask(process: SimProcess) -> None:
+            nodes.append(process.node.service.reporter.status())
 
-        for life in filter(None, map(_open_life, self._first.present())):
-            life.loop.deliver(ask, life)
+        for process in filter(None, map(_open_process, self._first.present())):
+            process.loop.deliver(ask, process)
         self._wait(ANSWER_S)
         leader = max((node for node in nodes if node.is_ready and node.has_quorum), key=_term, default=None)
         problem = "there is no leader" if leader is None else leader.refusal or backup_problem(leader, nodes)
         return problem and f"the status says: {problem}"
 
 
-def _open_life(member: SimNode) -> Life | None:
-    return member.life if member.life is not None and member.life.is_open else None
+def _open_process(member: SimNode) -> SimProcess | None:
+    return member.process if member.process is not None and member.process.is_open else None
 
 
 def _term(node: NodeStatus) -> int:

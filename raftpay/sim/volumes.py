@@ -11,10 +11,10 @@ from functools import partial
 from typing import Any, Final
 
 from raftpay.errors import DiskFullError, MembershipError
-from raftpay.raft.catch_up import reconcile
+from raftpay.raft.catch_up import align_journal
 from raftpay.raft.members import Members
-from raftpay.sim.churn import Churn
-from raftpay.sim.loop import Schedule
+from raftpay.sim.churn import MembershipChanger
+from raftpay.sim.loop import SimScheduler
 from raftpay.sim.node import SYNC_S, SimNode, leader_of
 from raftpay.sim.watched import WatchedRaft
 from raftpay.storage.journal import Journal, JournalOptions
@@ -31,7 +31,7 @@ ALL_SHARE: Final = 0.3
 NOTICED_S: Final = 1.5
 # How long to wait for a node that knows more than the copy holds: a dial that a fault has swallowed takes 3 s.
 PUT_BACK_S: Final = 4.0
-LOOK_S: Final = 0.01
+POLL_S: Final = 0.01
 
 
 @dataclass(slots=True)
@@ -44,11 +44,18 @@ class Volume:
     incarnation: int = 0
 
 
-class Volumes:
+class VolumeFaults:
     """founders: for the operator who takes missing volumes for a reason to found the cluster again."""
 
-    def __init__(self, schedule: Schedule, members: Sequence[SimNode], churn: Churn) -> None:
-        self._schedule, self._members, self._churn, self._invariants = schedule, members, churn, churn.invariants
+    def __init__(
+        self, schedule: SimScheduler, members: Sequence[SimNode], membership_changer: MembershipChanger
+    ) -> None:
+        self._schedule, self._members, self._membership_changer, self._invariants = (
+            schedule,
+            members,
+            membership_changer,
+            membership_changer.invariants,
+        )
         self._are_all_out = False
         self._copies: list[tuple[SimNode, Volume, random.Random]] = []
         # A copy is about to be put back, or to be noticed.
@@ -60,7 +67,7 @@ class Volumes:
         """Start with an empty directory; returns a function that mounts the right one again. None if impossible now."""
         if rng.random() < ALL_SHARE:
             return self._all_volumes()
-        if self._are_all_out or not self._is_sound(member) or not self._churn.may_lose(member.name):
+        if self._are_all_out or not self._is_sound(member) or not self._membership_changer.may_lose(member.name):
             return None
         volume = self._take_out(member)
         self._schedule.after(rng.uniform(0.3, 1.5), self._found_again)
@@ -68,9 +75,9 @@ class Volumes:
 
         def mount() -> None:
             # Unless that would lose something, what the stand-in has promised meanwhile is lost with it.
-            if member.disk is stand_in and self._is_sound(member) and self._churn.may_lose(member.name):
+            if member.disk is stand_in and self._is_sound(member) and self._membership_changer.may_lose(member.name):
                 self._put_in(member, volume)
-                self._churn.remounted.add(member.name)
+                self._membership_changer.remounted.add(member.name)
 
         return mount
 
@@ -90,24 +97,24 @@ class Volumes:
 
     def _found_again(self) -> None:
         """An operator who finds a node with an empty directory founds the cluster again, which must fail."""
-        life = self._members[0].life
-        if life is None or not life.is_open or self._are_all_out:
+        process = self._members[0].process
+        if process is None or not process.is_open or self._are_all_out:
             return
 
         def ask() -> None:
             with suppress(MembershipError, DiskFullError):
-                life.raft.found(life.raft.options.founders)
+                process.raft.found(process.raft.options.founders)
 
-        life.loop.deliver(ask)
+        process.loop.deliver(ask)
 
     # ---- older copies
 
     def copy(self, member: SimNode, rng: random.Random) -> bool:
         """Stop the node for a backup, to be restored when all other faults are over. False if impossible now."""
-        life = member.life
-        if not self._is_sound(member) or life is None or not life.is_open:
+        process = member.process
+        if not self._is_sound(member) or process is None or not process.is_open:
             return False
-        incarnation = life.hard_state.incarnation
+        incarnation = process.hard_state.incarnation
         member.end(why="stopped for a backup")
         disk = copy.deepcopy(member.disk, {id(member): member})
         # A disk that is full now gets room again when that fault ends; its copy would stay full for ever.
@@ -125,34 +132,40 @@ class Volumes:
     def _try_put_back(self, end_s: float) -> None:
         for member, volume, rng in self._copies:
             knowing = next((other for other in self._members if self._knows(other, member, volume)), None)
-            if knowing is not None and self._is_sound(member) and self._churn.may_lose(member.name):
+            if knowing is not None and self._is_sound(member) and self._membership_changer.may_lose(member.name):
                 # Faults that are still armed would silence it, or end it before it has saved what it knows.
-                assert knowing.life is not None
-                knowing.life.loop.stalls = None
+                assert knowing.process is not None
+                knowing.process.loop.stalls = None
                 knowing.disk.interrupt(0, None)
                 self._put_in(member, volume)
                 self._look(member, knowing, self._schedule.now_s + NOTICED_S, is_killed=rng.random() < 0.5)
                 return
         self.is_busy = self._schedule.now_s < end_s
         if self.is_busy:
-            self._schedule.after(LOOK_S, self._try_put_back, end_s)
+            self._schedule.after(POLL_S, self._try_put_back, end_s)
 
     def _knows(self, other: SimNode, member: SimNode, volume: Volume) -> bool:
         """Whether a running node, the leader or one of its followers, knows that the copy lacks something."""
-        life, leader = other.life, leader_of(self._members)
-        if other is member or leader is None or life is None or not life.is_open or life.raft.leader != leader.name:
+        process, leader = other.process, leader_of(self._members)
+        if (
+            other is member
+            or leader is None
+            or process is None
+            or not process.is_open
+            or process.raft.leader != leader.name
+        ):
             return False
-        if life.loop.busy_s > LOOK_S:
+        if process.loop.busy_s > POLL_S:
             return False  # A stall outlasts the end of the faults, and a stalled node tells nobody.
         # A disk that was replaced since then counts as another incarnation everywhere.
-        is_same = is_counted(life.raft.members, member.name, volume.incarnation)
-        assert isinstance(life.raft, WatchedRaft)
-        return is_same and life.raft.known_index(member.name, volume.incarnation) > volume.last_index
+        is_same = is_counted(process.raft.members, member.name, volume.incarnation)
+        assert isinstance(process.raft, WatchedRaft)
+        return is_same and process.raft.known_index(member.name, volume.incarnation) > volume.last_index
 
     def _look(self, member: SimNode, knowing: SimNode, end_s: float, *, is_killed: bool) -> None:
         """Wait until it has taken a new incarnation; then the node that told it may be killed."""
-        life = member.life
-        if life is not None and life.is_open and life.hard_state.incarnation != life.first_incarnation:
+        process = member.process
+        if process is not None and process.is_open and process.hard_state.incarnation != process.first_incarnation:
             self.is_busy = False
             if is_killed:
                 knowing.end(why="killed, it had noticed an older copy")
@@ -164,7 +177,7 @@ class Volumes:
                 "older copies are noticed", f"{member.name} still has its old data directory id"
             )
         else:
-            self._schedule.after(LOOK_S, partial(self._look, member, knowing, end_s, is_killed=is_killed))
+            self._schedule.after(POLL_S, partial(self._look, member, knowing, end_s, is_killed=is_killed))
 
     # ---- disks
 
@@ -193,7 +206,7 @@ class Volumes:
 def last_index_of(disk: SimDisk, options: JournalOptions) -> int:
     """The last entry of a node that starts on this disk, which it changes. A snapshot may be ahead of the journal."""
     journal = Journal.open(disk, options)
-    reconcile(journal, SnapshotStore.open(disk, options.cluster_id))
+    align_journal(journal, SnapshotStore.open(disk, options.cluster_id))
     return journal.last_index
 
 

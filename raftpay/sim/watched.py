@@ -4,24 +4,24 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftpay.archive.archive import Archive
-from raftpay.archive.index.accounts import AccountRuns
-from raftpay.archive.index.index import Index
+from raftpay.archive.index.accounts import AccountSegmentIndex
+from raftpay.archive.index.index import KeyIndex
 from raftpay.ledger.sealed import SegmentRows
-from raftpay.raft.applying import Done
+from raftpay.raft.applying import ProposalDone
 from raftpay.raft.node import RaftNode
-from raftpay.sim.counts import Counts
+from raftpay.sim.counts import RunCounts
 from raftpay.storage.background import Steps
 from raftpay.storage.hard_state import HardStateFile
-from raftpay.storage.snapshots import SnapshotHeader, SnapshotStore, Written
+from raftpay.storage.snapshots import SnapshotHeader, SnapshotResult, SnapshotStore
 from raftpay.storage.state_files import StateFile
 
 # Called with the name of what a node starts.
-Begins = Callable[[str], None]
+ActivityCallback = Callable[[str], None]
 
 # Rare acts that change the disk several times, with the approximate number of changes: opening existing data,
 # truncating the log, restarting it after a snapshot, compacting it, writing a snapshot, installing a fetched part of
 # one, sealing, and saving term and vote.
-ACTS: Final = {
+DISK_ACTIVITIES: Final = {
     "start": 12,
     "cut": 12,
     "reset": 12,
@@ -39,32 +39,32 @@ PROPOSE, FETCH, FETCHED = "propose", "fetch", "fetched"
 class WatchedStore(SnapshotStore):
     """Counts what it has written and verified, and announces what it starts."""
 
-    counts: Counts
-    on_act: Begins
+    counts: RunCounts
+    on_activity: ActivityCallback
 
-    def write(self, header: SnapshotHeader, chunks: Iterable[bytes], written: Written) -> Steps:
-        self.on_act("snapshot")
+    def write(self, header: SnapshotHeader, chunks: Iterable[bytes], written: SnapshotResult) -> Steps:
+        self.on_activity("snapshot")
         yield from super().write(header, chunks, written)
         self.counts.snapshots_made += 1
 
-    def receive(self, part: str, index: int, term: int, written: Written) -> Steps:
-        self.on_act("install")
-        self.on_act(FETCHED)
+    def receive(self, part: str, index: int, term: int, written: SnapshotResult) -> Steps:
+        self.on_activity("install")
+        self.on_activity(FETCHED)
         yield from super().receive(part, index, term, written)
 
     def receive_file(self, part: str, wanted: StateFile) -> Steps:
-        self.on_act("install")
+        self.on_activity("install")
         yield from super().receive_file(part, wanted)
 
 
-class _EagerIndex(Index):
+class _EagerIndex(KeyIndex):
     """Merges within the few segments of a run."""
 
     fan_in = 2
     unmerged = 1
 
 
-class _EagerAccountRuns(AccountRuns):
+class _EagerAccountRuns(AccountSegmentIndex):
     width = fan_in = 2
 
 
@@ -77,44 +77,44 @@ class WatchedArchive(Archive):
     # A seed must cause the same reads with and without compiled code.
     is_compiled = False
 
-    on_act: Begins
+    on_activity: ActivityCallback
 
     def seal(self, rows: SegmentRows) -> Steps:
-        self.on_act("seal")
+        self.on_activity("seal")
         yield from super().seal(rows)
 
 
 class WatchedHardState(HardStateFile):
     """Tells what begins."""
 
-    on_act: Begins
+    on_activity: ActivityCallback
 
     def save(self, term: int, voted_for: str | None) -> None:
-        self.on_act("save")
+        self.on_activity("save")
         super().save(term, voted_for)
 
 
 class WatchedRaft(RaftNode):
     """Announces what it starts. heir: hands over to this node, up to date or not; "" for its own choice."""
 
-    on_act: Begins
+    on_activity: ActivityCallback
     on_propose: Callable[[bytes], None]
-    heir: Callable[[], str]
+    successor: Callable[[], str]
 
     def known_index(self, peer: str, incarnation: int) -> int:
         """How far it knows a peer's disk to have been; 0 if it met another one there, or is not connected."""
-        promise, match_index = self._engine.membership.promises.of(peer), self._engine.match_index(peer) or 0
-        if promise.incarnation != incarnation or peer not in self._engine.stock.reached:
+        promise, match_index = self._engine.membership.watermarks.of(peer), self._engine.match_index(peer) or 0
+        if promise.incarnation != incarnation or peer not in self._engine.state.reached:
             return 0
         return max(promise.index, min(match_index, self.commit_index))
 
-    def watch_asides(self, on_aside: Callable[[], None]) -> None:
-        self._handover.on_aside = on_aside
+    def watch_asides(self, on_step_aside: Callable[[], None]) -> None:
+        self._handover.on_step_aside = on_step_aside
 
     def _successors(self, lacking_max: int) -> list[str]:
-        return [self.heir()] if self.heir() else super()._successors(lacking_max)
+        return [self.successor()] if self.successor() else super()._successors(lacking_max)
 
-    def propose_then(self, payload: bytes, done: Done) -> None:
-        self.on_act(PROPOSE)
+    def propose_then(self, payload: bytes, done: ProposalDone) -> None:
+        self.on_activity(PROPOSE)
         self.on_propose(payload)
         super().propose_then(payload, done)

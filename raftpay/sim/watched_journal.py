@@ -3,21 +3,21 @@
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from raftpay.sim.counts import Counts
-from raftpay.sim.trace import Trace, ViolationError
+from raftpay.sim.counts import RunCounts
+from raftpay.sim.trace import SimTrace, ViolationError
 from raftpay.storage.journal import Journal, SyncJob
-from raftpay.storage.marks import MARKS_NAME
+from raftpay.storage.marks import SUPERBLOCK_NAME
 from raftpay.storage.records import RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES
 from raftpay.storage.segment import JournalSegment
 from raftpay.storage.sim_disk import SimDisk
 from raftpay.storage.snapshots import FOLDER
 
 
-class Witness(Protocol):
+class JournalObserver(Protocol):
     """The cluster's invariants, as far as a journal reports to them."""
 
-    trace: Trace
-    counts: Counts
+    trace: SimTrace
+    counts: RunCounts
     entries: dict[tuple[int, int], tuple[bytes, int]]
     attempted: dict[str, tuple[int, int, tuple[bytes, int]]]
 
@@ -30,7 +30,7 @@ class WatchedJournal(Journal):
     """The journal, checking what is appended and truncated."""
 
     name = ""
-    invariants: Witness | None = None
+    invariants: JournalObserver | None = None
     # The index from which it is being truncated: if the process dies meanwhile, the next one completes that.
     cut_index: int | None = None
     # A snapshot is replacing all of it.
@@ -38,7 +38,7 @@ class WatchedJournal(Journal):
     # See held_index.
     _held_before = 0
     # Called with what starts: "cut", "reset" or "compact".
-    on_act: Callable[[str], None] = staticmethod(lambda act: None)
+    on_activity: Callable[[str], None] = staticmethod(lambda act: None)
     # The node's commit index.
     commit_index: Callable[[], int] = staticmethod(lambda: 0)
     # The term on the node's disk.
@@ -59,7 +59,7 @@ class WatchedJournal(Journal):
         if self.invariants is not None:
             self.invariants.cutting(self, index)
         self.cut_index, self._held_before = index, min(self._held_before, index - 1)
-        self.on_act("cut")
+        self.on_activity("cut")
         super().truncate_from(index)
         self.cut_index = None
         self._check_written()
@@ -69,7 +69,7 @@ class WatchedJournal(Journal):
             self.invariants.cutting(self, index + 1)
             self.invariants.counts.resets += 1
         self.is_resetting, self._held_before = True, 0
-        self.on_act("reset")
+        self.on_activity("reset")
         super().reset(index, term)
         self.is_resetting = False
         self._check_written()
@@ -77,7 +77,7 @@ class WatchedJournal(Journal):
 
     def compact_to(self, index: int) -> None:
         first = self.first_index
-        self.on_act("compact")
+        self.on_activity("compact")
         super().compact_to(index)
         if self.invariants is not None and self.first_index > first:
             self.invariants.counts.compactions += 1
@@ -132,7 +132,7 @@ class WatchedJournal(Journal):
 
     def _check_written(self) -> None:
         """After truncating or restarting the log, nothing can bring back the old one."""
-        for name in (MARKS_NAME, self._active.file.name):
+        for name in (SUPERBLOCK_NAME, self._active.file.name):
             if not self.is_on_disk(name):
                 raise self._not_durable(
                     f"a log that ends at entry {self.last_index}, and not all of {name} is on its disk"
@@ -149,8 +149,8 @@ class WatchedJournal(Journal):
 
     def check_no_cut_is_left(self) -> None:
         """A start has completed a truncation that a crash interrupted: the next one would remove later entries."""
-        if self._marks.now.cut_segment:
-            raise self._not_durable(f"a log of which {self._marks.now} says that it is being cut")
+        if self._superblock.now.cut_segment:
+            raise self._not_durable(f"a log of which {self._superblock.now} says that it is being cut")
 
     def check_synced(self, first: int = 0) -> None:
         """What counts as synced is on disk, in the segments from the first entry's on."""

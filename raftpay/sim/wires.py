@@ -22,7 +22,7 @@ CALM_S: Final = 3.5
 
 
 @dataclass(frozen=True, slots=True)
-class Wire:
+class LinkProfile:
     """One link, the same both ways. is_deep: what is sent waits in the network, in order."""
 
     round_trip_s: float
@@ -36,18 +36,18 @@ class Wire:
         return 0.45 * self.round_trip_s, 0.55 * self.round_trip_s
 
 
-Wires = dict[tuple[str, str], Wire]
+LinkProfiles = dict[tuple[str, str], LinkProfile]
 
 
-def draw(seed: int, names: Sequence[str]) -> Wires:
+def draw_link_profiles(seed: int, names: Sequence[str]) -> LinkProfiles:
     """The link of each pair of nodes; none if all are in one room."""
     rng = random.Random(f"wires {seed}")
     if rng.random() < 0.5:
         return {}
     is_deep = rng.random() < 0.3
-    wires: Wires = {}
+    wires: LinkProfiles = {}
     for a, b in combinations(names, 2):
-        wires[a, b] = wires[b, a] = Wire(
+        wires[a, b] = wires[b, a] = LinkProfile(
             _between(rng, *ROUND_TRIP_S),
             _between(rng, *MBIT_S) * 1e6 / 8 / SCALE,
             _between(rng, *NARROW_BYTES_S),

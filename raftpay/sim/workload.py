@@ -10,17 +10,17 @@ from functools import partial
 from typing import Final
 
 from raftpay.ledger.types import Account, AccountFlag, Transfer, TransferFlag
-from raftpay.sim.accountant import Accountant
-from raftpay.sim.acts import Acts
-from raftpay.sim.applications import Applications
-from raftpay.sim.cards import Cards
-from raftpay.sim.clients import Operation, Payer, Program
-from raftpay.sim.loop import Schedule
-from raftpay.sim.questions import Questions
-from raftpay.sim.readers import Reader
+from raftpay.sim.accountant import BalanceSheetReader
+from raftpay.sim.acts import AdminGenerator
+from raftpay.sim.applications import ApplicationGenerator
+from raftpay.sim.cards import CardGenerator
+from raftpay.sim.clients import ClientOperation, ClientProcess, Payer
+from raftpay.sim.loop import SimScheduler
+from raftpay.sim.questions import QueryGenerator
+from raftpay.sim.readers import ChangeReader
 from raftpay.sim.sockets import FAR_ADDRESS, Sockets
-from raftpay.sim.told import Told
-from raftpay.sim.trace import Trace
+from raftpay.sim.told import ClientHistory
+from raftpay.sim.trace import SimTrace
 
 ACCOUNTS: Final = 12
 PROGRAMS: Final = 4
@@ -52,13 +52,13 @@ class Workload:
         nodes: list[str],
         rng: random.Random,
         sockets: Sockets,
-        trace: Trace,
+        trace: SimTrace,
         *,
-        acts: Acts,
+        acts: AdminGenerator,
         requests: int,
         spread_s: float,
     ) -> None:
-        self.schedule: Schedule = sockets.schedule
+        self.schedule: SimScheduler = sockets.schedule
         self.rng = rng
         self.left, self._spread_s = requests, spread_s
         self.answered = 0
@@ -67,25 +67,25 @@ class Workload:
         self.heirs: list[str] = []
         # Payers waiting for an answer.
         self.busy = 0
-        self.told = Told(trace)
+        self.client_history = ClientHistory(trace)
         self._number = 0
         self._beat_s = rng.choice(BEATS_S)
         # Pending transfers that were answered and, as far as we know, not yet posted or voided.
         self._pendings: list[str] = []
         self._accounts = [f"a{number}" for number in range(ACCOUNTS)]
-        self._questions = Questions(rng, self._accounts, self.told)
+        self._questions = QueryGenerator(rng, self._accounts, self.client_history)
         self._acts = acts
-        self._applications: Applications | None = None
-        self.reader: Reader | None = None
-        self.accountant: Accountant | None = None
-        self.cards: Cards | None = None
+        self._applications: ApplicationGenerator | None = None
+        self.reader: ChangeReader | None = None
+        self.accountant: BalanceSheetReader | None = None
+        self.cards: CardGenerator | None = None
         self._programs = [
-            Program(
+            ClientProcess(
                 f"127.0.0.2:{number}",
                 nodes,
                 random.Random(rng.getrandbits(64)),
                 sockets=sockets,
-                told=self.told,
+                client_history=self.client_history,
                 trace=trace,
             )
             for number in range(1, PROGRAMS + 1)
@@ -94,76 +94,87 @@ class Workload:
         self._restarts = random.Random(rng.getrandbits(64))
 
     @property
-    def onlookers(self) -> list[Reader | Accountant]:
-        found: list[Reader | Accountant | None] = [self.reader, self.accountant]
+    def observers(self) -> list[ChangeReader | BalanceSheetReader]:
+        found: list[ChangeReader | BalanceSheetReader | None] = [self.reader, self.accountant]
         return [one for one in found if one]
 
     @property
     def is_done(self) -> bool:
         return self.busy == 0 and (self.left <= 0 or self.is_closed)
 
-    def split_lists(self, seed: int, sockets: Sockets, trace: Trace) -> None:
+    def split_lists(self, seed: int, sockets: Sockets, trace: SimTrace) -> None:
         """In some runs. Drawn separately, so that the others stay the same."""
         dice = random.Random(f"parts {seed}")
         if dice.random() >= SPLITTING:
             return
         for program in self._programs:
             program.split_lists(PART_EVENTS)
-        far = Program(FAR_ADDRESS, self._programs[0].nodes, dice, sockets=sockets, told=self.told, trace=trace)
+        far = ClientProcess(
+            FAR_ADDRESS, self._programs[0].nodes, dice, sockets=sockets, client_history=self.client_history, trace=trace
+        )
         far.split_lists(1)
         self._programs.append(far)
         self._payers.append(Payer(far, _Lists(self, self._single)))
 
-    def add_applications(self, seed: int, sockets: Sockets, trace: Trace) -> None:
+    def add_applications(self, seed: int, sockets: Sockets, trace: SimTrace) -> None:
         """In some runs, with a reader of changes."""
-        drawn = Applications(seed, self.told)
+        drawn = ApplicationGenerator(seed, self.client_history)
         if drawn.are_used:
             dice = random.Random(f"reader {seed}")
-            program = Program(
-                "127.0.0.2:9", self._programs[0].nodes, dice, sockets=sockets, told=self.told, trace=trace
+            program = ClientProcess(
+                "127.0.0.2:9",
+                self._programs[0].nodes,
+                dice,
+                sockets=sockets,
+                client_history=self.client_history,
+                trace=trace,
             )
-            self._applications, self.reader = drawn, Reader(program, trace)
+            self._applications, self.reader = drawn, ChangeReader(program, trace)
             self._programs.append(program)
 
     def add_cards(self, seed: int) -> None:
         """In some runs."""
-        drawn = Cards(seed)
+        drawn = CardGenerator(seed)
         self.cards = drawn if drawn.are_used else None
 
-    def add_accountant(self, seed: int, sockets: Sockets, trace: Trace) -> None:
+    def add_accountant(self, seed: int, sockets: Sockets, trace: SimTrace) -> None:
         """In the runs with cards."""
         if self.cards is not None:
             dice, nodes = random.Random(f"accountant {seed}"), self._programs[0].nodes
-            self._programs.append(Program("127.0.0.2:19", nodes, dice, sockets=sockets, told=self.told, trace=trace))
-            self.accountant = Accountant(self._programs[-1], trace)
+            self._programs.append(
+                ClientProcess(
+                    "127.0.0.2:19", nodes, dice, sockets=sockets, client_history=self.client_history, trace=trace
+                )
+            )
+            self.accountant = BalanceSheetReader(self._programs[-1], trace)
 
     def start(self) -> None:
         first, *others = self._payers
 
         async def open_and_live() -> None:
-            await first.see_through(self._opening())
+            await first.run_to_completion(self._opening())
             await first.live()
 
         self.busy += 1
         first.program.begin(open_and_live)
         for payer in others:
             self.schedule.after(self.rng.uniform(0.3, 1.0), payer.program.begin, payer.live)
-        for one in self.onlookers:
+        for one in self.observers:
             one.program.begin(one.live)
         rng = self._restarts
         for _ in range(rng.choice(RESTARTS)):
             self.schedule.after(rng.uniform(1.0, self._spread_s), self._restart, rng.choice(self._programs))
 
-    def _restart(self, program: Program) -> None:
+    def _restart(self, program: ClientProcess) -> None:
         program.restart()
-        for one in self.onlookers:
+        for one in self.observers:
             if one.program is program:
                 program.begin(one.live)
         for payer in self._payers:
             if payer.program is program:
                 program.begin(payer.live)
 
-    def note_loss(self, program: Program) -> None:
+    def note_loss(self, program: ClientProcess) -> None:
         if program.nodes is not self.heirs:
             program.nodes = self.heirs
             self.schedule.after(0.0, self._restart, program)
@@ -189,11 +200,11 @@ class Workload:
         """A write by an idle payer, to see whether the cluster serves."""
         self.busy += 1
         payer = self._payers[0]
-        payer.program.begin(partial(payer.see_through, Operation([self._single()])))
+        payer.program.begin(partial(payer.run_to_completion, ClientOperation([self._single()])))
 
     # ---- what they want
 
-    def _opening(self) -> Operation:
+    def _opening(self) -> ClientOperation:
         flags = [0, 0, AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS]
         accounts = [
             Account(name, "EUR", flags=flags[2], overdraft_limit=400)
@@ -201,9 +212,9 @@ class Workload:
             else Account(name, "EUR", flags=flags[place % 3])
             for place, name in enumerate(self._accounts)
         ]
-        return Operation(accounts=accounts)
+        return ClientOperation(accounts=accounts)
 
-    def next_operation(self) -> Operation | None:
+    def next_operation(self) -> ClientOperation | None:
         """The next operation for an idle payer; None if there are no more."""
         if self.left <= 0 or self.is_closed:
             return None
@@ -211,30 +222,30 @@ class Workload:
         self.busy += 1
         return self._draw()
 
-    def _draw(self) -> Operation:
+    def _draw(self) -> ClientOperation:
         if (act := self._acts.draw()) is not None:
-            return Operation(ask=act)
+            return ClientOperation(ask=act)
         for business in (self.cards, self._applications):
             if business is not None and (operation := business.draw(self._single)) is not None:
                 return operation
         rng, choice = self.rng, self.rng.random()
         if choice < 0.20:
-            return Operation(ask=self._questions.draw())
+            return ClientOperation(ask=self._questions.draw())
         if choice < 0.22:
-            return Operation(accounts=[Account(f"x{self._next_number()}", "EUR")])
+            return ClientOperation(accounts=[Account(f"x{self._next_number()}", "EUR")])
         if choice < 0.72:
-            return Operation([self._single()])
+            return ClientOperation([self._single()])
         if choice < 0.79:
-            return Operation([self._single() for _ in range(rng.choice(BATCHES))])
+            return ClientOperation([self._single() for _ in range(rng.choice(BATCHES))])
         if choice < 0.85:
             chain = [self._single(TransferFlag.LINKED) for _ in range(rng.randint(1, 3))]
-            return Operation([*chain, self._single()])
+            return ClientOperation([*chain, self._single()])
         if choice < 0.92 or not self._pendings:
             pending = self._single(TransferFlag.PENDING, timeout_s=rng.choice([0, 0, 1, 2]))
-            return Operation([pending], pending=pending.id)
+            return ClientOperation([pending], pending=pending.id)
         target = self._pendings.pop(rng.randrange(len(self._pendings)))
         flag = rng.choice([TransferFlag.POST_PENDING, TransferFlag.VOID_PENDING])
-        return Operation([Transfer(self._next_number(), "", "", None, flags=flag, target_id=target)])
+        return ClientOperation([Transfer(self._next_number(), "", "", None, flags=flag, target_id=target)])
 
     def _next_number(self) -> str:
         self._number += 1
@@ -250,7 +261,7 @@ class Workload:
         first, step = int(ACCOUNTS * self.rng.random()), 1 + int((ACCOUNTS - 1) * self.rng.random())
         return [self._accounts[first], self._accounts[(first + step) % ACCOUNTS]]
 
-    def note_answer(self, operation: Operation, *, is_made: bool) -> None:
+    def note_answer(self, operation: ClientOperation, *, is_made: bool) -> None:
         self.answered += 1
         self.busy -= 1
         if operation.pending and is_made:
@@ -266,17 +277,17 @@ class _Lists:
     def __init__(self, workload: Workload, draw: Callable[[], Transfer]) -> None:
         self._workload, self._draw = workload, draw
 
-    def next_operation(self) -> Operation | None:
+    def next_operation(self) -> ClientOperation | None:
         if self._workload.left <= 0 or self._workload.is_closed:
             return None
         self._workload.busy += 1
-        return Operation([self._draw() for _ in range(LIST_PARTS)])
+        return ClientOperation([self._draw() for _ in range(LIST_PARTS)])
 
-    def note_answer(self, operation: Operation, *, is_made: bool) -> None:
+    def note_answer(self, operation: ClientOperation, *, is_made: bool) -> None:
         self._workload.busy -= 1
 
     def next_beat_s(self) -> float:
         return self._workload.schedule.now_s
 
-    def note_loss(self, program: Program) -> None:
+    def note_loss(self, program: ClientProcess) -> None:
         self._workload.note_loss(program)

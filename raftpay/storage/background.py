@@ -1,6 +1,6 @@
 """The long work of a node, off the event loop.
 
-Long work is a generator that yields between its steps. `Background` runs it: sealing, snapshots and fetched files as
+Long work is a generator that yields between its steps. `BackgroundWorker` runs it: sealing, snapshots and fetched files as
 fast as they go, one after the other; scrubbing in small pieces between them, at a limited rate.
 """
 
@@ -20,13 +20,13 @@ _END: Final = object()
 
 Steps = Iterator[None]
 # Called on the loop with the error that stopped the steps, or None.
-Done = Callable[[StorageError | None], None]
+StepsDone = Callable[[StorageError | None], None]
 
 
 class StepRunner(Protocol):
     """Runs series of steps off the event loop, one after the other: StepThread, or a simulated one."""
 
-    def submit(self, steps: Steps, done: Done) -> None: ...
+    def submit(self, steps: Steps, done: StepsDone) -> None: ...
 
     def stop(self) -> None: ...
 
@@ -34,10 +34,10 @@ class StepRunner(Protocol):
 
 
 # Creates one that reports on this loop.
-StepRunnerOf = Callable[[asyncio.AbstractEventLoop], StepRunner]
+StepRunnerFactory = Callable[[asyncio.AbstractEventLoop], StepRunner]
 
 
-class Background:
+class BackgroundWorker:
     """All long work of one node. rate_bytes_s: the limit for `read`, or 0. read_bytes: how much `read` has read so far.
 
     guard: calls `done` with the error. RaftNode sets it, so that an exception in `done` stops the node.
@@ -46,9 +46,9 @@ class Background:
     def __init__(self, disk: Disk, runner: StepRunner, rate_bytes_s: float) -> None:
         self._disk, self._runner, self.rate_bytes_s = disk, runner, rate_bytes_s
         self.read_bytes = 0
-        self.guard: Callable[[Done, StorageError | None], None] = lambda done, error: done(error)
+        self.guard: Callable[[StepsDone, StorageError | None], None] = lambda done, error: done(error)
 
-    def run(self, steps: Steps, done: Done) -> None:
+    def run(self, steps: Steps, done: StepsDone) -> None:
         """Run the steps when all earlier work is done, then call `done` on the loop."""
         self._runner.submit(steps, lambda error: self.guard(done, error))
 
@@ -102,7 +102,7 @@ async def pause(seconds: float) -> None:
 class _CountedFile:
     """A file that is only read."""
 
-    def __init__(self, background: Background, file: DiskFile) -> None:
+    def __init__(self, background: BackgroundWorker, file: DiskFile) -> None:
         self._background, self._file = background, file
         self.name = file.name
         self.size, self.close, self.begin_flush = file.size, file.close, file.begin_flush
@@ -124,11 +124,11 @@ class StepThread:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._series: queue.SimpleQueue[tuple[Steps, Done] | None] = queue.SimpleQueue()
+        self._series: queue.SimpleQueue[tuple[Steps, StepsDone] | None] = queue.SimpleQueue()
         self._is_stopping = False
         self._thread = threading.Thread(target=self._run, name="raftpay steps", daemon=True)
 
-    def submit(self, steps: Steps, done: Done) -> None:
+    def submit(self, steps: Steps, done: StepsDone) -> None:
         self._series.put((steps, done))
         if self._thread.ident is None:
             self._thread.start()

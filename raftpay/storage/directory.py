@@ -110,7 +110,7 @@ def read_identity(path: Path) -> tuple[str, str]:
 
 
 @contextmanager
-def held_unused(path: Path) -> Iterator[bool]:
+def lock_if_unused(path: Path) -> Iterator[bool]:
     """Whether no node uses the directory; within the context none can start to. Changes nothing; can be held by
     many.
     """

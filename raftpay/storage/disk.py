@@ -59,7 +59,7 @@ class DiskFile(Protocol):
     def close(self) -> None: ...
 
 
-class Preparation(Protocol):
+class Preallocation(Protocol):
     """A file of zeros being created in another thread, under its final name."""
 
     def take(self) -> DiskFile:
@@ -101,7 +101,7 @@ class Disk(Protocol):
 
     def free_bytes(self) -> int: ...
 
-    def prepare(self, name: str, size: int, *, is_filled: bool = True) -> Preparation:
+    def prepare(self, name: str, size: int, *, is_filled: bool = True) -> Preallocation:
         """is_filled: the zeros are written, too, which makes later fsyncs of small writes quicker."""
 
     def discard(self, files: Sequence[DiskFile]) -> Callable[[], None]:
@@ -325,8 +325,8 @@ class RealDisk:
             raise storage_error(error, f"reading the free space of {self.root}") from error
         return status.f_bavail * status.f_frsize
 
-    def prepare(self, name: str, size: int, *, is_filled: bool = True) -> "RealPreparation":
-        return RealPreparation(self, name, size, is_filled=is_filled)
+    def prepare(self, name: str, size: int, *, is_filled: bool = True) -> "RealPreallocation":
+        return RealPreallocation(self, name, size, is_filled=is_filled)
 
     def discard(self, files: Sequence[DiskFile]) -> Callable[[], None]:
         # Freeing 64 MiB takes the filesystem some 10 ms, at the last close.
@@ -344,7 +344,7 @@ class RealDisk:
         return secrets.randbits(32)
 
 
-class RealPreparation:
+class RealPreallocation:
     """A thread that allocates a file and fills it with zeros.
 
     The filesystem marks allocated blocks as unwritten, and the first write to each must journal the change of that

@@ -11,7 +11,7 @@ from typing import Final
 from raftpay.errors import DiskFullError, StorageError
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
-from raftpay.storage.reserve import release, reserved_bytes
+from raftpay.storage.reserve import release_reserve, reserved_bytes
 
 _PART_BYTES: Final = 1 << 20
 # Parts of this size go to the disk at once. Flushing a whole file at its end would hold up the journal's fsyncs.
@@ -37,12 +37,12 @@ def save_durably(disk: Disk, name: str, data: bytes) -> None:
     piece_bytes = len(data) + 1
     while True:
         try:
-            finish(_write_temporary(disk, name, [data]))
+            run_steps(_write_temporary(disk, name, [data]))
             break
         except DiskFullError:
             if not reserved_bytes(disk):
                 raise
-            release(disk, piece_bytes)
+            release_reserve(disk, piece_bytes)
             piece_bytes *= 2
     put_in_place(disk, temporary_name(name), name)
 
@@ -78,7 +78,7 @@ def _write_temporary(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
     yield
 
 
-def finish(steps: Steps) -> None:
+def run_steps(steps: Steps) -> None:
     """Run all steps at once, where no event loop waits."""
     for _ in steps:
         continue

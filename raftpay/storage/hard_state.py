@@ -42,17 +42,17 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     voted_for: str | None
     cluster_id: str
     incarnation: int
-    founding: bytes
+    bootstrap_config: bytes
     # Missing in files of earlier releases.
-    founding_id: int = 0
-    promises: bytes = b""
+    bootstrap_id: int = 0
+    watermarks: bytes = b""
 
 
 class HardStateFile:
     """term: never goes back. voted_for: the node that got this one's vote in the term, or None; once set, it never
     changes within a term.
     incarnation: of this directory. founding: b"" until the cluster is founded, and for ever in a directory that joined
-        later. founding_id: the founding that the directory belongs to, 0 for none yet; once set, it never changes.
+        later. bootstrap_id: the founding that the directory belongs to, 0 for none yet; once set, it never changes.
     promises: what this node knows of its peers' disks, as bytes of raft's.
     """
 
@@ -75,16 +75,16 @@ class HardStateFile:
         return self._body.incarnation
 
     @property
-    def founding(self) -> bytes:
-        return self._body.founding
+    def bootstrap_config(self) -> bytes:
+        return self._body.bootstrap_config
 
     @property
-    def founding_id(self) -> int:
-        return self._body.founding_id
+    def bootstrap_id(self) -> int:
+        return self._body.bootstrap_id
 
     @property
-    def promises(self) -> bytes:
-        return self._body.promises
+    def watermarks(self) -> bytes:
+        return self._body.watermarks
 
     @classmethod
     def open(cls, disk: Disk, cluster_id: str, *, draw: Callable[[], int] = draw_incarnation) -> Self:
@@ -117,16 +117,16 @@ class HardStateFile:
         assert term > self.term or self.voted_for in (None, voted_for), (term, self.voted_for, voted_for)
         self._replace(msgspec.structs.replace(self._body, term=term, voted_for=voted_for))
 
-    def found(self, founding: bytes, founding_id: int) -> None:
+    def found(self, bootstrap_config: bytes, bootstrap_id: int) -> None:
         """Save the configuration with which the cluster was founded; durable on return. Raises like `save`."""
-        assert not self.founding, "a cluster is founded once"
-        assert self.founding_id in (0, founding_id), "a directory belongs to one founding"
-        self._replace(msgspec.structs.replace(self._body, founding=founding, founding_id=founding_id))
+        assert not self.bootstrap_config, "a cluster is founded once"
+        assert self.bootstrap_id in (0, bootstrap_id), "a directory belongs to one founding"
+        self._replace(msgspec.structs.replace(self._body, bootstrap_config=bootstrap_config, bootstrap_id=bootstrap_id))
 
-    def join(self, founding_id: int) -> None:
+    def join(self, bootstrap_id: int) -> None:
         """Save the founding that the directory belongs to from now on; durable on return. Raises like `save`."""
-        assert self.founding_id == 0, "a directory belongs to one founding"
-        self._replace(msgspec.structs.replace(self._body, founding_id=founding_id))
+        assert self.bootstrap_id == 0, "a directory belongs to one founding"
+        self._replace(msgspec.structs.replace(self._body, bootstrap_id=bootstrap_id))
 
     def renew(self) -> None:
         """Take another incarnation, because this directory lacks promises made by the old one. Durable; raises like
@@ -134,9 +134,9 @@ class HardStateFile:
         """
         self._replace(msgspec.structs.replace(self._body, incarnation=self._draw()))
 
-    def save_promises(self, promises: bytes) -> None:
+    def save_watermarks(self, watermarks: bytes) -> None:
         """Durable on return. Raises like `save`."""
-        self._replace(msgspec.structs.replace(self._body, promises=promises))
+        self._replace(msgspec.structs.replace(self._body, watermarks=watermarks))
 
     def is_on_disk(self) -> bool:
         """Whether the file still holds this state. Raises StorageError if the disk does not answer."""

@@ -23,7 +23,7 @@ import msgspec
 
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.storage.disk import PAGE_BYTES, Disk, DiskFile
-from raftpay.storage.marks import Marks
+from raftpay.storage.marks import Superblock
 from raftpay.storage.payload_cache import PayloadCache
 from raftpay.storage.records import (
     RECORD_HEADER_BYTES,
@@ -32,9 +32,9 @@ from raftpay.storage.records import (
     cluster_hash,
     encode_record,
 )
-from raftpay.storage.recovery import Recovery, recover
-from raftpay.storage.room import Room
-from raftpay.storage.scrub import SegmentReading
+from raftpay.storage.recovery import JournalRecovery, recover
+from raftpay.storage.room import SegmentAllocator
+from raftpay.storage.scrub import ExpectedSegment
 from raftpay.storage.segment import RESET_NAME, JournalSegment, erase, first_segment, segment_name
 from raftpay.storage.sync_job import SyncGate, SyncJob
 
@@ -78,13 +78,15 @@ class Journal:
     recovery: what opening found.
     """
 
-    def __init__(self, disk: Disk, options: JournalOptions, marks: Marks, segments: list[JournalSegment]) -> None:
+    def __init__(
+        self, disk: Disk, options: JournalOptions, superblock: Superblock, segments: list[JournalSegment]
+    ) -> None:
         self._disk = disk
         self._options = options
-        self._marks = marks
+        self._superblock = superblock
         self._segments = segments  # at least one; the last is the one written to
         self._active = segments[-1]
-        self._room = Room(disk, options.reserve_bytes)
+        self._allocator = SegmentAllocator(disk, options.reserve_bytes)
         self._gate = SyncGate()
         self._failure: StorageError | None = None
         self._jobs: list[SyncJob] = []  # begun and not completed
@@ -96,9 +98,9 @@ class Journal:
         self.last_index = self._active.last_index
         self.last_term = self._active.last_term
         self.synced_index = self.last_index
-        self.committed_index = min(marks.now.committed_index, self.last_index)
+        self.committed_index = min(superblock.now.committed_index, self.last_index)
         self._cache = PayloadCache(self.last_index + 1, options.cache_bytes)
-        self.recovery = Recovery()
+        self.recovery = JournalRecovery()
 
     @classmethod
     def open(cls, disk: Disk, options: JournalOptions | None = None) -> Self:
@@ -110,31 +112,31 @@ class Journal:
         options = options or JournalOptions()
         cluster = cluster_hash(options.cluster_id)
         disk.make_folder("journal")
-        marks = Marks.open(disk, cluster)
-        if marks is None:
-            marks = Marks.create(disk, cluster)
+        superblock = Superblock.open(disk, cluster)
+        if superblock is None:
+            superblock = Superblock.create(disk, cluster)
         try:
-            segments, recovery = recover(disk, marks)
+            segments, recovery = recover(disk, superblock)
             if not segments:
-                header = SegmentHeader(cluster, marks.now.first_segment, 1, 0)
+                header = SegmentHeader(cluster, superblock.now.first_segment, 1, 0)
                 size = min(options.first_segment_bytes, options.segment_bytes)
-                segments = [first_segment(disk, header, marks.now.salt, size)]
+                segments = [first_segment(disk, header, superblock.now.salt, size)]
         except StorageError:
-            marks.close()
+            superblock.close()
             raise
-        journal = cls(disk, options, marks, segments)
+        journal = cls(disk, options, superblock, segments)
         journal.recovery = recovery
         return journal
 
     @property
     def is_full(self) -> bool:
         """Whether its disk has no room for another segment. Appends then use up the reserve (room.py)."""
-        return self._room.is_full
+        return self._allocator.is_full
 
-    def look_for_room(self) -> None:
+    def recheck_space(self) -> None:
         """If there is room again, refill the reserve and clear `is_full`."""
         if self._failure is None:
-            self._room.look(segment_name(self._active.number + 1), self._next_size())
+            self._allocator.look(segment_name(self._active.number + 1), self._next_size())
 
     def term_at(self, index: int) -> int:
         """The term of an entry, or of the one before first_index (0 before entry 1)."""
@@ -181,7 +183,7 @@ class Journal:
             index = stop + 1
         return found
 
-    def beginning_with(self, byte: int) -> list[int]:
+    def indexes_starting_with(self, byte: int) -> list[int]:
         """The entries whose payload starts with that byte, in order. One small read each, for the start of a node."""
         found: list[int] = []
         for segment in self._segments:
@@ -206,19 +208,19 @@ class Journal:
         return self._segments
 
     @property
-    def marks_file(self) -> DiskFile:
-        return self._marks.file
+    def superblock_file(self) -> DiskFile:
+        return self._superblock.file
 
-    def reading(self, number: int) -> SegmentReading | None:
+    def reading(self, number: int) -> ExpectedSegment | None:
         """What a segment must have on disk, for a read in another thread; None if the segment is gone."""
         segment = next((segment for segment in self._segments if segment.number == number), None)
         if segment is None:
             return None
         count = max(0, min(segment.last_index, self.synced_index) + 1 - segment.first_index)
-        return SegmentReading(
+        return ExpectedSegment(
             segment.file.name,
             self._header_of(segment),
-            self._marks.now.salt,
+            self._superblock.now.salt,
             segment.offsets[:count],
             segment.terms[:count],
             segment.offset_of(segment.first_index + count),
@@ -226,9 +228,9 @@ class Journal:
         )
 
     def _header_of(self, segment: JournalSegment) -> SegmentHeader:
-        return SegmentHeader(self._marks.now.cluster, segment.number, segment.first_index, segment.previous_term)
+        return SegmentHeader(self._superblock.now.cluster, segment.number, segment.first_index, segment.previous_term)
 
-    def is_whole(self, index: int) -> bool:
+    def is_intact(self, index: int) -> bool:
         """Whether the entry is intact on disk. True for one that no longer exists."""
         if not self.first_index <= index <= self.last_index:
             return True
@@ -261,7 +263,7 @@ class Journal:
         start, stop = segment.offset_of(first), segment.offset_of(last + 1)
         durable = min(first - 1, self.synced_index)
         data = b"".join(
-            encode_record(self._marks.now.salt, index, self.term_at(index), durable, payload)
+            encode_record(self._superblock.now.salt, index, self.term_at(index), durable, payload)
             for index, payload in enumerate(payloads, first)
         )
         assert len(data) == stop - start, (first, last, len(data), stop - start)
@@ -307,7 +309,7 @@ class Journal:
         assert term >= self.last_term, (term, self.last_term)
         assert len(payload) <= self._options.payload_bytes_max, len(payload)
         segment = self._active
-        record = encode_record(self._marks.now.salt, index, term, self.synced_index, payload)
+        record = encode_record(self._superblock.now.salt, index, term, self.synced_index, payload)
         start = segment.end
         if start + len(record) > segment.size:
             segment = self._roll_over(index, len(record))
@@ -315,7 +317,7 @@ class Journal:
         try:
             segment.file.pwrite(record, start)
         except DiskFullError:
-            self._room.is_full = True
+            self._allocator.is_full = True
             self._erase_half_written(segment, start, start + len(record))
             raise
         except StorageError as error:
@@ -352,13 +354,13 @@ class Journal:
         if not job.is_done:
             self._failure = self._gate.failure or StorageError("a sync of the journal was given up")
             raise self._refusal()
-        if job.is_linking:
+        if job.syncs_folder:
             for segment in job.segments:
                 segment.is_linked = True
         if job.index > self.synced_index:
             self.synced_index = job.index
             try:
-                self._marks.store(synced_index=job.index, committed_index=self.committed_index)
+                self._superblock.store(synced_index=job.index, committed_index=self.committed_index)
             except StorageError as error:
                 self._failure = error
                 raise
@@ -383,7 +385,7 @@ class Journal:
         segment = self._segment_of(index)
         with self._gate.shut():
             try:
-                self._cut(segment, index)
+                self._truncate(segment, index)
             except StorageError as error:
                 self._failure = error
                 raise
@@ -414,7 +416,7 @@ class Journal:
         victims, self._segments = self._segments[:kept], self._segments[kept:]
         self.first_index = self._segments[0].first_index
         try:
-            self._marks.store_durably(first_segment=self._segments[0].number)
+            self._superblock.store_durably(first_segment=self._segments[0].number)
         except StorageError as error:
             self._failure = error
             raise
@@ -430,15 +432,15 @@ class Journal:
         """
         if self._failure is not None:
             raise self._refusal()
-        self._room.cancel()
+        self._allocator.cancel()
         # Not the next number: a power failure may bring back the name of the cancelled preparation.
-        header = SegmentHeader(self._marks.now.cluster, self._active.number + 2, index + 1, term)
+        header = SegmentHeader(self._superblock.now.cluster, self._active.number + 2, index + 1, term)
         with self._gate.shut():
             try:
                 self._make_reset(header)
                 self._begin_anew(header)
             except DiskFullError:
-                if self._marks.now.first_segment == header.number:
+                if self._superblock.now.first_segment == header.number:
                     self._failure = StorageError("the disk was full in the middle of a reset")
                 raise
             except StorageError as error:
@@ -469,12 +471,12 @@ class Journal:
 
     def _begin_anew(self, header: SegmentHeader) -> None:
         """Once the marks are stored, the reset is done: opening gives the segment its name (recovery.py)."""
-        self._marks.store_durably(first_segment=header.number, synced_index=header.first_index - 1)
+        self._superblock.store_durably(first_segment=header.number, synced_index=header.first_index - 1)
         name = segment_name(header.number)
         self._disk.rename(RESET_NAME, name)
         self._disk.fsync_folder("journal")
         self._obsolete.extend(segment.file for segment in self._segments)
-        self._active = JournalSegment(self._disk.open(name), header, self._marks.now.salt, is_linked=True)
+        self._active = JournalSegment(self._disk.open(name), header, self._superblock.now.salt, is_linked=True)
         self._segments = [self._active]
 
     def bytes_after(self, index: int) -> int:
@@ -498,13 +500,13 @@ class Journal:
 
     def close(self) -> None:
         """Close the files; unsynced entries stay so. Waits for a running sync; one that has not started fails."""
-        self._room.cancel()
+        self._allocator.cancel()
         with self._gate.shut():
             self._jobs.clear()
             self._close_retired()
             for segment in self._segments:
                 segment.file.close()
-            self._marks.close()
+            self._superblock.close()
         for wait in self._discards:
             wait()
         self._failure = self._failure or StorageError("it was closed")
@@ -524,14 +526,16 @@ class Journal:
     def _prepare_next(self) -> None:
         self._prepare_at += max(1, self._active.size // 16)
         name = segment_name(self._active.number + 1)
-        self._room.prepare(name, self._next_size(), is_filled=self._active.has_short_entries)
+        self._allocator.prepare(name, self._next_size(), is_filled=self._active.has_short_entries)
 
     def _roll_over(self, index: int, needed_bytes: int) -> JournalSegment:
         """Make the next segment the active one. Raises DiskFullError; nothing has changed then."""
-        header = SegmentHeader(self._marks.now.cluster, self._active.number + 1, index, self.last_term)
+        header = SegmentHeader(self._superblock.now.cluster, self._active.number + 1, index, self.last_term)
         name, preparation = segment_name(header.number), None
         try:
-            file, preparation = self._room.take(name, self._next_size(), size_min=SEGMENT_HEADER_BYTES + needed_bytes)
+            file, preparation = self._allocator.take(
+                name, self._next_size(), size_min=SEGMENT_HEADER_BYTES + needed_bytes
+            )
             file.pwrite(header.encode(), 0)
         except DiskFullError:
             if preparation is not None:
@@ -540,7 +544,7 @@ class Journal:
         except StorageError as error:
             self._failure = error
             raise
-        segment = JournalSegment(file, header, self._marks.now.salt, is_linked=preparation.is_linked())
+        segment = JournalSegment(file, header, self._superblock.now.salt, is_linked=preparation.is_linked())
         self._segments.append(segment)
         self._active = segment
         self._prepare_at = segment.size // 2
@@ -552,15 +556,15 @@ class Journal:
         except StorageError as error:
             self._failure = error
 
-    def _cut(self, segment: JournalSegment, index: int) -> None:
+    def _truncate(self, segment: JournalSegment, index: int) -> None:
         """Rule 2. Names first: a truncation must not be announced for a segment that a power failure may take away."""
         if any(not each.is_linked for each in self._segments):
             self._disk.fsync_folder("journal")
         start, stop = segment.offset_of(index), segment.end
-        self._marks.store_durably(
+        self._superblock.store_durably(
             cut_segment=segment.number, cut_offset=start, synced_index=min(self.synced_index, index - 1)
         )
-        self._room.cancel()
+        self._allocator.cancel()
         place = self._segments.index(segment) + 1
         victims, self._segments = self._segments[place:], self._segments[:place]
         self._remove(victims)
@@ -569,7 +573,7 @@ class Journal:
             each.is_linked = True
         erase(segment.file, start, stop)
         segment.file.fdatasync()
-        self._marks.store_durably(cut_segment=0, cut_offset=0)
+        self._superblock.store_durably(cut_segment=0, cut_offset=0)
 
     def _remove(self, segments: list[JournalSegment]) -> None:
         for segment in segments:

@@ -5,28 +5,32 @@ from typing import Final
 
 from raftpay.errors import DiskFullError
 from raftpay.storage.disk import Disk
-from raftpay.storage.files import finish, read_whole, write_file
+from raftpay.storage.files import read_whole, run_steps, write_file
 
-NAME: Final = "leased-targets"
+_LEASED_TARGETS_NAME: Final = "leased-targets"
 
 
-def note_leased(disk: Disk, url: str) -> list[str]:
+def record_leased_target(disk: Disk, url: str) -> list[str]:
     """url: the one with a lease now, or "". Returns the others."""
-    found = _read(disk)
+    found = _read_leased_targets(disk)
     if url and url not in found:
-        _write(disk, [*found, url])
+        _write_leased_targets(disk, [*found, url])
     return [other for other in found if other != url]
 
 
-def forget_leased(disk: Disk, url: str) -> None:
-    _write(disk, [other for other in _read(disk) if other != url])
+def forget_leased_target(disk: Disk, url: str) -> None:
+    _write_leased_targets(disk, [other for other in _read_leased_targets(disk) if other != url])
 
 
-def _read(disk: Disk) -> list[str]:
-    return read_whole(disk, NAME).decode(errors="replace").splitlines() if disk.exists(NAME) else []
+def _read_leased_targets(disk: Disk) -> list[str]:
+    return (
+        read_whole(disk, _LEASED_TARGETS_NAME).decode(errors="replace").splitlines()
+        if disk.exists(_LEASED_TARGETS_NAME)
+        else []
+    )
 
 
-def _write(disk: Disk, urls: list[str]) -> None:
+def _write_leased_targets(disk: Disk, urls: list[str]) -> None:
     # A node must start on a full disk. The others have the note too.
     with suppress(DiskFullError):
-        finish(write_file(disk, NAME, ["".join(f"{url}\n" for url in urls).encode()]))
+        run_steps(write_file(disk, _LEASED_TARGETS_NAME, ["".join(f"{url}\n" for url in urls).encode()]))

@@ -18,32 +18,32 @@ from msgspec.structs import replace
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.storage.disk import Disk, DiskFile
 from raftpay.storage.records import (
-    MARKS_SLOT_BYTES,
     REBUILD_ADVICE,
-    MarksSlot,
+    SUPERBLOCK_SLOT_BYTES,
+    SuperblockSlot,
     check_cluster,
     check_version,
-    decode_marks_slot,
+    decode_superblock_slot,
 )
 from raftpay.storage.segment import segment_number
 
-MARKS_NAME = "journal/marks"
-_PROMISES: Final = (0, 1)
-_HINT: Final = 2
+SUPERBLOCK_NAME = "journal/marks"
+_DURABLE_SLOTS: Final = (0, 1)
+_HINT_SLOT: Final = 2
 
 
-class Marks:
+class Superblock:
     """The file, and its newest content as `now`."""
 
     __slots__ = ("_file", "_promises", "now")
 
-    def __init__(self, file: DiskFile, now: MarksSlot, promises: Sequence[int] = _PROMISES) -> None:
+    def __init__(self, file: DiskFile, now: SuperblockSlot, promises: Sequence[int] = _DURABLE_SLOTS) -> None:
         self._file = file
         self._promises = promises  # both slots; the first one may be damaged
         self.now = now
 
     @classmethod
-    def create(cls, disk: Disk, cluster: int) -> "Marks":
+    def create(cls, disk: Disk, cluster: int) -> "Superblock":
         """Create the file, durably; replaces an incomplete one.
 
         Raises CorruptionError if there are segments: the marks are created before the first one, so they have been
@@ -51,35 +51,40 @@ class Marks:
         """
         if any(segment_number(name) is not None for name in disk.list("journal")):
             raise CorruptionError(
-                f"{MARKS_NAME} is missing or was never completed, but there are segments. {REBUILD_ADVICE}"
+                f"{SUPERBLOCK_NAME} is missing or was never completed, but there are segments. {REBUILD_ADVICE}"
             )
-        if disk.exists(MARKS_NAME):
-            disk.remove(MARKS_NAME)
-        file = disk.create(MARKS_NAME)
-        file.preallocate(3 * MARKS_SLOT_BYTES)
-        marks = cls(file, MarksSlot(0, cluster, disk.random_u32(), 1, 0, 0, 0))
-        marks.store_durably()
+        if disk.exists(SUPERBLOCK_NAME):
+            disk.remove(SUPERBLOCK_NAME)
+        file = disk.create(SUPERBLOCK_NAME)
+        file.preallocate(3 * SUPERBLOCK_SLOT_BYTES)
+        superblock = cls(file, SuperblockSlot(0, cluster, disk.random_u32(), 1, 0, 0, 0))
+        superblock.store_durably()
         disk.fsync_folder("journal")
-        return marks
+        return superblock
 
     @classmethod
-    def open(cls, disk: Disk, cluster: int) -> "Marks | None":
+    def open(cls, disk: Disk, cluster: int) -> "Superblock | None":
         """The file, or None if none was ever completed.
 
         Raises CorruptionError, FormatVersionError, and DataDirectoryError if it belongs to another cluster.
         """
-        if not disk.exists(MARKS_NAME):
+        if not disk.exists(SUPERBLOCK_NAME):
             return None
-        file = disk.open(MARKS_NAME)
+        file = disk.open(SUPERBLOCK_NAME)
         try:
-            parts = [file.pread(MARKS_SLOT_BYTES, place * MARKS_SLOT_BYTES) for place in (*_PROMISES, _HINT)]
-            found = {place: known for place, part in enumerate(parts) if (known := decode_marks_slot(part)) is not None}
+            parts = [
+                file.pread(SUPERBLOCK_SLOT_BYTES, place * SUPERBLOCK_SLOT_BYTES)
+                for place in (*_DURABLE_SLOTS, _HINT_SLOT)
+            ]
+            found = {
+                place: known for place, part in enumerate(parts) if (known := decode_superblock_slot(part)) is not None
+            }
             for version, slot in found.values():
-                check_version(MARKS_NAME, version)
-                check_cluster(MARKS_NAME, slot.cluster, cluster)
-            if found.keys().isdisjoint(_PROMISES) and all(any(parts[place]) for place in _PROMISES):
+                check_version(SUPERBLOCK_NAME, version)
+                check_cluster(SUPERBLOCK_NAME, slot.cluster, cluster)
+            if found.keys().isdisjoint(_DURABLE_SLOTS) and all(any(parts[place]) for place in _DURABLE_SLOTS):
                 raise CorruptionError(
-                    f"{MARKS_NAME}: both slots (bytes 0 and {MARKS_SLOT_BYTES}) are damaged. {REBUILD_ADVICE}"
+                    f"{SUPERBLOCK_NAME}: both slots (bytes 0 and {SUPERBLOCK_SLOT_BYTES}) are damaged. {REBUILD_ADVICE}"
                 )
         except StorageError:
             file.close()
@@ -89,13 +94,13 @@ class Marks:
             return None
         age = {place: slot.sequence for place, (_, slot) in found.items()}
         newest = max(age, key=lambda place: (age[place], place))
-        return cls(file, found[newest][1], sorted(_PROMISES, key=lambda place: age.get(place, -1)))
+        return cls(file, found[newest][1], sorted(_DURABLE_SLOTS, key=lambda place: age.get(place, -1)))
 
     def store(self, **changes: int) -> None:
         """Write these fields as a hint, which may be lost."""
         self.now = replace(self.now, **changes)
         try:
-            self._write(_HINT)
+            self._write(_HINT_SLOT)
         except DiskFullError:
             # Only a copy-on-write filesystem can be full here. A lost hint costs nothing but knowledge.
             return
@@ -108,7 +113,7 @@ class Marks:
             self._file.fdatasync()
 
     def _write(self, place: int) -> None:
-        self._file.pwrite(self.now.encode(), place * MARKS_SLOT_BYTES)
+        self._file.pwrite(self.now.encode(), place * SUPERBLOCK_SLOT_BYTES)
 
     @property
     def file(self) -> DiskFile:

@@ -41,9 +41,9 @@ SEGMENT_HEADER_BYTES: Final = SECTOR_BYTES
 _SEGMENT_MAGIC = b"raftpayJ"
 _SEGMENT = struct.Struct("<8sIQQQQ")
 
-MARKS_SLOT_BYTES: Final = 4096
-_MARKS_MAGIC = b"raftpayM"
-_MARKS = struct.Struct("<8sIQQIQQQQ")
+SUPERBLOCK_SLOT_BYTES: Final = 4096
+_SUPERBLOCK_MAGIC = b"raftpayM"
+_SUPERBLOCK = struct.Struct("<8sIQQIQQQQ")
 _U64 = struct.Struct("<Q")
 
 REBUILD_ADVICE: Final = (
@@ -197,7 +197,7 @@ def check_cluster(name: str, found: int, expected: int) -> None:
         )
 
 
-class MarksSlot(msgspec.Struct, frozen=True, gc=False):
+class SuperblockSlot(msgspec.Struct, frozen=True, gc=False):
     """What the journal remembers outside its records. See marks.py."""
 
     sequence: int  # the newest slot counts
@@ -210,8 +210,8 @@ class MarksSlot(msgspec.Struct, frozen=True, gc=False):
     committed_index: int = 0  # every entry up to it is known to be committed; may lag far behind
 
     def encode(self) -> bytes:
-        body = _MARKS.pack(
-            _MARKS_MAGIC,
+        body = _SUPERBLOCK.pack(
+            _SUPERBLOCK_MAGIC,
             FORMAT_VERSION,
             self.sequence,
             self.cluster,
@@ -227,18 +227,18 @@ class MarksSlot(msgspec.Struct, frozen=True, gc=False):
         return body + _U32.pack(crc32c(body))
 
 
-def decode_marks_slot(data: bytes) -> tuple[int, MarksSlot] | None:
+def decode_superblock_slot(data: bytes) -> tuple[int, SuperblockSlot] | None:
     """Format version and content, or None if the slot is empty or corrupt."""
-    if len(data) < _MARKS.size + 4 or data[:8] != _MARKS_MAGIC:
+    if len(data) < _SUPERBLOCK.size + 4 or data[:8] != _SUPERBLOCK_MAGIC:
         return None
-    if crc32c(data[: _MARKS.size]) != _U32.unpack_from(data, _MARKS.size)[0]:
+    if crc32c(data[: _SUPERBLOCK.size]) != _U32.unpack_from(data, _SUPERBLOCK.size)[0]:
         return None
-    _, version, *values = _MARKS.unpack_from(data)
-    place = _MARKS.size + 4
+    _, version, *values = _SUPERBLOCK.unpack_from(data)
+    place = _SUPERBLOCK.size + 4
     end = place + _U64.size
     if data[end : end + 4] == _U32.pack(crc32c(data[:end])):
         values += _U64.unpack_from(data, place)
-    return version, MarksSlot(*values)
+    return version, SuperblockSlot(*values)
 
 
 def has_lost_sector(data: bytes, start: int, stop: int) -> bool:

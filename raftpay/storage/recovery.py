@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 
 from raftpay.errors import CorruptionError, StorageError
 from raftpay.storage.disk import Disk, DiskFile
-from raftpay.storage.marks import MARKS_NAME, Marks
+from raftpay.storage.marks import SUPERBLOCK_NAME, Superblock
 from raftpay.storage.records import (
     REBUILD_ADVICE,
     RECORD_HEADER_BYTES,
@@ -42,7 +42,7 @@ _ZEROS = bytes(1 << 20)
 
 
 @dataclass(slots=True)
-class Recovery:
+class JournalRecovery:
     """What opening found and did, for the log and the operator."""
 
     segments: int = 0
@@ -82,13 +82,13 @@ class _Fault:
 class _Scan:
     """One opening. Collects segments as far as they are good, and evidence of what was synced."""
 
-    def __init__(self, disk: Disk, marks: Marks) -> None:
+    def __init__(self, disk: Disk, superblock: Superblock) -> None:
         self.disk = disk
-        self.marks = marks
-        self.recovery = Recovery()
+        self.superblock = superblock
+        self.recovery = JournalRecovery()
         self.files: list[DiskFile] = []  # all that are open
         self.segments: list[JournalSegment] = []
-        self.durable_index = marks.now.synced_index
+        self.durable_index = superblock.now.synced_index
         self.fault: _Fault | None = None
         # Evidence of a misdirected write, "" if there is none.
         self.astray = ""
@@ -107,10 +107,10 @@ class _Scan:
             return
         file = self.disk.open(RESET_NAME)
         try:
-            header = decode_segment_header(file.pread(SEGMENT_HEADER_BYTES, 0), RESET_NAME, self.marks.now.cluster)
+            header = decode_segment_header(file.pread(SEGMENT_HEADER_BYTES, 0), RESET_NAME, self.superblock.now.cluster)
         finally:
             file.close()
-        if header is not None and header.number == self.marks.now.first_segment:
+        if header is not None and header.number == self.superblock.now.first_segment:
             self.disk.rename(RESET_NAME, segment_name(header.number))
         else:
             self.disk.remove(RESET_NAME)
@@ -118,25 +118,27 @@ class _Scan:
 
     def finish_compaction(self) -> None:
         """Remove the segments that are compacted away according to the marks."""
-        self.remove([number for number in self.numbers() if number < self.marks.now.first_segment])
+        self.remove([number for number in self.numbers() if number < self.superblock.now.first_segment])
 
     def finish_truncation(self) -> None:
         """Repeat, completely, a truncation announced in the marks."""
-        if self.marks.now.cut_segment:
-            self.erase_cut()
+        if self.superblock.now.cut_segment:
+            self.erase_truncated()
             self.recovery.finished_truncation = True
 
-    def erase_cut(self) -> None:
+    def erase_truncated(self) -> None:
         """Erase what the marks say is truncated, durably, and then remove the announcement from the marks."""
-        number, offset = self.marks.now.cut_segment, self.marks.now.cut_offset
+        number, offset = self.superblock.now.cut_segment, self.superblock.now.cut_offset
         if number not in self.numbers():
-            raise CorruptionError(f"{segment_name(number)} is missing; {MARKS_NAME} was cutting it. {REBUILD_ADVICE}")
+            raise CorruptionError(
+                f"{segment_name(number)} is missing; {SUPERBLOCK_NAME} was cutting it. {REBUILD_ADVICE}"
+            )
         self.remove([later for later in self.numbers() if later > number])
         file = self.disk.open(segment_name(number))
         erase(file, offset, file.size())
         file.fdatasync()
         file.close()
-        self.marks.store_durably(cut_segment=0, cut_offset=0)
+        self.superblock.store_durably(cut_segment=0, cut_offset=0)
 
     def remove(self, numbers: list[int]) -> None:
         for number in numbers:
@@ -148,7 +150,7 @@ class _Scan:
     def read_all(self) -> None:
         """Read the segments in order; after the first fault only look for witnesses."""
         numbers = self.numbers()
-        expected = self.marks.now.first_segment
+        expected = self.superblock.now.first_segment
         for number in numbers:
             if self.fault is None and number != expected:
                 self.blame(segment_name(expected), 0, "the file is missing", is_torn=True)
@@ -165,7 +167,7 @@ class _Scan:
 
     def read_segment(self, file: DiskFile, number: int, data: bytes, *, is_newest: bool) -> bool:
         """Add the segment's good records. False if none of it is used."""
-        now = self.marks.now
+        now = self.superblock.now
         header = decode_segment_header(data[:SEGMENT_HEADER_BYTES], file.name, now.cluster)
         if header is None:
             if not is_newest or not _is_zero(data, 0):
@@ -204,7 +206,7 @@ class _Scan:
     def diagnose(self, data: bytes, segment: JournalSegment) -> tuple[str, bool]:
         """What is wrong after the good records of a segment, and whether unwritten sectors explain it."""
         start = segment.end
-        header = decode_header(data, start, self.marks.now.salt)
+        header = decode_header(data, start, self.superblock.now.salt)
         if header is None:
             return "the record's header is wrong", has_lost_sector(
                 data, start, min(start + RECORD_HEADER_BYTES, len(data))
@@ -219,7 +221,7 @@ class _Scan:
 
     def hear_witnesses(self, name: str, data: bytes, start: int) -> None:
         """Learn from headers after the fault how far the journal was synced, and find misplaced entries."""
-        for place, header in find_headers(data, start, self.marks.now.salt):
+        for place, header in find_headers(data, start, self.superblock.now.salt):
             self.durable_index = max(self.durable_index, header.durable_index)
             fault = self.fault
             if fault is None or header.index > fault.index:
@@ -251,8 +253,8 @@ class _Scan:
             last = self.segments[-1]
             # A half-erased record looks like corruption. If the power fails again, the next opening must know better.
             self.disk.fsync_folder("journal")
-            self.marks.store_durably(cut_segment=last.number, cut_offset=last.end)
-            self.erase_cut()
+            self.superblock.store_durably(cut_segment=last.number, cut_offset=last.end)
+            self.erase_truncated()
 
     def write_again(self) -> None:
         """Make sure that everything kept is on disk (rule 3)."""
@@ -265,8 +267,8 @@ class _Scan:
             segment.file.fdatasync()
         self.disk.fsync_folder("journal")
         last_index = self.next_index - 1
-        if last_index > self.marks.now.synced_index:
-            self.marks.store_durably(synced_index=last_index)
+        if last_index > self.superblock.now.synced_index:
+            self.superblock.store_durably(synced_index=last_index)
 
     def close(self, kept: Sequence[JournalSegment] = ()) -> None:
         """Close all files except those of the kept segments."""
@@ -285,15 +287,15 @@ def _is_zero(data: bytes, start: int) -> bool:
     return True
 
 
-def recover(disk: Disk, marks: Marks) -> tuple[list[JournalSegment], Recovery]:
+def recover(disk: Disk, superblock: Superblock) -> tuple[list[JournalSegment], JournalRecovery]:
     """The segments with everything durable, in order (none if the journal is new), and what was found.
 
     Raises CorruptionError, FormatVersionError, DataDirectoryError (another cluster's file), StorageError. The files are
     then as they were, except for the marks, and for an interrupted truncation or compaction that was completed.
     """
-    scan = _Scan(disk, marks)
+    scan = _Scan(disk, superblock)
     try:
-        marks.store_durably()
+        superblock.store_durably()
         scan.finish_reset()
         scan.finish_compaction()
         scan.finish_truncation()

@@ -12,7 +12,7 @@ from raftpay.storage.disk import Disk
 RESERVE_NAME = "reserve"
 
 
-def try_restore(disk: Disk, size_bytes: int) -> bool:
+def try_refill_reserve(disk: Disk, size_bytes: int) -> bool:
     """Whether the reserve has this size, after restoring it if there is space for all of it."""
     lacking = size_bytes - reserved_bytes(disk)
     if lacking <= 0:
@@ -34,7 +34,7 @@ def reserved_bytes(disk: Disk) -> int:
         return file.size()
 
 
-def release(disk: Disk, size_bytes: int) -> None:
+def release_reserve(disk: Disk, size_bytes: int) -> None:
     """Free so much of an existing reserve, or all that is left."""
     with closing(disk.open(RESERVE_NAME)) as file:
         file.truncate(max(0, file.size() - size_bytes))

@@ -11,12 +11,12 @@ from typing import Final
 
 from raftpay.errors import DiskFullError, StorageError
 from raftpay.storage import reserve
-from raftpay.storage.disk import Disk, DiskFile, Preparation
+from raftpay.storage.disk import Disk, DiskFile, Preallocation
 
 _SEGMENTS_PER_RESERVE: Final = 64
 
 
-class Room:
+class SegmentAllocator:
     """is_full: from when space was lacking until there is enough for the reserve and an ordinary segment.
 
     All methods take the name and the ordinary size of the next segment.
@@ -24,8 +24,8 @@ class Room:
 
     def __init__(self, disk: Disk, reserve_bytes: int) -> None:
         self._disk, self._reserve_bytes = disk, reserve_bytes
-        self._preparation: Preparation | None = None
-        self.is_full = not reserve.try_restore(disk, reserve_bytes)
+        self._preparation: Preallocation | None = None
+        self.is_full = not reserve.try_refill_reserve(disk, reserve_bytes)
 
     def prepare(self, name: str, size: int, *, is_filled: bool) -> None:
         """Begin to make the segment if there is space. Errors are left to the append that needs it."""
@@ -40,16 +40,16 @@ class Room:
                 # Only an attempt tells: a quota does not show in the free space.
                 _, self._preparation = self._ordinary(name, size)
             elif self._disk.exists(reserve.RESERVE_NAME):  # If not, the directory may be gone or another one.
-                reserve.try_restore(self._disk, self._reserve_bytes)
+                reserve.try_refill_reserve(self._disk, self._reserve_bytes)
 
-    def take(self, name: str, size: int, *, size_min: int) -> tuple[DiskFile, Preparation]:
+    def take(self, name: str, size: int, *, size_min: int) -> tuple[DiskFile, Preallocation]:
         """The segment's file, all zeros. Raises DiskFullError if the reserve cannot supply size_min either."""
         with suppress(DiskFullError):
             return self._ordinary(name, max(size, size_min))
         self.is_full = True
         released = size = max(size_min, min(size, self._reserve_bytes // _SEGMENTS_PER_RESERVE))
         while reserve.reserved_bytes(self._disk) - released >= self._reserve_bytes // 4:
-            reserve.release(self._disk, released)
+            reserve.release_reserve(self._disk, released)
             preparation = self._disk.prepare(name, size, is_filled=False)
             with suppress(DiskFullError):
                 return preparation.take(), preparation
@@ -64,9 +64,9 @@ class Room:
             self._preparation = None
 
     def _has_space(self, size: int) -> bool:
-        return reserve.try_restore(self._disk, self._reserve_bytes) and self._disk.free_bytes() >= size
+        return reserve.try_refill_reserve(self._disk, self._reserve_bytes) and self._disk.free_bytes() >= size
 
-    def _ordinary(self, name: str, size: int) -> tuple[DiskFile, Preparation]:
+    def _ordinary(self, name: str, size: int) -> tuple[DiskFile, Preallocation]:
         preparation, self._preparation = self._preparation, None
         if preparation is None:
             if not self._has_space(size):

@@ -17,7 +17,7 @@ from raftpay.storage.snapshots import OpenFile
 
 
 @dataclass(frozen=True, slots=True)
-class SegmentReading:
+class ExpectedSegment:
     """What a segment of the journal must have.
 
     offsets, terms: of the entries from the header's first_index on. end: the byte after the last one.
@@ -56,7 +56,7 @@ class SegmentDamage:
         return ", ".join(parts)
 
 
-def check_segment(reading: SegmentReading, open_file: OpenFile, damage: SegmentDamage) -> Steps:
+def check_segment(reading: ExpectedSegment, open_file: OpenFile, damage: SegmentDamage) -> Steps:
     """Read a segment and record what is wrong. Raises StorageError if it cannot be opened."""
     file = open_file(reading.name)
     try:
@@ -78,7 +78,7 @@ def check_segment(reading: SegmentReading, open_file: OpenFile, damage: SegmentD
         file.close()
 
 
-def _has_header(file: DiskFile, reading: SegmentReading) -> bool:
+def _has_header(file: DiskFile, reading: ExpectedSegment) -> bool:
     try:
         data = file.pread(SEGMENT_HEADER_BYTES, 0)
         return decode_segment_header(data, reading.name, reading.header.cluster) == reading.header

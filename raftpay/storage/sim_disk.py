@@ -319,8 +319,8 @@ class SimDisk:
     def free_bytes(self) -> int:
         return max(0, self.capacity_bytes - sum(inode.size for inode in self._names.values()))
 
-    def prepare(self, name: str, size: int, *, is_filled: bool = True) -> "SimPreparation":
-        return SimPreparation(self, name, size)
+    def prepare(self, name: str, size: int, *, is_filled: bool = True) -> "SimPreallocation":
+        return SimPreallocation(self, name, size)
 
     def discard(self, files: Sequence[DiskFile]) -> Callable[[], None]:
         for file in files:
@@ -402,7 +402,7 @@ class SimDisk:
         inode = self._names.get(name)
         return inode is not None and inode.is_damaged
 
-    def right_bytes(self, name: str) -> bytes | None:
+    def undamaged_bytes(self, name: str) -> bytes | None:
         """The content on a disk without faults; None if unknown."""
         inode = self._names.get(name)
         if inode is None or inode.is_spoiled:
@@ -475,7 +475,7 @@ class SimDisk:
         _apply(change, self._names)
 
 
-class SimPreparation:
+class SimPreallocation:
     """Creates the file at once; its error is raised by `take`, like that of the real one."""
 
     def __init__(self, disk: SimDisk, name: str, size: int) -> None:

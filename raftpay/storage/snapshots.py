@@ -30,7 +30,7 @@ from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk, DiskFile
 from raftpay.storage.files import put_in_place, write_file
 from raftpay.storage.records import REBUILD_ADVICE, check_cluster, cluster_hash
-from raftpay.storage.state_files import StateFile, with_listed
+from raftpay.storage.state_files import StateFile, expand_file_lists
 
 FORMAT_VERSION: Final = 2
 FOLDER: Final = "snapshots"
@@ -78,7 +78,7 @@ class SnapshotInfo:
 
 
 @dataclass(slots=True)
-class Written:
+class SnapshotResult:
     """The result of a series of steps."""
 
     info: SnapshotInfo | None = None
@@ -139,7 +139,7 @@ class SnapshotStore:
 
     # ---- writing
 
-    def write(self, header: SnapshotHeader, chunks: Iterable[bytes], written: Written) -> Steps:
+    def write(self, header: SnapshotHeader, chunks: Iterable[bytes], written: SnapshotResult) -> Steps:
         """Write a snapshot and verify it. The caller then registers it with `adopt`. Raises StorageError."""
         name = snapshot_name(header.index, header.term)
         yield from write_file(self.disk, name, _blocks(header, chunks))
@@ -161,15 +161,15 @@ class SnapshotStore:
         finally:
             file.close()
         yield
-        lacking = {file.digest: file for file, is_here in with_listed(self.disk, header.files) if not is_here}
+        lacking = {file.digest: file for file, is_here in expand_file_lists(self.disk, header.files) if not is_here}
         files += lacking.values()
 
-    def receive(self, part: str, index: int, term: int, written: Written) -> Steps:
+    def receive(self, part: str, index: int, term: int, written: SnapshotResult) -> Steps:
         """Turn a completely fetched file into a snapshot. CorruptionError: it is not one, and was removed."""
         yield from self._sync_part(part)
         yield
         try:
-            checked = Written()
+            checked = SnapshotResult()
             yield from self._verify(part, checked)
             assert checked.info is not None
             if (checked.info.index, checked.info.term) != (index, term):
@@ -238,7 +238,7 @@ class SnapshotStore:
 
     def check(self, info: SnapshotInfo, open_file: OpenFile | None = None) -> Steps:
         """Read a snapshot again. Raises CorruptionError if it has changed."""
-        found = Written()
+        found = SnapshotResult()
         yield from self._verify(info.name, found, open_file)
         if found.info != info:
             raise _damaged(info.name, 0, "it is not the snapshot that was written")
@@ -292,13 +292,13 @@ class SnapshotStore:
             file.close()
 
     def _verify_at_once(self, name: str) -> SnapshotInfo:
-        written = Written()
+        written = SnapshotResult()
         for _ in self._verify(name, written):
             continue
         assert written.info is not None
         return written.info
 
-    def _verify(self, name: str, written: Written, open_file: OpenFile | None = None) -> Steps:
+    def _verify(self, name: str, written: SnapshotResult, open_file: OpenFile | None = None) -> Steps:
         """Read the whole file from disk. Raises CorruptionError."""
         file = (open_file or self.disk.open)(name)
         try:

@@ -8,8 +8,8 @@ from typing import Final
 
 from raftpay.errors import DiskFullError
 from raftpay.storage.background import Steps
-from raftpay.storage.disk import Disk, DiskFile, Preparation
-from raftpay.storage.files import finish, put_in_place, read_parts, temporary_name, write_file
+from raftpay.storage.disk import Disk, DiskFile, Preallocation
+from raftpay.storage.files import put_in_place, read_parts, run_steps, temporary_name, write_file
 from raftpay.storage.overlay import OverlayFile, file_in_memory
 
 SPILLED_BYTES_MAX: Final = 512 << 20
@@ -34,7 +34,7 @@ class SpillDisk:
                     raise DiskFullError(f"{name}: no space for its {file.size()} bytes")
                 # A repair of the same file may be under way, under the usual temporary name.
                 aside = temporary_name(f"{name}.spilled")
-                finish(write_file(self, aside, read_parts(self, name)))
+                run_steps(write_file(self, aside, read_parts(self, name)))
                 put_in_place(self, aside, name)
             yield
 
@@ -89,7 +89,7 @@ class SpillDisk:
         """0 while it spills, so that no optional work moves files from the disk into memory."""
         return 0 if self.is_spilling else self.disk.free_bytes()
 
-    def prepare(self, name: str, size: int, *, is_filled: bool = True) -> Preparation:
+    def prepare(self, name: str, size: int, *, is_filled: bool = True) -> Preallocation:
         return self.disk.prepare(name, size, is_filled=is_filled)
 
     def discard(self, files: Sequence[DiskFile]) -> Callable[[], None]:

@@ -10,22 +10,22 @@ from typing import Final
 from raftpay.storage.disk import Disk, RealDisk
 from raftpay.storage.files import read_whole, save_durably
 
-_SOURCE: Final = "standby-source"
-_KEY: Final = "backup.identity"
+_STANDBY_SOURCE_NAME: Final = "standby-source"
+_STANDBY_KEY_NAME: Final = "backup.identity"
 
 
-def note_key(disk: Disk, key: bytes) -> None:
+def save_standby_key(disk: Disk, key: bytes) -> None:
     """key: the file that reads the backup."""
-    save_durably(disk, _KEY, key)
+    save_durably(disk, _STANDBY_KEY_NAME, key)
 
 
-def note_source(disk: Disk, source: str) -> None:
-    save_durably(disk, _SOURCE, source.encode())
+def save_standby_source(disk: Disk, source: str) -> None:
+    save_durably(disk, _STANDBY_SOURCE_NAME, source.encode())
 
 
-def follows(disk: Disk, target: str) -> bool:
-    return disk.exists(_SOURCE) and read_whole(disk, _SOURCE) == target.encode()
+def is_standby_of(disk: Disk, target: str) -> bool:
+    return disk.exists(_STANDBY_SOURCE_NAME) and read_whole(disk, _STANDBY_SOURCE_NAME) == target.encode()
 
 
-def noted_key(disk: RealDisk) -> Path | None:
-    return disk.root / _KEY if disk.exists(_KEY) else None
+def standby_key_path(disk: RealDisk) -> Path | None:
+    return disk.root / _STANDBY_KEY_NAME if disk.exists(_STANDBY_KEY_NAME) else None

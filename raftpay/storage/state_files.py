@@ -44,7 +44,7 @@ def decode_list(name: str, data: bytes) -> list[StateFile]:
     return _decoder.decode(data[4:])
 
 
-def with_listed(disk: Disk, files: Iterable[StateFile]) -> Iterator[tuple[StateFile, bool]]:
+def expand_file_lists(disk: Disk, files: Iterable[StateFile]) -> Iterator[tuple[StateFile, bool]]:
     """The files, each list followed by those that it names, and whether they are here. A corrupt list is not.
 
     Nor is one that another node has made of its own copies, unless they are all here: copies of the same rows may

@@ -24,7 +24,7 @@ _PREFIX: Final = "rejoin-"
 _DRAFT, _READY, _NEXT, _OLD, _LAST = (_PREFIX + name for name in ("draft", "ready-", "next", "old", "last"))
 
 
-class Swap:
+class DirectorySwap:
     """All methods raise StorageError."""
 
     def __init__(self, path: Path) -> None:
@@ -49,8 +49,8 @@ class Swap:
             self._discard(_DRAFT)
         return self._path / _DRAFT
 
-    def complete(self, founding_id: int) -> None:
-        self._move(_DRAFT, f"{_READY}{founding_id:x}")
+    def complete(self, bootstrap_id: int) -> None:
+        self._move(_DRAFT, f"{_READY}{bootstrap_id:x}")
 
     def decide(self) -> None:
         self._move(f"{_READY}{self.ready:x}", _NEXT)

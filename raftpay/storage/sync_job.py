@@ -43,18 +43,18 @@ class SyncGate:
 class SyncJob:
     """The fsyncs that make entries up to `index` durable.
 
-    index: lowered by the journal if it is truncated below meanwhile. segments: those to sync. is_linking: whether their
+    index: lowered by the journal if it is truncated below meanwhile. segments: those to sync. syncs_folder: whether their
         folder is synced too. is_done: whether `run` succeeded. took_s: set by whoever runs it.
     """
 
-    __slots__ = ("_disk", "_gate", "index", "is_done", "is_linking", "segments", "took_s")
+    __slots__ = ("_disk", "_gate", "index", "is_done", "segments", "syncs_folder", "took_s")
 
     def __init__(self, disk: Disk, gate: SyncGate, index: int, segments: Sequence[JournalSegment]) -> None:
         self._disk = disk
         self._gate = gate
         self.index = index
         self.segments = segments
-        self.is_linking = not all(map(_is_linked, segments))
+        self.syncs_folder = not all(map(_is_linked, segments))
         self.is_done = False
         self.took_s = 0.0
 
@@ -66,7 +66,7 @@ class SyncJob:
             try:
                 for segment in self.segments:
                     segment.file.fdatasync()
-                if self.is_linking:
+                if self.syncs_folder:
                     self._disk.fsync_folder("journal")
             except StorageError as error:
                 self._gate.failure = error
@@ -79,7 +79,7 @@ class SyncJob:
         Whoever does that calls `take_back` in the same thread. wait: as of `SyncGate`.
         """
         file = self.segments[0].file
-        is_usual = len(self.segments) == 1 and not self.is_linking and self._gate.failure is None
+        is_usual = len(self.segments) == 1 and not self.syncs_folder and self._gate.failure is None
         if not (is_usual and type(file) is RealFile and system.is_sync_plain()):
             return None
         self._gate.wait = wait

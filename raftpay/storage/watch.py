@@ -22,7 +22,7 @@ from raftpay.storage.overlay import OverlayDisk
 from raftpay.storage.records import RECORD_HEADER_BYTES
 from raftpay.storage.segment import JournalSegment
 
-NOTE_NAME: Final = "lost-files"
+LOST_FILES_NAME: Final = "lost-files"
 _ADVICE: Final = (
     "If the files were moved or unmounted, put them back and start the node. If they are gone and the other nodes have "
     "a leader, run `raftpay node rebuild --name {name}` and start the node. If a majority has lost them, see `raftpay "
@@ -58,7 +58,7 @@ class DirectoryWatch:
                 advice = "The journal is intact, and nothing is lost. Start the node again"
             elif self._is_own():
                 note = {"index": self._journal.synced_index, "state": _state_of(self._hard_state)}
-                save_durably(self._disk, NOTE_NAME, json.dumps(note).encode())
+                save_durably(self._disk, LOST_FILES_NAME, json.dumps(note).encode())
         raise DataDirectoryError(f"{path / lost} was deleted, replaced or unmounted while the node ran. {advice}")
 
     def _lost_journal(self) -> str:
@@ -66,8 +66,8 @@ class DirectoryWatch:
         for segment in self._journal.segments:
             if not self._is_in_place(segment.file) or not self._has_its_entries(segment):
                 return segment.file.name
-        marks = self._journal.marks_file
-        return "" if self._is_in_place(marks) and marks.size() else marks.name
+        superblock = self._journal.superblock_file
+        return "" if self._is_in_place(superblock) and superblock.size() else superblock.name
 
     def _lost_state(self) -> str:
         if not self._is_in_place(self._lock):
@@ -109,11 +109,11 @@ class DirectoryWatch:
 def check_files_are_back(path: Path) -> None:
     """Before a start: raise DataDirectoryError if the node has lost files here and they have not been put back."""
     disk = OverlayDisk(path)
-    if not disk.exists(NOTE_NAME):
+    if not disk.exists(LOST_FILES_NAME):
         return
     cluster_id, name = read_identity(path)
     try:
-        note = json.loads(read_whole(disk, NOTE_NAME))
+        note = json.loads(read_whole(disk, LOST_FILES_NAME))
         with closing(Journal.open(disk, JournalOptions(cluster_id=cluster_id, reserve_bytes=0))) as journal:
             is_back = journal.last_index >= note["index"]
         is_back = is_back and _state_of(HardStateFile.open(disk, cluster_id)) == note["state"]
@@ -125,7 +125,7 @@ def check_files_are_back(path: Path) -> None:
             f"is older than what it has acknowledged. {_ADVICE.format(name=name)}"
         )
     with closing(DataDirectory.open(path, cluster_id=cluster_id, node_name=name)) as directory:
-        directory.disk.remove(NOTE_NAME)
+        directory.disk.remove(LOST_FILES_NAME)
         directory.disk.fsync_folder()
 
 

@@ -27,7 +27,7 @@ def batch_length(data: bytes) -> int | None:
     return at + end + int.from_bytes(head[place + 2 : end], "big")
 
 
-class Batch:
+class PartialBatch:
     """A batch being received. data: its first part. length: of the whole request."""
 
     def __init__(self, data: bytes, length: int) -> None:

@@ -21,7 +21,7 @@ _SPARE_FILES_MAX: Final = 960
 _FALLBACKS: Final = (65_536, 24_576, 10_240)
 
 
-def allow_files() -> int:
+def raise_file_limit() -> int:
     """Raise the limit of open files as far as the system lets us. Returns the limit."""
     allowed, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     for wanted in (most, *(number for number in _FALLBACKS if number > allowed)):
@@ -31,7 +31,7 @@ def allow_files() -> int:
     return _number(allowed)
 
 
-def callers_max(wanted: int) -> int:
+def unauthenticated_max(wanted: int) -> int:
     """How many unidentified callers of one kind may be connected: `wanted`, or fewer under a low limit."""
     return min(wanted, _number(resource.getrlimit(resource.RLIMIT_NOFILE)[1]) // _CALLER_SHARE)
 
@@ -43,7 +43,7 @@ def clients_max(files_max: int, *, has_tls: bool) -> int:
             f"this process may open {files_max} files, and a node needs at least {FILES_MIN}. Raise the hard limit: "
             "LimitNOFILE=65536 under systemd, --ulimit nofile=65536 for a container, `ulimit -n 65536` in a shell"
         )
-    callers = _CALLER_KINDS * callers_max(files_max // _CALLER_SHARE) if has_tls else 0
+    callers = _CALLER_KINDS * unauthenticated_max(files_max // _CALLER_SHARE) if has_tls else 0
     return files_max - _OWN_FILES - callers
 
 

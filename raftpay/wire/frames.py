@@ -29,7 +29,7 @@ _LANE: Final = 3
 _MORE: Final = 4
 
 
-class Lane(IntEnum):
+class FramePriority(IntEnum):
     """Priority of waiting payloads: the lowest goes first."""
 
     URGENT = 0
@@ -42,13 +42,14 @@ def encode_frame(payload: bytes | memoryview, flags: int = 0) -> bytes:
     return _HEADER.pack(flags << _FLAGS_SHIFT | len(payload), crc32c(payload, flags)) + payload
 
 
-def encode_frames(payload: bytes, lane: Lane) -> list[bytes]:
+def encode_frames(payload: bytes, priority: FramePriority) -> list[bytes]:
     """Split the payload into as many frames as it needs."""
     if len(payload) <= PIECE_BYTES:
-        return [encode_frame(payload, lane)]
+        return [encode_frame(payload, priority)]
     view, starts = memoryview(payload), range(0, len(payload), PIECE_BYTES)
     return [
-        encode_frame(view[start : start + PIECE_BYTES], lane | (_MORE if start < starts[-1] else 0)) for start in starts
+        encode_frame(view[start : start + PIECE_BYTES], priority | (_MORE if start < starts[-1] else 0))
+        for start in starts
     ]
 
 
@@ -56,19 +57,19 @@ class Outbox:
     """Payloads waiting to be sent on one connection. size_bytes: of all of them."""
 
     def __init__(self) -> None:
-        self._lanes: tuple[deque[bytes], ...] = tuple(deque() for _ in Lane)
+        self._lanes: tuple[deque[bytes], ...] = tuple(deque() for _ in FramePriority)
         self.size_bytes = 0
 
-    def put(self, lane: Lane, frames: Iterable[bytes]) -> None:
+    def put(self, priority: FramePriority, frames: Iterable[bytes]) -> None:
         for frame in frames:
-            self._lanes[lane].append(frame)
+            self._lanes[priority].append(frame)
             self.size_bytes += len(frame)
 
     def take(self) -> bytes | None:
         """The next frame to send; None if nothing waits."""
-        for lane in self._lanes:
-            if lane:
-                frame = lane.popleft()
+        for priority in self._lanes:
+            if priority:
+                frame = priority.popleft()
                 self.size_bytes -= len(frame)
                 return frame
         return None
@@ -85,10 +86,10 @@ class FrameDecoder:
         # The start of an incomplete frame. It may arrive in many pieces, hence a bytearray that grows in place.
         self._buffer = bytearray()
         # The parts received so far of each lane's incomplete payload.
-        self._begun: tuple[list[bytes], ...] = tuple([] for _ in Lane)
+        self._begun: tuple[list[bytes], ...] = tuple([] for _ in FramePriority)
 
     @property
-    def is_amid(self) -> bool:
+    def has_partial_payload(self) -> bool:
         """Whether a payload has been received in part."""
         return bool(self._buffer or any(self._begun))
 
@@ -130,13 +131,13 @@ class FrameDecoder:
 
     def _continued(self, flags: int, length: int) -> list[bytes]:
         """The parts so far of the payload that a frame belongs to. Raises FrameError if no frame has this header."""
-        lane = flags & _LANE
-        if flags > _MORE | _LANE or lane >= len(self._begun) or (flags & _MORE and length == 0):
+        priority = flags & _LANE
+        if flags > _MORE | _LANE or priority >= len(self._begun) or (flags & _MORE and length == 0):
             raise FrameError(
                 f"a frame begins with {flags << _FLAGS_SHIFT | length:#010x}, which no frame does: "
                 "the other side is not a raftpay node"
             )
-        begun = self._begun[lane]
+        begun = self._begun[priority]
         whole = length + sum(map(len, begun)) if begun else length
         if whole > self.frame_bytes_max:
             raise FrameError(

@@ -8,14 +8,14 @@ from typing import Final
 TOLD_EVERY_S: Final = 60.0
 
 
-class Repeats:
+class LogThrottle:
     """Events of one kind. Times are on the caller's clock, in seconds."""
 
     def __init__(self) -> None:
         self._next_s = float("-inf")
         self._untold = 0
 
-    def is_to_be_told(self, now_s: float) -> bool:
+    def should_log(self, now_s: float) -> bool:
         """Count an event. Returns whether to log it by itself."""
         if now_s >= self._next_s and not self._untold:
             self._next_s = now_s + TOLD_EVERY_S
@@ -23,7 +23,7 @@ class Repeats:
         self._untold += 1
         return False
 
-    def take_untold(self, now_s: float) -> int:
+    def take_suppressed_count(self, now_s: float) -> int:
         """The number of events since the last line if it is time to log it, else 0. Call it regularly."""
         if now_s < self._next_s:
             return 0

@@ -20,7 +20,7 @@ import msgspec
 from msgspec import Meta, Raw, Struct
 
 from raftpay.errors import ProtocolError
-from raftpay.wire.batches import Batch, batch_length
+from raftpay.wire.batches import PartialBatch, batch_length
 
 MESSAGE_BYTES_MAX: Final = 8 * 1024 * 1024
 METHOD_LENGTH_MAX: Final = 64
@@ -108,7 +108,7 @@ class RpcDecoder:
         # The most that the boundary finder has held.
         self._buffer_size_peak = 0
         # A batch being received; meanwhile the buffer is empty.
-        self._batch: Batch | None = None
+        self._batch: PartialBatch | None = None
 
     @property
     def part_bytes(self) -> int:
@@ -135,7 +135,7 @@ class RpcDecoder:
                 # A part, several, or garbage.
                 length = batch_length(data)
             if length is not None and len(data) < length <= self.message_bytes_max:
-                self._batch = Batch(data, length)
+                self._batch = PartialBatch(data, length)
                 return []
         return self._split(data)
 
@@ -235,10 +235,10 @@ def encode_error(message_id: int, code: str, message: str, *, leader: str | None
     code, _, reason = code.partition("/")
     reason, *place = reason.split("/")
     error = RpcError(code, message, leader, reason, rewind=(place[0], int(place[1])) if place else msgspec.UNSET)
-    return _ENCODER.encode((1, message_id, explained(error), None))
+    return _ENCODER.encode((1, message_id, with_reason_and_field(error), None))
 
 
-def explained(error: RpcError) -> RpcError:
+def with_reason_and_field(error: RpcError) -> RpcError:
     """The error with the reason and the field that follow from its code and message."""
     place = _FIELD.match(error.message) if error.code == "invalid" else None
     reason = error.reason or ("field" if place else _REASONS.get(error.code, ""))

@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 
 from raftpay.addresses import split_address
 from raftpay.errors import ConfigError
-from raftpay.wire.tls import Call, Context
+from raftpay.wire.tls import OutgoingTls, TlsContext
 from raftpay.wire.tls_transport import Handshakes, IsExpected, TlsTransport
 
 # Give up on a peer that acknowledges nothing for so long: an unplugged machine sends no FIN.
@@ -47,7 +47,7 @@ async def listen(
     address: str,
     *,
     key: str,
-    tls: Callable[[], Context] | None = None,
+    tls: Callable[[], TlsContext] | None = None,
     is_expected: IsExpected = lambda _: False,
 ) -> "Listener":
     """Accept connections at "host:port".
@@ -89,7 +89,7 @@ class Listener:
 
 
 async def dial(
-    make_protocol: Callable[[], P], address: str, *, from_host: str | None = None, tls: Call | None = None
+    make_protocol: Callable[[], P], address: str, *, from_host: str | None = None, tls: OutgoingTls | None = None
 ) -> P:
     """Connect to "host:port" and return the connection's protocol; with tls, once both sides accept each other.
 
@@ -101,14 +101,14 @@ async def dial(
     loop, protocol = asyncio.get_running_loop(), make_protocol()
     shaken: asyncio.Future[OSError | None] = loop.create_future()
 
-    def on_shaken(_: TlsTransport, error: OSError | None) -> None:
+    def on_handshake_done(_: TlsTransport, error: OSError | None) -> None:
         if not shaken.done():
             shaken.set_result(error)
 
     def make() -> asyncio.Protocol:
         if tls is None:
             return protocol
-        return TlsTransport(lambda: protocol, tls.context, on_shaken, server_name=tls.name)
+        return TlsTransport(lambda: protocol, tls.context, on_handshake_done, server_name=tls.name)
 
     try:
         transport, _ = await loop.create_connection(make, host, port, local_addr=own_end)
@@ -127,7 +127,7 @@ async def dial(
     return protocol
 
 
-def connect(address: str, *, timeout_s: float, tls: Call | None = None) -> socket.socket:
+def connect(address: str, *, timeout_s: float, tls: OutgoingTls | None = None) -> socket.socket:
     """A blocking connection to "host:port"; the timeout applies to each later call, too. Raises OSError.
 
     If the other side refuses our certificate, that shows only when reading, which then raises ssl.SSLError.
@@ -147,7 +147,7 @@ def family_of(host: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in host else socket.AF_INET
 
 
-def try_hold(host: str, port: int) -> socket.socket | None:
+def try_reserve_port(host: str, port: int) -> socket.socket | None:
     """Reserve a port on this machine by listening until closed; None if the port is taken.
 
     port: 0 to let the kernel choose.
@@ -177,7 +177,7 @@ class SendBuffer:
             _tune(raw, _TCP_NOTSENT_LOWAT, UNSENT_BYTES_MIN)
             self._socket = raw
 
-    def follow_line(self) -> None:
+    def adapt_to_link(self) -> None:
         """Let the kernel buffer what the line carries in UNSENT_S. Called when the kernel takes no more."""
         if self._socket is None or _TCP_INFO is None:
             return

@@ -46,7 +46,7 @@ _REASONS: Final = {
 }
 
 
-class Context(ssl.SSLContext):
+class TlsContext(ssl.SSLContext):
     """A certificate, and the CAs that are trusted. connections: those that rely on it, open or being made."""
 
     # The setters of `ssl` recurse for ever once gevent or eventlet has patched that module after this one's import.
@@ -59,13 +59,13 @@ class Context(ssl.SSLContext):
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class OutgoingTls:
     """How to secure an outgoing connection.
 
     name: required in the other side's certificate. token: sent instead of a certificate; "" for none.
     """
 
-    context: Context
+    context: TlsContext
     name: str
     token: str = ""
 
@@ -94,7 +94,7 @@ def client_of(names: Sequence[str]) -> tuple[str, str] | None:
     return None
 
 
-def call_any_node(certificate: Path | str, token: str = "") -> Call:
+def client_tls(certificate: Path | str, token: str = "") -> OutgoingTls:
     """How a client calls a node. Reads the files each time, so new certificates need no restart. Raises ConfigError.
 
     certificate: or a file `….token` that contains a token; with `token`, any file in the folder of `nodes-ca.crt`.
@@ -108,7 +108,7 @@ def call_any_node(certificate: Path | str, token: str = "") -> Call:
         if not token:
             raise ConfigError(f"{path} is empty, expected a token. An admin makes one with `raftpay access add`")
     context = _context(ssl.PROTOCOL_TLS_CLIENT, path, NODES_CA, shows_certificate=not token)
-    return Call(context, ANY_NODE, token)
+    return OutgoingTls(context, ANY_NODE, token)
 
 
 def explain(error: ssl.SSLError) -> TlsError:
@@ -134,7 +134,7 @@ class NodeTls:
         """Raises ConfigError, like `reload`."""
         self._cluster_id, self._node, self._certificate = cluster_id, node, certificate
         # All that connections may still rely on.
-        self._contexts: WeakSet[Context] = WeakSet()
+        self._contexts: WeakSet[TlsContext] = WeakSet()
         # When the certificate expires that each client has shown last. Only the CA can add a name.
         self._clients: dict[str, float] = {}
         self.reload()
@@ -183,11 +183,11 @@ class NodeTls:
                     connection.abort()
         return closed
 
-    def call(self, node: str) -> Call:
+    def call(self, node: str) -> OutgoingTls:
         """How to call a peer."""
-        return Call(self._dialling, node_name(self._cluster_id, node))
+        return OutgoingTls(self._dialling, node_name(self._cluster_id, node))
 
-    def mistake_in(self, certificate: dict[str, Any] | None, node: str) -> str:  # Any: as the ssl module gives it
+    def name_mismatch(self, certificate: dict[str, Any] | None, node: str) -> str:  # Any: as the ssl module gives it
         """Why a caller with this certificate cannot be that node; "" if it can."""
         expected, names = node_name(self._cluster_id, node), names_in(certificate)
         return "" if expected in names else f"the caller claims to be {node}, its certificate is for {names}"
@@ -216,9 +216,9 @@ class NodeTls:
         return own
 
 
-def _context(protocol: int, certificate: Path, *authorities: str, shows_certificate: bool = True) -> Context:
+def _context(protocol: int, certificate: Path, *authorities: str, shows_certificate: bool = True) -> TlsContext:
     """A context with this certificate that trusts these CAs. Raises ConfigError naming the file."""
-    context = Context(protocol)
+    context = TlsContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
     # The default of newer Pythons: all members judge a certificate alike.

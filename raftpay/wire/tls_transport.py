@@ -15,8 +15,8 @@ from collections.abc import Callable
 from typing import Any, Final, cast
 
 from raftpay.errors import TlsError
-from raftpay.wire.file_limit import callers_max
-from raftpay.wire.tls import Context, explain
+from raftpay.wire.file_limit import unauthenticated_max
+from raftpay.wire.tls import TlsContext, explain
 
 logger = logging.getLogger("raftpay.wire")
 
@@ -58,22 +58,22 @@ def _host_of(transport: asyncio.BaseTransport) -> str:
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
     """The transport of a protocol, and the protocol of a TCP transport.
 
-    on_shaken: called once with the result of the handshake: None, or why it failed.
-    on_step: called when the other side has continued the handshake; must call `shake_hands` sooner or later.
-    has_begun: whether `shake_hands` was called. Until then a connection takes little memory, and no work.
+    on_handshake_done: called once with the result of the handshake: None, or why it failed.
+    on_step: called when the other side has continued the handshake; must call `continue_handshake` sooner or later.
+    has_begun: whether `continue_handshake` was called. Until then a connection takes little memory, and no work.
     """
 
     def __init__(
         self,
         make_protocol: MakeProtocol,
-        context: Context,
-        on_shaken: Callable[["TlsTransport", OSError | None], None],
+        context: TlsContext,
+        on_handshake_done: Callable[["TlsTransport", OSError | None], None],
         *,
         on_step: Callable[["TlsTransport"], None] | None = None,
         server_name: str | None = None,
     ) -> None:
         super().__init__()
-        self._make_protocol, self._on_shaken, self._on_step = make_protocol, on_shaken, on_step
+        self._make_protocol, self._on_handshake_done, self._on_step = make_protocol, on_handshake_done, on_step
         self._context, self._server_name = context, server_name
         context.connections.add(self)
         self._is_dialled = server_name is not None
@@ -102,7 +102,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if self._error is not None:
             self.abort()
         elif self._is_dialled:
-            self.shake_hands()
+            self.continue_handshake()
 
     def data_received(self, data: bytes) -> None:
         if self.is_closing():
@@ -122,7 +122,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._verdict += data
         if self._protocol is None:
             if self._on_step is None:
-                self.shake_hands()
+                self.continue_handshake()
             else:
                 self._on_step(self)
             return
@@ -139,7 +139,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if protocol is not None:
             protocol.connection_lost(self._error or exc)
         else:
-            self._on_shaken(self, self._error or ConnectionResetError("closed during the handshake"))
+            self._on_handshake_done(self, self._error or ConnectionResetError("closed during the handshake"))
 
     def pause_writing(self) -> None:
         if self._protocol is not None:
@@ -149,7 +149,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if self._protocol is not None:
             self._protocol.resume_writing()
 
-    def shake_hands(self) -> None:
+    def continue_handshake(self) -> None:
         """Continue the handshake as far as possible.
 
         In TLS 1.3 the caller finishes first, and may still be refused: the server's next record is a ticket or an
@@ -183,9 +183,9 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._flush()
         self._verdict = None
         protocol = self._protocol = self._make_protocol()
-        self._on_shaken(self, None)
+        self._on_handshake_done(self, None)
         # The function that made the protocol may refer to it, and so to us.
-        del self._make_protocol, self._on_shaken
+        del self._make_protocol, self._on_handshake_done
         protocol.connection_made(self)
         self._deliver(received)
 
@@ -289,7 +289,7 @@ class Handshakes:
     """
 
     def __init__(
-        self, make_protocol: MakeProtocol, context: Callable[[], Context], is_expected: IsExpected = lambda _: False
+        self, make_protocol: MakeProtocol, context: Callable[[], TlsContext], is_expected: IsExpected = lambda _: False
     ) -> None:
         self._make_protocol, self._context, self._is_expected = make_protocol, context, is_expected
         self._loop = asyncio.get_running_loop()
@@ -305,7 +305,7 @@ class Handshakes:
 
     def begin(self) -> TlsTransport:
         """The transport for a new caller."""
-        if len(self._under_way) >= (most := callers_max(HANDSHAKES_MAX)):
+        if len(self._under_way) >= (most := unauthenticated_max(HANDSHAKES_MAX)):
             oldest = next(iter(self._under_way))
             self._under_way.pop(oldest).cancel()
             oldest.give_up(f"more than {most} handshakes are under way")
@@ -347,7 +347,7 @@ class Handshakes:
 
     def _work(self, transport: TlsTransport) -> None:
         began_s = time.thread_time()
-        transport.shake_hands()
+        transport.continue_handshake()
         used_s = time.thread_time() - began_s
         self._paid_s = max(self._paid_s, self._loop.time() - UNUSED_S_MAX) + used_s / HANDSHAKES_SHARE
 

@@ -9,7 +9,7 @@ from raftpay import Account, BalancesQuery, PeriodLock, Transfer, TransferFlag, 
 from raftpay.app.periods import Period
 from raftpay.app.sending import send
 from raftpay.app.statement import Statement
-from raftpay.ledger.internal import FILES, RUNS
+from raftpay.ledger.internal import FILES_ACCOUNT, RUNS_ACCOUNT
 from raftpay.payments.iso20022.camt import camt_head
 from raftpay.times import parse_time
 from tests.cli.test_ledger_commands import answer, raftpay
@@ -231,7 +231,7 @@ def test_closing_an_account_leaves_no_line_of_zero(client, web):
 
 
 def test_the_table_of_balances_leaves_out_the_record_of_paid_files(client):
-    client.create_accounts([Account(name, "XXX") for name in (FILES, RUNS)])
+    client.create_accounts([Account(name, "XXX") for name in (FILES_ACCOUNT, RUNS_ACCOUNT)])
 
     assert ["XXX" in raftpay("balances", f"--depth={depth}").stdout for depth in range(3)] == [False] * 3
     assert "XXX" in raftpay("balances", "raftpay:").stdout

@@ -9,7 +9,7 @@ from raftpay.app import units
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer
 from raftpay.money.units import setting_of
 from raftpay.operations import Role
-from raftpay.recovery.reconcile.reconciling import LostFiles, reconcile
+from raftpay.recovery.reconcile.reconciling import ReportFiles, reconcile
 from tests.app.entrances import run
 from tests.cli.test_ledger_commands import answer, open_account, raftpay
 from tests.conftest import own_cluster
@@ -116,7 +116,7 @@ def test_the_files_of_a_lost_payment_pay_the_same_minor_units(client):
     )
     client.set_unit("ORE", 3)
 
-    with LostFiles(Path("lost.csv")) as files:
+    with ReportFiles(Path("lost.csv")) as files:
         reconcile(old, client, certain_until=99, now_ns=10, files=files)
     answer("account", "load", "lost.accounts.csv", *files.accounts.options)
     answer("pay", "lost.csv", *files.payments.options)

@@ -14,20 +14,20 @@ from raftpay.archive.archive import Archive
 from raftpay.archive.columns import segment_of
 from raftpay.archive.deep import check_archive
 from raftpay.archive.history import SealedFiles
-from raftpay.archive.parquet.parquet import ColumnStore
-from raftpay.archive.shelf import Shelf
-from raftpay.archive.sql.sql import ask
+from raftpay.archive.parquet.parquet import ParquetStore
+from raftpay.archive.shelf import ChainReader
+from raftpay.archive.sql.sql import run_sql
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer, TransferFlag
 from raftpay.ledger.logged import read_command
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.storage.disk import RealDisk
-from raftpay.storage.files import finish
+from raftpay.storage.files import run_steps
 
 CLUSTER = "pay-1"
 SIZES = WindowSizes(4, 8)
-STORE = ColumnStore()
+STORE = ParquetStore()
 
 
 class Node:
@@ -53,18 +53,18 @@ class Node:
     def mark(self, **values: int | str) -> None:
         """Sets cells of the last row, which must be in the open block."""
         for plural, value in values.items():
-            cells = getattr(self.ledger._books.transfers.open, plural)
+            cells = getattr(self.ledger._tables.transfers.open, plural)
             cells.pop()
             cells.append(value)
 
     def save(self) -> str:
         """Seals what is complete, frees it, and writes the image. Returns a hash of the state and of all files."""
         for segment in self.ledger.segments():
-            finish(self.archive.seal(segment.rows()))
+            run_steps(self.archive.seal(segment.rows()))
         self.ledger.drop_before(self.archive.segments)
         for _ in range(8):  # Each command frees at least one block.
             self.ledger.apply(Command(self.ledger.time + 10, []))
-        (self.folder / "image").write_bytes(b"".join(self.ledger.image().chunks()))
+        (self.folder / "image").write_bytes(b"".join(self.ledger.snapshot().chunks()))
         self.archive.close()
         files = sorted((self.folder / "image", *self.folder.glob("*/*.parquet"), *self.folder.glob("*/*.lookup")))
         return self.ledger.state_digest() + sha256(b"".join(map(Path.read_bytes, files))).hexdigest()
@@ -102,23 +102,26 @@ def check_new_columns(folder: Path) -> None:
         path.unlink()  # to be made again from the Parquet files
 
     node = Node(folder)
-    manifests = Shelf(RealDisk(folder), STORE).manifests(CLUSTER)
+    manifests = ChainReader(RealDisk(folder), STORE).manifests(CLUSTER)
     recent = [segment_of(node.ledger.open_segment().rows())]
     query = "SELECT id, trial_note, trial_number FROM transfers ORDER BY row"
-    found = at_once(node.ledger._history.lookup(ids))
+    found = run_slices(node.ledger._history.lookup(ids))
 
     assert node.ledger.state_digest() == saved[:64]
     assert all(path.read_bytes() == data for path, data in lookups.items())
     assert [tuple(getattr(row, name) for name in ("id", "trial_note", "trial_number")) for row in found] == expected
-    assert list(ask(folder, manifests, query, recent).rows) == expected
-    assert list(ask(folder, manifests[:1], query).rows) == expected[:8]
-    assert list(ask(folder, (), query, [Shelf(RealDisk(folder), STORE).segment(manifests[0])]).rows) == expected[:8]
+    assert list(run_sql(folder, manifests, query, recent).rows) == expected
+    assert list(run_sql(folder, manifests[:1], query).rows) == expected[:8]
+    assert (
+        list(run_sql(folder, (), query, [ChainReader(RealDisk(folder), STORE).segment(manifests[0])]).rows)
+        == expected[:8]
+    )
     assert [finding.problems for finding in check_archive(RealDisk(folder), CLUSTER, STORE)] == [[], []]
 
     # Now the hold is the only row in memory with a value.
     node.pay("t22", "t23")
     node.save()
-    hold = Node(folder).ledger._books.transfers.find("h10")
+    hold = Node(folder).ledger._tables.transfers.find("h10")
     assert getattr(hold, "trial_note", None) == "Müller"
 
 

@@ -8,10 +8,10 @@ import pytest
 
 from raftpay.archive import ahead
 from raftpay.archive.history import SealedFiles
-from raftpay.archive.index.index import Index
-from raftpay.archive.shelf import Shelf
+from raftpay.archive.index.index import KeyIndex
+from raftpay.archive.shelf import ChainReader
 from raftpay.errors import CorruptionError, DiskFullError
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.slices import run_slices
 from raftpay.storage.disk import RealDisk
 from tests.archive.histories import run
 from tests.archive.test_segments import opened, sealed, segments
@@ -45,19 +45,19 @@ def assert_whole(archive):
     own, leader = archive.disk.root / "index", archive.disk.root.with_name("leader") / "index"
     assert sorted(file.name for file in own.iterdir()) == sorted(file.name for file in leader.iterdir())
     assert all(file.read_bytes() == (leader / file.name).read_bytes() for file in own.glob("*.lookup"))
-    assert at_once(SealedFiles(archive).find(sorted(IDS))).keys() == IDS
+    assert run_slices(SealedFiles(archive).find(sorted(IDS))).keys() == IDS
     assert not deriving_threads()
 
 
 def test_each_segment_is_read_once_and_by_another_thread(wiped, monkeypatch):
-    readers, read, may_read = [], Shelf.segment, threading.Event()
+    readers, read, may_read = [], ChainReader.segment, threading.Event()
 
     def watched(*arguments):
         readers.append(threading.current_thread())
         assert may_read.wait(60)
         return read(*arguments)
 
-    monkeypatch.setattr(Shelf, "segment", watched)
+    monkeypatch.setattr(ChainReader, "segment", watched)
     run(wiped.take_in(waits=False))
     run(wiped.take_in(waits=False))
     assert wiped.segments == 0
@@ -116,8 +116,8 @@ def test_the_log_may_overtake_a_fetch(wiped):
 
 @pytest.mark.parametrize("own", [0, 3, 7])
 def test_merges_skip_levels_and_end_with_the_same_runs(tmp_path, monkeypatch, own):
-    monkeypatch.setattr(Index, "fan_in", 2)
-    rows, merges, merge = segments(3, *[5] * 27), [], Index._merge
+    monkeypatch.setattr(KeyIndex, "fan_in", 2)
+    rows, merges, merge = segments(3, *[5] * 27), [], KeyIndex._merge
     for name in ("leader", "behind"):
         (tmp_path / name).mkdir()
     with (
@@ -125,7 +125,7 @@ def test_merges_skip_levels_and_end_with_the_same_runs(tmp_path, monkeypatch, ow
         closing(sealed(RealDisk(tmp_path / "behind"), rows[:own])) as behind,
     ):
         shutil.copytree(tmp_path / "leader/archive", tmp_path / "behind/archive", dirs_exist_ok=True)
-        monkeypatch.setattr(Index, "_merge", lambda index, group: merges.append(len(group)) or merge(index, group))
+        monkeypatch.setattr(KeyIndex, "_merge", lambda index, group: merges.append(len(group)) or merge(index, group))
 
         run(behind.take_in())
         while behind.index.has_work:
@@ -134,4 +134,4 @@ def test_merges_skip_levels_and_end_with_the_same_runs(tmp_path, monkeypatch, ow
         assert [one.name for one in behind.index.runs] == [one.name for one in leader.index.runs]
         assert merges.count(4) >= 4
         ids = [id_ for segment in rows for id_ in segment.cells.ids[:] if id_]
-        assert at_once(SealedFiles(behind).find(ids)) == at_once(SealedFiles(leader).find(ids))
+        assert run_slices(SealedFiles(behind).find(ids)) == run_slices(SealedFiles(leader).find(ids))

@@ -49,7 +49,7 @@ def test_it_names_exactly_the_segments_with_rows_of_the_account():
     pair = history(segments=14)
     build(pair.archive)
 
-    for account in range(len(pair.maker.books.account_ids) + 1):
+    for account in range(len(pair.maker.state.account_ids) + 1):
         own = {pair.archive.sealed.segment_of_row(row.movement.row) for row in pair.plain.histories.get(account, ())}
         for numbers in (range(14), range(3, 9), range(13, -1, -1), range(8, 4, -1), range(5, 5)):
             assert [*pair.archive.by_account.segments_with(account, numbers)] == [n for n in numbers if n in own]
@@ -83,7 +83,7 @@ def test_a_scrub_rebuilds_a_run_even_if_a_lookup_file_is_gone_too():
     with pytest.raises(CorruptionError):
         run(check_derived(name, pair.disk.open))
 
-    run(pair.archive.make_again(name))
+    run(pair.archive.rebuild_derived(name))
 
     assert build(pair.archive) == whole
 
@@ -111,5 +111,5 @@ def test_a_full_disk_delays_it_but_no_start_and_no_query():
     check_accounts(pair)
 
     pair.disk.capacity_bytes = room
-    index.try_again()
+    index.retry_deferred()
     assert build(pair.archive) == whole

@@ -94,7 +94,7 @@ def forged(change: Callable[[SegmentColumns], None], number: int = 2) -> SimDisk
     previous = archive.sealed.headers[-1].manifest.digest
     manifest = chain.manifest_of(segment, previous)
     for table in manifest.tables:
-        data = STORE.encode(segment.tables[table], chain.about(manifest))
+        data = STORE.encode(segment.tables[table], chain.file_metadata(manifest))
         disk.create(chain.file_name(manifest, table)).pwrite(data, 0)
     return disk
 

@@ -10,7 +10,7 @@ from raftpay.archive.archive import Archive
 from raftpay.archive.deriving import derive_all
 from raftpay.archive.history import SealedFiles
 from raftpay.errors import CorruptionError
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.slices import run_slices
 from raftpay.storage.disk import RealDisk
 from tests.archive.histories import STORE
 from tests.replica.test_replay import CLUSTER, node
@@ -19,7 +19,7 @@ from tests.replica.test_replay import CLUSTER, node
 @pytest.fixture
 def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A data directory whose derived files are missing."""
-    monkeypatch.setattr(deriving, "_SEGMENTS_MIN", 2)
+    monkeypatch.setattr(deriving, "_PARALLEL_SEGMENTS_MIN", 2)
     path = node(tmp_path / "n1")
     shutil.rmtree(path / "index")
     return path
@@ -31,7 +31,7 @@ def test_several_threads_derive_what_an_archive_derives(path: Path) -> None:
     made = Archive.open(RealDisk(path), CLUSTER, STORE)
 
     ids = [f"t{number}-3" for number in range(60)]
-    found = at_once(SealedFiles(made).find(ids))
+    found = run_slices(SealedFiles(made).find(ids))
 
     shutil.rmtree(path / "index")
     again = Archive.open(RealDisk(path), CLUSTER, STORE)
@@ -39,7 +39,7 @@ def test_several_threads_derive_what_an_archive_derives(path: Path) -> None:
     assert made.segments == again.segments == len(lookups) == 5
     assert {file.name: file.read_bytes() for file in (path / "index").glob("*.lookup")} == lookups
     assert made.sealed.headers[:] == again.sealed.headers[:]
-    assert found == at_once(SealedFiles(again).find(ids)) != {}
+    assert found == run_slices(SealedFiles(again).find(ids)) != {}
 
 
 def test_a_segment_that_was_altered_is_named(path: Path) -> None:

@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 
 from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
-from raftpay.archive.index.accounts import AccountRuns
-from raftpay.archive.index.index import Index
-from raftpay.archive.index.keys import Hasher
+from raftpay.archive.index.accounts import AccountSegmentIndex
+from raftpay.archive.index.index import KeyIndex
+from raftpay.archive.index.keys import KeyHasher
 from raftpay.archive.index.pages import CONTENT_BYTES
 from raftpay.archive.scrub import check_derived
 from raftpay.ledger.row import joined_texts
 from raftpay.ledger.sealed import FailedId, RowQuery
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.slices import run_slices
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.sim_disk import SimDisk
 from tests.archive.histories import CODES, CURRENCIES, PAIRS, PLAIN, REFERENCES, HistoryMaker, run
@@ -27,12 +27,12 @@ from tests.ledger.sealed_in_memory import SealedInMemory
 STEADY = settings(derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
 
-class EagerIndex(Index):
+class EagerIndex(KeyIndex):
     fan_in = 2
     unmerged = 0
 
 
-class EagerAccountRuns(AccountRuns):
+class EagerAccountRuns(AccountSegmentIndex):
     width = fan_in = 2
 
 
@@ -61,7 +61,7 @@ class SideBySide:
                 self.dice.randint(0, rows_max),
                 failed=self.dice.choice((0, 0, 1, 5)),
                 accounts=self.dice.choice((0, 0, 1, 4)),
-                is_overtaken=self.dice.random() < 0.3,
+                is_out_of_order=self.dice.random() < 0.3,
             )
             run(self.archive.seal(segment))
             self.plain.seal(segment)
@@ -94,36 +94,40 @@ def check_ids(pair: SideBySide) -> None:
     known = list(pair.plain.by_id)
     asked = [*pair.dice.sample(known, min(len(known), 50)), "nobody", "t" * 64, "ä", "x" * 65]
     for ids in (asked, asked[:3], asked[-1:], known):
-        found = at_once(pair.files.find(ids))
+        found = run_slices(pair.files.find(ids))
 
         for count in range(pair.archive.segments + 1):
             early = {id_ for id_ in ids if pair.plain.segments_of.get(id_, count) < count}
-            assert early <= set(at_once(pair.files.may_contain(ids, segments=count)))
-        assert found == at_once(pair.plain.find(ids))
+            assert early <= set(run_slices(pair.files.may_contain(ids, segments=count)))
+        assert found == run_slices(pair.plain.find(ids))
 
 
 def check_rows(pair: SideBySide) -> None:
     for _ in range(10):
-        query, currencies = pair.query(of_account=False), pair.maker.books.currencies
-        assert at_once(pair.files.rows(query, currencies)) == at_once(pair.plain.rows(query, currencies)), query
+        query, currencies = pair.query(of_account=False), pair.maker.state.currencies
+        assert run_slices(pair.files.rows(query, currencies)) == run_slices(pair.plain.rows(query, currencies)), query
     first, last = query.first, min(query.last, query.first + 100)
     assert (
-        at_once(pair.files.balanced_columns(first, last)).all == at_once(pair.plain.balanced_columns(first, last)).all
+        run_slices(pair.files.balanced_columns(first, last)).all
+        == run_slices(pair.plain.balanced_columns(first, last)).all
     )
     for count in (3, 40):
         rows, end = pair.dice.sample(range(query.last + 1), min(query.last, count)), query.last
-        assert at_once(pair.files.targeting(rows, end=end)) == at_once(pair.plain.targeting(rows, end=end))
+        assert run_slices(pair.files.targeting(rows, end=end)) == run_slices(pair.plain.targeting(rows, end=end))
 
 
 def check_accounts(pair: SideBySide) -> None:
     for _ in range(20):
-        account = pair.dice.randrange(len(pair.maker.books.account_ids) + 1)
+        account = pair.dice.randrange(len(pair.maker.state.account_ids) + 1)
         query, looked_at_max = pair.query(of_account=True), pair.dice.choice((0, 1, 7, 1000))
-        found = at_once(pair.files.account_rows(account, query, looked_at_max=looked_at_max))
-        assert found == at_once(pair.plain.account_rows(account, query, looked_at_max=looked_at_max)), (account, query)
+        found = run_slices(pair.files.account_rows(account, query, looked_at_max=looked_at_max))
+        assert found == run_slices(pair.plain.account_rows(account, query, looked_at_max=looked_at_max)), (
+            account,
+            query,
+        )
         last, time = query.last, pair.dice.choice((query.time_from, query.time_to))
-        answer = at_once(pair.files.last_account_row(account, last=last, time=time))
-        assert answer == at_once(pair.plain.last_account_row(account, last=last, time=time)), (account, last, time)
+        answer = run_slices(pair.files.last_account_row(account, last=last, time=time))
+        assert answer == run_slices(pair.plain.last_account_row(account, last=last, time=time)), (account, last, time)
 
 
 @settings(STEADY, max_examples=40)
@@ -139,16 +143,16 @@ def test_every_question_is_answered_as_from_a_list(seed: int, segments: int, row
 
 @pytest.mark.parametrize(("seed", "mask"), [(1, 2**64 - 1), (2, 2**64 - 1), (3, 2**63 + 63)])
 def test_so_it_is_from_real_files_which_compiled_code_reads(tmp_path, monkeypatch, seed, mask):
-    of = Hasher.of
-    monkeypatch.setattr(Hasher, "of", lambda *arguments: array("Q", (one & mask for one in of(*arguments))))
+    of = KeyHasher.of
+    monkeypatch.setattr(KeyHasher, "of", lambda *arguments: array("Q", (one & mask for one in of(*arguments))))
     pair = SideBySide(Random(seed), RealDisk(tmp_path))
     with closing(pair.archive):
         pair.seal(5, 150)
 
         for id_ in pair.plain.by_id:
-            assert at_once(pair.files.find([id_])) == at_once(pair.plain.find([id_]))
+            assert run_slices(pair.files.find([id_])) == run_slices(pair.plain.find([id_]))
         for row in range(end := len(pair.plain.movements)):
-            assert at_once(pair.files.targeting([row], end=end)) == at_once(pair.plain.targeting([row], end=end))
+            assert run_slices(pair.files.targeting([row], end=end)) == run_slices(pair.plain.targeting([row], end=end))
         for _ in range(10):
             check_rows(pair)
             check_accounts(pair)
@@ -174,15 +178,15 @@ def test_a_rows_texts_are_read_with_its_numbers_however_few_rows_have_any():
 
 
 def test_a_search_uses_what_was_read_ahead_for_it_once_and_only_if_no_segment_has_come(monkeypatch):
-    pair, reads, try_few = SideBySide(Random(4)), [], Index.try_few
-    monkeypatch.setattr(Index, "try_few", lambda *arguments: reads.append(1) or try_few(*arguments))
+    pair, reads, try_few = SideBySide(Random(4)), [], KeyIndex.try_few
+    monkeypatch.setattr(KeyIndex, "try_few", lambda *arguments: reads.append(1) or try_few(*arguments))
     pair.seal(2, 12)
     files = pair.files
 
     def reads_of(reference, limit):
-        query, currencies = RowQuery(0, 10**6, limit, reference=reference), pair.maker.books.currencies
+        query, currencies = RowQuery(0, 10**6, limit, reference=reference), pair.maker.state.currencies
         reads.clear()
-        assert at_once(files.rows(query, currencies)) == at_once(pair.plain.rows(query, currencies))
+        assert run_slices(files.rows(query, currencies)) == run_slices(pair.plain.rows(query, currencies))
         return int(bool(reads))
 
     one, other = [*filter(None, REFERENCES)][:2]
@@ -206,14 +210,14 @@ def test_the_answers_are_the_same_after_a_restart() -> None:
 
 
 def test_keys_of_one_fingerprint_are_told_apart_by_what_is_sealed(monkeypatch: pytest.MonkeyPatch) -> None:
-    of = Hasher.of
-    monkeypatch.setattr(Hasher, "of", lambda *arguments: array("Q", (one & 7 for one in of(*arguments))))
+    of = KeyHasher.of
+    monkeypatch.setattr(KeyHasher, "of", lambda *arguments: array("Q", (one & 7 for one in of(*arguments))))
     pair = SideBySide(Random(9))
     pair.seal(3, 60)
     asked = [*pair.plain.by_id, *(f"nobody{number}" for number in range(60))]
 
     for ids in (asked, asked[:3], asked[-3:]):
-        assert at_once(pair.files.find(ids)) == at_once(pair.plain.find(ids))
+        assert run_slices(pair.files.find(ids)) == run_slices(pair.plain.find(ids))
     for _ in range(10):
         check_rows(pair)
 
@@ -226,7 +230,7 @@ def test_ids_that_only_look_like_uuids_stay_as_they_are(odd: str) -> None:
     segment = pair.maker.segment(2)
     run(pair.archive.seal(segment))
 
-    assert [row.id for row in at_once(pair.files.rows(RowQuery(0, 2, 2), []))] == segment.cells.ids[:]
+    assert [row.id for row in run_slices(pair.files.rows(RowQuery(0, 2, 2), []))] == segment.cells.ids[:]
 
 
 def test_rows_before_a_time_are_counted_over_all_segments() -> None:
@@ -238,7 +242,7 @@ def test_rows_before_a_time_are_counted_over_all_segments() -> None:
     times = [movement.timestamp for movement in pair.plain.movements]
 
     for time in (0, times[0], times[0] + 1, times[30], times[31], times[50], times[-1], times[-1] + 1):
-        assert at_once(pair.files.end_before(time)) == at_once(pair.plain.end_before(time))
+        assert run_slices(pair.files.end_before(time)) == run_slices(pair.plain.end_before(time))
 
 
 def test_segments_before_an_account_was_opened_are_not_read_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -251,10 +255,10 @@ def test_segments_before_an_account_was_opened_are_not_read_for_it(monkeypatch: 
 
     for account, read in ((4, {0, 1, 2, 3}), (5, {3}), (6, set())):
         asked.clear()
-        at_once(pair.files.account_rows(account, RowQuery(0, 120, 1000), looked_at_max=1000))
+        run_slices(pair.files.account_rows(account, RowQuery(0, 120, 1000), looked_at_max=1000))
         assert set(asked) == read
         asked.clear()
-        at_once(pair.files.last_account_row(account, last=120, time=2**63 - 1))
+        run_slices(pair.files.last_account_row(account, last=120, time=2**63 - 1))
         assert set(asked) <= read
 
 
@@ -264,7 +268,10 @@ def test_an_id_that_failed_has_the_number_of_its_failure() -> None:
         segment = pair.maker.segment(4, failed=2)
         run(pair.archive.seal(segment))
 
-    assert at_once(pair.files.find(segment.failed)) == {segment.failed[0]: FailedId(4), segment.failed[1]: FailedId(5)}
+    assert run_slices(pair.files.find(segment.failed)) == {
+        segment.failed[0]: FailedId(4),
+        segment.failed[1]: FailedId(5),
+    }
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -326,7 +333,7 @@ def test_a_read_may_make_a_lookup_file_again_at_any_step_of_a_scrub_that_does() 
         pair.seal(1, 200)
         name = pair.archive.derived[0]
         pair.disk.flip_bit(name, 4096 + 50)
-        scrub = pair.archive.make_again(name)
+        scrub = pair.archive.rebuild_derived(name)
         if len(list(itertools.islice(scrub, steps))) < steps:
             break
 

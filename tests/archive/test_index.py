@@ -18,15 +18,15 @@ from raftpay import native
 from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
 from raftpay.archive.index import filters, keys, run_writing
-from raftpay.archive.index.keys import Entries, Hasher, Kind, Packed
+from raftpay.archive.index.keys import IndexEntries, KeyHasher, KeyKind, PackedKeys
 from raftpay.archive.index.pages import PageDamagedError
-from raftpay.archive.index.reading import Reading
-from raftpay.archive.index.run_writing import merged, merged_head, publish_run
-from raftpay.archive.index.runs import Head, Run
+from raftpay.archive.index.reading import ReadCache
+from raftpay.archive.index.run_writing import merged_entries, merged_header, publish_run
+from raftpay.archive.index.runs import IndexRun, RunHeader
 from raftpay.client import new_id
 from raftpay.errors import DiskFullError
-from raftpay.ledger.metadata import text_of
-from raftpay.ledger.slices import Job, at_once
+from raftpay.ledger.metadata import encode_metadata
+from raftpay.ledger.slices import DiskJob, run_slices
 from raftpay.storage.disk import RealDisk, RealFile
 from raftpay.storage.files import read_whole
 from raftpay.storage.sim_disk import PowerLossError, SimDisk, SimFile
@@ -39,17 +39,17 @@ TEXTS = st.text('ab7":,\\\n\0ß🪙', max_size=16)
 compiled = pytest.mark.skipif(not native.IS_COMPILED, reason="compares the compiled code with Python")
 
 
-def written(disk, number, prints, base=0):
+def written(disk, number, hashes, base=0):
     """A run in which the fingerprints lead to base, base + 1 …"""
-    prints = np.array(prints, np.uint64)
-    order, ids = np.argsort(prints, kind="stable"), int((prints < 2**63).sum())
-    head = Head(1, number, number, b"", base, base + len(prints), len(prints), ids, len(prints) - ids, {})
-    run(publish_run(disk, f"index/{number}", head, [Entries(prints[order], order.astype(np.uint32))]))
+    hashes = np.array(hashes, np.uint64)
+    order, ids = np.argsort(hashes, kind="stable"), int((hashes < 2**63).sum())
+    head = RunHeader(1, number, number, b"", base, base + len(hashes), len(hashes), ids, len(hashes) - ids, {})
+    run(publish_run(disk, f"index/{number}", head, [IndexEntries(hashes[order], order.astype(np.uint32))]))
     return head
 
 
 def reader(disk, name, head):
-    return Run(head, Reading(), lambda _: disk.open(name))
+    return IndexRun(head, ReadCache(), lambda _: disk.open(name))
 
 
 @pytest.mark.parametrize("sizes", [(0, 0), (1, 0, 340), (341, 341, 1), (5000, 3, 9000, 700), (60_000, 60_000)])
@@ -58,22 +58,22 @@ def test_a_merged_run_leads_from_each_key_to_its_rows_in_order(sizes, monkeypatc
     monkeypatch.setattr(run_writing, "STEP_PAGES", 4)
     dice, disk, base = Random(sum(sizes)), SimDisk(), 2**32 - 100
     frequent = [0, 2**63 - 1, 2**63, 2**64 - 1, dice.getrandbits(64)]
-    prints = [dice.choice(frequent) if dice.random() < 0.5 else dice.getrandbits(64) for _ in range(sum(sizes))]
+    hashes = [dice.choice(frequent) if dice.random() < 0.5 else dice.getrandbits(64) for _ in range(sum(sizes))]
     spans = zip(accumulate(sizes, initial=0), sizes, strict=False)
     heads = {
-        f"index/{number}": written(disk, number, prints[first : first + size], base + first)
+        f"index/{number}": written(disk, number, hashes[first : first + size], base + first)
         for number, (first, size) in enumerate(spans)
     }
-    head = merged_head([*heads.values()])
+    head = merged_header([*heads.values()])
 
-    run(publish_run(disk, "index/all", head, merged(disk, heads)))
+    run(publish_run(disk, "index/all", head, merged_entries(disk, heads)))
 
     whole, rows = reader(disk, "index/all", head), {}
-    for ordinal, one in enumerate(prints, base):
+    for ordinal, one in enumerate(hashes, base):
         rows.setdefault(one, []).append(ordinal)
-    assert sorted(whole.sift(array("Q", prints), array("q", range(len(prints))))) == [*range(len(prints))]
+    assert sorted(whole.sift(array("Q", hashes), array("q", range(len(hashes))))) == [*range(len(hashes))]
     assert not whole.has_bad_filter
-    for one in {*frequent, *prints[::197], 17}:
+    for one in {*frequent, *hashes[::197], 17}:
         among = range(*sorted(dice.randint(base - 5, head.end + 5) for _ in range(2)))
         for part in (among, range(base, head.end)):
             expected = [ordinal for ordinal in rows.get(one, []) if ordinal in part]
@@ -87,14 +87,14 @@ def test_compiled_code_finds_the_same_few_and_leaves_damage_to_python(tmp_path, 
     dice, disk = Random(size), RealDisk(tmp_path)
     disk.make_folder("index")
     frequent = [0, 2**63, 2**64 - 1, dice.getrandbits(64)]
-    prints = [dice.choice(frequent) if dice.random() < 0.3 else dice.getrandbits(64) for _ in range(size)]
-    rows, head = {}, written(disk, 0, prints, base=2**33)
-    for ordinal, one in enumerate(prints, head.base):
+    hashes = [dice.choice(frequent) if dice.random() < 0.3 else dice.getrandbits(64) for _ in range(size)]
+    rows, head = {}, written(disk, 0, hashes, base=2**33)
+    for ordinal, one in enumerate(hashes, head.base):
         rows.setdefault(one, []).append(ordinal)
     # Those at the ends of pages, too.
-    keys_ = [*frequent, 17, *sorted(prints)[340::341], *sorted(prints)[::341]]
+    keys_ = [*frequent, 17, *sorted(hashes)[340::341], *sorted(hashes)[::341]]
     with closing(reader(disk, "index/0", head)) as whole, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Run, "ordinals", None)
+        patch.setattr(IndexRun, "ordinals", None)
         for asked in (*([one] for one in keys_), keys_[3:9]):
             expected = [ordinal for one in asked for ordinal in rows.get(one, [])]
             for count_max, is_sifted in ((2, True), (size, False)):
@@ -104,7 +104,7 @@ def test_compiled_code_finds_the_same_few_and_leaves_damage_to_python(tmp_path, 
             byte = file.pread(1, 4096 * page + 4000)
             file.pwrite(bytes([byte[0] ^ 1]), 4096 * page + 4000)
             with pytest.raises(PageDamagedError):
-                damaged.few(array("Q", [min(prints)]), 2, is_sifted=True)
+                damaged.few(array("Q", [min(hashes)]), 2, is_sifted=True)
             file.pwrite(byte, 4096 * page + 4000)
 
 
@@ -113,10 +113,10 @@ def test_a_merge_needs_the_same_memory_for_any_size(tmp_path, monkeypatch):
     disk, peaks = RealDisk(tmp_path), []
     disk.make_folder("index")
     for size in (20_000, 200_000):
-        prints = np.random.default_rng(1).integers(0, 2**63, (4, size), np.uint64)
-        heads = {f"index/{number}": written(disk, number, prints[number], number * size) for number in range(4)}
+        hashes = np.random.default_rng(1).integers(0, 2**63, (4, size), np.uint64)
+        heads = {f"index/{number}": written(disk, number, hashes[number], number * size) for number in range(4)}
         tracemalloc.start()
-        run(publish_run(disk, "index/all", merged_head([*heads.values()]), merged(disk, heads)))
+        run(publish_run(disk, "index/all", merged_header([*heads.values()]), merged_entries(disk, heads)))
         peaks.append(tracemalloc.get_traced_memory()[1])
         tracemalloc.stop()
 
@@ -124,8 +124,8 @@ def test_a_merge_needs_the_same_memory_for_any_size(tmp_path, monkeypatch):
 
 
 def test_few_keys_that_are_not_there_pass_a_filter():
-    disk, hasher = SimDisk(), Hasher(3)
-    there, others = (hasher.of(Kind.ID, Packed.of([f"{word}-{at}" for at in range(20_000)])) for word in "ab")
+    disk, hasher = SimDisk(), KeyHasher(3)
+    there, others = (hasher.of(KeyKind.ID, PackedKeys.of([f"{word}-{at}" for at in range(20_000)])) for word in "ab")
 
     passed = reader(disk, "index/0", written(disk, 0, there)).sift(others, array("q", range(len(others))))
 
@@ -134,19 +134,19 @@ def test_few_keys_that_are_not_there_pass_a_filter():
 
 def test_a_filter_that_is_asked_for_many_keys_is_read_in_pieces_and_damage_is_noticed(reads):
     disk, dice = SimDisk(), Random(1)
-    prints = array("Q", (dice.getrandbits(63) for _ in range(200_000)))
-    head, places = written(disk, 0, prints), array("q", range(0, len(prints), 1000))
+    hashes = array("Q", (dice.getrandbits(63) for _ in range(200_000)))
+    head, places = written(disk, 0, hashes), array("q", range(0, len(hashes), 1000))
 
     def sifted(run):
         run.memory = bytearray(run.filter_bytes)
         reads.clear()
-        return [sorted(run.sift(prints, places)) for _ in range(2)]
+        return [sorted(run.sift(hashes, places)) for _ in range(2)]
 
     whole = reader(disk, "index/0", head)
     assert sifted(whole) == [list(places)] * 2
     assert len(reads) < len(places) / 2
     reads.clear()
-    assert len(whole.sift(prints, array("q", range(len(prints))))) == len(prints)
+    assert len(whole.sift(hashes, array("q", range(len(hashes))))) == len(hashes)
     assert (reads, whole.has_bad_filter) == ([], False)
 
     disk.open("index/0").pwrite(b"damage", whole.layout.filter.first_page * 4096)
@@ -173,13 +173,13 @@ def test_pieces_are_gathered_however_close_they_lie(tmp_path, size):
 @settings(STEADY, max_examples=60)
 @given(st.lists(TEXTS | st.uuids().map(str)), st.lists(st.dictionaries(TEXTS, TEXTS, max_size=3)))
 def test_compiled_code_makes_the_same_keys(texts, maps):
-    ids, cells, key = Packed.of(texts), Packed.of([*map(text_of, maps)]), (5, 2**63 + 12345, 0)
+    ids, cells, key = PackedKeys.of(texts), PackedKeys.of([*map(encode_metadata, maps)]), (5, 2**63 + 12345, 0)
     starts, ends, owners = keys.pairs(cells.data, cells.ends)
-    half = Packed.of(texts[::2])
+    half = PackedKeys.of(texts[::2])
     bounds = keys.bounds_of(half.data, half.ends)
 
     assert [cells.data[start:end].decode() for start, end in zip(starts, ends, strict=True)] == [
-        text_of({name: pairs[name]})[1:-1] for pairs in maps for name in sorted(pairs)
+        encode_metadata({name: pairs[name]})[1:-1] for pairs in maps for name in sorted(pairs)
     ]
     assert native.sealing.pairs(cells.data, cells.ends) == (starts, ends, owners)
     assert native.sealing.bounds_of(half.data, half.ends) == bounds
@@ -191,14 +191,14 @@ def test_compiled_code_makes_the_same_keys(texts, maps):
 @compiled
 def test_compiled_code_fills_and_reads_the_same_filter(monkeypatch):
     dice, files, passed = Random(1), [], []
-    prints = array("Q", (dice.getrandbits(64) for _ in range(12_000)))
+    hashes = array("Q", (dice.getrandbits(64) for _ in range(12_000)))
     for is_compiled in (True, False):
         monkeypatch.setattr(native, "IS_COMPILED", is_compiled)
         disk = SimDisk()
-        one = reader(disk, "index/0", written(disk, 0, prints[:6000]))
+        one = reader(disk, "index/0", written(disk, 0, hashes[:6000]))
         one.memory = bytearray(20 * filters.BLOCK_BYTES)
         files.append(read_whole(disk, "index/0"))
-        passed += [sorted(one.sift(prints, array("q", range(len(prints))))) for _ in range(2)]
+        passed += [sorted(one.sift(hashes, array("q", range(len(hashes))))) for _ in range(2)]
         assert not one.has_bad_filter
 
     assert files[0] == files[1]
@@ -223,9 +223,9 @@ def test_ids_that_rise_are_ruled_out_without_a_read_whatever_other_ids_there_are
     reads.clear()
 
     rising = [make() for make in kinds[:2] for _ in range(1000)]
-    assert at_once(SealedFiles(archive).may_contain(rising, segments=5)) == []
+    assert run_slices(SealedFiles(archive).may_contain(rising, segments=5)) == []
     assert reads == []
-    at_once(SealedFiles(archive).may_contain([kinds[2]()], segments=5))
+    run_slices(SealedFiles(archive).may_contain([kinds[2]()], segments=5))
     assert reads
 
 
@@ -233,11 +233,11 @@ def test_the_filters_in_memory_fit_into_the_cache_and_save_their_reads(reads):
     archive, maker = EagerArchive.open(SimDisk(), "pay-1", PLAIN, cache_bytes=4096 + 2200), HistoryMaker(Random(1))
     for _ in range(7):
         run(archive.seal(maker.segment(200)))
-    files, ids = SealedFiles(archive), [*filter(None, maker.books.ids)]
-    at_once(files.may_contain(ids, segments=7))
+    files, ids = SealedFiles(archive), [*filter(None, maker.state.ids)]
+    run_slices(files.may_contain(ids, segments=7))
     reads.clear()
 
-    assert at_once(files.may_contain(ids, segments=7)) == ids
+    assert run_slices(files.may_contain(ids, segments=7)) == ids
 
     assert set(reads) == {"index/ids-00000000-00000003.run"}
     assert sum(len(one.memory or b"") for one in archive.index.runs) <= 2200
@@ -256,8 +256,8 @@ def test_runs_stay_few_and_a_start_reads_no_file_for_each_segment(reads, monkeyp
     assert [len(one.segments) for one in again.index.runs] == [64, 16, *[1] * 6]
     assert len(set(reads)) == 8 + 2 * 5 + 6  # runs, lists and their catalogs, the segments after them
     assert again.files == archive.files
-    ids = [*filter(None, maker.books.ids)]
-    assert at_once(SealedFiles(again).find(ids)).keys() == set(ids)
+    ids = [*filter(None, maker.state.ids)]
+    assert run_slices(SealedFiles(again).find(ids)).keys() == set(ids)
 
 
 def test_a_thorough_start_notices_that_an_old_file_is_gone():
@@ -397,16 +397,16 @@ def test_reads_go_on_at_every_step_of_a_merge():
     next(finding)
 
     for _ in pair.archive.seal(segment):
-        assert at_once(pair.files.find(ids[::9])).keys() == set(ids[::9])
+        assert run_slices(pair.files.find(ids[::9])).keys() == set(ids[::9])
 
-    assert at_once(finding).keys() == set(ids)
+    assert run_slices(finding).keys() == set(ids)
 
 
 def test_only_jobs_wait_for_the_disk(tmp_path: Path, monkeypatch):
     archive, maker = Archive.open(RealDisk(tmp_path), "pay-1", PLAIN, cache_bytes=0), HistoryMaker(Random(1))
     for _ in range(3):
         run(archive.seal(maker.segment(1000)))
-    ids, waits = [*islice(filter(None, maker.books.ids), 0, None, 10)], []
+    ids, waits = [*islice(filter(None, maker.state.ids), 0, None, 10)], []
     for owner, name in ((RealFile, "pread"), (os, "open"), (os, "stat")):
         slow = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *a, slow=slow, **k: waits.append(slow) or slow(*a, **k))
@@ -415,7 +415,7 @@ def test_only_jobs_wait_for_the_disk(tmp_path: Path, monkeypatch):
         slices, count = SealedFiles(archive).find(ids), 0
         for step in slices:
             assert not waits
-            if isinstance(step, Job):
+            if isinstance(step, DiskJob):
                 run(step.steps)
                 count += 1
                 waits.clear()

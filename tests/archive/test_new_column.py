@@ -11,7 +11,7 @@ import pytest
 import raftpay
 from raftpay.errors import FormatVersionError
 from raftpay.ledger import Ledger
-from raftpay.ledger.snapshot.image_format import ImageVersionError
+from raftpay.ledger.snapshot.image_format import LedgerSnapshotVersionError
 from raftpay.ledger.types import COMMAND_VERSION
 from tests.archive import next_release
 
@@ -47,5 +47,5 @@ def test_a_new_column_is_stored_everywhere_and_changes_nothing_until_it_is_used(
     # This release must not take such files for its own and drop the column.
     with pytest.raises(FormatVersionError, match=f"format version {COMMAND_VERSION + 1} found"):
         next_release.Node(tmp_path / "upgraded")
-    with pytest.raises(ImageVersionError):
+    with pytest.raises(LedgerSnapshotVersionError):
         Ledger().load([(tmp_path / "upgraded" / "image").read_bytes()])

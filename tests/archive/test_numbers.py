@@ -9,8 +9,8 @@ from raftpay.archive.archive import Archive
 from raftpay.archive.columns import TRANSFERS, genesis, segment_of
 from raftpay.archive.deep import check_archive
 from raftpay.archive.history import SealedFiles
-from raftpay.archive.shelf import Shelf
-from raftpay.archive.sql.sql import ask
+from raftpay.archive.shelf import ChainReader
+from raftpay.archive.sql.sql import run_sql
 from raftpay.ledger import (
     Account,
     Command,
@@ -46,7 +46,7 @@ def ledger_across(limit: int, archive: Archive) -> Ledger:
 def targets_in_sql(path: Path) -> list[tuple[int, str]]:
     """Of each post its row, and the id of the hold."""
     question = "SELECT t.row, s.id FROM transfers t JOIN transfers s ON t.target_row = s.row ORDER BY t.row"
-    return list(ask(path, Shelf(RealDisk(path), STORE).manifests(CLUSTER), question).rows)
+    return list(run_sql(path, ChainReader(RealDisk(path), STORE).manifests(CLUSTER), question).rows)
 
 
 @pytest.mark.parametrize("limit", [2**31, 2**32])

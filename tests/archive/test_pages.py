@@ -7,7 +7,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftpay.archive.index.pages import CONTENT_BYTES, PAGE_BYTES, Paged, PageDamagedError, PagedFile
+from raftpay.archive.index.pages import CONTENT_BYTES, PAGE_BYTES, PageDamagedError, PagedContent, PagedFile
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.sim_disk import SimDisk
 
@@ -18,14 +18,14 @@ STEADY = settings(derandomize=True, deadline=None, suppress_health_check=[Health
 @given(size=st.integers(0, 20_000), offset=st.integers(0, 20_000), length=st.integers(0, 9000))
 def test_any_part_of_paged_bytes_is_read_back(size: int, offset: int, length: int) -> None:
     data, disk = Random(size).randbytes(size), SimDisk()
-    disk.create("a/b").pwrite(b"".join(Paged(data)), 0)
+    disk.create("a/b").pwrite(b"".join(PagedContent(data)), 0)
     offset = min(offset, size)
 
     assert PagedFile(disk.open("a/b")).read(min(length, size - offset), offset) == data[offset : offset + length]
 
 
 def test_pages_that_changed_places_are_not_believed() -> None:
-    data, disk = b"".join(Paged(Random(1).randbytes(3 * PAGE_BYTES))), SimDisk()
+    data, disk = b"".join(PagedContent(Random(1).randbytes(3 * PAGE_BYTES))), SimDisk()
     disk.create("a/b").pwrite(data[PAGE_BYTES : 2 * PAGE_BYTES] + data[:PAGE_BYTES] + data[2 * PAGE_BYTES :], 0)
 
     with pytest.raises(PageDamagedError, match="a/b: the page at byte 0 is corrupt"):
@@ -34,7 +34,7 @@ def test_pages_that_changed_places_are_not_believed() -> None:
 
 def test_a_page_of_another_file_in_the_same_place_is_not_believed() -> None:
     """Seed 2101571 of the simulator: a disk wrote a page of one run into the file of another, where it was believed."""
-    ours, others = (b"".join(Paged(head, bytes(2 * PAGE_BYTES))) for head in (b"ours", b"others"))
+    ours, others = (b"".join(PagedContent(head, bytes(2 * PAGE_BYTES))) for head in (b"ours", b"others"))
     disk = SimDisk()
     disk.create("a/b").pwrite(ours[:PAGE_BYTES] + others[PAGE_BYTES : 2 * PAGE_BYTES] + ours[2 * PAGE_BYTES :], 0)
     file = PagedFile(disk.open("a/b"))
@@ -50,7 +50,7 @@ def test_pieces_of_a_real_file_are_read_back_unless_one_of_their_pages_is_corrup
     spans = [(size, dice.randrange(len(data) - size)) for size in (0, 1, 8, 500, CONTENT_BYTES, 9000) * 5]
     spans += [(2, 0), (2, CONTENT_BYTES - 1), (CONTENT_BYTES, CONTENT_BYTES), (1, len(data) - 1)]
     with closing(RealDisk(tmp_path).create("pages")) as file:
-        file.pwrite(b"".join(Paged(data)), 0)
+        file.pwrite(b"".join(PagedContent(data)), 0)
         assert PagedFile(file).pieces(spans) == [data[offset : offset + size] for size, offset in spans]
 
         file.pwrite(bytes([data[5 * CONTENT_BYTES] ^ 1]), 5 * PAGE_BYTES)

@@ -12,14 +12,14 @@ from msgspec import Raw, msgpack, structs
 from raftpay import native
 from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
-from raftpay.archive.index.lookup import Field, Section
-from raftpay.archive.index.lookup_read import Lookup
-from raftpay.archive.index.pages import PAGE_BYTES, Paged, PageDamagedError, PagedFile
-from raftpay.archive.index.reading import Reading
+from raftpay.archive.index.lookup import LookupField, LookupSection
+from raftpay.archive.index.lookup_read import LookupFile
+from raftpay.archive.index.pages import PAGE_BYTES, PageDamagedError, PagedContent, PagedFile
+from raftpay.archive.index.reading import ReadCache
 from raftpay.archive.paging import compiled_pager
 from raftpay.ledger import TIME_MAX, Account, AccountQuery, Command, CreateAccounts, CreateTransfers, Ledger, Transfer
 from raftpay.ledger.sealed import RowQuery
-from raftpay.ledger.slices import Job, at_once
+from raftpay.ledger.slices import DiskJob, run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.transfers import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.storage.disk import RealDisk, RealFile
@@ -53,7 +53,7 @@ def transfer(dice, id_, before):
 
 
 @dataclass
-class Books:
+class PagedLedgers:
     """sealed, kept: the same ledger with its rows in files, and in memory."""
 
     archive: Archive
@@ -62,10 +62,10 @@ class Books:
 
 
 @pytest.fixture
-def books(tmp_path):
+def state(tmp_path):
     with closing(Archive.open(RealDisk(tmp_path), "pay-1", PLAIN)) as archive:
         dice, made, sizes = Random(1), [], WindowSizes(20, 60, 2**32 - 100)
-        found = Books(archive, Ledger(SealedFiles(archive), sizes=sizes), Ledger(sizes=sizes))
+        found = PagedLedgers(archive, Ledger(SealedFiles(archive), sizes=sizes), Ledger(sizes=sizes))
         requests = [CreateAccounts([Account(name, "EUR") for name in NAMES])]
         for number in range(330):
             made.append(transfer(dice, str(UUID(int=number**15)) if number < 150 else f"t{number}", made))
@@ -79,9 +79,9 @@ def books(tmp_path):
         yield found
 
 
-def test_a_reply_has_the_bytes_that_python_makes_of_the_same_rows(books):
+def test_a_reply_has_the_bytes_that_python_makes_of_the_same_rows(state):
     dice, encoded = Random(2), []
-    times = [one.timestamp for one in books.kept.account_transfers(AccountQuery("a", limit=256)).items]
+    times = [one.timestamp for one in state.kept.account_transfers(AccountQuery("a", limit=256)).items]
     for _ in range(150):
         query = AccountQuery(
             dice.choice(NAMES),
@@ -94,8 +94,8 @@ def test_a_reply_has_the_bytes_that_python_makes_of_the_same_rows(books):
         )
         with_balances = dice.random() < 0.3
         while True:
-            plain = (books.kept.account_balances if with_balances else books.kept.account_transfers)(query)
-            page = at_once(books.sealed.queries.account_reply(query, with_balances=with_balances))
+            plain = (state.kept.account_balances if with_balances else state.kept.account_transfers)(query)
+            page = run_slices(state.sealed.queries.account_reply(query, with_balances=with_balances))
 
             assert msgpack.encode(page) == msgpack.encode(plain), query
             encoded += [one for one, sent in zip(plain.items, page.items, strict=True) if isinstance(sent, Raw)]
@@ -107,47 +107,47 @@ def test_a_reply_has_the_bytes_that_python_makes_of_the_same_rows(books):
     assert {getattr(one, "pending_status", "") for one in encoded} == {"", "posted", "voided", "expired"}
 
 
-def test_pages_that_the_kernel_lacks_are_read_by_jobs_only(books, monkeypatch):
+def test_pages_that_the_kernel_lacks_are_read_by_jobs_only(state, monkeypatch):
     reads, pread = [], RealFile.pread
-    for number in range(books.archive.segments):
-        books.archive.lookup(number).compiled.descriptor = -1
+    for number in range(state.archive.segments):
+        state.archive.lookup(number).compiled.descriptor = -1
     monkeypatch.setattr(native.sealing, "gather", lambda *_: None)
     monkeypatch.setattr(RealFile, "pread", lambda *arguments: reads.append(1) or pread(*arguments))
 
     in_jobs = 0
-    for step in books.sealed.queries.account_reply(AccountQuery("a"), with_balances=True):
+    for step in state.sealed.queries.account_reply(AccountQuery("a"), with_balances=True):
         assert len(reads) == in_jobs
-        if isinstance(step, Job):
+        if isinstance(step, DiskJob):
             run(step.steps)
             in_jobs = len(reads)
 
     assert len(reads) == in_jobs > 0
 
 
-def test_a_flipped_bit_is_noticed_and_the_file_is_made_again(books, tmp_path):
-    path, query = tmp_path / books.archive.derived[0], AccountQuery("a")
+def test_a_flipped_bit_is_noticed_and_the_file_is_made_again(state, tmp_path):
+    path, query = tmp_path / state.archive.derived[0], AccountQuery("a")
     whole = path.read_bytes()
     path.write_bytes(whole[:4100] + bytes([whole[4100] ^ 1]) + whole[4101:])
 
-    page = at_once(books.sealed.queries.account_reply(query, with_balances=True))
+    page = run_slices(state.sealed.queries.account_reply(query, with_balances=True))
 
-    assert msgpack.encode(page) == msgpack.encode(books.kept.account_balances(query))
+    assert msgpack.encode(page) == msgpack.encode(state.kept.account_balances(query))
     assert path.read_bytes() == whole
 
 
 def garbled(dice, file):
     """With wrong numbers in its header or in a section, and right crcs."""
-    lookup, data = Lookup(file, Reading()), bytearray(PagedFile(file).pages(0, file.size() // PAGE_BYTES))
+    lookup, data = LookupFile(file, ReadCache()), bytearray(PagedFile(file).pages(0, file.size() // PAGE_BYTES))
     name, section = dice.choice([*lookup.header.sections.items()])
     for _ in range(dice.choice((1, 30)) * bool(section.size)):
         data[lookup._start + section.start + dice.randrange(section.size)] = dice.choice((0, 255, dice.randrange(256)))
-    lookup = Lookup(file_in_memory(file.name, Paged(bytes(data))), Reading())
+    lookup = LookupFile(file_in_memory(file.name, PagedContent(bytes(data))), ReadCache())
     odd = dice.choices((-(2**63), -1, 0, 1, 3, 8, 9, 320, 4092, 2**31, 2**47, 2**63 - 1, 2**64 - 1), k=3)
     match dice.randrange(6):
         case 0:
-            lookup.header.sections[name] = Section(dice.choice((section.start, odd[0])), odd[1])
+            lookup.header.sections[name] = LookupSection(dice.choice((section.start, odd[0])), odd[1])
         case 1:
-            lookup._fields[dice.choice([*lookup._fields])] = Field(*dice.choice(((0, 8), odd[:2])), odd[2])
+            lookup._fields[dice.choice([*lookup._fields])] = LookupField(*dice.choice(((0, 8), odd[:2])), odd[2])
         case 2:
             lookup.header = structs.replace(lookup.header, row_bytes=odd[0], has_uuids=odd[1] > 8)
     return lookup
@@ -159,15 +159,15 @@ def test_no_file_makes_it_read_out_of_bounds():
     dice, refused = Random(3), 0
     pair = SideBySide(dice)
     pair.seal(4, 60)
-    archive, books, numbers = pair.archive, pair.maker.books, range(4)
+    archive, state, numbers = pair.archive, pair.maker.state, range(4)
     pager, files = compiled_pager(archive), [pair.disk.open(next(archive.derived_of(number))) for number in numbers]
     for _ in range(1000):
-        number, names = dice.choice(numbers), dice.choice((None, (books.account_ids, books.currencies)))
+        number, names = dice.choice(numbers), dice.choice((None, (state.account_ids, state.currencies)))
         archive._opened[number] = garbled(dice, files[number])
         try:
             with suppress(UnicodeDecodeError):
                 pager.rows(0, RowQuery(dice.randrange(20), 999, 999, names=names), 999, numbers)
-                pager.last_row(1, dice.randrange(200), dice.randrange(books.time), numbers[::-1])
+                pager.last_row(1, dice.randrange(200), dice.randrange(state.time), numbers[::-1])
         except PageDamagedError:
             refused += 1
         del archive._opened[number]

@@ -8,8 +8,8 @@ import duckdb
 import numpy as np
 import pytest
 
-from raftpay.archive.columns import Columns, Numbers, segment_of, tables_of
-from raftpay.archive.parquet.parquet import Rows
+from raftpay.archive.columns import Numbers, TableColumns, segment_of, tables_of
+from raftpay.archive.parquet.parquet import ExpectedRows
 from raftpay.archive.parquet.parquet_file import ROW_GROUP_ROWS, parquet_file
 from raftpay.errors import CorruptionError
 from raftpay.ledger.row import joined_texts
@@ -31,7 +31,7 @@ def numbers(dtype: str, bits: int, dice: np.random.Generator) -> Numbers:
     return found
 
 
-def columns_of(seed: int) -> Columns:
+def columns_of(seed: int) -> TableColumns:
     dice, words = np.random.default_rng(seed), Random(seed)
     widths = {name: words.randrange(8 * np.dtype(dtype).itemsize + 1) for name, dtype in TRANSFERS.numbers.items()}
     widths |= {"debit": 32, "code": 16, "amount": 64, "link": 0, "timestamp": 1}
@@ -40,11 +40,11 @@ def columns_of(seed: int) -> Columns:
         "reference": joined_texts([words.choices(REFERENCES, k=ROWS)]),
     }
     cells = {name: numbers(dtype, widths[name], dice) for name, dtype in TRANSFERS.numbers.items()}
-    return Columns(TRANSFERS, 2**40, texts, cells)
+    return TableColumns(TRANSFERS, 2**40, texts, cells)
 
 
 @pytest.fixture
-def columns(tmp_path: Path) -> Columns:
+def columns(tmp_path: Path) -> TableColumns:
     found = columns_of(1)
     (tmp_path / "rows.parquet").write_bytes(parquet_file(found, {"said": "it's so"}))
     return found
@@ -54,7 +54,7 @@ def query(folder: Path, text: str) -> list[tuple[Any, ...]]:
     return duckdb.connect(":memory:").execute(text.replace("FILE", f"'{folder}/rows.parquet'")).fetchall()
 
 
-def test_duckdb_reads_every_value(tmp_path: Path, columns: Columns) -> None:
+def test_duckdb_reads_every_value(tmp_path: Path, columns: TableColumns) -> None:
     found = list(zip(*query(tmp_path, "SELECT * FROM read_parquet(FILE)"), strict=True))
 
     assert found[0] == tuple(range(columns.first, columns.last))
@@ -63,10 +63,10 @@ def test_duckdb_reads_every_value(tmp_path: Path, columns: Columns) -> None:
         assert list(cells) == columns.numbers[name].tolist(), name
 
 
-def test_the_store_reads_every_value(tmp_path: Path, columns: Columns) -> None:
+def test_the_store_reads_every_value(tmp_path: Path, columns: TableColumns) -> None:
     data = (tmp_path / "rows.parquet").read_bytes()
 
-    found = STORE.decode("a file", data, Rows(TRANSFERS, columns.first, ROWS))
+    found = STORE.decode("a file", data, ExpectedRows(TRANSFERS, columns.first, ROWS))
 
     assert STORE.about("a file", data) == {"said": "it's so"}
     assert found.texts == columns.texts
@@ -81,14 +81,14 @@ def test_a_changed_byte_gives_rows_or_is_called_corrupt() -> None:
         changed = bytearray(data)
         changed[dice.randrange(len(data))] = dice.choice((0, 255, dice.randrange(256)))
         try:
-            assert len(STORE.decode("a file", bytes(changed), Rows(TRANSFERS, 0, 150))) == 150
+            assert len(STORE.decode("a file", bytes(changed), ExpectedRows(TRANSFERS, 0, 150))) == 150
         except CorruptionError:
             refused += 1
 
     assert refused
 
 
-def test_the_columns_have_the_types_of_the_table(tmp_path: Path, columns: Columns) -> None:
+def test_the_columns_have_the_types_of_the_table(tmp_path: Path, columns: TableColumns) -> None:
     types = {name: kind for name, kind, *_ in query(tmp_path, "DESCRIBE SELECT * FROM read_parquet(FILE)")}
 
     assert list(types) == ["row", *columns.texts, *columns.numbers]
@@ -101,7 +101,9 @@ def test_the_columns_have_the_types_of_the_table(tmp_path: Path, columns: Column
     ]
 
 
-def test_each_row_group_has_the_least_and_the_greatest_value_of_each_column(tmp_path: Path, columns: Columns) -> None:
+def test_each_row_group_has_the_least_and_the_greatest_value_of_each_column(
+    tmp_path: Path, columns: TableColumns
+) -> None:
     found = query(
         tmp_path,
         "SELECT path_in_schema, row_group_id, stats_min_value, stats_max_value, stats_null_count "
@@ -115,7 +117,7 @@ def test_each_row_group_has_the_least_and_the_greatest_value_of_each_column(tmp_
         assert (least, greatest, nulls) == (str(min(cells)), str(max(cells)), 0), name
 
 
-def test_the_metadata_are_what_the_format_asks_of_a_writer(tmp_path: Path, columns: Columns) -> None:
+def test_the_metadata_are_what_the_format_asks_of_a_writer(tmp_path: Path, columns: TableColumns) -> None:
     meanings = dict(query(tmp_path, "SELECT name, logical_type FROM parquet_schema(FILE)"))
     ((author, version),) = query(tmp_path, "SELECT created_by, format_version FROM parquet_file_metadata(FILE)")
 

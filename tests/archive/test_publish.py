@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from raftpay.archive.files import publish
-from raftpay.archive.index.pages import Paged
+from raftpay.archive.index.pages import PagedContent
 from raftpay.errors import CorruptionError
 from raftpay.storage.disk import RealDisk
-from raftpay.storage.files import finish
+from raftpay.storage.files import run_steps
 
 
 @pytest.mark.parametrize(
@@ -16,7 +16,7 @@ from raftpay.storage.files import finish
     [
         *(([b"one", b"two"], found) for found in (b"onetwo!", b"onetw", b"onetw0", b"twoone")),
         # All first pages have the same crc32c, because each ends with that of its content.
-        pytest.param([*Paged(b"ours")], b"".join(Paged(b"theirs")), id="the first page of another file"),
+        pytest.param([*PagedContent(b"ours")], b"".join(PagedContent(b"theirs")), id="the first page of another file"),
     ],
 )
 def test_a_file_that_reads_back_differently_is_corrupt(tmp_path: Path, parts: list[bytes], found: bytes) -> None:
@@ -25,4 +25,4 @@ def test_a_file_that_reads_back_differently_is_corrupt(tmp_path: Path, parts: li
             (tmp_path / new).write_bytes(found)
 
     with pytest.raises(CorruptionError, match="written"):
-        finish(publish(Lying(tmp_path), "file", parts))
+        run_steps(publish(Lying(tmp_path), "file", parts))

@@ -22,7 +22,7 @@ from raftpay.ledger import (
     ValueQuery,
 )
 from raftpay.ledger.reports import PART_WORK_MAX
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.transfers import PENDING, POST
 from raftpay.storage.sim_disk import SimDisk
@@ -46,16 +46,16 @@ QUERIES = {
     "a transfer": (1, lambda it: it.lookup_transfers(["9-a"])),
     "a hold": (1, lambda it: it.lookup_transfers(["hold"])),
     "a transaction": (1, lambda it: it.lookup_transactions(["sale"])),
-    "a refusal": (1, lambda it: at_once(it.queries.lookup_refusals(["refused"]))),
+    "a refusal": (1, lambda it: run_slices(it.queries.lookup_refusals(["refused"]))),
     "a reference": (1, lambda it: it.query_transfers(TransferQuery(reference="rent")).items),
     "metadata": (1, lambda it: it.query_transfers(TransferQuery(metadata={"order": "17"})).items),
     "all of a period": (8, lambda it: it.query_transfers(TransferQuery(**PERIOD)).items),
-    "a payment's story": (2, lambda it: at_once(it.queries.related_transfers("post"))),
+    "a payment's story": (2, lambda it: run_slices(it.queries.related_transfers("post"))),
     "open holds": (1, lambda it: it.open_holds(HoldsQuery("lender")).items),
-    "a statement by value date": (3, lambda it: at_once(it.queries.value_transfers(QUIET, it.transfer_count)).items),
+    "a statement by value date": (3, lambda it: run_slices(it.queries.value_transfers(QUIET, it.transfer_count)).items),
     "a past sum": (1, lambda it: summed(it, BalancesQuery(account_id="busy", at=9 * STEP))),
     "a sum by value date": (1, lambda it: summed(it, BalancesQuery(account_id="busy", value_date=date(1970, 1, 10)))),
-    "events since a time": (1, lambda it: [at_once(it.changes.before(9 * STEP)).row]),
+    "events since a time": (1, lambda it: [run_slices(it.changes.before(9 * STEP)).row]),
 }
 FIRST = [
     CreateAccounts([Account(name, "EUR") for name in ("unused", "busy", "shop", "quiet", "lender")]),
@@ -73,8 +73,8 @@ FIRST = [
 
 
 def summed(ledger, query):
-    part = ledger.queries.summing(query, ledger.changes.extent, ("", ""))
-    assert at_once(part.run(None, PART_WORK_MAX)) is None
+    part = ledger.queries.partial_sum(query, ledger.changes.extent, ("", ""))
+    assert run_slices(part.run(None, PART_WORK_MAX)) is None
     return part.sums.lines()
 
 
@@ -97,7 +97,7 @@ def reads_of(ledger, archive, monkeypatch):
         patch.setattr(file, "pread", lambda *given, pread=file.pread: reads.append(1) or pread(*given))
         for name, (count, ask) in QUERIES.items():
             archive.close()
-            archive.reading._pages.clear()
+            archive.read_cache._pages.clear()
             reads.clear()
             assert sum(map(bool, ask(ledger))) == count, name
             found[name] = len(reads)
@@ -107,7 +107,7 @@ def reads_of(ledger, archive, monkeypatch):
 @pytest.mark.long
 def test_every_query_reads_about_as_much_of_3000_segments_as_of_30(monkeypatch):
     archive = Archive.open(SimDisk(), "pay-1", PLAIN)
-    archive.reading.filter_bytes_max = 0
+    archive.read_cache.filter_bytes_max = 0
     ledger = Ledger(SealedFiles(archive), sizes=SIZES)
 
     grow(ledger, archive, 30)

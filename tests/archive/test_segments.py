@@ -16,17 +16,17 @@ from raftpay.archive import chain
 from raftpay.archive.archive import Archive
 from raftpay.archive.columns import genesis, segment_of, tables_of
 from raftpay.archive.history import SealedFiles
-from raftpay.archive.parquet.parquet import Rows, Store
+from raftpay.archive.parquet.parquet import ExpectedRows, TableStore
 from raftpay.archive.scrub import check_derived
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.ledger.receipts import NO_REFUSAL, Refusal
-from raftpay.ledger.row import Cells
+from raftpay.ledger.row import RowColumns
 from raftpay.ledger.sealed import SegmentRows
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.slices import run_slices
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.files import read_whole
 from raftpay.storage.sim_disk import PowerLossError, SimDisk
-from raftpay.storage.state_files import with_listed
+from raftpay.storage.state_files import expand_file_lists
 from tests.archive.histories import PLAIN, STORE, HistoryMaker, run
 
 CLUSTER = "pay-1"
@@ -38,7 +38,7 @@ def segments(seed: int, *sizes: int) -> list[SegmentRows]:
     return [maker.segment(size, failed=2, accounts=number % 2) for number, size in enumerate(sizes)]
 
 
-def opened(disk: SimDisk, store: Store = PLAIN) -> Archive:
+def opened(disk: SimDisk, store: TableStore = PLAIN) -> Archive:
     return Archive.open(disk, CLUSTER, store)
 
 
@@ -64,7 +64,7 @@ def test_what_is_sealed_reads_back_equal(seed: int, rows: int, failed: int, larg
     for table in (table for table in tables_of(segment.version) if len(segment.tables[table.name])):
         columns = segment.tables[table.name]
         data = STORE.encode(columns, {"said": "it's so"})
-        again = STORE.decode("a file", data, Rows(columns.table, columns.first, len(columns)))
+        again = STORE.decode("a file", data, ExpectedRows(columns.table, columns.first, len(columns)))
 
         assert STORE.about("a file", data)["said"] == "it's so"
         assert again.texts == columns.texts
@@ -86,7 +86,7 @@ def test_nodes_agree_on_the_digest_whatever_their_files_are() -> None:
     assert all(read_whole(one, f"index/{name}") != read_whole(other, f"index/{name}") for name in runs)
 
 
-def with_last(rows: SegmentRows, name: str, change: Callable[[Any], Any]) -> dict[str, Cells]:
+def with_last(rows: SegmentRows, name: str, change: Callable[[Any], Any]) -> dict[str, RowColumns]:
     """The rows with one cell of the last one changed."""
     count = rows.last - rows.first
     cells, last = rows.cells.only([1] * (count - 1) + [0]), rows.cells.at(count - 1, 0)
@@ -222,7 +222,7 @@ def test_power_may_fail_at_every_operation_of_sealing(seed: int) -> None:
         assert again.segments == 2
         files = SealedFiles(again)
         wanted = [id_ for segment in rows for id_ in segment.cells.ids[:] + segment.failed if id_]
-        assert at_once(files.find(wanted)).keys() == set(wanted)
+        assert run_slices(files.find(wanted)).keys() == set(wanted)
         assert not [name for folder in ("archive", "index") for name in disk.list(folder) if name.endswith(".tmp")]
 
 
@@ -254,7 +254,7 @@ def test_derived_files_that_are_lost_are_made_again() -> None:
 
     assert archive.segments == 3
     wanted = [id_ for segment in rows for id_ in segment.cells.ids[:] + segment.failed if id_]
-    assert at_once(SealedFiles(archive).find(wanted)).keys() == set(wanted)
+    assert run_slices(SealedFiles(archive).find(wanted)).keys() == set(wanted)
     assert [name for name in disk.list("index") if name.endswith(".lookup")]
 
 
@@ -281,7 +281,9 @@ def test_no_derived_file_keeps_the_archive_from_opening(kind, tmp_path) -> None:
         else:
             file.write_bytes(content)
         with closing(kind.open(RealDisk(ours), CLUSTER, PLAIN)) as archive:
-            assert (archive.segments, at_once(SealedFiles(archive).find(wanted)).keys()) == (3, set(wanted)), file.name
+            assert (archive.segments, run_slices(SealedFiles(archive).find(wanted)).keys()) == (3, set(wanted)), (
+                file.name
+            )
 
 
 def test_fetched_segments_count_once_they_are_taken_in() -> None:
@@ -296,7 +298,7 @@ def test_fetched_segments_count_once_they_are_taken_in() -> None:
 
     assert archive.segments == 3
     assert [file.name for file in archive.files] == [file.name for file in whole.files]
-    assert at_once(SealedFiles(archive).find(rows[2].cells.ids[:])).keys() == {
+    assert run_slices(SealedFiles(archive).find(rows[2].cells.ids[:])).keys() == {
         id_ for id_ in rows[2].cells.ids[:] if id_
     }
 
@@ -325,7 +327,7 @@ def test_a_state_names_lists_of_its_older_files(monkeypatch: pytest.MonkeyPatch)
         file.name for header in archive.sealed.headers[6:] for file in header.files
     ]
     assert len(named) == 2 + sum(len(header.files) for header in archive.sealed.headers[6:])
-    found = [file for file, is_here in with_listed(disk, named) if is_here and not file.name.endswith(".list")]
+    found = [file for file, is_here in expand_file_lists(disk, named) if is_here and not file.name.endswith(".list")]
     assert found == archive.files
     assert opened(disk).state_files == named
 
@@ -343,7 +345,7 @@ def test_a_corrupt_list_is_made_again(monkeypatch: pytest.MonkeyPatch, mend: str
     if mend == "start":
         archive = opened(disk)
     else:
-        run(archive.make_again(named[0].name))
+        run(archive.rebuild_derived(named[0].name))
 
     run(check_derived(named[0].name, disk.open))
     assert archive.state_files == named
@@ -356,7 +358,7 @@ def test_a_changed_segment_is_said_when_its_derived_files_are_made() -> None:
     forged.transfers.numbers["amount"][3] += 1
     header = archive.sealed.headers[0]
     name = chain.file_name(header.manifest, "transfers")
-    data = archive.store.encode(forged.transfers, chain.about(header.manifest))
+    data = archive.store.encode(forged.transfers, chain.file_metadata(header.manifest))
     for lost in (name, chain.lookup_name(header.manifest)):
         disk.remove(lost)
     disk.create(name).pwrite(data, 0)
@@ -376,7 +378,7 @@ def test_a_flipped_bit_of_a_derived_file_costs_time_and_no_answer(place: float, 
     archive = opened(disk)
 
     wanted = [id_ for id_ in rows[0].cells.ids[:] + rows[0].failed if id_]
-    assert at_once(SealedFiles(archive).find(wanted)).keys() == set(wanted)
+    assert run_slices(SealedFiles(archive).find(wanted)).keys() == set(wanted)
 
 
 FLIPPED = SimDisk(), segments(10, 50)
@@ -389,7 +391,8 @@ def test_a_file_of_a_newer_release_is_named_as_such() -> None:
     header = archive.sealed.headers[0]
     name = chain.file_name(header.manifest, "accounts")
     data = archive.store.encode(
-        segment_of(segments(11, 10)[0]).tables["accounts"], chain.about(header.manifest) | {"raftpay_format": "9"}
+        segment_of(segments(11, 10)[0]).tables["accounts"],
+        chain.file_metadata(header.manifest) | {"raftpay_format": "9"},
     )
     for lost in (name, chain.lookup_name(header.manifest)):
         disk.remove(lost)

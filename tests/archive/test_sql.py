@@ -14,11 +14,11 @@ import pytest
 from click.testing import CliRunner
 
 from raftpay.archive.archive import Archive
-from raftpay.archive.shelf import Shelf
-from raftpay.archive.sql.sql import ask
+from raftpay.archive.shelf import ChainReader
+from raftpay.archive.sql.sql import run_sql
 from raftpay.errors import QueryError
 from raftpay.ledger import CreateTransferResult
-from raftpay.ledger.metadata import pairs_of
+from raftpay.ledger.metadata import decode_metadata
 from raftpay.ledger.notes import NoteKind
 from raftpay.ledger.transfers import EXPIRY, NOTE, PENDING, POST, REVERSAL, VOID
 from raftpay.storage.directory import DataDirectory
@@ -51,8 +51,8 @@ class Sealed:
         directory.close()
 
     def ask(self, query: str) -> list[tuple[Any, ...]]:
-        manifests = Shelf(RealDisk(self.path), STORE).manifests(CLUSTER)
-        return list(ask(self.path, manifests, query).rows)
+        manifests = ChainReader(RealDisk(self.path), STORE).manifests(CLUSTER)
+        return list(run_sql(self.path, manifests, query).rows)
 
     def contents(self) -> dict[str, bytes]:
         return {str(path): path.read_bytes() for path in sorted(self.path.rglob("*")) if path.is_file()}
@@ -64,7 +64,7 @@ def sealed(tmp_path_factory: pytest.TempPathFactory) -> Sealed:
 
 
 def test_transfers_are_the_rows_with_the_ids_of_their_accounts(sealed: Sealed) -> None:
-    ids, currencies = sealed.maker.books.account_ids, sealed.maker.books.currencies
+    ids, currencies = sealed.maker.state.account_ids, sealed.maker.state.currencies
 
     found = sealed.ask(
         "SELECT row, id, kind, debit_account, credit_account, amount, currency, code, reference, target_row, timestamp "
@@ -90,7 +90,7 @@ def test_transfers_are_the_rows_with_the_ids_of_their_accounts(sealed: Sealed) -
 
 
 def test_each_transfer_is_posted_to_both_accounts_with_the_balances_after_it(sealed: Sealed) -> None:
-    ids = sealed.maker.books.account_ids
+    ids = sealed.maker.state.account_ids
 
     found = sealed.ask(
         "SELECT account, row, direction, debits_pending, debits_posted, credits_pending, credits_posted "
@@ -106,33 +106,33 @@ def test_each_transfer_is_posted_to_both_accounts_with_the_balances_after_it(sea
 
 
 def test_changes_add_up_to_the_balance_of_each_account_and_to_nothing_over_all(sealed: Sealed) -> None:
-    books = sealed.maker.books
-    _, debits_posted, _, credits_posted = books.balances
+    state = sealed.maker.state
+    _, debits_posted, _, credits_posted = state.balances
 
     found = sealed.ask("SELECT account, sum(change) FROM postings GROUP BY account")
     moved = sealed.ask("SELECT sum(moved) FROM transfers")
     debited = sealed.ask("SELECT -sum(change) FROM postings WHERE direction = 'debit'")
 
-    balances = dict(zip(books.account_ids, map(sub, credits_posted, debits_posted), strict=True))
+    balances = dict(zip(state.account_ids, map(sub, credits_posted, debits_posted), strict=True))
     assert dict(found) == {account: balance for account, balance in balances.items() if account in dict(found)}
     assert sum(balances.values()) == sum(change for _, change in found) == 0
     assert moved == debited == [(sum(debits_posted),)]
 
 
 def test_accounts_have_their_balances_at_the_end_of_what_is_sealed(sealed: Sealed) -> None:
-    books = sealed.maker.books
+    state = sealed.maker.state
 
     found = sealed.ask(
         "SELECT id, currency, debits_pending, debits_posted, credits_pending, credits_posted FROM accounts "
         "ORDER BY number"
     )
 
-    assert found == list(zip(books.account_ids, books.currencies, *books.balances, strict=True))
+    assert found == list(zip(state.account_ids, state.currencies, *state.balances, strict=True))
 
 
 def test_metadata_callers_transactions_and_reasons_stand_beside_older_rows(tmp_path: Path) -> None:
     sealed = Sealed(tmp_path / "n1", is_upgraded=True)
-    plain, ids = sealed.plain, sealed.maker.books.account_ids
+    plain, ids = sealed.plain, sealed.maker.state.account_ids
     rows = [row for row in plain.movements if row.flags != NOTE]
     notes = [row for row in plain.movements if row.flags == NOTE]
     metadata = [text for opened in sealed.opened for text in opened.metadata]
@@ -142,7 +142,7 @@ def test_metadata_callers_transactions_and_reasons_stand_beside_older_rows(tmp_p
 
     assert {note.code for note in notes} == {NoteKind.TRANSACTION, NoteKind.METADATA, NoteKind.FREEZE}
     assert sealed.ask("SELECT row, caller, metadata, transaction_id, metadata->>'order' FROM transfers ORDER BY 1") == [
-        (row.row, row.caller, row.metadata or "{}", row.transaction_id, pairs_of(row.metadata).get("order"))
+        (row.row, row.caller, row.metadata or "{}", row.transaction_id, decode_metadata(row.metadata).get("order"))
         for row in rows
     ]
     assert sealed.ask("SELECT id, first_row, legs, caller, metadata, reverses FROM transactions ORDER BY 2") == [
@@ -251,13 +251,13 @@ def test_a_mistake_is_explained(sealed: Sealed) -> None:
 
 def test_an_empty_history_has_empty_views(tmp_path: Path) -> None:
     for view in ("transfers", "postings", "accounts", "failed", "segments"):
-        assert list(ask(tmp_path, [], f"SELECT * FROM {view}").rows) == []
+        assert list(run_sql(tmp_path, [], f"SELECT * FROM {view}").rows) == []
 
 
 def test_columns_of_one_name_are_told_apart(sealed: Sealed) -> None:
-    manifests = Shelf(RealDisk(sealed.path), STORE).manifests(CLUSTER)
+    manifests = ChainReader(RealDisk(sealed.path), STORE).manifests(CLUSTER)
 
-    assert ask(sealed.path, manifests, "SELECT 1 AS a, 2 AS b, 3 AS a").columns == ["a", "b", "a_2"]
+    assert run_sql(sealed.path, manifests, "SELECT 1 AS a, 2 AS b, 3 AS a").columns == ["a", "b", "a_2"]
 
 
 def raftpay(*words: str) -> Any:
@@ -336,7 +336,7 @@ def test_amounts_beyond_64_bits_are_summed_exactly(tmp_path: Path) -> None:
     maker = HistoryMaker(Random(3), amount_max=2**52)
     run(archive.seal(maker.segment(300)))
     directory.close()
-    expected = sum(maker.books.amounts)
+    expected = sum(maker.state.amounts)
 
     result = raftpay(
         "sql", "SELECT sum(amount * 4096::HUGEINT) AS s FROM transfers", "--data", str(tmp_path / "n1"), "--json"

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from raftpay.archive.archive import Archive
-from raftpay.archive.shelf import Shelf
-from raftpay.archive.sql.sql import ask
+from raftpay.archive.shelf import ChainReader
+from raftpay.archive.sql.sql import run_sql
 from raftpay.errors import QueryError
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer
 from raftpay.storage.directory import DataDirectory
@@ -42,7 +42,7 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def rows(data: Path, query: str) -> list[tuple[Any, ...]]:
-    return list(ask(data, Shelf(RealDisk(data), STORE).manifests("pay"), query).rows)
+    return list(run_sql(data, ChainReader(RealDisk(data), STORE).manifests("pay"), query).rows)
 
 
 @pytest.mark.parametrize(

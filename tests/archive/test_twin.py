@@ -17,7 +17,7 @@ from tests.ledger.random_cards import CardMaker
 from tests.ledger.random_commands import PENDING, VOID, CommandMaker
 from tests.ledger.real import Real
 from tests.ledger.side_by_side import SideBySide
-from tests.ledger.twin_books import Books
+from tests.ledger.twin_books import ModelState
 
 COMMANDS = 50
 FIRST_NUMBERS = (0, 2**31 - 20, 2**32 - 20)
@@ -34,22 +34,22 @@ class OnDisk(SealedFiles):
 
 def check_statements(pair: SideBySide, dice: Random) -> None:
     """For each account a period between any two instants: the twin's posted transfers, and its balances at the ends."""
-    twin: Books = pair.twin.books
-    times = [0, TIME_MAX, *(record.timestamp + i for _, record in twin.history for i in (0, 1))]
-    for name, account in twin.accounts.items():
+    model: ModelState = pair.model.state
+    times = [0, TIME_MAX, *(record.timestamp + i for _, record in model.history for i in (0, 1))]
+    for name, account in model.accounts.items():
         first, last = sorted((dice.choice(times), dice.choice(times)))
         record = pair.real.ledger.lookup_accounts([name])[0]
         assert record is not None
         found = Statement(pair.real.ledger, record, Period(first, last))
         lines = [line for page in found.pages() for line in page]
 
-        moved = [t for t in twin.transfers.values() if name in (t.debit_account, t.credit_account)]
+        moved = [t for t in model.transfers.values() if name in (t.debit_account, t.credit_account)]
         moved = [t for t in moved if first <= t.timestamp <= last and t.amount and not t.flags & (PENDING | VOID)]
         assert [line.transfer.id for line in lines] == [t.id for t in moved], (name, first, last)
         assert found.difference() == (0, 0)
-        closing = twin.balance_at(name, last)
+        closing = model.balance_at(name, last)
         assert closing is None or found.closing == closing
-        opening = twin.balance_at(name, first - 1) if first else None
+        opening = model.balance_at(name, first - 1) if first else None
         before = 0 if opening is None else opening.credits_posted - opening.debits_posted
         steps = [-t.amount if t.debit_account == name else t.amount for t in moved]
         assert [line.balance for line in lines] == [before + sum(steps[: i + 1]) for i in range(len(steps))]

@@ -14,9 +14,9 @@ import pytest
 
 from raftpay import AccountsQuery, AsyncClient, Client, OperatorAction
 from raftpay.drills.bench.books import CURRENCY, FEES, PREFIX, SHAPE_ACCOUNTS, open_accounts
-from raftpay.drills.bench.wallet import Native, Visit
+from raftpay.drills.bench.wallet import NativeBackend, Visit
 from raftpay.drills.load import WARM_UP_S
-from raftpay.gateway.gateway import Options
+from raftpay.gateway.gateway import GatewayOptions
 from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import ExitCode
 from tests.cli.test_root import raftpay
@@ -92,7 +92,7 @@ def test_a_result_that_the_load_does_not_expect_fails_the_bench(cluster: LocalCl
 
 @pytest.mark.long
 def test_the_wallet_runs_natively_and_over_http(cluster):
-    with Client(cluster.addresses) as client, in_thread(Options(cluster.addresses)) as web:
+    with Client(cluster.addresses) as client, in_thread(GatewayOptions(cluster.addresses)) as web:
         after = client.changes_page("end").cursor
         done = raftpay("bench", "wallet", "--gateway", web.url, "--json", *SMALL, "--yes")
         made = [
@@ -110,7 +110,7 @@ def test_the_wallet_runs_natively_and_over_http(cluster):
 
 
 def test_the_wallet_notices_payments_that_are_acknowledged_and_lost(cluster):
-    class Losing(Native):
+    class Losing(NativeBackend):
         async def write(self, event):
             return ""
 

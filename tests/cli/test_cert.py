@@ -17,7 +17,7 @@ from raftpay.ops import certificates
 from raftpay.wire.tls import NodeTls
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
-from raftpay_cli.settings import Settings
+from raftpay_cli.settings import CliSettings
 from tests.cli.usage import assert_usage_error
 
 pytestmark = pytest.mark.medium
@@ -86,7 +86,7 @@ def test_an_empty_variable_does_not_fall_back_to_the_operators_certificate(
     monkeypatch.setenv("RAFTPAY_CERTIFICATE", "")
 
     with pytest.raises(ConfigError, match="RAFTPAY_CERTIFICATE is empty"):
-        Settings(config=pay / "cluster.toml").certificate()
+        CliSettings(config=pay / "cluster.toml").certificate()
 
 
 def test_a_certificate_that_would_outlive_its_ca_says_so(pay: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,18 +7,18 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from raftpay.drills.demo.result import Failure, Latency, Rates, Result, Setting
-from raftpay.drills.judge import Finding
-from raftpay.drills.picture.timeline import Mark, MarkKind, Series, Span
+from raftpay.drills.demo.result import DemoResult, DemoSetting, FailoverTimes, Latency, Rates
+from raftpay.drills.judge import DrillFinding
+from raftpay.drills.picture.timeline import ChartMark, MarkKind, Series, TimeSpan
 from raftpay.ledger import CurrencyTotals
-from raftpay_cli.demo import shown
+from raftpay_cli.demo import report_parts
 
-GOOD = Result(
+GOOD = DemoResult(
     is_good=True,
-    setting=Setting(nodes=3, payments=60, accounts=40, seed=1, workers=2, batch=10, processors=2),
+    setting=DemoSetting(nodes=3, payments=60, accounts=40, seed=1, workers=2, batch=10, processors=2),
     began_at="2026-01-01T00:00:00+00:00",
-    failover=Failure("n1", 1, 1.0, "n2", 2, 1.5, 2.5, 3.5, 4.5, Span(0.9, 1.75)),
-    longest_gap=Span(0.9, 1.75),
+    failover=FailoverTimes("n1", 1, 1.0, "n2", 2, 1.5, 2.5, 3.5, 4.5, TimeSpan(0.9, 1.75)),
+    longest_gap=TimeSpan(0.9, 1.75),
     longest_gap_ms=850.0,
     payments_per_s=Rates(12_345.6, 20_000.0, 8_000.0, None),
     batch_latency=Latency(25.04, 850.0, 900.0),
@@ -28,19 +28,19 @@ GOOD = Result(
     lost=0,
     altered=0,
     doubled=0,
-    findings=[Finding("another node took over", True, "n1 led in term 1, n2 in term 2")],
+    findings=[DrillFinding("another node took over", True, "n1 led in term 1, n2 in term 2")],
     books=[CurrencyTotals("EUR", 30, 0, 1_234_567, 0, 1_234_567), CurrencyTotals("JPY", 10, 0, 5000, 0, 5000)],
     digests={"n1": "d", "n2": "d", "n3": "d"},
     applied_index=9,
-    marks=[Mark(MarkKind.KILLED, 1.0, "n1 killed"), Mark(MarkKind.ELECTED, 1.5, "n2 elected")],
+    marks=[ChartMark(MarkKind.KILLED, 1.0, "n1 killed"), ChartMark(MarkKind.ELECTED, 1.5, "n2 elected")],
     throughput=Series(0.1, [10, 10, 10, 0, 10, 20]),
 )
 
 
-def printed(result: Result) -> str:
+def printed(result: DemoResult) -> str:
     paper = io.StringIO()
     console = Console(width=80, file=paper)
-    for part in shown(result, Path("demo-out")):
+    for part in report_parts(result, Path("demo-out")):
         console.print(part)
     return paper.getvalue()
 
@@ -75,7 +75,7 @@ def test_the_report_fits_into_eighty_columns() -> None:
 
 
 def test_a_check_that_fails_is_named_and_says_where_the_logs_are() -> None:
-    lost = Finding("every payment is there", False, "1 lost: p2")
+    lost = DrillFinding("every payment is there", False, "1 lost: p2")
     text = printed(msgspec.structs.replace(GOOD, is_good=False, lost=1, findings=[*GOOD.findings, lost]))
 
     assert "FAILED: every payment is there: 1 lost: p2" in text

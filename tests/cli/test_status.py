@@ -12,14 +12,14 @@ from rich.console import Console
 from raftpay.client import NodeStatus
 from raftpay.drills.folder import drill_folder, save
 from raftpay.drills.history import FOLDER_NAME, JSON_NAME
-from raftpay.drills.judge import Finding
-from raftpay.drills.report import Course, conclude
-from raftpay.health.judge import judge
-from raftpay.health.observed import Observed
+from raftpay.drills.judge import DrillFinding
+from raftpay.drills.report import DrillLog, conclude
+from raftpay.health.judge import diagnose_cluster
+from raftpay.health.observed import ObservedNode
 from raftpay.operations import EpochInfo, ShippingInfo
-from raftpay.ops.members import ClusterView, SeenNode
+from raftpay.ops.members import ClusterSurvey, SurveyedNode
 from raftpay_cli.root import root
-from raftpay_cli.settings import Settings
+from raftpay_cli.settings import CliSettings
 from raftpay_cli.status import tables
 
 
@@ -52,10 +52,12 @@ def status(name: str, **differing: object) -> NodeStatus:
 
 def told(*found: NodeStatus, leader: NodeStatus | None = None, config: Path = Path("cluster.toml")) -> str:
     """What is printed where these nodes answered."""
-    nodes = [SeenNode(one.name, "127.0.0.1:1", is_member=True, status=one) for one in found]
-    findings = judge([Observed(name=one.name, status=one) for one in found], time.time(), patience_s=0).findings
+    nodes = [SurveyedNode(one.name, "127.0.0.1:1", is_member=True, status=one) for one in found]
+    findings = diagnose_cluster(
+        [ObservedNode(name=one.name, status=one) for one in found], time.time(), grace_s=0
+    ).findings
     paper = io.StringIO()
-    for part in tables(Settings(config=config), ClusterView(nodes, leader=leader, members=None), findings):
+    for part in tables(CliSettings(config=config), ClusterSurvey(nodes, leader=leader, members=None), findings):
         Console(width=500, file=paper).print(part)
     return paper.getvalue()
 
@@ -145,8 +147,10 @@ STALLED = ShippingInfo(True, 90.0, "there is no folder /mnt/backup")
 )
 def test_the_exit_code_says_whether_payments_and_the_backup_work(leader, follower, code, said, monkeypatch) -> None:
     found = status("n1", is_ready=True, has_quorum=True, **leader), status("n2", **follower)
-    view = ClusterView([SeenNode(one.name, "127.0.0.1:1", is_member=True, status=one) for one in found], found[0], None)
-    monkeypatch.setattr(Settings, "view", lambda *_, **__: view)
+    view = ClusterSurvey(
+        [SurveyedNode(one.name, "127.0.0.1:1", is_member=True, status=one) for one in found], found[0], None
+    )
+    monkeypatch.setattr(CliSettings, "view", lambda *_, **__: view)
 
     done = CliRunner().invoke(root, ["status", "--address", "127.0.0.1:1"])
 
@@ -176,8 +180,8 @@ def test_the_age_of_the_last_good_drill_of_the_backup_is_shown(tmp_path: Path) -
     before = told(node, config=config)
     for number, (drill, is_good, days) in enumerate([("restore", True, 9), ("restore", False, 5), ("node", True, 1)]):
         began = datetime.datetime.now(tz=datetime.UTC) - datetime.timedelta(days=days)
-        course = Course(drill, "", cluster_id="test", is_live=True, began=began)
-        course.findings.append(Finding("", is_good, ""))
+        course = DrillLog(drill, "", cluster_id="test", is_live=True, began=began)
+        course.findings.append(DrillFinding("", is_good, ""))
         with drill_folder(tmp_path / FOLDER_NAME, f"{drill}{number}") as folder:
             save(conclude(course), folder)
 

@@ -7,7 +7,7 @@ import pytest
 
 from raftpay import AsyncClient, Client, ClientError, NotCommitted, OperatorAction, OutcomeUnknown, Rejected, Transfer
 from raftpay.client import routing
-from raftpay.client.doubts import Doubts
+from raftpay.client.doubts import InDoubtIds
 from raftpay.client.lanes import REQUESTS_IN_FLIGHT_MAX, SharedRequest
 from raftpay.ledger import BATCH_EVENTS_MAX, CreateTransferResult
 from tests.client.clock import run
@@ -190,7 +190,7 @@ def test_a_request_whose_callers_have_just_given_up_is_not_sent_empty_and_keeps_
         node.usual = carry_out_in_silence
         call = asyncio.create_task(client.create_transfer(transfer("t1")))
         await node.wait_for_requests(1)
-        (shared,) = client.transfer_creation._lane._in_flight
+        (shared,) = client.transfer_creation._batcher._in_flight
 
         call.cancel()
 
@@ -205,13 +205,13 @@ def test_a_request_remembers_the_ids_of_a_call_that_it_has_dropped() -> None:
         node.usual = carry_out_in_silence
         gone, waiting = (asyncio.create_task(client.create_transfer(transfer(id_))) for id_ in ("t1", "t2"))
         await node.wait_for_requests(1)
-        lane = client.transfer_creation._lane
-        (shared,) = lane._in_flight
+        batcher = client.transfer_creation._batcher
+        (shared,) = batcher._in_flight
 
         gone.cancel()
         shared.joined()
 
-        assert lane.is_under_way(["t1"])
+        assert batcher.is_in_flight(["t1"])
         waiting.cancel()
 
     run(test)
@@ -288,14 +288,14 @@ def test_an_uncertain_change_of_the_members_sends_its_caller_to_the_members() ->
 
 
 def test_a_client_that_has_lost_count_is_in_doubt_about_everything() -> None:
-    doubts = Doubts(doubts_max=2)
-    doubts.add(["a", "b"])
-    assert not doubts.has_any(["c"])
+    in_doubt = InDoubtIds(ids_max=2)
+    in_doubt.add(["a", "b"])
+    assert not in_doubt.has_any(["c"])
 
-    doubts.add(["c"])
-    doubts.settle(["a", "b", "c"])
+    in_doubt.add(["c"])
+    in_doubt.settle(["a", "b", "c"])
 
-    assert doubts.has_any(["d"])
+    assert in_doubt.has_any(["d"])
 
 
 def test_calls_that_end_together_do_not_look_through_each_other(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -29,7 +29,7 @@ async def cluster(*, sick=-1, lagging=-1):
             node.usual = usual
         client._router.leader = nodes[0].address
         await client.balance_at("a", 1)
-        await client._session.neighbours._asking
+        await client._session.discovery._asking
         for node in nodes:
             node.arrivals.clear()
         yield nodes, client
@@ -72,7 +72,7 @@ def test_a_follower_that_fails_is_asked_once_and_the_leader_answers_for_it(fault
 def test_a_long_query_stays_with_its_follower_and_others_go_around_it():
     async def test():
         async with cluster() as (nodes, client):
-            busy = next(node for node in nodes if node.address == client._session.neighbours.followers.addresses[0])
+            busy = next(node for node in nodes if node.address == client._session.discovery.followers.addresses[0])
             busy.script.append(stay_silent)
             long = asyncio.ensure_future(client.balance_at("a", 1))
             await busy.wait_for_requests(4)

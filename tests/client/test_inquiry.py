@@ -136,7 +136,7 @@ def test_a_slow_follower_that_is_asked_by_its_address_is_waited_for() -> None:
         other.arrivals[-1].answer_with(slow)
 
         assert await waiting == slow
-        assert not client._router.aimed
+        assert not client._router.pinned
 
     run(test)
 

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay import AsyncClient, NotCommitted
-from raftpay.client.live import Clusters
+from raftpay.client.live import KnownClusters
 from raftpay.operations import EpochInfo, MemberList, Welcome
 from tests.client.clock import run_unhurried
 from tests.client.peer import answer_with, peers
@@ -100,7 +100,7 @@ def test_an_idle_client_outlives_all_the_nodes_that_it_was_given_and_tells_new_c
 
 
 def test_nothing_is_learned_from_a_copy_or_through_a_tunnel():
-    clusters = Clusters()
+    clusters = KnownClusters()
 
     clusters.meet("copy:1", replace(PROMOTED, is_copy=True, members=("copy:1",)))
     clusters.meet("tunnel:1", replace(FIRST, members=("node:1",)))

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftpay import AccountRecord, AsyncClient, NotCommitted, Rejected
-from raftpay.client.lookups import LOOKUP_LANES_MAX
+from raftpay.client.lookups import LOOKUP_BATCHERS_MAX
 from raftpay.wire.rpc import encode_request
 from tests.client.clock import run
 from tests.client.peer import Arrival, Peer, answer_with, hang_up_before, stay_silent
@@ -99,7 +99,7 @@ def test_any_number_of_ages_can_be_asked_for() -> None:
     async def test(node: Peer, client: AsyncClient) -> None:
         node.usual = look_up
 
-        for age_s in range(2 * LOOKUP_LANES_MAX):
+        for age_s in range(2 * LOOKUP_BATCHERS_MAX):
             assert await client.lookup_accounts(["a"], read=age_s + 0.5) == [record("a")]
             assert asked(node)[-1] == [["a"], age_s + 0.5]
 

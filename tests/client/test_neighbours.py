@@ -38,7 +38,7 @@ def test_near_nodes_are_asked_in_turn_and_others_once_those_fail() -> None:
             in_zones(nodes, "abba")
             await ask(client, 1)
             async with asyncio.timeout(10):
-                await client._session.neighbours._asking
+                await client._session.discovery._asking
             before = asked(nodes[0])
 
             await ask(client, 10)
@@ -59,7 +59,7 @@ def test_a_near_node_that_the_others_do_not_reach_is_not_preferred() -> None:
         async with peers(3) as nodes, AsyncClient([nodes[0].address], zone="b") as client:
             in_zones(nodes, "abb", down=1)
             await ask(client, 1)
-            await client._session.neighbours._asking
+            await client._session.discovery._asking
 
             await ask(client, 4)
 

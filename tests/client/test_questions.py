@@ -160,7 +160,7 @@ def test_a_field_of_a_later_release_is_no_hindrance() -> None:
 
 
 def test_questions_beyond_the_limit_wait_for_their_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftpay.client.session.QUESTIONS_IN_FLIGHT_MAX", 3)
+    monkeypatch.setattr("raftpay.client.session.QUERIES_IN_FLIGHT_MAX", 3)
 
     async def test(node: Peer, client: AsyncClient) -> None:
         node.usual = stay_silent

@@ -3,42 +3,42 @@
 from random import Random
 
 from raftpay.client import routing
-from raftpay.client.routing import Effort, Retry, Router
-from raftpay.operations import Kind
+from raftpay.client.routing import Retry, RetryState, Router
+from raftpay.operations import RetryKind
 
 
-def round_in_vain(effort: Effort) -> float:
+def round_in_vain(retry_state: RetryState) -> float:
     """Returns the pause after it."""
-    effort.go_on()
-    retry = effort.unreachable("refused")
+    retry_state.resume()
+    retry = retry_state.unreachable("refused")
     assert isinstance(retry, Retry)
     return retry.pause_s
 
 
-def two_seekers() -> list[Effort]:
+def two_seekers() -> list[RetryState]:
     router = Router(["127.0.0.1:7201"], Random(1))
-    efforts = [Effort("create_transfers", Kind.ONCE, router, wants_leader=True) for _ in range(2)]
-    for effort in efforts:
-        round_in_vain(effort)
-    return efforts
+    retry_states = [RetryState("create_transfers", RetryKind.ONCE, router, wants_leader=True) for _ in range(2)]
+    for retry_state in retry_states:
+        round_in_vain(retry_state)
+    return retry_states
 
 
 def test_others_leave_the_search_to_the_first_but_not_for_ever() -> None:
     first, other = two_seekers()
 
-    rests = [other.rests_on() for _ in range(routing.FOLLOW_PAUSES_MAX)]
+    rests = [other.try_extend_pause() for _ in range(routing.FOLLOW_PAUSES_MAX)]
 
     assert rests == [True] * (routing.FOLLOW_PAUSES_MAX - 1) + [False]
-    assert not first.rests_on()
+    assert not first.try_extend_pause()
 
 
 def test_others_search_while_a_silent_node_holds_up_the_first() -> None:
     first, other = two_seekers()
 
-    first.go_on()
+    first.resume()
     first.sent()
 
-    assert not other.rests_on()
+    assert not other.try_extend_pause()
 
 
 def test_the_next_one_searches_when_the_first_has_given_up() -> None:
@@ -46,7 +46,7 @@ def test_the_next_one_searches_when_the_first_has_given_up() -> None:
 
     first.end()
 
-    assert not other.rests_on()
+    assert not other.try_extend_pause()
 
 
 def test_pauses_are_short_for_as_long_as_an_election_takes_and_longer_in_an_outage() -> None:

@@ -21,7 +21,7 @@ from raftpay import (
 )
 from raftpay.client import lanes
 from raftpay.client.arguments import EVENTS_BYTES_MAX, EventBatch
-from raftpay.client.lanes import Call, take_together
+from raftpay.client.lanes import BatchedCall, take_together
 from raftpay.ledger import BATCH_EVENTS_MAX, Receipt
 from tests.client.clock import run, run_unhurried
 from tests.client.peer import Arrival, Peer, hang_up_after, peers, refuse, stay_silent
@@ -474,7 +474,7 @@ def test_calls_are_taken_in_order_and_within_the_limits() -> None:
             calls = []
             for is_alone in dice.choices([True, False], [1, 4], k=dice.randrange(12)):
                 count, more = dice.choice([(1, 0), (5, 0), (4000, 0), (8190, 0), (3000, 3000)])
-                calls.append(Call(EventBatch(b"", count, is_alone, more), is_alone, 1, 1, loop.create_future()))
+                calls.append(BatchedCall(EventBatch(b"", count, is_alone, more), is_alone, 1, 1, loop.create_future()))
             for call in calls:
                 if dice.random() < 0.1:
                     call.done.cancel()
@@ -508,14 +508,14 @@ def test_transactions_share_requests_as_far_as_their_legs_fit() -> None:
     asyncio.run(test())
 
 
-@pytest.mark.parametrize(("count", "is_answered"), [(3, True), (3, False), (lanes.GATHERED_MAX, False)])
+@pytest.mark.parametrize(("count", "is_answered"), [(3, True), (3, False), (lanes.LINGER_EVENTS_MAX, False)])
 def test_a_gateways_calls_wait_for_the_request_in_flight_but_not_long_and_not_if_many(count, is_answered, monkeypatch):
-    monkeypatch.setattr(lanes, "GATHER_S", 0.05 if count == 3 and not is_answered else 3600)
+    monkeypatch.setattr(lanes, "LINGER_S", 0.05 if count == 3 and not is_answered else 3600)
 
     async def test():
         async with peers(1) as (node,):
             client = AsyncClient([node.address])
-            client.transfer_creation.lane = lanes.GatheringLane
+            client.transfer_creation.batcher = lanes.LingerBatcher
             holding, waiting = await held(node, client, 1), []
             for number in range(count):
                 waiting.append(asyncio.create_task(client.create_transfer(transfer(number))))

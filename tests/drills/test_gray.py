@@ -15,16 +15,16 @@ from raftpay.drills import gray
 from raftpay.drills.folder import PAGE_NAME
 from raftpay.drills.gray import findings_of, first_well_s
 from raftpay.drills.payers import Payers
-from raftpay.drills.picture.timeline import Ack, Span
-from raftpay.drills.report import Case
+from raftpay.drills.picture.timeline import Ack, TimeSpan
+from raftpay.drills.report import GrayCase
 from tests.health.story import Story
 
-HEALED = Case(
+HEALED = GrayCase(
     kind="link",
     role="leader",
     node="n1",
     sickness="",
-    lasted=Span(15, 50),
+    lasted=TimeSpan(15, 50),
     detected_s=4.0,
     diagnosed_s=6.0,
     handed_over_s=9.0,

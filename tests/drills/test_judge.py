@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftpay.client import Client
-from raftpay.drills.judge import Verdict, judge
+from raftpay.drills.judge import LedgerVerdict, verify_ledger
 from raftpay.drills.payers import ACCOUNTS, Payers
 from raftpay.ledger import Account, Transfer
 from raftpay.local.cluster import LocalCluster
@@ -26,12 +26,12 @@ def nodes_of(cluster: LocalCluster) -> dict[str, str]:
     return {name: cluster.address(name) for name in cluster.names}
 
 
-def wrong_in(verdict: Verdict) -> dict[str, str]:
+def wrong_in(verdict: LedgerVerdict) -> dict[str, str]:
     return {finding.claim: finding.found for finding in verdict.findings if not finding.is_good}
 
 
 def test_books_with_everything_that_was_acknowledged_pass(cluster: LocalCluster, payers: Payers) -> None:
-    verdict = judge(nodes_of(cluster), payers)
+    verdict = verify_ledger(nodes_of(cluster), payers)
 
     assert (verdict.missing, wrong_in(verdict)) == ([], {})
     assert len(verdict.findings) == 6
@@ -42,7 +42,7 @@ def test_acknowledged_payments_that_are_missing_are_counted(cluster: LocalCluste
     told = Payers([], name="elsewhere")
     told._answers.extend(payers._answers)
 
-    verdict = judge(nodes_of(cluster), told)
+    verdict = verify_ledger(nodes_of(cluster), told)
 
     assert verdict.missing == list(payers.acknowledged())
     assert wrong_in(verdict)["every acknowledged payment is in the ledger"].startswith("not so: elsewhere:0")
@@ -54,7 +54,7 @@ def test_restored_books_may_lack_only_what_came_after_their_last_moment(cluster:
     first = payers.acknowledged_at(0)
     assert first is not None
 
-    earlier, later = (judge(nodes_of(cluster), told, until_ns=until_ns) for until_ns in (first - 1, first))
+    earlier, later = (verify_ledger(nodes_of(cluster), told, until_ns=until_ns) for until_ns in (first - 1, first))
 
     claim = "every acknowledged payment is in the ledger up to its recovery point"
     assert claim not in wrong_in(earlier)
@@ -69,7 +69,7 @@ def test_a_payment_with_another_amount_is_named(cluster: LocalCluster) -> None:
         client.create_transfer(Transfer(sent.id, sent.debit_account, sent.credit_account, (sent.amount or 0) + 1))
     told._answers.append(1)
 
-    wrong = wrong_in(judge(nodes_of(cluster), told))
+    wrong = wrong_in(verify_ledger(nodes_of(cluster), told))
 
     assert "n1: altered:0" in wrong["each says what was sent"]
     assert "none is there twice" in wrong
@@ -81,7 +81,7 @@ def test_a_payment_that_nobody_sent_shows_in_the_sums(cluster: LocalCluster) -> 
         payers.finish()
         client.create_transfers([Transfer("again", payers.accounts[0], payers.accounts[1], 5)])
 
-    found = wrong_in(judge(nodes_of(cluster), payers))["none is there twice"]
+    found = wrong_in(verify_ledger(nodes_of(cluster), payers))["none is there twice"]
 
     assert all(f"{name}: {payers.accounts[0]}" in found for name in cluster.names[:1])
 

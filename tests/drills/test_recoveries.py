@@ -17,11 +17,11 @@ from click.testing import CliRunner
 from raftpay.client import Client
 from raftpay.config import load
 from raftpay.drills.recovering import wait_backed_up
-from raftpay.drills.report import Course
+from raftpay.drills.report import DrillLog
 from raftpay.drills.standby import _followed
 from raftpay.ledger import Account, Transfer
 from raftpay.local.cluster import LocalCluster
-from raftpay.ops.probe import doubt_of, wait_for
+from raftpay.ops.probe import catch_up_problem, wait_for
 from raftpay.recovery.backups import open_backups
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
@@ -186,7 +186,7 @@ def test_the_leader_of_raftpay_up_is_lost_and_replaced(full_drill, tmp_path: Pat
     subprocess.run([sys.executable, "-m", "raftpay_cli", "up", "--detach", *data], check=True, capture_output=True)
     try:
         config = load(tmp_path / "data" / "cluster.toml")
-        assert not any(wait_for(doubt_of, address, deadline_s=30) for address in config.client_addresses)
+        assert not any(wait_for(catch_up_problem, address, deadline_s=30) for address in config.client_addresses)
         report = drill("node", "--live", "--config", str(config.path))
     finally:
         CliRunner().invoke(root, ["down", *data])
@@ -195,7 +195,7 @@ def test_the_leader_of_raftpay_up_is_lost_and_replaced(full_drill, tmp_path: Pat
 
 
 def test_the_standby_of_a_cluster_in_use_takes_over(full_drill, tmp_path: Path) -> None:
-    with _followed(tmp_path, Course("switch", "", step=100)) as (first, standby, payers):
+    with _followed(tmp_path, DrillLog("switch", "", step=100)) as (first, standby, payers):
         words = ["drill", "switch", "--live", "--config", str(standby.config_path), "--first", str(standby.config_path)]
         wrong_first = CliRunner().invoke(root, words)
         assert (wrong_first.exit_code, "would end that one" in wrong_first.stderr) == (ExitCode.USAGE, True)

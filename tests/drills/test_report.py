@@ -7,25 +7,25 @@ import msgspec
 import pytest
 
 from raftpay.drills.folder import CLUSTERS_NAME, PAGE_NAME
-from raftpay.drills.history import history
-from raftpay.drills.judge import Finding
+from raftpay.drills.history import read_drill_history
+from raftpay.drills.judge import DrillFinding
 from raftpay.drills.page import render_page
-from raftpay.drills.picture.timeline import Ack, Span
-from raftpay.drills.report import Course, LedgerSize, Payments, Report, Strike, conclude
+from raftpay.drills.picture.timeline import Ack, TimeSpan
+from raftpay.drills.report import DrillLog, DrillReport, InjectedFault, LedgerSize, PaymentSums, conclude
 from raftpay.drills.run import run_drill
 from raftpay.drills.standards import answers
 from raftpay.errors import ConfigError, LocalClusterError
 
-GOOD = Finding("the books are the same", True, "on 3 nodes")
+GOOD = DrillFinding("the books are the same", True, "on 3 nodes")
 
 
-def course_of_a_loss(*, first_payment_s: float = 9.0, lost_age_s: float = 0.7) -> Course:
+def course_of_a_loss(*, first_payment_s: float = 9.0, lost_age_s: float = 0.7) -> DrillLog:
     """100 s are the moment of the disaster."""
-    course = Course("restore", "All disks are <lost>", findings=[GOOD], struck_at=100.0, disaster="all disks lost")
-    course.acks = [Ack(at, 5, 0.01) for at in (90.0, 100.0, 100.0 + first_payment_s)]
-    course.moments = {"detected": 100.2, "first_payment": 100.0 + first_payment_s}
-    course.lost, course.lost_age_s = Payments(20, {"EUR": 123_456}), lost_age_s
-    return course
+    drill_log = DrillLog("restore", "All disks are <lost>", findings=[GOOD], struck_at=100.0, disaster="all disks lost")
+    drill_log.acks = [Ack(at, 5, 0.01) for at in (90.0, 100.0, 100.0 + first_payment_s)]
+    drill_log.moments = {"detected": 100.2, "first_payment": 100.0 + first_payment_s}
+    drill_log.lost, drill_log.lost_age_s = PaymentSums(20, {"EUR": 123_456}), lost_age_s
+    return drill_log
 
 
 def test_times_count_from_the_disaster() -> None:
@@ -59,10 +59,10 @@ def test_the_page_has_the_figures_stands_alone_and_escapes_what_it_quotes() -> N
     ],
 )
 def test_figures_correspond_to_a_level(drill: str, first_payment_s: float, lost_age_s: float, level: str) -> None:
-    course = course_of_a_loss(first_payment_s=first_payment_s, lost_age_s=lost_age_s)
-    course.drill, course.lost = drill, course.lost if lost_age_s else Payments(0, {})
+    drill_log = course_of_a_loss(first_payment_s=first_payment_s, lost_age_s=lost_age_s)
+    drill_log.drill, drill_log.lost = drill, drill_log.lost if lost_age_s else PaymentSums(0, {})
 
-    measured = next(answer.measured for answer in answers(conclude(course)) if answer.standard.startswith("GB/T"))
+    measured = next(answer.measured for answer in answers(conclude(drill_log)) if answer.standard.startswith("GB/T"))
 
     assert measured.endswith(f"correspond to {level}")
     assert "on one machine" in measured
@@ -70,20 +70,20 @@ def test_figures_correspond_to_a_level(drill: str, first_payment_s: float, lost_
 
 @pytest.mark.parametrize("drill", ["node", "switch", "quorum", "faults"])
 def test_a_drill_that_loses_no_site_claims_no_level(drill: str) -> None:
-    course = course_of_a_loss(lost_age_s=0.0)
-    course.drill = drill
+    drill_log = course_of_a_loss(lost_age_s=0.0)
+    drill_log.drill = drill
 
-    said = " ".join(answer.measured for answer in answers(conclude(course)))
+    said = " ".join(answer.measured for answer in answers(conclude(drill_log)))
 
     assert not re.search(r"correspond|level \d|within|Your backup|switched your", said)
 
 
 def test_the_page_names_target_operator_and_size() -> None:
-    course = course_of_a_loss()
-    course.target, course.operator, course.host = "s3://pay/backup", "ann", "ops-1"
-    course.ledger = LedgerSize(1_200, 3_400_000)
+    drill_log = course_of_a_loss()
+    drill_log.target, drill_log.operator, drill_log.host = "s3://pay/backup", "ann", "ops-1"
+    drill_log.ledger = LedgerSize(1_200, 3_400_000)
 
-    page = render_page(conclude(course))
+    page = render_page(conclude(drill_log))
 
     expected = ["s3://pay/backup", "ann, on ops-1", "1,200 accounts, 3,400,000 transfers"]
     assert [text for text in expected if text not in page] == []
@@ -96,15 +96,15 @@ def test_a_report_without_these_fields_still_opens(tmp_path: Path) -> None:
     (tmp_path / "old").mkdir()
     (tmp_path / "old" / "report.json").write_bytes(msgspec.json.encode(written))
 
-    assert [past.lost.count for past in history(tmp_path).values()] == [20]
-    assert "not recorded" in render_page(msgspec.convert(written, Report))
+    assert [past.lost.count for past in read_drill_history(tmp_path).values()] == [20]
+    assert "not recorded" in render_page(msgspec.convert(written, DrillReport))
 
 
 def test_the_chart_begins_at_a_disaster_that_came_before_all_payments() -> None:
-    course = course_of_a_loss()
-    course.acks = course.acks[-1:]
+    drill_log = course_of_a_loss()
+    drill_log.acks = drill_log.acks[-1:]
 
-    report = conclude(course)
+    report = conclude(drill_log)
 
     assert ([mark.at_s for mark in report.marks], report.outage_s) == ([0.0, 9.0], 9.0)
     assert "seconds since the disaster" in render_page(report)
@@ -115,13 +115,13 @@ def test_a_drill_that_cannot_go_on_has_failed_and_keeps_the_logs(tmp_path: Path)
         (folder / "n1.log").write_text("why")
         raise LocalClusterError("nobody is elected")
 
-    report, folder = run_drill(Course("faults", "x"), tmp_path, body)
+    report, folder = run_drill(DrillLog("faults", "x"), tmp_path, body)
 
     assert not report.is_good
     assert "nobody is elected" in (folder / PAGE_NAME).read_text()
     assert "<strong>unknown</strong><span>acknowledged payments lost" in (folder / PAGE_NAME).read_text()
     assert (folder / CLUSTERS_NAME / "n1.log").exists()
-    assert [past.is_good for past in history(tmp_path).values()] == [False]
+    assert [past.is_good for past in read_drill_history(tmp_path).values()] == [False]
 
 
 @pytest.mark.parametrize("error", [ConfigError("no"), KeyboardInterrupt()])
@@ -130,16 +130,19 @@ def test_a_drill_that_did_not_begin_or_was_interrupted_leaves_nothing(tmp_path: 
         raise error
 
     with pytest.raises(type(error)):
-        run_drill(Course("faults", "x"), tmp_path / "drills", body)
+        run_drill(DrillLog("faults", "x"), tmp_path / "drills", body)
 
     assert list(tmp_path.iterdir()) == []
 
 
 def test_strikes_are_shown_by_kind() -> None:
-    course = Course("faults", "x", findings=[GOOD], acks=[Ack(1.0, 5, 0.0)])
-    course.strikes = [Strike("kill", "n1", Span(2.0, 3.0), 0.07), Strike("kill", "n2", Span(4.0, 5.0), 0.09)]
+    drill_log = DrillLog("faults", "x", findings=[GOOD], acks=[Ack(1.0, 5, 0.0)])
+    drill_log.strikes = [
+        InjectedFault("kill", "n1", TimeSpan(2.0, 3.0), 0.07),
+        InjectedFault("kill", "n2", TimeSpan(4.0, 5.0), 0.09),
+    ]
 
-    report = conclude(course)
+    report = conclude(drill_log)
 
-    assert [(band.name, band.spans) for band in report.bands] == [("kill", [Span(1.0, 2.0), Span(3.0, 4.0)])]
+    assert [(band.name, band.spans) for band in report.bands] == [("kill", [TimeSpan(1.0, 2.0), TimeSpan(3.0, 4.0)])]
     assert "<td>kill</td><td class=number>2</td><td class=number>90 ms</td>" in render_page(report)

@@ -13,7 +13,7 @@ from raftpay.ledger import Account, AccountsQuery, Ledger, Transfer, TransferFla
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import Operate, OperatorAction, Transaction, UpdateAccount
 from raftpay.raft.entries import NO_OP, REGULAR
-from raftpay.replica.machine import Machine
+from raftpay.replica.machine import LedgerStateMachine
 from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts
 from raftpay.service import requests
 from raftpay.storage.directory import DataDirectory
@@ -22,7 +22,7 @@ from tests.replica.test_replay import CLUSTER, OPTIONS, write_snapshot
 
 GUIDE = Path(__file__).resolve().parents[2] / "docs/guides/export.md"
 SIZES = WindowSizes(block_entries=5, segment_entries=20)
-FOUNDING = 7
+BOOTSTRAP_ID = 7
 DAY = 86_400 * 10**9
 # 2026-01-01, at midnight.
 START = 20_454 * DAY
@@ -34,8 +34,8 @@ def payloads(amount=1000):
     """The commands of log entries 2, 3, …. amount: of one transfer on each day but the first."""
 
     def at(time, check, *events):
-        request = check(events[0] if check is requests.check_act else msgspec.msgpack.encode(events))
-        return requests.build_command(time, [requests.signed(request, "shop")])
+        request = check(events[0] if check is requests.check_single_request else msgspec.msgpack.encode(events))
+        return requests.build_command(time, [requests.with_caller(request, "shop")])
 
     accounts, transfers = requests.check_create_accounts, requests.check_create_transfers
     hold, post, void = TransferFlag.PENDING, TransferFlag.POST_PENDING, TransferFlag.VOID_PENDING
@@ -60,8 +60,8 @@ def payloads(amount=1000):
         )
         legs = [Transfer("", user, "bank", 9), Transfer("", "fx", "o'neil", 10)]
         yield at(noon + 3000, requests.check_create_transactions, Transaction(f"swap-{day}", legs, metadata={"k": "v"}))
-        yield at(noon + 4000, requests.check_act, UpdateAccount(user, {"tier": "gold"}))
-        yield at(noon + 5000, requests.check_act, Operate(OperatorAction.FREEZE, user if day else "nobody"))
+        yield at(noon + 4000, requests.check_single_request, UpdateAccount(user, {"tier": "gold"}))
+        yield at(noon + 5000, requests.check_single_request, Operate(OperatorAction.FREEZE, user if day else "nobody"))
         # Both sides of midnight in one batch.
         late = [Transfer(f"late-{day}-{n}", "fx", "o'neil", 1) for n in range(2)]
         yield at(START + (day + 1) * DAY - 1, transfers, *late)
@@ -71,18 +71,18 @@ LAST = 1 + len([*payloads()])
 
 
 def ledger_after(index=LAST):
-    machine = Machine(ledger := Ledger(sizes=SIZES))
+    machine = LedgerStateMachine(ledger := Ledger(sizes=SIZES))
     for at, payload in zip(range(2, index + 1), payloads(), strict=False):
         machine.apply(at, payload)
     return ledger
 
 
-def node(path, *, committed=LAST, last=LAST, founding=FOUNDING, amount=1000, sizes=SIZES):
+def node(path, *, committed=LAST, last=LAST, bootstrap=BOOTSTRAP_ID, amount=1000, sizes=SIZES):
     """A node that was killed, with a snapshot of entry 12 and sealed segments. It has applied what is committed."""
     directory = DataDirectory.open(path, cluster_id=CLUSTER, node_name=path.name)
     parts = ReplicaParts(archive=partial(Archive.open, store=STORE))
     replica = Replica.open(directory.disk, ReplicaOptions(OPTIONS, sizes=sizes), parts)
-    replica.hard_state.join(founding)
+    replica.hard_state.join(bootstrap)
     replica.journal.append(1, 1, NO_OP)
     for index, payload in zip(range(2, last + 1), payloads(amount), strict=False):
         replica.journal.append(index, 1, REGULAR + payload)
@@ -93,9 +93,9 @@ def node(path, *, committed=LAST, last=LAST, founding=FOUNDING, amount=1000, siz
             run(replica.archive.seal(segment.rows()))
             replica.ledger.drop_before(segment.number + 1)
         if index == 12:
-            image = replica.machine.image()
-            write_snapshot(replica.snapshots, index, image.files, image.chunks())
-            image.release()
+            snapshot = replica.machine.snapshot()
+            write_snapshot(replica.snapshots, index, snapshot.files, snapshot.chunks())
+            snapshot.release()
     replica.journal.committed_index = min(committed, last)
     replica.journal.sync()
     replica.close()

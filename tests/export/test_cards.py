@@ -9,9 +9,9 @@ from raftpay import Account, BalancesQuery, Transfer
 from raftpay import TransferFlag as F
 from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
-from raftpay.archive.shelf import Shelf
-from raftpay.archive.sql.export_tables import Layout, day_files
-from raftpay.archive.sql.sql import ask
+from raftpay.archive.shelf import ChainReader
+from raftpay.archive.sql.export_tables import ExportLayout, day_files
+from raftpay.archive.sql.sql import run_sql
 from raftpay.ledger import AccountsQuery
 from raftpay.storage.disk import RealDisk
 from tests.archive.histories import STORE, run
@@ -57,7 +57,7 @@ def test_the_views_agree_with_lookups(sealed):
     pair, folder = sealed
 
     def rows(query):
-        return list(ask(folder, Shelf(RealDisk(folder), STORE).manifests("pay-1"), query).rows)
+        return list(run_sql(folder, ChainReader(RealDisk(folder), STORE).manifests("pay-1"), query).rows)
 
     assert rows("SELECT id, status, amount, captured, remaining, expires_at FROM holds ORDER BY id") == [
         (one.id, one.pending_status, one.amount, one.captured, one.remaining, one.expires_at or None)
@@ -78,9 +78,9 @@ def test_the_views_agree_with_lookups(sealed):
 @pytest.mark.parametrize("version", [1, 2])
 def test_an_export_has_one_schema_and_the_guides_queries_agree_with_the_ledger(version, sealed, tmp_path):
     (pair, folder), everything = sealed, range(1000)
-    shelf = Shelf(RealDisk(folder), STORE)
-    for manifest in shelf.manifests("pay-1"):
-        segment, layout = shelf.segment(manifest), Layout(version, internal=True)
+    chain_reader = ChainReader(RealDisk(folder), STORE)
+    for manifest in chain_reader.manifests("pay-1"):
+        segment, layout = chain_reader.segment(manifest), ExportLayout(version, internal=True)
         for file in day_files(segment, ["ann", "shop"], ["EUR"] * 2, rows=everything, accounts=range(0), layout=layout):
             (day := tmp_path / file.table / f"day={file.day}").mkdir(parents=True, exist_ok=True)
             (day / f"{manifest.number}.parquet").write_bytes(file.data)

@@ -15,28 +15,28 @@ from raftpay import Account, AccountsQuery, Client, Transfer, TransferFlag
 from raftpay.archive.sql.export_tables import EXPORTED_TABLES
 from raftpay.config import parse, render_local
 from raftpay.errors import CorruptionError, FormatVersionError, Rejected
-from raftpay.ledger import Act
+from raftpay.ledger import AuditEvent
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
 from raftpay.ops.export import export, open_target
 from raftpay.ops.export_sources import backup_source, node_source
 from raftpay.raft.entries import REGULAR
-from raftpay.recovery.backups import Backups
+from raftpay.recovery.backups import BackupRepository
 from raftpay.recovery.restoring import restore
 from raftpay.recovery.stores.store import FolderStore
-from raftpay.recovery.taking import AppliedBooks, take
-from raftpay.replica.epochs import Turn, encode_turn
+from raftpay.recovery.taking import AppliedState, take_backup
+from raftpay.replica.epochs import EpochChange, encode_epoch_change
 from raftpay.replica.replica import Replica, ReplicaOptions
-from raftpay.service.requests import build_command, check_act
+from raftpay.service.requests import build_command, check_single_request
 from raftpay.storage.directory import DataDirectory
 from raftpay_cli.root import run
 from tests.cli.test_status import status
 from tests.conftest import own_cluster
 from tests.export import killed
 from tests.export.ledgers import (
+    BOOTSTRAP_ID,
     CLUSTER,
     DAY,
-    FOUNDING,
     LAST,
     ODD,
     OPTIONS,
@@ -68,8 +68,8 @@ def files(folder):
 
 def back_up(path, folder, index=LAST):
     folder.mkdir()
-    backups = Backups(FolderStore(folder))
-    take(path, backups, lambda: AppliedBooks(FOUNDING, index, ledger_after(index).state_digest()))
+    backups = BackupRepository(FolderStore(folder))
+    take_backup(path, backups, lambda: AppliedState(BOOTSTRAP_ID, index, ledger_after(index).state_digest()))
     return backups
 
 
@@ -206,7 +206,7 @@ def test_two_runs_at_once_write_each_row_once(path, whole, tmp_path, out, prefix
 def test_only_what_is_committed_is_exported(tmp_path, out, leader, index, is_doubted):
     path = node(tmp_path / "n1", committed=LAST - 7)
     before = files(path)
-    leader = leader and replace(status("n2"), **{"term": 1, "founding_id": FOUNDING, **leader})
+    leader = leader and replace(status("n2"), **{"term": 1, "founding_id": BOOTSTRAP_ID, **leader})
 
     with node_source(path, leader, SIZES) as source:
         export(source, open_target(str(out)))
@@ -232,7 +232,7 @@ def test_another_ledger_a_clone_and_a_restore_with_loss_are_refused(path, whole,
     restore(backups, backups.history(CLUSTER).recipe(LAST - 3), config, START, sizes=SIZES)
 
     for other, said in (
-        (node(tmp_path / "other", founding=8), "another ledger"),
+        (node(tmp_path / "other", bootstrap=8), "another ledger"),
         (node(tmp_path / "clone", amount=1001), "other rows"),
         (config.nodes["n1"].data, "a restore or a recovery"),
     ):
@@ -249,8 +249,12 @@ def opened(path):
     directory = DataDirectory.open(path, cluster_id=CLUSTER, node_name=path.name)
     with closing(directory), closing(Replica.open(directory.disk, ReplicaOptions(OPTIONS, sizes=SIZES))) as replica:
         epoch, index = replica.machine.epoch, replica.snapshots.newest.index + 1
-        command = build_command(ledger_after(LAST - 3).time + 7, [check_act(Act("ann", "open epoch 2"))])
-        replica.journal.append(index, 1, REGULAR + encode_turn(Turn(epoch, replace(epoch, is_open=True), command)))
+        command = build_command(
+            ledger_after(LAST - 3).time + 7, [check_single_request(AuditEvent("ann", "open epoch 2"))]
+        )
+        replica.journal.append(
+            index, 1, REGULAR + encode_epoch_change(EpochChange(epoch, replace(epoch, is_open=True), command))
+        )
         replica.journal.committed_index = index
         replica.journal.sync()
     return path
@@ -315,7 +319,7 @@ def test_each_table_exists_while_empty_and_keeps_one_schema(path, out, monkeypat
 
 
 def test_an_empty_or_older_source_adds_nothing(whole, tmp_path, out):
-    empty, before = node(tmp_path / "empty", last=1, founding=0), files(whole)
+    empty, before = node(tmp_path / "empty", last=1, bootstrap=0), files(whole)
 
     for older in (empty, node(tmp_path / "older", last=LAST - 1)):
         assert exported(older, whole).until_ns == ledger_after().time + 1

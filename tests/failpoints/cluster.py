@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import Self
 
 from raftpay.archive.deep import check_archive
-from raftpay.archive.parquet.parquet import ColumnStore
+from raftpay.archive.parquet.parquet import ParquetStore
 from raftpay.client import Client
 from raftpay.ledger import CreateTransferResult
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import Account, Transfer
 from raftpay.local.cluster import LocalCluster
-from raftpay.ops.check import check_books
-from raftpay.recovery.backups import Backups
-from raftpay.recovery.rebuilding import rebuilt
+from raftpay.ops.check import check_ledgers
+from raftpay.recovery.backups import BackupRepository
+from raftpay.recovery.rebuilding import rebuild_ledger
 from raftpay.recovery.stores.store import FolderStore
 from raftpay.storage.disk import RealDisk
 from tests.failpoints.steps import ARMED_NAME, DONE_NAME
@@ -126,8 +126,8 @@ class FailpointCluster(LocalCluster):
 
     def check(self) -> None:
         """All nodes answer, and have the same books, which balance."""
-        books = check_books({name: self.address(name) for name in self.names}, deadline_s=DEADLINE_S)
-        assert (books.unreachable, books.is_balanced, books.has_equal_digests) == ([], True, True), self.log_tail(
+        state = check_ledgers({name: self.address(name) for name in self.names}, deadline_s=DEADLINE_S)
+        assert (state.unreachable, state.is_balanced, state.has_equal_digests) == ([], True, True), self.log_tail(
             self.victim.name
         )
 
@@ -153,19 +153,19 @@ class FailpointCluster(LocalCluster):
                         sent.amount,
                     )
             assert self.client.status(address=address).transfers == self.paid, "one that nobody sent, or one twice"
-            cuts = list(check_archive(RealDisk(self.config.nodes[name].data), self.config.cluster_id, ColumnStore()))
+            cuts = list(check_archive(RealDisk(self.config.nodes[name].data), self.config.cluster_id, ParquetStore()))
             assert cuts, f"{name} has sealed nothing"
             assert [cut.problems for cut in cuts] == [[]] * len(cuts), name
 
     def check_backup(self) -> None:
         """It has every acknowledged transfer, and books like those that the nodes had. Nobody pays meanwhile."""
-        backups, applied = Backups(FolderStore(self.backup)), self.applied(self.healthy()[0])
+        backups, applied = BackupRepository(FolderStore(self.backup)), self.applied(self.healthy()[0])
         for _ in until("everything is backed up"):
             history = backups.history(self.config.cluster_id)
             if history.end >= applied:
                 break
-        with rebuilt(backups, history.recipe(history.end), None, SIZES) as books:
-            assert books.replica.ledger.transfer_count == self.paid
+        with rebuild_ledger(backups, history.recipe(history.end), None, SIZES) as state:
+            assert state.replica.ledger.transfer_count == self.paid
 
 
 def _first_index(data: Path) -> int:

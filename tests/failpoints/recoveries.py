@@ -23,16 +23,16 @@ import raftpay.recovery.rebuilding as rebuilding_module
 import raftpay.storage.directory as directory_module
 from raftpay.config import ClusterConfig
 from raftpay.errors import DataDirectoryError
-from raftpay.recovery.backups import Backups
-from raftpay.recovery.planning import carry_out, make_plan
+from raftpay.recovery.backups import BackupRepository
+from raftpay.recovery.planning import execute_plan, make_plan
 from raftpay.recovery.restoring import restore
 from raftpay.recovery.stores.store import FolderStore
-from raftpay.recovery.taking import AppliedBooks, take
+from raftpay.recovery.taking import AppliedState, take_backup
 from raftpay.replica.replica import Replica, ReplicaOptions
 from raftpay.storage.directory import IDENTITY_NAME, LOCK_NAME, DataDirectory
 from raftpay.storage.overlay import OverlayDisk
 from tests.failpoints.steps import Failpoints, WatchedDisk
-from tests.recovery.test_backups import FOUNDING, cluster
+from tests.recovery.test_backups import BOOTSTRAP_ID, cluster
 from tests.replica.test_replay import CLUSTER, LAST, OPTIONS, SIZES, content, node
 
 
@@ -89,12 +89,12 @@ def kill_both(folder: Path, every: int) -> None:
     old, config = folder / "old", cluster(folder)
     plan = make_plan([node(old / "n1")], SIZES)
     (old / "backup").mkdir()
-    backups = Backups(FolderStore(old / "backup"))
-    take(old / "n1", backups, lambda: AppliedBooks(FOUNDING, LAST, plan.digest))
+    backups = BackupRepository(FolderStore(old / "backup"))
+    take_backup(old / "n1", backups, lambda: AppliedState(BOOTSTRAP_ID, LAST, plan.digest))
     before = content(old)
     recoveries = {
         "restore": lambda: restore(backups, backups.history(CLUSTER).recipe(LAST), config, 0, sizes=SIZES),
-        "recover": lambda: carry_out(plan, config, 0, sizes=SIZES),
+        "recover": lambda: execute_plan(plan, config, 0, sizes=SIZES),
     }
     for name, recover in recoveries.items():
         (folder / name).mkdir()

@@ -33,7 +33,7 @@ from raftpay import (
     TransferFlag,
 )
 from raftpay.local.cluster import LocalCluster
-from raftpay.sim.mirror import Mirror
+from raftpay.sim.mirror import LedgerMirror
 
 DEADLINE_S = 300.0
 NAMES = [f"a{number}" for number in range(50)]
@@ -44,7 +44,7 @@ class Reader:
     """kinds: how many events of each. digest: of all of them."""
 
     def __init__(self):
-        self.mirror, self.kinds, self.digest = Mirror(), Counter(), hashlib.sha256()
+        self.mirror, self.kinds, self.digest = LedgerMirror(), Counter(), hashlib.sha256()
 
     async def read(self, client, **how):
         async for change in client.changes(self.mirror.cursor, **how):

@@ -19,10 +19,10 @@ from raftpay.addresses import split_address
 from raftpay.client import Client
 from raftpay.config import load
 from raftpay.drills.bench.books import CURRENCY, account_id
-from raftpay.drills.bench.loads import LOADS, Payers
-from raftpay.drills.load import Place, run_load
+from raftpay.drills.bench.loads import LOADS, BenchPayers
+from raftpay.drills.load import LoadTarget, run_load
 from raftpay.ledger import Account
-from raftpay.ops.found import found
+from raftpay.ops.found import bootstrap_cluster
 from tests.deployed import DEADLINE_S, HOSTS, deployed
 from tests.hosts import Hosts, are_permitted, can_be_far, command_inside
 
@@ -41,12 +41,12 @@ def round_trip_ms(address: str) -> float:
 def pay(path: Path, work: str) -> None:
     """On the leader's host."""
     config = load(path)
-    place = Place(config.client_addresses, config.certificate)
+    place = LoadTarget(config.client_addresses, config.certificate)
     trips_ms = sorted(median(round_trip_ms(address) for _ in range(5)) for address in place.addresses)
     chosen = replace(LOADS[work], payers=4) if work == "bulk" else LOADS[work]
     with Client(place.addresses, certificate=place.certificate, deadline_s=DEADLINE_S) as client:
         before = client.trial_balance().totals[0].debits_posted
-        record = run_load(Payers(place, chosen, ACCOUNTS, seconds=SECONDS).run())
+        record = run_load(BenchPayers(place, chosen, ACCOUNTS, seconds=SECONDS).run())
         assert client.trial_balance().totals[0].debits_posted - before == 100 * record.done_in_all > 0
     print(
         f"round trip {trips_ms[1]:.1f} ms, {chosen}: {record.rate:,.0f}/s, p50 {record.latency_ms.p50:.1f} ms, "
@@ -57,7 +57,7 @@ def pay(path: Path, work: str) -> None:
 def run(folder: Path, hosts: Hosts) -> None:
     """The nodes have been started."""
     config = load(folder / "pay" / "cluster.toml")
-    found(config, deadline_s=DEADLINE_S, settled_s=0.0)
+    bootstrap_cluster(config, deadline_s=DEADLINE_S, settled_s=0.0)
     with Client(config.client_addresses, certificate=config.certificate, deadline_s=DEADLINE_S) as client:
         client.create_accounts([Account(account_id(number), CURRENCY) for number in range(ACCOUNTS)])
         before = client.status()

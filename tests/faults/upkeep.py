@@ -14,9 +14,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from raftpay.config import load
-from raftpay.drills.judge import judge
+from raftpay.drills.judge import verify_ledger
 from raftpay.drills.payers import Payers
-from raftpay.drills.picture.timeline import Span, gap_around
+from raftpay.drills.picture.timeline import TimeSpan, gap_around
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_ports
 
@@ -56,7 +56,7 @@ def measured(payers: Payers, what: str, step: Callable[[], object]) -> None:
     began_s = time.monotonic()
     step()
     payers.wait_for_more(ACKNOWLEDGED_BETWEEN)
-    gap = gap_around(payers.acks, Span(began_s, time.monotonic()))
+    gap = gap_around(payers.acks, TimeSpan(began_s, time.monotonic()))
     assert gap is not None
     print(f"{what:<20} longest silence {gap.length_s:5.3f} s", flush=True)
 
@@ -74,7 +74,7 @@ def run(cluster: LocalCluster, config: Path, rounds: int) -> None:
         measured(payers, "its process stopped", lambda: cluster.stop_node(old))
         payers.finish()
         nodes = {name: node.client for name, node in load(config).nodes.items() if name != old}
-        wrong = [finding for finding in judge(nodes, payers).findings if not finding.is_good]
+        wrong = [finding for finding in verify_ledger(nodes, payers).findings if not finding.is_good]
     assert not wrong, wrong
     print(f"{payers.sent:,} acknowledged, lost 0, doubled 0")
 

@@ -15,21 +15,21 @@ from typing import Any
 
 from raftpay.client.ids import new_token
 from raftpay.errors import WireError
-from raftpay.fronts.rpc import LOG_IN_BYTES_MAX, ClientFront
+from raftpay.fronts.rpc import LOG_IN_BYTES_MAX, RpcServer
 from raftpay.operations import NewAccess, Role
 from raftpay.ops import certificates
 from raftpay.raft.determinism import clock_replaced
 from raftpay.raft.messages import PROTOCOL_VERSION, Hello, decode, encode
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.transport import HELLO_BYTES_MAX, PeerEvents, PeerTransport
-from raftpay.service.callers import STRANGER, hash_of
+from raftpay.service.callers import UNAUTHENTICATED, token_hash
 from raftpay.sim.node import leader_of
-from raftpay.sim.run import Plan, Simulation
+from raftpay.sim.run import SimPlan, Simulation
 from raftpay.sim.settings import CLUSTER, LIMITS
 from raftpay.sim.sockets import ConnectedLoop
 from raftpay.wire.frames import FrameDecoder, encode_frame
 from raftpay.wire.rpc import RpcDecoder, encode_request
-from raftpay.wire.tls import ANY_NODE, NodeTls, call_any_node, client_name, node_name
+from raftpay.wire.tls import ANY_NODE, NodeTls, client_name, client_tls, node_name
 from raftpay.wire.tls_transport import HANDSHAKES_SHARE, Handshakes
 
 NODE = {"subjectAltName": (("DNS", node_name(CLUSTER, "n2")),)}
@@ -120,10 +120,10 @@ class Ports:
             certificates.make_node_certificate(CLUSTER, folder, node)
         self._shown, self._key = certificates.make_client_certificate(CLUSTER, folder, "alice")
         self._der = ssl.PEM_cert_to_DER_cert(self._shown.read_text())
-        self._client = call_any_node(self._shown).context
+        self._client = client_tls(self._shown).context
         tls = NodeTls(CLUSTER, "n1", folder / "node-n1.crt")
 
-        self._simulation = Simulation(Plan(1, requests=1, kinds=()), links={})
+        self._simulation = Simulation(SimPlan(1, requests=1, kinds=()), links={})
         self._opened = contextlib.ExitStack()
         self._opened.enter_context(clock_replaced(self._simulation.schedule.engine_clock))
         self._opened.callback(self._simulation.close)
@@ -132,18 +132,18 @@ class Ports:
         self.busy_s = 0.0
         leader = leader_of(self._simulation.members)
         assert leader is not None
-        assert leader.life is not None
+        assert leader.process is not None
         self._loop = ConnectedLoop(self._simulation.sockets, "n1:1", rate=1.0, offset_s=0.0)
         self._simulation.schedule.enter(self._loop)
-        self._front = ClientFront(LIMITS, leader.life.node.service.begin)
+        self._front = RpcServer(LIMITS, leader.process.node.service.begin)
         self._handshakes = Handshakes(asyncio.Protocol, lambda: tls.accepting_clients)
         self._peers = PeerTransport(
             RaftOptions("n1", CLUSTER, {"n1": "n1:1", "n2": "n2:1"}, tls=tls),
             PeerEvents(partial(hello, "n1"), check_is_n2, *[lambda *_: None] * 5),
         )
-        request = encode_request(1, "add_access", NewAccess("shop", Role.PAYER, hash_of(new_token("shop"))))
+        request = encode_request(1, "add_access", NewAccess("shop", Role.PAYER, token_hash(new_token("shop"))))
         self._call(self._front.connect, [request], OPERATOR, 1.0)
-        assert "shop" in leader.life.replica.ledger.access
+        assert "shop" in leader.process.replica.ledger.access
         # With a later configuration, an unknown node would be believed.
         of_peer = b"f" + encode(hello("n2", "n1", members_index=6))
         of_client = b"\xff" + encode_request(1, "log_in", ["shop.guessed"])
@@ -234,7 +234,7 @@ class Ports:
         """To the client port, inside TLS: only a token would help."""
         protocol = self._front.connect()
         self._call(lambda: protocol, pieces(data), {}, FLOOD_S)
-        assert protocol.caller is STRANGER, "a stranger has logged in"
+        assert protocol.caller is UNAUTHENTICATED, "a stranger has logged in"
 
     def as_peer(self, data: bytes) -> None:
         """To the peer port, inside TLS, with the certificate of n2: any bytes, or behind an "f" a frame of them."""

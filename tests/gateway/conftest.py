@@ -4,7 +4,7 @@ import pytest
 
 from bench.cluster import loaded_cluster
 from raftpay import Client
-from raftpay.gateway.gateway import Options
+from raftpay.gateway.gateway import GatewayOptions
 from tests.conftest import QUICK
 from tests.gateway.web import in_thread
 
@@ -13,7 +13,7 @@ _numbers = itertools.count()
 
 @pytest.fixture(scope="module")
 def web(cluster):
-    with in_thread(Options(cluster.addresses)) as http:
+    with in_thread(GatewayOptions(cluster.addresses)) as http:
         yield http
 
 

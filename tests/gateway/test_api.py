@@ -284,7 +284,7 @@ def test_the_balances_in_the_event_of_a_transaction_have_their_currency(web, acc
 
 
 def test_a_statement_that_does_not_add_up_is_cut_off(web, accounts, monkeypatch, caplog):
-    monkeypatch.setattr(statement.Reading, "difference", lambda _: (1, 0))
+    monkeypatch.setattr(statement.StatementState, "difference", lambda _: (1, 0))
 
     received = b""
     with contextlib.suppress(ConnectionError):

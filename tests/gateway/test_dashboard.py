@@ -12,9 +12,9 @@ from selenium.webdriver import ActionChains, Keys
 from raftpay import AsyncClient, Client
 from raftpay.drills import tester
 from raftpay.gateway import server
-from raftpay.gateway.gateway import Options
+from raftpay.gateway.gateway import GatewayOptions
 from raftpay.local.ports import free_ports
-from raftpay.operations import OfRelay, Operations, RelayAct, Role
+from raftpay.operations import Operations, RelayRequest, Role, SteerRelayRequest
 from raftpay.operations.relays import RelayProgress, RelayReport
 from tests.conftest import own_cluster
 from tests.gateway.browser import Browser, raftpay_up
@@ -122,11 +122,11 @@ def test_the_lag_and_the_error_of_a_relay_are_shown(up, page):
             await client._ask(*request)
 
     report = RelayReport("webhook.shop", "ab", "host/1", RelayProgress("start", error=HOSTILE), is_leaving=True)
-    asyncio.run(ask(Operations.report_relay, OfRelay(report)))
+    asyncio.run(ask(Operations.report_relay, RelayRequest(report)))
 
     page.wait(lambda: page.texts("#endpoints td")[-2:] == ["host", HOSTILE])
     assert int(page.texts("#endpoints td")[2].replace(",", "")) >= 5
-    asyncio.run(ask(Operations.steer_relay, RelayAct("forget", "shop")))
+    asyncio.run(ask(Operations.steer_relay, SteerRelayRequest("forget", "shop")))
 
 
 def test_the_search_finds_ids_references_and_metadata(up, page):
@@ -214,7 +214,9 @@ def test_a_cluster_with_tls_asks_for_a_token_and_has_no_buttons(page, secure_clu
     certificate = secure_cluster.config.certificate
     with Client(secure_cluster.addresses, certificate=certificate) as admin:
         token = admin.add_access("watcher", Role.MONITOR)
-        with in_thread(Options(secure_cluster.addresses, server.nodes_ca_of(certificate), prefix="/ledger")) as web:
+        with in_thread(
+            GatewayOptions(secure_cluster.addresses, server.nodes_ca_of(certificate), prefix="/ledger")
+        ) as web:
             page.get(f"{web.url}/ledger")
             page.one("#sign-in input").send_keys("watcher.wrong", Keys.ENTER)
             page.wait_for_text("#sign-in-error", "refused")
@@ -230,12 +232,12 @@ def test_a_cluster_with_tls_asks_for_a_token_and_has_no_buttons(page, secure_clu
             admin.remove_access("watcher")
             page.wait_for_text("#sign-in-error", "refused")
             assert page.texts("#node-list li") == []
-    assert tester.Tester(secure_cluster).routes() == []
+    assert tester.DashboardTester(secure_cluster).routes() == []
 
 
 def test_a_ledger_that_does_not_balance_is_not_called_healthy(page, tmp_path):
     def look(config):
-        with in_thread(Options(config.client_addresses)) as web:
+        with in_thread(GatewayOptions(config.client_addresses)) as web:
             page.get(web.url)
             page.wait_for_text("#totals .bad", "NO")
             page.wait_for_text("#sentence", "The ledger does not balance")
@@ -244,7 +246,7 @@ def test_a_ledger_that_does_not_balance_is_not_called_healthy(page, tmp_path):
 
 
 def test_a_plain_gateway_has_no_buttons_and_says_that_its_cluster_does_not_answer(page):
-    with in_thread(Options([f"127.0.0.1:{free_ports(1)[0]}"])) as web:
+    with in_thread(GatewayOptions([f"127.0.0.1:{free_ports(1)[0]}"])) as web:
         page.get(web.url)
 
         page.wait_for_text("#sentence", "The cluster does not answer")

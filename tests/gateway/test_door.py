@@ -9,7 +9,7 @@ import pytest
 
 from raftpay.errors import ConfigError
 from raftpay.gateway import server
-from raftpay.gateway.gateway import Options
+from raftpay.gateway.gateway import GatewayOptions
 from raftpay.gateway.limits import Limits
 from raftpay.local.ports import free_ports
 from raftpay.operations import Role
@@ -21,7 +21,7 @@ HEAD = b"PUT /v1/accounts/x HTTP/1.1\r\nHost: localhost\r\nContent-Type: applica
 
 def nowhere(**limits):
     """A gateway whose cluster is down."""
-    return in_thread(Options([f"127.0.0.1:{free_ports(1)[0]}"], limits=Limits(**limits)))
+    return in_thread(GatewayOptions([f"127.0.0.1:{free_ports(1)[0]}"], limits=Limits(**limits)))
 
 
 @pytest.mark.parametrize(
@@ -97,16 +97,16 @@ def test_without_a_cluster_a_payment_is_to_be_sent_again():
 
 def test_other_machines_are_served_only_with_tokens_and_https(tmp_path):
     with pytest.raises(ConfigError, match="everybody who reaches the gateway could pay"):
-        server.listen("0.0.0.0", 0, Options([]), has_https=True)
+        server.listen("0.0.0.0", 0, GatewayOptions([]), has_https=True)
     with pytest.raises(ConfigError, match="--tls-cert"):
-        server.listen("0.0.0.0", 0, Options([], tmp_path / "nodes-ca.crt"), has_https=False)
+        server.listen("0.0.0.0", 0, GatewayOptions([], tmp_path / "nodes-ca.crt"), has_https=False)
 
 
 @pytest.fixture
 def secure(secure_cluster):
     nodes_ca = server.nodes_ca_of(secure_cluster.config.certificate)
     with in_thread(
-        Options(secure_cluster.addresses, nodes_ca, limits=Limits(failed_logins_max=3, clients_max=3))
+        GatewayOptions(secure_cluster.addresses, nodes_ca, limits=Limits(failed_logins_max=3, clients_max=3))
     ) as web:
         yield web
 

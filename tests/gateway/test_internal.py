@@ -10,24 +10,24 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay import Account, AsyncClient, Client, Transaction, Transfer, TransferFlag
-from raftpay.app.events import Encoder
-from raftpay.ledger.internal import BENCH, FILES, RUNS
+from raftpay.app.events import ChangeEncoder
+from raftpay.ledger.internal import BENCH_PREFIX, FILES_ACCOUNT, RUNS_ACCOUNT
 from tests.conftest import own_cluster
 from tests.recovery.test_reconciling import raftpay
 
 cluster = own_cluster
 
 # Real money, whatever the accounts are called.
-A, B = f"{BENCH}a", f"{BENCH}b"
+A, B = f"{BENCH_PREFIX}a", f"{BENCH_PREFIX}b"
 KEPT = [3, 4, 5, 9, 11]
 
 
 @pytest.fixture(scope="module")
 def events(cluster):
-    own, real = Transfer("", FILES, RUNS, 0), Transfer("", A, B, 5)
+    own, real = Transfer("", FILES_ACCOUNT, RUNS_ACCOUNT, 0), Transfer("", A, B, 5)
     with Client(cluster.addresses, deadline_s=60) as client:
         assert client.create_accounts(
-            [Account(FILES, "XXX"), Account(RUNS, "XXX"), Account(A, "EUR"), Account(B, "EUR")]
+            [Account(FILES_ACCOUNT, "XXX"), Account(RUNS_ACCOUNT, "XXX"), Account(A, "EUR"), Account(B, "EUR")]
         )
         assert client.create_transfers([replace(real, id="paid", flags=TransferFlag.LINKED), replace(own, id="noted")])
         assert client.create_transactions([Transaction("own", [own]), Transaction("mixed", [real, own])])
@@ -61,7 +61,7 @@ def test_an_event_is_encoded_once_but_never_for_a_reader_who_saw_less_of_it(even
     paid = events[0][4]
 
     first, second, less = asyncio.run(
-        Encoder().encode(AsyncClient(cluster.addresses), [paid, replace(paid), replace(paid, balances={})])
+        ChangeEncoder().encode(AsyncClient(cluster.addresses), [paid, replace(paid), replace(paid, balances={})])
     )
 
     assert (first is second, b"debits_posted" in first, b"debits_posted" in less) == (True, True, False)

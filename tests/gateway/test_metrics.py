@@ -7,7 +7,7 @@ import pytest
 
 from raftpay import Client
 from raftpay.gateway import server
-from raftpay.gateway.gateway import Options
+from raftpay.gateway.gateway import GatewayOptions
 from raftpay.gateway.metrics import RequestCounts
 from raftpay.local.ports import free_ports
 from raftpay.operations import Role
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.long
 
 def test_requests_are_counted_by_their_ending_and_shown_only_for_a_valid_token(secure_cluster):
     certificate = secure_cluster.config.certificate
-    options = Options(secure_cluster.addresses, server.nodes_ca_of(certificate))
+    options = GatewayOptions(secure_cluster.addresses, server.nodes_ca_of(certificate))
     with Client(secure_cluster.addresses, certificate=certificate) as admin, in_thread(options) as stranger:
         shop = replace(stranger, token=admin.add_access("shop", Role.PAYER))
         watcher = replace(stranger, token=admin.add_access("watcher", Role.MONITOR))
@@ -40,7 +40,7 @@ def test_requests_are_counted_by_their_ending_and_shown_only_for_a_valid_token(s
 
 
 def test_a_gateway_without_nodes_says_so():
-    with in_thread(Options([f"127.0.0.1:{free_ports(1)[0]}"])) as web:
+    with in_thread(GatewayOptions([f"127.0.0.1:{free_ports(1)[0]}"])) as web:
         assert b"raftpay_gateway_reaches_ledger 0\n" in web("GET", "/metrics").data
 
 

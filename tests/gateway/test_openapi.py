@@ -9,7 +9,7 @@ import pytest
 
 from raftpay import Client
 from raftpay.gateway import server
-from raftpay.gateway.gateway import Options
+from raftpay.gateway.gateway import GatewayOptions
 from raftpay.gateway.limits import Limits
 from raftpay.operations import Role
 from tests.gateway.web import in_thread
@@ -28,7 +28,9 @@ def test_schemathesis_finds_no_violation(secure_cluster, tmp_path, name):
     with Client(secure_cluster.addresses, certificate=certificate) as admin:
         token = admin.add_access(name, role, **limit)
     # It tries a wrong token on every route.
-    options = Options(secure_cluster.addresses, server.nodes_ca_of(certificate), limits=Limits(failed_logins_max=10**6))
+    options = GatewayOptions(
+        secure_cluster.addresses, server.nodes_ca_of(certificate), limits=Limits(failed_logins_max=10**6)
+    )
     depth = ["--max-examples", EXAMPLES] if EXAMPLES else ["--max-examples", 3, "--phases", "fuzzing", "--seed", 1]
 
     with in_thread(options) as web:

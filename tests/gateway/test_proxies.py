@@ -7,9 +7,9 @@ import urllib.request
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
-from raftpay.client.echoes import EchoClient
+from raftpay.client.echoes import RecordClient
 from raftpay.errors import ConfigError, NotCommitted
-from raftpay.gateway.gateway import Options
+from raftpay.gateway.gateway import GatewayOptions
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.paths import check_prefix
 from raftpay.gateway.proxies import check_network, source_of
@@ -18,7 +18,7 @@ from tests.gateway.web import in_thread
 
 
 def test_paths_are_served_with_the_prefix_and_without(cluster, web):
-    with in_thread(Options(cluster.addresses, prefix=check_prefix("/pay/ledger/"))) as under:
+    with in_thread(GatewayOptions(cluster.addresses, prefix=check_prefix("/pay/ledger/"))) as under:
         bare = under("GET", "/pay/ledger")
 
         assert (bare.status, bare.headers["Location"]) == (308, "/pay/ledger/")
@@ -94,7 +94,7 @@ def test_a_leg_is_found_although_its_slash_was_decoded_but_no_id_is_made_so(web,
 
 def test_a_long_poll_ends_before_a_proxy_gives_up(cluster):
     """The test's client gives up after 60 s too."""
-    with in_thread(Options(cluster.addresses, limits=Limits(wait_s_max=0.1))) as web:
+    with in_thread(GatewayOptions(cluster.addresses, limits=Limits(wait_s_max=0.1))) as web:
         assert web.get("/v1/changes?after=end&wait=60") == web.get("/v1/changes?after=end")
 
 
@@ -111,12 +111,12 @@ def test_a_long_poll_breaks_its_silence_and_waits_on(cluster, monkeypatch, is_lo
     async def fail(*_, **__):
         raise NotCommitted("no leader")
 
-    with in_thread(Options(cluster.addresses)) as web:
+    with in_thread(GatewayOptions(cluster.addresses)) as web:
         end = web.get("/v1/changes?after=end")["next"]
         with urllib.request.urlopen(f"{web.url}/v1/changes?after={end}&wait=60") as reply:
             assert reply.read(1) == b" "
             if is_lost:
-                monkeypatch.setattr(EchoClient, "changes_page", fail)
+                monkeypatch.setattr(RecordClient, "changes_page", fail)
             else:
                 web("PUT", "/v1/accounts/late-in-a-poll", {"currency": "EUR"})
             page = json.load(reply)

@@ -13,11 +13,11 @@ from aiohttp.test_utils import make_mocked_request
 from raftpay import Account
 from raftpay.errors import Rejected
 from raftpay.gateway import server
-from raftpay.gateway.gateway import Gateway, Options
+from raftpay.gateway.gateway import Gateway, GatewayOptions
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.logins import Logins
 from raftpay.gateway.problems import ProblemError
-from raftpay.gateway.sharing import FairTime
+from raftpay.gateway.sharing import TokenScheduler
 from raftpay.operations import Role
 from tests.gateway.web import in_thread
 
@@ -27,7 +27,7 @@ UPLOAD = "Content-Type: application/json\r\nContent-Length: 1000\r\nExpect: 100-
 @contextlib.contextmanager
 def limited(cluster, **limits):
     """A gateway, and a function that sends a request's head, returns the status, and leaves the connection open."""
-    options = Options(cluster.addresses, server.nodes_ca_of(cluster.config.certificate), limits=Limits(**limits))
+    options = GatewayOptions(cluster.addresses, server.nodes_ca_of(cluster.config.certificate), limits=Limits(**limits))
     with in_thread(options) as web, contextlib.ExitStack() as stack:
 
         def begin(line, token, more=""):
@@ -75,7 +75,9 @@ def test_whoever_has_most_connections_makes_room(secure_cluster, admin, has_toke
 
 def test_wrong_tokens_that_wait_for_their_try_keep_no_accepted_one_out(secure_cluster, admin):
     right, limits = admin.add_access("regular", Role.READER), Limits(connections_max=4, failed_login_pause_s=60)
-    options = Options(secure_cluster.addresses, server.nodes_ca_of(secure_cluster.config.certificate), limits=limits)
+    options = GatewayOptions(
+        secure_cluster.addresses, server.nodes_ca_of(secure_cluster.config.certificate), limits=limits
+    )
 
     async def main():
         async def status(token, host):
@@ -109,7 +111,7 @@ def test_a_token_with_much_work_waits_for_another():
         done.append(name)
 
     async def main():
-        shared = FairTime()
+        shared = TokenScheduler()
 
         async def request(name, took_s):
             await shared.run(name, work(name, took_s))

@@ -12,7 +12,7 @@ from raftpay.client import echoes
 from raftpay.client.connection import Connection
 from raftpay.gateway import server
 from raftpay.gateway.api import ROUTES
-from raftpay.gateway.gateway import Options
+from raftpay.gateway.gateway import GatewayOptions
 from raftpay.ledger.types import LEGS_MAX
 from raftpay.operations import Role
 from tests.gateway.web import in_thread
@@ -41,7 +41,9 @@ def trips(monkeypatch):
 
 @pytest.fixture(scope="module")
 def secure(secure_cluster):
-    with in_thread(Options(secure_cluster.addresses, server.nodes_ca_of(secure_cluster.config.certificate))) as web:
+    with in_thread(
+        GatewayOptions(secure_cluster.addresses, server.nodes_ca_of(secure_cluster.config.certificate))
+    ) as web:
         yield web
 
 
@@ -94,7 +96,7 @@ def payer(secure, admin, *, is_limited=False):
 def test_a_write_and_its_repeat_take_one_trip_and_say_what_a_lookup_says(secure, admin, trips, monkeypatch, kind):
     web, own = payer(secure, admin, is_limited=kind == "limited")
     if kind == "without_echo":
-        monkeypatch.setattr(echoes, "SUFFIX", "")  # As a node of an older release is asked.
+        monkeypatch.setattr(echoes, "RECORDS_SUFFIX", "")  # As a node of an older release is asked.
     for number, (route, id_, body, records) in enumerate(writes(own)):
         if kind == "limited" and route.endswith("close"):
             continue
@@ -129,7 +131,9 @@ def test_a_freeze_a_close_and_the_reason_of_a_spent_id_take_one_trip(secure, adm
 
 def test_concurrent_writes_of_each_kind_share_a_request_and_get_their_own_records(secure_cluster, trips):
     async def main():
-        async with echoes.EchoClient(secure_cluster.addresses, certificate=secure_cluster.config.certificate) as client:
+        async with echoes.RecordClient(
+            secure_cluster.addresses, certificate=secure_cluster.config.certificate
+        ) as client:
             await client.lookup_accounts([])
             trips.clear()
             ids = [f"many{n}" for n in range(20)]
@@ -140,7 +144,9 @@ def test_concurrent_writes_of_each_kind_share_a_request_and_get_their_own_record
                 *(client.make_transfer(structs.replace(leg, id=leg.debit_account)) for leg in legs)
             )
             sent = [Transaction(f"of-{leg.debit_account}", [leg]) for leg in legs]
-            heard = [*map(echoes.heard_of, sent, await asyncio.gather(*map(client.create_transaction, sent)))]
+            heard = [
+                *map(echoes.returned_transaction, sent, await asyncio.gather(*map(client.create_transaction, sent)))
+            ]
 
             assert len(trips) == 3
             assert [one[0].id for _, one in opened] == ids

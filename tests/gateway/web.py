@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from raftpay.gateway import server
-from raftpay.gateway.gateway import Gateway, Options
+from raftpay.gateway.gateway import Gateway, GatewayOptions
 
 
 @dataclass
@@ -117,7 +117,7 @@ def _events(lines):
 
 
 @contextlib.contextmanager
-def in_thread(options: Options) -> Iterator[Http]:
+def in_thread(options: GatewayOptions) -> Iterator[Http]:
     """A gateway in this process."""
     listener, stop = server.listen("127.0.0.1", 0, options, has_https=False), threading.Event()
 

@@ -2,8 +2,8 @@
 
 from msgspec.structs import replace
 
-from raftpay.health.judge import judge
-from raftpay.health.observed import Observed
+from raftpay.health.judge import diagnose_cluster
+from raftpay.health.observed import ObservedNode
 from raftpay.indicators import PeerSample, Sample
 from tests.cli.test_status import status
 
@@ -98,7 +98,7 @@ class Story:
     @property
     def nodes(self):
         return [
-            Observed(
+            ObservedNode(
                 name=name,
                 zone=self.zones.get(name, ""),
                 status=self._status(name),
@@ -115,7 +115,7 @@ class Story:
         return status(name, **usual | said)
 
     def diagnosis(self):
-        return judge(self.nodes, self.now_s)
+        return diagnose_cluster(self.nodes, self.now_s)
 
     def found(self):
         return [(finding.node, finding.cause) for finding in self.diagnosis().findings]

@@ -6,7 +6,7 @@ import pytest
 
 from raftpay.health.conditions import CONDITIONS
 from raftpay.health.findings import Cause
-from raftpay.health.judge import episodes, in_hindsight, judge
+from raftpay.health.judge import diagnose_cluster, diagnose_past, past_findings
 from raftpay.operations import EpochInfo, ExpiringClient, FollowingInfo, PeerInfo, ScrubInfo, ShippingInfo
 from raftpay.operations.recovery import ArmingInfo
 from raftpay.operations.relays import EndpointInfo
@@ -101,7 +101,7 @@ REPORTED = [
     ("ledger_closed", 3, lambda s: s.says(ALL, epoch=EpochInfo(is_open=False, is_ended=True))),
     ("ledger_unopened", 0, lambda s: s.says(ALL, epoch=CLOSED)),
     ("writes_not_admitted", 0, lambda s: s.says(ALL, epoch=EpochInfo(2, is_admitted=False))),
-    ("several_ledgers", 0, lambda s: s.says("n1 n2", founding_id=7).says("n3", founding_id=8)),
+    ("several_ledgers", 0, lambda s: s.says("n1 n2", bootstrap_id=7).says("n3", bootstrap_id=8)),
     ("backup_stalled", 1, lambda s: s.says(ALL, shipping=ShippingInfo(True, 1.0, "", damage="a bad object"))),
     (
         "cannot_back_up",
@@ -267,7 +267,7 @@ def test_a_leader_that_answers_only_its_peers_may_be_stopping_and_is_not_down(si
     story = Story().says("n2 n3", peers=[PeerInfo("n1", connected=True)])
     leader, *others = story.nodes
 
-    findings = judge([leader.with_status(None, "", story.now_s - silent_s), *others], story.now_s).findings
+    findings = diagnose_cluster([leader.with_status(None, "", story.now_s - silent_s), *others], story.now_s).findings
 
     assert [(one.node, one.cause) for one in findings] == found
 
@@ -276,7 +276,9 @@ def test_a_majority_that_only_we_cannot_reach_has_not_stopped_payments():
     story = Story().says("n3", peers=[PeerInfo("n1", connected=True), PeerInfo("n2", connected=True)])
     *hidden, reached = story.nodes
 
-    findings = judge([*(node.with_status(None, "", START_S) for node in hidden), reached], story.now_s).findings
+    findings = diagnose_cluster(
+        [*(node.with_status(None, "", START_S) for node in hidden), reached], story.now_s
+    ).findings
 
     assert [(one.node, one.cause) for one in findings] == [("n1", "unknown"), ("n2", "unknown")]
 
@@ -291,7 +293,7 @@ def test_a_lost_majority_is_a_finding_at_once():
 def test_nodes_that_refuse_us_are_not_called_down():
     nodes = [replace(node, status=None, samples=(), refusal="the token is unknown") for node in Story().nodes]
 
-    findings = judge(nodes, START_S).findings
+    findings = diagnose_cluster(nodes, START_S).findings
 
     assert {(one.cause, one.condition) for one in findings} == {("unknown", "unobserved")}
 
@@ -299,7 +301,7 @@ def test_nodes_that_refuse_us_are_not_called_down():
 def test_nodes_without_samples_are_judged_by_their_status():
     story = Story().says("n2", clock_offset_s=60.0).says("n1", clock_offset_s=0.0).down("n3")
 
-    diagnosis = judge([replace(node, samples=(), machine="") for node in story.nodes], story.now_s)
+    diagnosis = diagnose_cluster([replace(node, samples=(), machine="") for node in story.nodes], story.now_s)
 
     assert [(one.node, one.cause) for one in diagnosis.findings] == [("n3", "node_down"), ("n2", "clock")]
     assert "older release" in diagnosis.notes[0]
@@ -309,7 +311,7 @@ def test_a_leader_that_has_lost_its_samples_was_not_down_and_hides_nothing():
     story = Story(nodes=5).change("n2", 20, 50, **SLOW_FSYNC)
     rebuilt, *others = story.nodes
 
-    found = episodes([replace(rebuilt, samples=rebuilt.samples[100:]), *others], story.now_s)
+    found = past_findings([replace(rebuilt, samples=rebuilt.samples[100:]), *others], story.now_s)
 
     assert [(one.node, one.cause) for one in found] == [("n2", "slow_disk")]
 
@@ -317,20 +319,20 @@ def test_a_leader_that_has_lost_its_samples_was_not_down_and_hides_nothing():
 def test_the_only_node_with_samples_does_not_stand_for_the_machine():
     sick, *others = Story().change("n1", fsync_s=0.3, fsync_mean_s=0.3).nodes
 
-    assert judge([sick, *(replace(node, samples=()) for node in others)], Story().now_s).findings == []
+    assert diagnose_cluster([sick, *(replace(node, samples=()) for node in others)], Story().now_s).findings == []
 
 
 def test_the_past_is_told_after_it_has_ended():
     story = Story().change("n2", 20, 50, **SLOW_FSYNC).down("n3", 70, 100)
 
-    disk, down = episodes(story.nodes, story.now_s)
+    disk, down = past_findings(story.nodes, story.now_s)
 
     assert story.found() == []
     assert (disk.node, disk.cause, down.node, down.cause) == ("n2", "slow_disk", "n3", "node_down")
     assert (disk.since_s, down.since_s) == pytest.approx((START_S + 20, START_S + 70), abs=2)
     assert (disk.until_s, down.until_s) == pytest.approx((START_S + 53, START_S + 101), abs=5)
-    assert [one.cause for one in in_hindsight(story.nodes, START_S + 23, story.now_s).findings] == ["slow_disk"]
-    assert in_hindsight(story.nodes, START_S + 16, story.now_s).findings == []
+    assert [one.cause for one in diagnose_past(story.nodes, START_S + 23, story.now_s).findings] == ["slow_disk"]
+    assert diagnose_past(story.nodes, START_S + 16, story.now_s).findings == []
 
 
 @pytest.mark.parametrize(("first", "words"), [(0, "have not heard from it for at least"), (80, "last heard from it")])

@@ -9,13 +9,13 @@ import pytest
 
 from raftpay.client import AsyncClient
 from raftpay.health import signs
-from raftpay.health.judge import judge
-from raftpay.health.observed import Observed
+from raftpay.health.judge import diagnose_cluster
+from raftpay.health.observed import ObservedNode
 from raftpay.ledger import Account
-from raftpay.operations import OfRelay, Operations, Role
+from raftpay.operations import Operations, RelayRequest, Role
 from raftpay.operations.relays import RelayProgress, RelayReport
 from raftpay.ops import certificates
-from raftpay.recovery.backups import Backups
+from raftpay.recovery.backups import BackupRepository
 from raftpay.recovery.keys import make_key_files
 from raftpay.recovery.live import following, inheriting, keeping, lanes, succession
 from raftpay.recovery.stores.store import FolderStore
@@ -41,10 +41,10 @@ async def comes_to(cluster, *conditions):
     deadline = time.monotonic() + 30
     while True:
         nodes = [
-            Observed(name=name, status=node.service.overview.status(node.service.group_commit.refusal))
+            ObservedNode(name=name, status=node.service.reporter.status(node.service.group_commit.refusal))
             for name, node in cluster.nodes.items()
         ]
-        findings = judge(nodes, time.time(), patience_s=0).findings
+        findings = diagnose_cluster(nodes, time.time(), grace_s=0).findings
         if tuple(one.condition for one in findings) == conditions:
             return findings
         assert time.monotonic() < deadline, findings
@@ -52,7 +52,7 @@ async def comes_to(cluster, *conditions):
 
 
 async def backed_up(cluster, target):
-    backups, leader = Backups(FolderStore(target)), await cluster.leader()
+    backups, leader = BackupRepository(FolderStore(target)), await cluster.leader()
     await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
 
 
@@ -75,7 +75,7 @@ def test_each_step_of_a_restore_shows_in_the_old_cluster_the_new_one_and_the_sta
                 await comes_to(new, "ledger_unopened")
 
                 async with AsyncClient(new.config.client_addresses, deadline_s=30) as client:
-                    await client.open_books(replaces=first.nodes["n1"].raft.founding_id)
+                    await client.open_books(replaces=first.nodes["n1"].raft.bootstrap_id)
                     await comes_to(first, "ledger_closed")
                     await comes_to(standby, "standby_orphaned")
                     await comes_to(new, "writes_not_admitted")
@@ -141,7 +141,7 @@ def test_a_stopped_endpoint_and_one_whose_relay_falls_silent_are_reported(run_cl
             await until(lambda: all(node.raft.command_version >= 5 for node in cluster.nodes.values()))
             for name, is_stopped in ("webhook.gone", True), ("webhook.shop", False):
                 report = RelayReport(name, "ab", "host/1", RelayProgress("start", is_stopped=is_stopped))
-                await client._ask(Operations.report_relay, OfRelay(report))
+                await client._ask(Operations.report_relay, RelayRequest(report))
             await comes_to(cluster, "relay_stuck")
             monkeypatch.setattr(signs, "RELAY_SILENT_S_MAX", 0.05)
             await asyncio.sleep(0.2)

@@ -9,7 +9,7 @@ from bench.doctor.runs import Event, Run
 from bench.doctor.scoring import line, score
 from bench.doctor.training import candidates, limit_models, rows_of
 from raftpay.health.findings import Cause
-from raftpay.health.model import shipped
+from raftpay.health.model import default_model
 from tests.health.story import START_S, Story
 
 pytestmark = pytest.mark.medium
@@ -44,7 +44,7 @@ def test_a_miss_a_wrong_node_a_wrong_cause_and_a_false_finding_are_counted():
     right, wrong_node = fault("n2", Cause.STARVED_CPU, 20, 45), fault("n3", Cause.STARVED_CPU, 70, 95)
     wrong_cause, missed = fault("n2", Cause.SLOW_DISK, 120, 145), fault("n1", Cause.SLOW_LINK, 170, 195)
 
-    found = score([run_of(story, right, wrong_node, wrong_cause, missed)], shipped())
+    found = score([run_of(story, right, wrong_node, wrong_cause, missed)], default_model())
 
     assert line("all", found.outcomes, len(found.false)) == "| all | 4 | 3 | 2 | 2 | 7.0 | 7.0 | 2 |"
 

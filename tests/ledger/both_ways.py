@@ -21,11 +21,11 @@ import msgspec
 from msgspec.structs import replace
 
 from raftpay import native
-from raftpay.archive.chain import about, manifest_of
+from raftpay.archive.chain import file_metadata, manifest_of
 from raftpay.archive.columns import segment_of
-from raftpay.archive.index.keys import Hasher
+from raftpay.archive.index.keys import KeyHasher
 from raftpay.archive.index.lookup import encode_lookup
-from raftpay.archive.index.run_writing import of_segment, write_run
+from raftpay.archive.index.run_writing import segment_run, write_run
 from raftpay.archive.parquet.parquet_file import parquet_file
 from raftpay.ledger import (
     AMOUNT_MAX,
@@ -47,7 +47,7 @@ from raftpay.ledger.logged import read_command
 from raftpay.ledger.sealed import SegmentRows
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
-from raftpay.storage.files import finish
+from raftpay.storage.files import run_steps
 from raftpay.storage.overlay import file_in_memory
 from tests.ledger.random_cards import DAY, CardMaker, DisputeMaker
 from tests.ledger.random_commands import (
@@ -74,7 +74,7 @@ LIMITED = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
 CAPPED = int(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 REFERENCES = ("", "", "rent", "Müller 7", "家賃", "r" * 140, "é" * 140)
 
-HASHER = Hasher(7)
+HASHER = KeyHasher(7)
 ESCAPED = {"order": '"8\\\x7f', "é": "", "ord": "家", "order2": "x"}
 
 Sent = TypeVar("Sent")
@@ -274,14 +274,14 @@ class Run:
 
     def look(self) -> str:
         """The image, from which the ledger goes on, and what some accounts show."""
-        image = b"".join(self.ledger.image().chunks())
+        snapshot = b"".join(self.ledger.snapshot().chunks())
         self.ledger = Ledger(self.sealed, sizes=self.sizes)
-        self.ledger.load([image])()
+        self.ledger.load([snapshot])()
         shown = [
             self.ledger.account_balances(AccountQuery(id_, limit=20, newest_first=bool(self.dice.randrange(2))))
             for id_ in self.dice.sample(self.accounts, 3)
         ]
-        return sha256(image + repr(shown).encode()).hexdigest()
+        return sha256(snapshot + repr(shown).encode()).hexdigest()
 
 
 def sealed_files(rows: SegmentRows) -> Iterator[bytes]:
@@ -290,10 +290,10 @@ def sealed_files(rows: SegmentRows) -> Iterator[bytes]:
     manifest = manifest_of(segment, b"")
     for columns in segment.tables.values():
         if len(columns):
-            yield parquet_file(columns, about(manifest))
+            yield parquet_file(columns, file_metadata(manifest))
     yield from encode_lookup(segment, manifest, [])
     run = file_in_memory("run", ())
-    finish(write_run(run, *of_segment(HASHER, segment, manifest)))
+    run_steps(write_run(run, *segment_run(HASHER, segment, manifest)))
     yield run.pread(run.size(), 0)
 
 

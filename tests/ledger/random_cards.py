@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from raftpay.ledger import (
     AMOUNT_MAX,
     Account,
-    Act,
+    AuditEvent,
     Command,
     CreateAccounts,
     CreateTransfers,
@@ -39,8 +39,10 @@ class CardMaker(CommandMaker):
 
     def request(self, dice: Random) -> Request:
         if is_lucky(dice, 6):
-            offset = days.offsetting(dice.choice((0, 60, -720, 840, 900)))
-            return Act("ann", "period change", days.closing(self.day(dice)) if is_lucky(dice, 65) else offset)
+            offset = days.day_offset_setting(dice.choice((0, 60, -720, 840, 900)))
+            return AuditEvent(
+                "ann", "period change", days.close_period_setting(self.day(dice)) if is_lucky(dice, 65) else offset
+            )
         return super().request(dice)
 
     def act(self, dice: Random) -> Operate:

@@ -15,7 +15,7 @@ from raftpay.ledger import (
     Access,
     Account,
     AccountFlag,
-    Act,
+    AuditEvent,
     Command,
     Condition,
     CreateAccounts,
@@ -227,10 +227,10 @@ class CommandMaker:
         pairs = dice.choice((*METADATA, *ODD_METADATA[:2], {"order": None}, {"order": "8", "by": None}))
         return UpdateAccount(dice.choice(("a", "b", "nobody")), pairs, self.caller(dice))
 
-    def grant(self, dice: Random) -> Act:
+    def grant(self, dice: Random) -> AuditEvent:
         name = dice.choice(tuple(CALLERS))
         entry = Access(name, "payer", b"token", CALLERS[name]) if is_lucky(dice, 80) else Access(name, "")
-        return Act("admin", f"access {name}", entry)
+        return AuditEvent("admin", f"access {name}", entry)
 
     def caller(self, dice: Random) -> str:
         return dice.choice(("ann", "ann", "ann", "", *CALLERS)) if self.is_recent else ""

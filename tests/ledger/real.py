@@ -10,7 +10,7 @@ from raftpay.ledger import (
     AccountQuery,
     AccountRecord,
     AccountsQuery,
-    Act,
+    AuditEvent,
     BalanceRecord,
     Command,
     CreateAccountResult,
@@ -31,14 +31,14 @@ from raftpay.ledger import (
     TransferRecord,
     UpdateAccount,
 )
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.service.receipts import find_receipts
 from tests.ledger.sealed_in_memory import SealedInMemory
 
 RESULTS = {CreateAccounts: CreateAccountResult, CreateTransfers: CreateTransferResult, Operate: OperatorResult}
-RESULTS |= {CreateTransactions: CreateTransferResult, UpdateAccount: OperatorResult, Act: AccessResult}
+RESULTS |= {CreateTransactions: CreateTransferResult, UpdateAccount: OperatorResult, AuditEvent: AccessResult}
 PAGES_MAX = 10_000
 USUAL_SIZES = WindowSizes()
 
@@ -66,13 +66,13 @@ class Real:
         self.receipts: list[Receipt] = []
         self.sealed = sealed
         self.ledger = Ledger(sealed, sizes=sizes)
-        self.books = RealBooks(self.ledger, page_limit)
+        self.state = RealState(self.ledger, page_limit)
 
-    def restore(self, image: bytes) -> None:
+    def restore(self, snapshot: bytes) -> None:
         """Goes on with another ledger, which knows nothing but the image, and has the sealed history at hand."""
-        self.ledger = self.books.ledger = Ledger(self.sealed, sizes=self.sizes)
+        self.ledger = self.state.ledger = Ledger(self.sealed, sizes=self.sizes)
         # Cut anywhere: the borders of chunks have no meaning.
-        self.ledger.load(image[start : start + 1009] for start in range(0, len(image), 1009))()
+        self.ledger.load(snapshot[start : start + 1009] for start in range(0, len(snapshot), 1009))()
 
     def seal(self, count: int) -> None:
         """Seals so many of the segments that are complete and not sealed yet."""
@@ -94,7 +94,9 @@ class Real:
     def apply(self, command: Command) -> list[tuple[int, list[str]]]:
         answers = self.ledger.apply(command, version=self.version)
         self.receipts = [
-            msgpack.decode(receipt, type=Receipt) if receipt else at_once(find_receipts(self.ledger, [event.id], ""))[0]
+            msgpack.decode(receipt, type=Receipt)
+            if receipt
+            else run_slices(find_receipts(self.ledger, [event.id], ""))[0]
             for request, answer in zip(command.requests, answers, strict=True)
             if isinstance(request, CreateTransactions)
             for event, receipt in zip(request.events, answer.receipts, strict=True)
@@ -105,7 +107,7 @@ class Real:
         ]
 
 
-class RealBooks:
+class RealState:
     """The questions of a Ledger in the shape of the twin's Books."""
 
     def __init__(self, ledger: Ledger, page_limit: int) -> None:

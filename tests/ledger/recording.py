@@ -16,7 +16,7 @@ from raftpay.ledger import (
     Access,
     Account,
     AccountsQuery,
-    Act,
+    AuditEvent,
     Command,
     Ledger,
     Operate,
@@ -25,10 +25,10 @@ from raftpay.ledger import (
     types,
 )
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.replica.machine import COMMAND_VERSION, Machine
+from raftpay.replica.machine import COMMAND_VERSION, LedgerStateMachine
 from tests.ledger.random_cards import CardMaker, DisputeMaker
 from tests.ledger.random_commands import CommandMaker
-from tests.ledger.real import RealBooks
+from tests.ledger.real import RealState
 
 FOLDER = Path(__file__).parent / "recorded"
 SEEDS_WITH_SETTINGS = (40, 41)
@@ -61,7 +61,7 @@ def read(version: int) -> list[list[Step]]:
 
 def played(payloads: Iterator[bytes], ledger: Ledger) -> Iterator[Step]:
     """Applies one command after the other, each only when the next step is asked for."""
-    machine = Machine(ledger)
+    machine = LedgerStateMachine(ledger)
     for index, payload in enumerate(payloads, start=1):
         answers = [(answer.timestamp, list(answer.results)) for answer in machine.apply(index, payload)]
         yield Step(payload, answers, bytes.fromhex(ledger.state_digest())[:8])
@@ -74,7 +74,7 @@ def new_ledger() -> Ledger:
 def _made(ledger: Ledger, seed: int) -> Iterator[bytes]:
     """Random commands that aim at what is in the ledger when they are asked for."""
     kind = DisputeMaker if seed in SEEDS_WITH_DISPUTES else CardMaker if seed in SEEDS_WITH_CARDS else CommandMaker
-    dice, maker, books = Random(seed), kind(has_long_batches=True), RealBooks(ledger, page_limit=100)
+    dice, maker, state = Random(seed), kind(has_long_batches=True), RealState(ledger, page_limit=100)
     command = maker.first_command()
     for _ in range(COMMANDS):
         if seed < SEEDS_WITH_ACTS or seed in SEEDS_WITH_SETTINGS:
@@ -83,23 +83,25 @@ def _made(ledger: Ledger, seed: int) -> Iterator[bytes]:
             command = _replayed(command, Random(command.time))
         yield bytes((COMMAND_VERSION,)) + msgspec.msgpack.encode(command)
         maker.time, maker.next_expiry = ledger.time, ledger.next_expiry
-        maker.created = books.query_transfers(TransferQuery())
+        maker.created = state.query_transfers(TransferQuery())
         maker.pending = [transfer for transfer in maker.created if transfer.pending_status == "pending"]
-        last = books.list_accounts(AccountsQuery())[-1]
+        last = state.list_accounts(AccountsQuery())[-1]
         maker.last_account = Account(last.id, last.currency, timestamp=last.created_at)
         command = maker.command(dice)
 
 
 def _by_people(command: Command, dice: Random, *, has_settings: bool) -> Command:
     """The same command, as people known by name would cause it, who also change who has access."""
-    requests = [Act("bob", "operate", asked) if isinstance(asked, Operate) else asked for asked in command.requests]
+    requests = [
+        AuditEvent("bob", "operate", asked) if isinstance(asked, Operate) else asked for asked in command.requests
+    ]
     if dice.random() < 0.2:
         access = Access(f"p{dice.randrange(4)}", dice.choice(["", "payer", "admin"]), dice.randbytes(2))
-        requests.append(Act("ann", f"access {access.name}", access))
+        requests.append(AuditEvent("ann", f"access {access.name}", access))
     if has_settings and dice.random() < 0.3:
         values = [b"", b"a", b"b"]
         setting = SetSetting(f"test/{dice.randrange(3)}", dice.choice(values), dice.choice([None, *values]))
-        requests.append(dice.choice([setting, Act("ann", "set", setting)]))
+        requests.append(dice.choice([setting, AuditEvent("ann", "set", setting)]))
     return Command(command.time, requests)
 
 
@@ -110,7 +112,7 @@ def _replayed(command: Command, dice: Random) -> Command:
         events = getattr(asked, "events", [])
         for request in [asked, *(msgspec.structs.replace(asked, events=[event]) for event in events)]:
             step = types.Step(request, command.time - 1, [event.id for event in events if dice.random() < 0.3])
-            replays.append(types.Replay([step], 0 if dice.random() < 0.1 else types.TIME_MAX, "operator"))
+            replays.append(types.ReplaySteps([step], 0 if dice.random() < 0.1 else types.TIME_MAX, "operator"))
     return Command(command.time, replays)
 
 

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from msgspec.structs import astuple
 
-from raftpay.ledger.row import Movement
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.sealed import (
     MOVES,
     AccountRow,
@@ -19,7 +19,7 @@ from raftpay.ledger.sealed import (
     FailedId,
     RowQuery,
     SegmentRows,
-    Targeting,
+    TargetTotals,
 )
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.transfers import EXPIRY, NOTE, POST, TARGETED, VOID, balance_change
@@ -27,7 +27,7 @@ from raftpay.ledger.transfers import EXPIRY, NOTE, POST, TARGETED, VOID, balance
 Row = TypeVar("Row")
 
 
-def movements(segment: SegmentRows) -> Iterator[Movement]:
+def movements(segment: SegmentRows) -> Iterator[LedgerRow]:
     return (segment.cells.at(offset, row) for offset, row in enumerate(range(segment.first, segment.last)))
 
 
@@ -40,9 +40,9 @@ class SealedInMemory:
     def __init__(self, first: int = 0) -> None:
         self.first = first
         self.segments = 0
-        self.movements: list[Movement] = []
+        self.movements: list[LedgerRow] = []
         self.failed: list[str] = []
-        self.by_id: dict[str, Movement | FailedId] = {}
+        self.by_id: dict[str, LedgerRow | FailedId] = {}
         self.segments_of: dict[str, int] = {}
         self.account_currencies: list[str] = []
         # Of each account: its rows with the balances after them.
@@ -73,7 +73,7 @@ class SealedInMemory:
         assert_balances(segment.closing, self.balances)
         self.segments += 1
 
-    def _note(self, movement: Movement) -> None:
+    def _note(self, movement: LedgerRow) -> None:
         if movement.flags == NOTE:
             return
         reserved = movement.target_amount if movement.flags & (POST | VOID | EXPIRY) else 0
@@ -93,24 +93,24 @@ class SealedInMemory:
         # A filter errs now and then on the safe side; this one on every id with a 7 in it.
         return [id_ for id_ in ids if self.segments_of.get(id_, segments) < segments or "7" in id_]
 
-    def find(self, ids: Sequence[str]) -> Slices[dict[str, Movement | FailedId]]:
+    def find(self, ids: Sequence[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
         self.searched.append(len(ids))
         yield
         return {id_: self.by_id[id_] for id_ in ids if id_ in self.by_id}
 
-    def targeting(self, rows: Sequence[int], *, end: int) -> Slices[dict[int, Targeting]]:
+    def targeting(self, rows: Sequence[int], *, end: int) -> Slices[dict[int, TargetTotals]]:
         yield
         found, wanted = {}, set(rows)
         for one in self.movements:
             if one.row < end and one.flags & TARGETED and one.link in wanted:
-                found[one.link] = found.get(one.link, Targeting()).plus(one.flags, one.amount)
+                found[one.link] = found.get(one.link, TargetTotals()).plus(one.flags, one.amount)
         return found
 
     def end_before(self, time: int) -> Slices[int]:
         yield
         return self.first + sum(movement.timestamp < time for movement in self.movements)
 
-    def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[list[Movement]]:
+    def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[list[LedgerRow]]:
         yield
         assert query.direction == ""
         assert all(map(eq, currencies, self.account_currencies))
@@ -127,7 +127,7 @@ class SealedInMemory:
     def balanced_columns(self, first: int, last: int) -> Slices[BalancedColumns]:
         yield
 
-        def after(account: int, movement: Movement) -> Balances:
+        def after(account: int, movement: LedgerRow) -> Balances:
             past = [row.balances for row in self.histories.get(account, []) if row.movement.row <= movement.row]
             return past[-1] if past else (0, 0, 0, 0)
 
@@ -157,7 +157,7 @@ class SealedInMemory:
         ]
         return past[-1] if past else None
 
-    def _is_wanted(self, movement: Movement, query: RowQuery) -> bool:
+    def _is_wanted(self, movement: LedgerRow, query: RowQuery) -> bool:
         return (
             movement.flags not in (EXPIRY, NOTE)
             and (query.metadata is None or query.metadata in json.loads(movement.metadata or "{}").items())

@@ -11,13 +11,13 @@ from typing import Any, NamedTuple
 import msgspec
 
 from raftpay.ledger import (
-    ACTS,
+    AUDIT_ACCOUNT,
     TIME_MAX,
     Account,
     AccountFlag,
     AccountQuery,
     AccountsQuery,
-    Act,
+    AuditEvent,
     Command,
     CreateAccounts,
     CreateTransactions,
@@ -27,20 +27,20 @@ from raftpay.ledger import (
     TransferQuery,
     UpdateAccount,
 )
-from raftpay.ledger.slices import at_once
-from raftpay.ledger.snapshot.image import LedgerImage
+from raftpay.ledger.slices import run_slices
+from raftpay.ledger.snapshot.image import LedgerSnapshot
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.service.receipts import find_receipts
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.real import Real, pages
 from tests.ledger.sealed_in_memory import SealedInMemory
-from tests.ledger.twin import Twin
+from tests.ledger.twin import LedgerModel
 from tests.ledger.twin_books import BALANCES
 from tests.ledger.twin_cards import FORCED
 
 PREFIXES = {CreateAccounts: "account", CreateTransfers: "transfer", Operate: "operator"}
-PREFIXES |= {CreateTransactions: "transfer", UpdateAccount: "operator", Act: "access"}
+PREFIXES |= {CreateTransactions: "transfer", UpdateAccount: "operator", AuditEvent: "access"}
 # Of the many instants in a history so many are asked about.
 TIMES_MAX = 20
 
@@ -48,7 +48,7 @@ TIMES_MAX = 20
 class Kept(NamedTuple):
     """An image that was taken, and what was true at that moment."""
 
-    image: LedgerImage
+    snapshot: LedgerSnapshot
     digest: str
     command_count: int
     is_of_second: bool
@@ -59,22 +59,22 @@ class SideBySide:
 
     def __init__(self, sizes: WindowSizes, *, version: int = COMMAND_VERSION) -> None:
         self.sizes, self.version = sizes, version
-        self.twin = Twin(version)
+        self.model = LedgerModel(version)
         self.real = Real(sizes, page_limit=3, sealed=SealedInMemory(sizes.first_number), version=version)
         self.second = Real(sizes, version=version)
         self.commands: list[Command] = []
         self.counts: Counter[str] = Counter()
         # Images of ledgers which then went on.
-        self.images: list[Kept] = []
+        self.snapshots: list[Kept] = []
         # Accounts whose limit was forced.
         self.cut: set[str] = set()
 
     def apply(self, command: Command) -> None:
         self.commands.append(command)
-        expected = self.twin.apply(command)
+        expected = self.model.apply(command)
         assert (found := self.real.apply(command)) == expected, (found, expected, command)
         assert self.second.apply(msgspec.msgpack.decode(msgspec.msgpack.encode(command), type=Command)) == expected
-        assert self.real.receipts == self.second.receipts == self.twin.receipts
+        assert self.real.receipts == self.second.receipts == self.model.receipts
         for request, (_, names) in zip(command.requests, expected, strict=True):
             self.counts.update(f"{PREFIXES[type(request)]} {name}" for name in names)
             if isinstance(request, Operate) and request.action is OperatorAction.FORCE_OVERDRAFT_LIMIT:
@@ -83,11 +83,11 @@ class SideBySide:
 
     def restore(self) -> None:
         """The first ledger goes on from an image of itself; one of each is kept for later."""
-        image = self.real.ledger.image()
-        for kept, is_of_second in ((image, False), (self.second.ledger.image(), True)):
+        snapshot = self.real.ledger.snapshot()
+        for kept, is_of_second in ((snapshot, False), (self.second.ledger.snapshot(), True)):
             digest = self.second.ledger.state_digest()
-            self.images.append(Kept(kept, digest, len(self.commands), is_of_second))
-        self.real.restore(b"".join(image.chunks()))
+            self.snapshots.append(Kept(kept, digest, len(self.commands), is_of_second))
+        self.real.restore(b"".join(snapshot.chunks()))
         self.check_state()
 
     def drop(self, dice: Random) -> None:
@@ -95,18 +95,20 @@ class SideBySide:
         self.real.seal(dice.choice((0, 1, 1, 2, 100)))
         if dice.randrange(3):
             self.real.drop()
-        self.counts["segments dropped"] = max(self.counts["segments dropped"], self.real.ledger._window.cuts[0].number)
+        self.counts["segments dropped"] = max(
+            self.counts["segments dropped"], self.real.ledger._window.boundaries[0].number
+        )
         self.check_state()
 
-    def check_images(self) -> None:
+    def check_snapshots(self) -> None:
         """Images show their moment, whatever the ledger did afterwards; and what followed leads from there to now.
 
         By now more is sealed than the ledger of that moment had dropped, or even applied.
         """
-        for kept in self.images[-4:]:
+        for kept in self.snapshots[-4:]:
             sealed = None if kept.is_of_second else self.real.sealed
             again = Real(self.sizes, sealed=sealed, version=self.version)
-            again.ledger.load(kept.image.chunks())()
+            again.ledger.load(kept.snapshot.chunks())()
             assert again.ledger.state_digest() == kept.digest
             for command in self.commands[kept.command_count :]:
                 again.apply(command)
@@ -116,40 +118,40 @@ class SideBySide:
 
     def tell(self, maker: CommandMaker) -> None:
         """Tells the maker of commands what there is to hit."""
-        books = self.twin.books
-        maker.time = self.twin.time
-        maker.next_expiry = books.next_expiry()
-        maker.created = [one for one in books.transfers.values() if one.debit_account != ACTS]
-        maker.pending = list(books.open_pendings())
-        if books.accounts:
-            maker.last_account = [one for one in books.accounts.values() if one.currency != "XXX"][-1]
+        state = self.model.state
+        maker.time = self.model.time
+        maker.next_expiry = state.next_expiry()
+        maker.created = [one for one in state.transfers.values() if one.debit_account != AUDIT_ACCOUNT]
+        maker.pending = list(state.open_pendings())
+        if state.accounts:
+            maker.last_account = [one for one in state.accounts.values() if one.currency != "XXX"][-1]
 
     # What must hold after each command.
 
     def check_state(self) -> None:
-        twin, real = self.twin.books, self.real.books
-        assert self.real.time == self.twin.time
-        assert real.next_expiry() == twin.next_expiry()
-        assert real.counts() == twin.counts()
-        accounts = [*twin.accounts, "nobody", ""]
-        assert self.real.ledger.lookup_accounts(accounts) == [twin.lookup_account(account) for account in accounts]
-        transfers = [*twin.transfers, *twin.failed, *twin.transactions, "nothing", ""]
-        assert in_full(self.real.ledger.lookup_transfers(transfers)) == in_full(map(twin.lookup_transfer, transfers))
-        made = {id_: one.receipt for id_, one in list(twin.transactions.items())[-2:]} | dict(
-            list(twin.failed.items())[-4:]
+        model, real = self.model.state, self.real.state
+        assert self.real.time == self.model.time
+        assert real.next_expiry() == model.next_expiry()
+        assert real.counts() == model.counts()
+        accounts = [*model.accounts, "nobody", ""]
+        assert self.real.ledger.lookup_accounts(accounts) == [model.lookup_account(account) for account in accounts]
+        transfers = [*model.transfers, *model.failed, *model.transactions, "nothing", ""]
+        assert in_full(self.real.ledger.lookup_transfers(transfers)) == in_full(map(model.lookup_transfer, transfers))
+        made = {id_: one.receipt for id_, one in list(model.transactions.items())[-2:]} | dict(
+            list(model.failed.items())[-4:]
         )
-        assert at_once(find_receipts(self.real.ledger, list(made), "")) == list(made.values())
-        assert real.trial_balance() == twin.trial_balance()
+        assert run_slices(find_receipts(self.real.ledger, list(made), "")) == list(made.values())
+        assert real.trial_balance() == model.trial_balance()
         assert self.real.ledger.state_digest() == self.second.ledger.state_digest()
         self.check_books_balance()
 
     def check_books_balance(self) -> None:
-        for line in self.real.books.trial_balance():
+        for line in self.real.state.trial_balance():
             assert line.debits_posted == line.credits_posted
             assert line.debits_pending == line.credits_pending
-        forced = [t for t in self.twin.books.transfers.values() if t.flags & FORCED]
+        forced = [t for t in self.model.state.transfers.values() if t.flags & FORCED]
         beyond = {account for t in forced for account in (t.debit_account, t.credit_account)} | self.cut
-        for record in self.real.books.list_accounts(AccountsQuery()):
+        for record in self.real.state.list_accounts(AccountsQuery()):
             balances = {name: getattr(record, name) for name in BALANCES}
             assert all(0 <= balance < 2**63 for balance in balances.values())
             if record.id in beyond:
@@ -165,19 +167,19 @@ class SideBySide:
 
     def ask(self, dice: Random) -> None:
         """One question of each kind, with filters by chance."""
-        twin, real = self.twin.books, self.real.books
-        times = [0, self.twin.time, *(t.timestamp + dice.choice((-1, 0, 1)) for t in twin.transfers.values())]
-        account = dice.choice([*twin.accounts, "nobody"])
+        model, real = self.model.state, self.real.state
+        times = [0, self.model.time, *(t.timestamp + dice.choice((-1, 0, 1)) for t in model.transfers.values())]
+        account = dice.choice([*model.accounts, "nobody"])
         span = {"time_from": dice.choice(times)} if dice.randrange(3) == 0 else {}
         span |= {"time_to": dice.choice(times)} if dice.randrange(3) == 0 else {}
         code = dice.choice((None, None, 0, 1, 2))
         newest_first = dice.choice((False, True))
         direction = dice.choice(("", "debit", "credit"))
         query = AccountQuery(account, code=code, direction=direction, newest_first=newest_first, **span)
-        assert real.account_transfers(query) == twin.account_transfers(query), query
-        assert real.account_balances(query) == twin.account_balances(query), query
+        assert real.account_transfers(query) == model.account_transfers(query), query
+        assert real.account_balances(query) == model.account_balances(query), query
         for holder in (account, ""):
-            assert in_full(real.open_holds(holder)) == in_full(twin.open_holds(holder)), holder
+            assert in_full(real.open_holds(holder)) == in_full(model.open_holds(holder)), holder
         self.check_pages(dice, "account_transfers", query)
         self.check_pages(dice, "account_balances", query)
         search = TransferQuery(
@@ -188,7 +190,7 @@ class SideBySide:
             metadata=dice.choice((None, None, {"order": "7"})),
             **span,
         )
-        assert real.query_transfers(search) == twin.query_transfers(search), search
+        assert real.query_transfers(search) == model.query_transfers(search), search
         self.check_pages(dice, "query_transfers", search)
         listing = AccountsQuery(
             prefix=dice.choice(("", "", "m", "la", "nobody")),
@@ -196,9 +198,9 @@ class SideBySide:
             status=dice.choice((None, "open", "frozen", "closed")),
             metadata=dice.choice((None, None, {"order": "7"})),
         )
-        assert real.list_accounts(listing) == twin.list_accounts(listing), listing
-        time = dice.choice([*times, 1, *(a.timestamp + dice.choice((-1, 0)) for a in twin.accounts.values())])
-        assert real.balance_at(account, time) == twin.balance_at(account, time), (account, time)
+        assert real.list_accounts(listing) == model.list_accounts(listing), listing
+        time = dice.choice([*times, 1, *(a.timestamp + dice.choice((-1, 0)) for a in model.accounts.values())])
+        assert real.balance_at(account, time) == model.balance_at(account, time), (account, time)
 
     def check_pages(self, dice: Random, question: str, query: Any) -> None:
         """Page by page the same from both ledgers, while the first drops rows between two pages."""
@@ -212,21 +214,21 @@ class SideBySide:
 
     def ask_everything(self) -> None:
         """The whole history of each account, in both directions of reading, and its balances at each instant."""
-        twin, real = self.twin.books, self.real.books
+        model, real = self.model.state, self.real.state
         digest = self.real.ledger.state_digest()
         for newest_first in (False, True):
             search = TransferQuery(newest_first=newest_first)
-            assert real.query_transfers(search) == twin.query_transfers(search)
-            for account in twin.accounts:
+            assert real.query_transfers(search) == model.query_transfers(search)
+            for account in model.accounts:
                 query = AccountQuery(account, newest_first=newest_first)
-                assert real.account_transfers(query) == twin.account_transfers(query)
-                assert real.account_balances(query) == twin.account_balances(query)
-        times = sorted({record.timestamp + i for _, record in twin.history for i in (-1, 0)})
+                assert real.account_transfers(query) == model.account_transfers(query)
+                assert real.account_balances(query) == model.account_balances(query)
+        times = sorted({record.timestamp + i for _, record in model.history for i in (-1, 0)})
         for time in times[:: 1 + len(times) // TIMES_MAX]:
             for search in (TransferQuery(time_from=time), TransferQuery(time_to=time, newest_first=True)):
-                assert real.query_transfers(search) == twin.query_transfers(search)
-        for account in twin.accounts:
-            assert [real.balance_at(account, t) for t in times] == [twin.balance_at(account, t) for t in times]
+                assert real.query_transfers(search) == model.query_transfers(search)
+        for account in model.accounts:
+            assert [real.balance_at(account, t) for t in times] == [model.balance_at(account, t) for t in times]
         assert self.real.ledger.state_digest() == digest, "a question changed the state"
 
     # Digests.
@@ -240,22 +242,22 @@ class SideBySide:
             assert again.apply(command) == restarted.apply(command)
             restarted.drop()
             if not dice.randrange(8):
-                time = dice.choice(self.twin.books.history)[1].timestamp if self.twin.books.history else 1
-                for account in self.twin.books.accounts:
-                    assert restarted.books.balance_at(account, time) == again.books.balance_at(account, time)
+                time = dice.choice(self.model.state.history)[1].timestamp if self.model.state.history else 1
+                for account in self.model.state.accounts:
+                    assert restarted.state.balance_at(account, time) == again.state.balance_at(account, time)
                 search = TransferQuery(time_from=time, time_to=dice.choice((time, TIME_MAX)))
-                assert restarted.books.query_transfers(search) == again.books.query_transfers(search)
+                assert restarted.state.query_transfers(search) == again.state.query_transfers(search)
         assert again.ledger.state_digest() == restarted.ledger.state_digest() == self.real.ledger.state_digest()
 
     def check_fork(self, dice: Random) -> None:
         """A log that differs in one event gives another digest wherever the twin says that the books differ."""
         changed = dice.randrange(len(self.commands))
-        fork, twin = Real(self.sizes, version=self.version), Twin(self.version)
+        fork, model = Real(self.sizes, version=self.version), LedgerModel(self.version)
         for i, command in enumerate(self.commands):
             if i == changed:
                 command = with_one_event_changed(command, dice)
-            assert fork.apply(command) == twin.apply(command)
-        is_same = contents(twin) == contents(self.twin)
+            assert fork.apply(command) == model.apply(command)
+        is_same = contents(model) == contents(self.model)
         assert is_same or fork.ledger.state_digest() != self.real.ledger.state_digest()
 
 
@@ -264,10 +266,10 @@ def in_full(records: Any) -> list[Any]:
     return [one if one is None or one.is_successor else msgspec.structs.astuple(one) for one in records]
 
 
-def contents(twin: Twin) -> tuple[object, ...]:
-    books = twin.books
-    accounts = [(a, books.limit(a.id), bool(books.frozen.get(a.id))) for a in books.accounts.values()]
-    return accounts, books.transfers, books.ended, books.failed, books.makers, books.metadata
+def contents(model: LedgerModel) -> tuple[object, ...]:
+    state = model.state
+    accounts = [(a, state.limit(a.id), bool(state.frozen.get(a.id))) for a in state.accounts.values()]
+    return accounts, state.transfers, state.ended, state.failed, state.makers, state.metadata
 
 
 def with_one_event_changed(command: Command, dice: Random) -> Command:

@@ -5,7 +5,7 @@ from collections.abc import MutableMapping
 from typing import Any
 
 from raftpay import native
-from raftpay.ledger.tables.books import Books
+from raftpay.ledger.tables.books import LedgerTables
 from raftpay.ledger.tables.reversed_amounts import ReversedAmounts
 from raftpay.ledger.types import TIME_MAX
 
@@ -17,19 +17,19 @@ ELSEWHERE = {"_accounts", "_transfers", "blocks", "names", "open", "remains", "_
 ELSEWHERE |= {"_reversals", "reversals_known", "empty_holds"}
 
 
-def contents(books: Books) -> dict[str, Any]:
+def contents(state: LedgerTables) -> dict[str, Any]:
     tables = {
-        "accounts": books.accounts,
-        "transfers": books.transfers,
-        "histories": books.histories,
-        "pendings": books.pendings,
-        **{f"block {block.first}": block for block in books.transfers.blocks},
+        "accounts": state.accounts,
+        "transfers": state.transfers,
+        "histories": state.histories,
+        "pendings": state.pendings,
+        **{f"block {block.first}": block for block in state.transfers.blocks},
     }
-    cells: dict[str, Any] = {"failed_ids": list(books.failed_ids), "volume": books.volume}
-    cells["due"] = books.pendings.deadlines.due(TIME_MAX)
-    cells["empty_holds"] = dict(books.pendings.empty_holds)
-    taken_back, first = books.transfers.reversed_amounts.taken_back, books.transfers.firsts[0]
-    cells["taken_back"] = {row: amount for row, amount in taken_back.items() if amount and row >= first}
+    cells: dict[str, Any] = {"failed_ids": list(state.failed_ids), "volume": state.volume}
+    cells["due"] = state.pendings.deadlines.due(TIME_MAX)
+    cells["empty_holds"] = dict(state.pendings.empty_holds)
+    reversed_refunds, first = state.transfers.reversed_amounts.reversed_refunds, state.transfers.firsts[0]
+    cells["taken_back"] = {row: amount for row, amount in reversed_refunds.items() if amount and row >= first}
     for name, table in tables.items():
         for column in (slot for kind in type(table).__mro__[:-1] for slot in kind.__slots__):
             if f"{name}.{column}" not in WITHOUT_MEANING and column not in ELSEWHERE:

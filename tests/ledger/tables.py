@@ -80,7 +80,7 @@ class Side(Protocol):
     def apply(self, command: Command) -> list[tuple[int, list[str]]]: ...
 
     @property
-    def books(self) -> Questions: ...
+    def state(self) -> Questions: ...
 
 
 @dataclass(frozen=True)
@@ -242,12 +242,12 @@ def play(scenario: Scenario, side: Side) -> None:
             if first.kind:
                 play_command(command, side)
             else:
-                expect(first, answer(first, side.books))
+                expect(first, answer(first, side.state))
         except ScenarioFailure:
             raise
         except Exception as error:
             raise ScenarioFailure(f"{first.place}: {' '.join(first.words)}: {error!r}") from error
-    for line in side.books.trial_balance():
+    for line in side.state.trial_balance():
         if line.debits_posted != line.credits_posted or line.debits_pending != line.credits_pending:
             raise ScenarioFailure(f"{scenario.place}: the books do not balance at the end: {line}")
 
@@ -279,35 +279,35 @@ def expect(row: Row, got: str) -> None:
         raise ScenarioFailure(f"{row.place}: {' '.join(row.words)}\n  expected {wanted!r}\n  got      {got!r}")
 
 
-def answer(row: Row, books: Questions) -> str:
+def answer(row: Row, state: Questions) -> str:
     """The answer to a question, written as the table would write it."""
     match row.words:
         case ("balances", "of", account_id):
-            return show_balances(books.lookup_account(read_text(account_id)))
+            return show_balances(state.lookup_account(read_text(account_id)))
         case ("balances", "of", account_id, "at", time):
-            return show_balances(books.balance_at(account_id, read_number(time) or 0))
+            return show_balances(state.balance_at(account_id, read_number(time) or 0))
         case ("see", "account", account_id):
-            return show_fields(row, books.lookup_account(read_text(account_id)))
+            return show_fields(row, state.lookup_account(read_text(account_id)))
         case ("see", "transfer", transfer_id):
-            return show_fields(row, books.lookup_transfer(read_text(transfer_id)))
+            return show_fields(row, state.lookup_transfer(read_text(transfer_id)))
         case ("transfers", "of", account_id, *options):
             query = AccountQuery(account_id, **read_options(tuple(options)))
-            return show_ids(books.account_transfers(query))
+            return show_ids(state.account_transfers(query))
         case ("history", "of", account_id, *options):
-            records = books.account_balances(AccountQuery(account_id, **read_options(tuple(options))))
+            records = state.account_balances(AccountQuery(account_id, **read_options(tuple(options))))
             return "; ".join(f"{record.transfer_id}: {show_balances(record)}" for record in records) or "none"
         case ("transfers", *options):
-            return show_ids(books.query_transfers(TransferQuery(**read_options(tuple(options)))))
+            return show_ids(state.query_transfers(TransferQuery(**read_options(tuple(options)))))
         case ("accounts", *options):
-            return show_ids(books.list_accounts(AccountsQuery(**read_options(tuple(options)))))
+            return show_ids(state.list_accounts(AccountsQuery(**read_options(tuple(options)))))
         case ("trial", currency):
-            lines = [line for line in books.trial_balance() if line.currency == currency]
+            lines = [line for line in state.trial_balance() if line.currency == currency]
             return " ".join(f"accounts={line.accounts} {show_balances(line)}" for line in lines) or "none"
         case ("next", "expiry"):
-            time = books.next_expiry()
+            time = state.next_expiry()
             return row.expected if row.expected != "none" and time == read_number(row.expected) else str(time).lower()
         case ("counts",):
-            return " ".join(f"{name}={count}" for name, count in books.counts().items())
+            return " ".join(f"{name}={count}" for name, count in state.counts().items())
     raise ValueError(f"{row.place}: no such step")
 
 

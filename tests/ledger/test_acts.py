@@ -3,13 +3,13 @@
 import pytest
 
 from raftpay.ledger import (
-    ACTS,
+    AUDIT_ACCOUNT,
     Access,
     AccessResult,
     Account,
     AccountFlag,
     AccountQuery,
-    Act,
+    AuditEvent,
     Command,
     CreateAccounts,
     CreateTransferResult,
@@ -35,7 +35,7 @@ def applied(ledger: Ledger, *requests: Request) -> list[int]:
 
 
 def recorded(ledger: Ledger) -> list[str]:
-    return [entry.reference for entry in ledger.account_transfers(AccountQuery(ACTS)).items]
+    return [entry.reference for entry in ledger.account_transfers(AccountQuery(AUDIT_ACCOUNT)).items]
 
 
 def new_ledger() -> Ledger:
@@ -49,7 +49,10 @@ def test_an_act_is_recorded_with_who_did_it_if_it_succeeds() -> None:
     missing = Operate(OperatorAction.FREEZE, "c")
 
     results = applied(
-        ledger, Act("ann", "freeze a", FREEZE), Act("ann", "freeze c", missing), Act("bob", "add_member n4")
+        ledger,
+        AuditEvent("ann", "freeze a", FREEZE),
+        AuditEvent("ann", "freeze c", missing),
+        AuditEvent("bob", "add_member n4"),
     )
 
     assert results == [OperatorResult.DONE, OperatorResult.ACCOUNT_NOT_FOUND, OperatorResult.DONE]
@@ -62,8 +65,8 @@ def test_an_act_is_recorded_with_who_did_it_if_it_succeeds() -> None:
 def test_a_name_is_given_once() -> None:
     """So a late duplicate cannot bring back what was taken away, and the record is unambiguous."""
     ledger = new_ledger()
-    give, take = Act("ann", "add shop", SHOP), Act("ann", "remove shop", Access("shop", ""))
-    other = Act("ann", "add shop", Access("shop", "admin", b"other"))
+    give, take = AuditEvent("ann", "add shop", SHOP), AuditEvent("ann", "remove shop", Access("shop", ""))
+    other = AuditEvent("ann", "add shop", Access("shop", "admin", b"other"))
 
     results = [applied(ledger, act)[0] for act in (give, give, other, take, take, give)]
 
@@ -76,8 +79,8 @@ def test_a_name_is_given_once() -> None:
 @pytest.mark.parametrize("count", [1, 40])
 def test_nobody_else_writes_into_the_record(count: int) -> None:
     ledger = new_ledger()
-    applied(ledger, Act("ann", "freeze a", FREEZE))
-    forged = [Transfer(f"t{number}", ACTS, "raftpay people", 0, reference="bob") for number in range(count)]
+    applied(ledger, AuditEvent("ann", "freeze a", FREEZE))
+    forged = [Transfer(f"t{number}", AUDIT_ACCOUNT, "raftpay people", 0, reference="bob") for number in range(count)]
 
     results = applied(ledger, CreateTransfers(forged))
 
@@ -88,29 +91,29 @@ def test_nobody_else_writes_into_the_record(count: int) -> None:
 def test_access_and_record_survive_snapshots_and_sealing() -> None:
     sizes = WindowSizes(3, 7)
     sealed = SealedInMemory()
-    ledger, twin = Ledger(sealed, sizes=sizes), Ledger(sizes=sizes)
+    ledger, model = Ledger(sealed, sizes=sizes), Ledger(sizes=sizes)
     for number in range(30):
         access = Access(f"p{number}", "payer", bytes([number]))
-        for books in (ledger, twin):
-            applied(books, Act("ann", f"add p{number}", access))
+        for state in (ledger, model):
+            applied(state, AuditEvent("ann", f"add p{number}", access))
         for segment in ledger.segments():
             sealed.seal(segment.rows())
             ledger.drop_before(segment.number + 1)
     restored = Ledger(sealed, sizes=sizes)
 
-    restored.load(ledger.image().chunks())()
+    restored.load(ledger.snapshot().chunks())()
 
-    assert ledger.cuts[0].number > 0
-    assert restored.access == twin.access
-    assert recorded(restored) == recorded(twin) == [f"ann add p{number}" for number in range(30)]
-    assert restored.state_digest() == ledger.state_digest() == twin.state_digest()
-    assert restored.sample() == ledger.sample() == twin.sample()
+    assert ledger.boundaries[0].number > 0
+    assert restored.access == model.access
+    assert recorded(restored) == recorded(model) == [f"ann add p{number}" for number in range(30)]
+    assert restored.state_digest() == ledger.state_digest() == model.state_digest()
+    assert restored.sample() == ledger.sample() == model.sample()
 
 
 def test_the_digest_tells_lists_apart() -> None:
     one, other = new_ledger(), new_ledger()
-    one.apply(Command(10, [Act("ann", "add", SHOP)]))
-    other.apply(Command(10, [Act("ann", "add", Access("shop", "admin", b"hash"))]))
+    one.apply(Command(10, [AuditEvent("ann", "add", SHOP)]))
+    other.apply(Command(10, [AuditEvent("ann", "add", Access("shop", "admin", b"hash"))]))
 
     assert one.state_digest() != other.state_digest()
     assert one.sample() != other.sample()
@@ -121,15 +124,15 @@ def test_another_ledger_can_be_imported_after_an_act() -> None:
     imported = AccountFlag.IMPORTED
     ledger = Ledger()
     now, past = 10**18, [Account(name, "EUR", flags=imported, timestamp=at) for at, name in enumerate("abc", start=10)]
-    ledger.apply(Command(now, [Act("ann", "add shop", SHOP)]))
+    ledger.apply(Command(now, [AuditEvent("ann", "add shop", SHOP)]))
 
     for step, request in enumerate(
         (
             CreateAccounts(past[:2]),
-            Act("ann", "freeze c", FREEZE),
-            Act("ann", "unfreeze c", Operate(OperatorAction.UNFREEZE, "a")),
+            AuditEvent("ann", "freeze c", FREEZE),
+            AuditEvent("ann", "unfreeze c", Operate(OperatorAction.UNFREEZE, "a")),
             CreateTransfers([Transfer("t1", "a", "b", 5, flags=TransferFlag.IMPORTED, timestamp=20)]),
-            Act("ann", "add bob", Access("bob", "payer", b"other")),
+            AuditEvent("ann", "add bob", Access("bob", "payer", b"other")),
             CreateTransfers([Transfer("t2", "a", "b", 5, flags=TransferFlag.IMPORTED, timestamp=21)]),
             CreateAccounts(past[2:]),
         ),
@@ -138,7 +141,7 @@ def test_another_ledger_can_be_imported_after_an_act() -> None:
         (answer,) = ledger.apply(Command(now + 10 * step, [request]))
         assert not any(answer.results), request
 
-    acts = ledger.account_transfers(AccountQuery(ACTS)).items
+    acts = ledger.account_transfers(AccountQuery(AUDIT_ACCOUNT)).items
     assert [act.id for act in acts] == [f"act {now + 10 * step}" for step in (0, 2, 3, 5)]
     found = ledger.query_transfers(TransferQuery(time_from=20, time_to=21)).items
     assert [one.id for one in found if one.currency == "EUR"] == ["t1", "t2"]

@@ -60,11 +60,11 @@ def chained(event: Transfer) -> Transfer:
 )
 def test_each_kind_of_event_is_taken_back_whole(event: Transfer) -> None:
     ledger = ledger_with_some_past()
-    before = contents(ledger._books)
+    before = contents(ledger._tables)
 
     answers = ledger.apply(Command(1000, [CreateTransfers([chained(event), BREAKER])]))
 
-    after = contents(ledger._books)
+    after = contents(ledger._tables)
     assert answers[0].results == [
         CreateTransferResult.LINKED_EVENT_FAILED,
         CreateTransferResult.CREDIT_ACCOUNT_NOT_FOUND,
@@ -77,12 +77,12 @@ def test_each_kind_of_event_is_taken_back_whole(event: Transfer) -> None:
 
 def test_a_long_chain_is_taken_back_over_the_checkpoints_of_a_history() -> None:
     ledger = ledger_with_some_past()
-    before = contents(ledger._books)
+    before = contents(ledger._tables)
     chain = [chained(Transfer(f"new-{number}", "a", "b", number)) for number in range(3 * CHECKPOINT_ROWS)]
 
     ledger.apply(Command(1000, [CreateTransfers([*chain, BREAKER])]))
 
-    after = contents(ledger._books)
+    after = contents(ledger._tables)
     assert len(chain) > CHECKPOINT_ROWS
     assert (after["histories.rows"], after["histories.checkpoints"]) == (before["histories.rows"], [])
     assert after["accounts.debits_posted"] == before["accounts.debits_posted"]
@@ -119,12 +119,12 @@ def test_a_pending_whose_post_was_taken_back_still_expires() -> None:
 
 def test_a_broken_chain_of_accounts_leaves_nothing() -> None:
     ledger = ledger_with_some_past()
-    before = contents(ledger._books)
+    before = contents(ledger._tables)
     chain = [Account("new", "CHF", flags=AccountFlag.LINKED), Account("newer", "not a currency")]
 
     ledger.apply(Command(1000, [CreateAccounts(chain)]))
 
-    assert contents(ledger._books) == before
+    assert contents(ledger._tables) == before
     assert ledger.apply(Command(2000, [CreateAccounts([Account("new", "EUR")])]))[0].results == [0]
 
 
@@ -137,7 +137,7 @@ def test_the_expiry_queue_stays_in_proportion_to_what_is_open() -> None:
         ledger.apply(Command(1000 * (number + 1), [CreateTransfers([*held, *posts])]))
 
     assert ledger.pending_count == 3
-    assert len(ledger._books.pendings.deadlines) < 1200
+    assert len(ledger._tables.pendings.deadlines) < 1200
 
 
 def test_what_is_due_is_what_the_next_sweep_releases() -> None:

@@ -14,7 +14,7 @@ from raftpay.ledger import (
     AccountFlag,
     AccountQuery,
     AccountsQuery,
-    Act,
+    AuditEvent,
     Command,
     CreateAccounts,
     CreateTransferResult,
@@ -26,13 +26,13 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.logged import read_command
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.ledger.types import Replay, Step
-from raftpay.sim.mirror import Mirror
+from raftpay.ledger.types import ReplaySteps, Step
+from raftpay.sim.mirror import LedgerMirror
 from tests.archive.test_twin import OnDisk
 from tests.ledger.random_cards import DAY, CardMaker
 from tests.ledger.side_by_side import SideBySide
 from tests.ledger.test_changes import read
-from tests.ledger.test_transactions import Books, F
+from tests.ledger.test_transactions import F, SealingLedger
 
 R = CreateTransferResult
 HOLD = Transfer("h", "ann", "shop", 50, flags=F.PENDING, timeout_s=1000)
@@ -50,168 +50,176 @@ def dated(id_, day):
 
 
 def at_midnight():
-    books = Books(5)
-    books.apply(Command(MIDNIGHT, []))
-    return books
+    state = SealingLedger(5)
+    state.apply(Command(MIDNIGHT, []))
+    return state
 
 
-def acts(books, *changes):
-    return books.send(*(Act("eve", "period change", change) for change in changes))
+def acts(state, *changes):
+    return state.send(*(AuditEvent("eve", "period change", change) for change in changes))
 
 
-def replayed(books, *events):
+def replayed(state, *events):
     steps = [Step(CreateTransfers([event], "till")) for event in events]
-    return books.ledger.apply(Command(books.time + 1, [Replay(steps, TIME_MAX, "eve")]), version=books.version)[
+    return state.ledger.apply(Command(state.time + 1, [ReplaySteps(steps, TIME_MAX, "eve")]), version=state.version)[
         0
     ].results
 
 
 def test_a_closed_period_takes_nothing_but_retries():
-    books = at_midnight()
+    state = at_midnight()
     imported = Transfer("i", "bank", "shop", 1, flags=F.IMPORTED, timestamp=MIDNIGHT - 1)
     account = Account("old", "EUR", flags=AccountFlag.IMPORTED, timestamp=MIDNIGHT - 1)
     early = replace(imported, id="early", timestamp=MIDNIGHT - 9, value_date=NOV_30)
-    assert books.pay(early) == ["created"]
+    assert state.pay(early) == ["created"]
 
-    closings = map(days.closing, (DEC_1, NOV_30, NOV_30, date(2026, 11, 29)))
-    assert acts(books, *closings) == ["day_not_over", "done", "done", "period_closed"]
-    books.restore(books.image())
+    closings = map(days.close_period_setting, (DEC_1, NOV_30, NOV_30, date(2026, 11, 29)))
+    assert acts(state, *closings) == ["day_not_over", "done", "done", "period_closed"]
+    state.restore(state.snapshot())
 
     regress = "imported_event_timestamp_must_not_regress"
-    assert books.pay(early, imported, replace(imported, value_date=NOV_30)) == ["exists", regress, "period_closed"]
-    assert books.send(CreateAccounts([account])) == [regress]
-    assert replayed(books, imported, dated("lost", NOV_30)) == [0, 0]
-    assert books.pay(dated("t", NOV_30), on("early", "r", F.REVERSAL)) == ["period_closed", "created"]
-    later = books.ledger.lookup_transfers(["i", "lost", "r"])
+    assert state.pay(early, imported, replace(imported, value_date=NOV_30)) == ["exists", regress, "period_closed"]
+    assert state.send(CreateAccounts([account])) == [regress]
+    assert replayed(state, imported, dated("lost", NOV_30)) == [0, 0]
+    assert state.pay(dated("t", NOV_30), on("early", "r", F.REVERSAL)) == ["period_closed", "created"]
+    later = state.ledger.lookup_transfers(["i", "lost", "r"])
     assert [(one.value_date, one.timestamp > MIDNIGHT) for one in later] == [(None, True)] * 3
 
 
 def test_the_value_date_is_checked_after_the_form_and_before_the_funds():
-    books, late = at_midnight(), Transfer("late", "ann", "shop", 500, value_date=NOV_30)
-    acts(books, days.closing(NOV_30))
+    state, late = at_midnight(), Transfer("late", "ann", "shop", 500, value_date=NOV_30)
+    acts(state, days.close_period_setting(NOV_30))
 
-    results = books.pay(replace(late, code=-1), late, replace(late, value_date=None), late)
+    results = state.pay(replace(late, code=-1), late, replace(late, value_date=None), late)
 
     assert results == ["code_invalid", "period_closed", "exceeds_credits", "id_already_failed"]
 
 
 def test_days_begin_at_the_offset_which_the_first_close_fixes():
-    books = at_midnight()
+    state = at_midnight()
 
-    assert acts(books, days.offsetting(-300), days.closing(NOV_30)) == ["done", "day_not_over"]
-    assert books.pay(dated("t", DEC_1)) == ["value_date_out_of_range"]
-    assert acts(books, days.closing(date(2026, 11, 29)), days.offsetting(0)) == ["done", "period_closed"]
-    books.apply(Command(MIDNIGHT + DAY, []))
-    assert books.pay(dated("t", DEC_1), dated("u", DEC_1)) == ["id_already_failed", "created"]
+    assert acts(state, days.day_offset_setting(-300), days.close_period_setting(NOV_30)) == ["done", "day_not_over"]
+    assert state.pay(dated("t", DEC_1)) == ["value_date_out_of_range"]
+    assert acts(state, days.close_period_setting(date(2026, 11, 29)), days.day_offset_setting(0)) == [
+        "done",
+        "period_closed",
+    ]
+    state.apply(Command(MIDNIGHT + DAY, []))
+    assert state.pay(dated("t", DEC_1), dated("u", DEC_1)) == ["id_already_failed", "created"]
 
 
 def test_a_value_date_is_compared_shared_by_legs_and_told_but_funds_are_judged_now():
-    books = at_midnight()
+    state = at_midnight()
     spend = Transfer("t", "ann", "shop", 600, value_date=NOV_30)
-    assert books.pay(Transfer("top", "bank", "ann", 500), spend) == ["created"] * 2
+    assert state.pay(Transfer("top", "bank", "ann", 500), spend) == ["created"] * 2
 
-    again = books.pay(spend, replace(spend, value_date=None), replace(spend, value_date=NOV_30 - timedelta(1)))
+    again = state.pay(spend, replace(spend, value_date=None), replace(spend, value_date=NOV_30 - timedelta(1)))
 
     assert again == ["exists", "exists", "exists_with_different_value_date"]
-    assert books.transact(Transaction("x", [dated("", NOV_30), dated("", None)]))[0] == "legs_invalid"
-    assert read(books.ledger)[-1].transfer.value_date == NOV_30
+    assert state.transact(Transaction("x", [dated("", NOV_30), dated("", None)]))[0] == "legs_invalid"
+    assert read(state.ledger)[-1].transfer.value_date == NOV_30
 
 
 def test_an_ordinary_record_has_no_new_field_in_a_page_and_equals_its_lookup():
-    books = Books(5)
-    books.pay(dated("t", None))
+    state = SealingLedger(5)
+    state.pay(dated("t", None))
 
-    (listed,) = books.ledger.account_transfers(AccountQuery("shop")).items
+    (listed,) = state.ledger.account_transfers(AccountQuery("shop")).items
 
     assert list(msgspec.to_builtins(listed))[-3:] == ["metadata", "by", "transaction_id"]
-    assert [listed] == books.ledger.lookup_transfers(["t"])
+    assert [listed] == state.ledger.lookup_transfers(["t"])
 
 
 def test_new_flags_need_version_5_and_bar_the_way_back():
-    books, raised = Books(4), on("h", "a", F.ADJUST, 60)
-    assert books.pay(HOLD, raised) == ["created", "reserved_flag"]
-    books.version = 5
-    assert (books.pay(dated("t", None)), books.ledger.version_min) == (["created"], 4)
+    state, raised = SealingLedger(4), on("h", "a", F.ADJUST, 60)
+    assert state.pay(HOLD, raised) == ["created", "reserved_flag"]
+    state.version = 5
+    assert (state.pay(dated("t", None)), state.ledger.version_min) == (["created"], 4)
 
-    assert (books.pay(raised), books.ledger.version_min) == (["created"], 5)
+    assert (state.pay(raised), state.ledger.version_min) == (["created"], 5)
 
 
 def test_successors_keep_their_maker_and_only_the_payer_makes_a_hold_grow():
-    books = Books(5)
-    books.send(Act("eve", "grant shop", Access("shop", "payer", b"t", "shop")))
-    books.pay(HOLD, replace(HOLD, id="own", flags=F.PENDING | F.MAKER_ONLY), on("own", "p", PART, 1))
+    state = SealingLedger(5)
+    state.send(AuditEvent("eve", "grant shop", Access("shop", "payer", b"t", "shop")))
+    state.pay(HOLD, replace(HOLD, id="own", flags=F.PENDING | F.MAKER_ONLY), on("own", "p", PART, 1))
     steps = [on("h", "1", PART, 5), on("h", "2", F.ADJUST, 40, timeout_s=500)]
     beyond = [on("h", "3", F.ADJUST, 41), on("h", "4", F.ADJUST, timeout_s=600), on("own", "5", PART, 1)]
 
-    assert books.send(CreateTransfers(steps + beyond, "shop")) == ["created"] * 2 + ["target_not_permitted"] * 3
-    assert [one.by for one in books.ledger.lookup_transfers(["2", "h 2"])] == ["shop", "till"]
+    assert state.send(CreateTransfers(steps + beyond, "shop")) == ["created"] * 2 + ["target_not_permitted"] * 3
+    assert [one.by for one in state.ledger.lookup_transfers(["2", "h 2"])] == ["shop", "till"]
 
 
 def test_reversing_a_capture_keeps_the_rest_and_a_captured_hold_is_not_undone():
-    books, capture = Books(5), Transaction("c", [on("x/0", "", PART, 20), Transfer("", "shop", "bank", 1)])
-    books.transact(Transaction("x", [replace(HOLD, id="")]))
-    _, receipt = books.transact(capture)
+    state, capture = SealingLedger(5), Transaction("c", [on("x/0", "", PART, 20), Transfer("", "shop", "bank", 1)])
+    state.transact(Transaction("x", [replace(HOLD, id="")]))
+    _, receipt = state.transact(capture)
 
-    assert books.transact(capture) == ("exists", receipt)
+    assert state.transact(capture) == ("exists", receipt)
     assert [leg.id for leg in receipt.legs] == ["c/0", "c/1"]
-    assert books.transact(Transaction("r1", reverses="c"))[0] == "created"
-    assert books.transact(Transaction("r2", reverses="x"))[0] == "pending_transfer_already_posted"
-    assert books.ledger.lookup_transactions(["x"])[0].legs[0].remaining == 30
+    assert state.transact(Transaction("r1", reverses="c"))[0] == "created"
+    assert state.transact(Transaction("r2", reverses="x"))[0] == "pending_transfer_already_posted"
+    assert state.ledger.lookup_transactions(["x"])[0].legs[0].remaining == 30
 
 
 @pytest.mark.parametrize("parts", [1, 2, 11])
 def test_a_hold_with_the_longest_id_goes_on_and_stays_ended_in_sealed_files(parts, monkeypatch):
     monkeypatch.setattr("tests.ledger.test_transactions.SealedInMemory", OnDisk)
-    books, id_ = Books(5), "h" * 64
+    state, id_ = SealingLedger(5), "h" * 64
     # The others keep its first row in memory for longer than its last.
-    books.pay(*(replace(HOLD, id=name, amount=20) for name in (id_, "other", "third")))
-    books.send()
+    state.pay(*(replace(HOLD, id=name, amount=20) for name in (id_, "other", "third")))
+    state.send()
     for number in range(parts):
-        assert books.pay(on(id_, f"p{number}", PART, 1)) == ["created"]
-    assert books.ledger.open_holds(HoldsQuery("ann")).items[-1].remaining == 20 - parts
-    books.pay(on(id_, "v", F.VOID_PENDING))
+        assert state.pay(on(id_, f"p{number}", PART, 1)) == ["created"]
+    assert state.ledger.open_holds(HoldsQuery("ann")).items[-1].remaining == 20 - parts
+    state.pay(on(id_, "v", F.VOID_PENDING))
 
     for _ in range(2):
         for _ in range(3):
-            books.send()
-        again = Command(books.time + 1, [CreateTransfers([on(id_, "p0", PART, 1), on(id_, "late", PART, 1)])])
-        (answer,) = books.ledger.apply(read_command(b"\5" + msgspec.msgpack.encode(again)))
+            state.send()
+        again = Command(state.time + 1, [CreateTransfers([on(id_, "p0", PART, 1), on(id_, "late", PART, 1)])])
+        (answer,) = state.ledger.apply(read_command(b"\5" + msgspec.msgpack.encode(again)))
         assert answer.results == [R.EXISTS, R.PENDING_TRANSFER_ALREADY_VOIDED]
-        hold = books.books.lookup_transfer(id_)
+        hold = state.state.lookup_transfer(id_)
         assert (hold.pending_status, hold.captured, hold.remaining) == ("voided", parts, 0)
-        assert books.books.account_transfers(AccountQuery("ann"))[-1].target_id == f"{id_} {parts}"
-        books.restore(books.image())
+        assert state.state.account_transfers(AccountQuery("ann"))[-1].target_id == f"{id_} {parts}"
+        state.restore(state.snapshot())
 
 
 def test_a_capture_and_a_listing_read_no_more_after_many_captures(monkeypatch):
-    books, asked, counts = Books(5), [], []
-    books.pay(HOLD)
-    find = books.sealed.find
-    monkeypatch.setattr(books.sealed, "find", lambda ids: asked.extend(ids) or find(ids))
+    state, asked, counts = SealingLedger(5), [], []
+    state.pay(HOLD)
+    find = state.sealed.find
+    monkeypatch.setattr(state.sealed, "find", lambda ids: asked.extend(ids) or find(ids))
 
     for number in range(40):
-        books.pay(on("h", f"p{number}", PART, 1))
-        assert books.ledger.open_holds(HoldsQuery()).items[0].captured == number + 1
+        state.pay(on("h", f"p{number}", PART, 1))
+        assert state.ledger.open_holds(HoldsQuery()).items[0].captured == number + 1
         counts.append(len([id_ for id_ in asked if id_.startswith("h")]))
         asked.clear()
 
     assert max(counts) == 2
-    assert len(books.ledger._books.transfers.rows) < 10
+    assert len(state.ledger._tables.transfers.rows) < 10
 
 
 def test_a_lost_capture_comes_back_although_its_hold_expired_before_the_raise():
-    books = Books(5)
-    books.pay(replace(HOLD, timeout_s=1))
-    books.send()
+    state = SealingLedger(5)
+    state.pay(replace(HOLD, timeout_s=1))
+    state.send()
     capture = Transfer("p", "ann", "shop", 70, flags=PART, target_id="h")
 
-    assert replayed(books, on("h", "a", F.ADJUST, 90, timeout_s=60), capture) == [0, 0]
-    assert books.books.lookup_account("ann").available == 30
+    assert replayed(state, on("h", "a", F.ADJUST, 90, timeout_s=60), capture) == [0, 0]
+    assert state.state.lookup_account("ann").available == 30
 
 
 @pytest.mark.parametrize("seed", range(2))
 def test_a_reader_that_knows_only_holds_posts_and_voids_rebuilds_every_account(seed):
-    dice, maker, pair, mirror = Random(seed), CardMaker(has_long_batches=False), SideBySide(WindowSizes(3, 7)), Mirror()
+    dice, maker, pair, mirror = (
+        Random(seed),
+        CardMaker(has_long_batches=False),
+        SideBySide(WindowSizes(3, 7)),
+        LedgerMirror(),
+    )
     for step in range(50):
         pair.apply(maker.command(dice) if step else maker.first_command())
         pair.tell(maker)
@@ -221,4 +229,4 @@ def test_a_reader_that_knows_only_holds_posts_and_voids_rebuilds_every_account(s
         mirror.add(change)
 
     assert any(id_.endswith(" 2") for id_ in mirror.ids)
-    mirror.check(pair.real.books.list_accounts(AccountsQuery()))
+    mirror.check(pair.real.state.list_accounts(AccountsQuery()))

@@ -10,7 +10,7 @@ from raftpay.ledger import (
     Account,
     AccountFlag,
     AccountsQuery,
-    Act,
+    AuditEvent,
     Command,
     CreateAccounts,
     CreateTransactions,
@@ -22,12 +22,12 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.operations import ChangesAfter, Operations, PackedAfter
+from raftpay.operations import ChangesRequest, Operations, PackedChangesRequest
 from raftpay.replica.epochs import Epoch
 from raftpay.service.tails import changes_after
-from raftpay.sim.mirror import Mirror
+from raftpay.sim.mirror import LedgerMirror
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.real import Real
 from tests.ledger.sealed_in_memory import SealedInMemory
@@ -37,7 +37,7 @@ ACCOUNTS = CreateAccounts([Account(name, "EUR") for name in ("a", "b", "shop:1")
 
 
 def page(ledger, after="start", limit=1000, prefix=""):
-    return at_once(changes_after(ledger, ChangesAfter(after, limit), Epoch(), 7, prefix))
+    return run_slices(changes_after(ledger, ChangesRequest(after, limit), Epoch(), 7, prefix))
 
 
 def read(ledger, after="start", limit=1000):
@@ -70,9 +70,9 @@ def test_a_live_reader_and_a_late_one_see_the_same_over_the_switch_and_sealing(s
         maker.time, maker.next_expiry = real.time, real.ledger.next_expiry
         maker.created = [maker.sent[one.transfer.id] for one in live if one.transfer and one.transfer.id in maker.sent]
         maker.pending = [one for one in maker.created if one.flags & TransferFlag.PENDING]
-    real.restore(b"".join(real.ledger.image().chunks()))
+    real.restore(b"".join(real.ledger.snapshot().chunks()))
 
-    mirror = Mirror()
+    mirror = LedgerMirror()
     for change in live:
         mirror.add(change)
     mirror.check(real.ledger.list_accounts(AccountsQuery(limit=1000)).items)
@@ -95,7 +95,7 @@ def test_an_old_account_imported_with_an_early_time_moves_no_event_that_was_read
     with pytest.raises(Rejected, match="upgrade") as refused:
         page(ledger, "end")
 
-    ledger.apply(Command(400, [Act("eve", "freeze old", Operate(OperatorAction.FREEZE, "old"))]), version=OLD)
+    ledger.apply(Command(400, [AuditEvent("eve", "freeze old", Operate(OperatorAction.FREEZE, "old"))]), version=OLD)
 
     later = [(one.kind, one.account_id, one.by) for one in read(ledger, early[-1].cursor)]
     assert (later[0], later[-1]) == (("account.opened", "old", ""), ("account.frozen", "old", "eve"))
@@ -128,12 +128,12 @@ def test_readers_at_different_places_get_the_same_balances_packed_or_not():
     paid = [Transfer(f"t{n}", *dice.sample(names, 2), n + 1, flags=dice.choice(flags)) for n in range(1500)]
     ledger.apply(Command(1, [ACCOUNTS, CreateTransfers(paid[:700]), Operate(OperatorAction.UNFREEZE, "a")]))
     ledger.apply(Command(2000, [CreateAccounts([Account("late", "EUR")]), CreateTransfers(paid[700:])]))
-    whole, mirror = read(ledger), Mirror()
+    whole, mirror = read(ledger), LedgerMirror()
     for change in whole:
         mirror.add(change)
 
     for place in dice.sample(range(1300), 30):
-        packed = at_once(changes_after(ledger, PackedAfter(whole[place].cursor, 200), Epoch(), 7))
+        packed = run_slices(changes_after(ledger, PackedChangesRequest(whole[place].cursor, 200), Epoch(), 7))
         sent = Operations.packed_changes.reply_decoder.decode(msgspec.msgpack.encode(packed))
         assert sent.columns
         assert sent.unpacked().items == whole[place + 1 : place + 201]

@@ -10,13 +10,13 @@ from msgspec.structs import replace
 from raftpay import CursorLost, NotCommitted, Transfer
 from raftpay.config import parse, render_local
 from raftpay.ledger import Command, CreateTransfers, Ledger
-from raftpay.ledger.cursors import Position
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.cursors import LedgerPosition
+from raftpay.ledger.slices import run_slices
 from raftpay.local.ports import free_pairs
-from raftpay.operations import ChangesAfter, PackedAfter
-from raftpay.recovery.restoring import begin_with
-from raftpay.recovery.survivors import survey, surviving_books
-from raftpay.replica.epochs import Epoch, Turn, advance, encode_turn
+from raftpay.operations import ChangesRequest, PackedChangesRequest
+from raftpay.recovery.restoring import restore_into
+from raftpay.recovery.survivors import survey_disks, surviving_ledger
+from raftpay.replica.epochs import Epoch, EpochChange, advance, encode_epoch_change
 from raftpay.service.after_loss import is_admitted
 from raftpay.service.tails import changes_after
 from tests.export.ledgers import CLUSTER, LAST, SIZES, ledger_after, node
@@ -26,18 +26,18 @@ from tests.ledger.test_changes import ACCOUNTS
 class Site:
     """Three accounts, then a payment for each letter."""
 
-    def __init__(self, paid, epoch=None, founding=1):
-        self.paid, self.epoch, self.founding, self.ledger = paid, epoch or Epoch(), founding, Ledger()
+    def __init__(self, paid, epoch=None, bootstrap=1):
+        self.paid, self.epoch, self.bootstrap, self.ledger = paid, epoch or Epoch(), bootstrap, Ledger()
         self.ledger.apply(Command(1, [ACCOUNTS, CreateTransfers([Transfer(id_, "a", "b", 1) for id_ in paid])]))
 
     def restored(self, kept, later, **options):
-        options = {"lineage": self.founding + 1, "fork": Position(kept, 3)} | options
-        epoch = self.epoch.restored(self.founding, index=9, time=9, **options)
-        return Site(self.paid[:kept] + later, replace(epoch, is_open=True), self.founding + 1)
+        options = {"lineage": self.bootstrap + 1, "fork": LedgerPosition(kept, 3)} | options
+        epoch = self.epoch.restored(self.bootstrap, index=9, time=9, **options)
+        return Site(self.paid[:kept] + later, replace(epoch, is_open=True), self.bootstrap + 1)
 
     def page(self, after):
-        asked = PackedAfter(after, rewinds=True)
-        page = at_once(changes_after(self.ledger, asked, self.epoch, self.founding))
+        asked = PackedChangesRequest(after, rewinds=True)
+        page = run_slices(changes_after(self.ledger, asked, self.epoch, self.bootstrap))
         return page.unpacked()
 
     def read(self, after="start"):
@@ -77,7 +77,7 @@ def test_a_copy_and_the_restore_of_an_older_release_share_no_cursor_with_their_o
     assert other.restored(3, "d").page("end").is_copy == ("is_copy" in how)
 
 
-@pytest.mark.parametrize("asking", [ChangesAfter, PackedAfter])
+@pytest.mark.parametrize("asking", [ChangesRequest, PackedChangesRequest])
 @pytest.mark.parametrize("saved", range(1, 8))
 def test_a_reader_that_does_not_rewind_is_told_of_a_loss_wherever_it_has_saved(asking, saved):
     """It may have handled more than it has saved, and skip repeats by their sequence."""
@@ -86,7 +86,7 @@ def test_a_reader_that_does_not_rewind_is_told_of_a_loss_wherever_it_has_saved(a
 
     def read(after):
         """By the cursor of each event, and not that of the page."""
-        page = at_once(changes_after(last.ledger, asking(after, 1), last.epoch, last.founding))
+        page = run_slices(changes_after(last.ledger, asking(after, 1), last.epoch, last.bootstrap))
         return [change.sequence for change in page.items] + (read(page.items[-1].cursor) if page.items else [])
 
     with pytest.raises(CursorLost) as caught:
@@ -118,7 +118,7 @@ def test_nobody_rewinds_for_a_restore_that_is_not_open():
 
 def test_a_loss_from_before_the_upgrade_does_not_wait_for_an_admission():
     """Its operator has given the gateways their --lineage long ago."""
-    old, new = (Site("a").restored(1, "", fork=fork) for fork in (None, Position(1, 3)))
+    old, new = (Site("a").restored(1, "", fork=fork) for fork in (None, LedgerPosition(1, 3)))
     switched, copy = old.restored(1, "", lineage=2), old.restored(1, "", is_copy=True)
 
     found = [is_admitted(site.epoch, site.ledger, 5) for site in (old, switched, new, copy, old.restored(1, ""))]
@@ -137,15 +137,18 @@ def test_a_turn_has_the_same_effect_whether_or_not_a_release_has_kept_the_fork()
     dropped = msgspec.convert(msgspec.to_builtins(epoch)[:9], Epoch)
 
     for own, leaders in ((epoch, dropped), (dropped, epoch)):
-        assert advance(own, encode_turn(Turn(leaders, replace(leaders, heir=7), b"x")))[0].heir == 7
+        assert (
+            advance(own, encode_epoch_change(EpochChange(leaders, replace(leaders, successor=7), b"x")))[0].successor
+            == 7
+        )
 
 
 def test_entries_in_doubt_after_a_lost_quorum_get_new_cursors(tmp_path):
     """The lost majority may have had other events at their places."""
-    found = survey([node(tmp_path / "n1", committed=LAST - 3)])
+    found = survey_disks([node(tmp_path / "n1", committed=LAST - 3)])
     config = parse(render_local(cluster_id=CLUSTER, ports=free_pairs(3)), tmp_path / "new" / "cluster.toml")
 
-    with surviving_books(found, SIZES) as books:
-        begin_with(CLUSTER, nullcontext(books), config, 0)
+    with surviving_ledger(found, SIZES) as state:
+        restore_into(CLUSTER, nullcontext(state), config, 0)
 
-        assert books.replica.machine.epoch.fork == ledger_after(LAST - 3).changes.end < books.replica.ledger.changes.end
+        assert state.replica.machine.epoch.fork == ledger_after(LAST - 3).changes.end < state.replica.ledger.changes.end

@@ -144,7 +144,7 @@ def test_a_balance_that_changed_by_itself_shows_in_the_sample_whose_turn_it_is(c
         for first in range(8000, 40_000, 8000):
             events = [Account(f"a{number}", "EUR") for number in range(first, first + 8000)]
             ledger.apply(Command(ledger.time + 1, [CreateAccounts(events)]))
-    getattr(wrong._books.accounts, column)[20_000] ^= 1
+    getattr(wrong._tables.accounts, column)[20_000] ^= 1
 
     different = []
     for second in range(1, 7):
@@ -161,6 +161,6 @@ def test_a_ledger_from_a_snapshot_gives_the_same_samples() -> None:
     ledger.apply(Command(10**9, [CreateAccounts([Account("a", "EUR"), Account("b", "EUR")])]))
     ledger.apply(Command(2 * 10**9, [transfer("t", "a", "b", 1)]))
 
-    other.load(ledger.image().chunks())()
+    other.load(ledger.snapshot().chunks())()
 
     assert other.sample() == ledger.sample()

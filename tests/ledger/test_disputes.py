@@ -9,15 +9,15 @@ from msgspec.structs import replace
 from raftpay.client.endings import closing_legs
 from raftpay.ledger import Command, CreateAccounts, CreateTransfers, Transaction, Transfer, days
 from raftpay.ledger.logged import read_command
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.tables.reversed_amounts import LEVELS_MAX
 from tests.archive.test_twin import OnDisk
 from tests.ledger.real import Real
 from tests.ledger.sealed_in_memory import SealedInMemory
 from tests.ledger.test_cards import DEC_1, HOLD, NOV_30, PART, R, acts, at_midnight, dated, on, replayed
-from tests.ledger.test_transactions import ACCOUNTS, Books, F
-from tests.ledger.twin import Twin
+from tests.ledger.test_transactions import ACCOUNTS, F, SealingLedger
+from tests.ledger.twin import LedgerModel
 
 ORDER = Transfer("order", "bank", "shop", 100)
 DISPUTE = on("order", "dispute", F.REVERSAL, 40)
@@ -25,153 +25,153 @@ WON = on("dispute", "won", F.REVERSAL)
 REST = on("order", "rest", F.REVERSAL | F.TAKE_REST)
 
 
-def refunded(books, id_="order"):
-    return books.books.lookup_transfer(id_).refunded
+def refunded(state, id_="order"):
+    return state.state.lookup_transfer(id_).refunded
 
 
-def restart(books):
+def restart(state):
     """Let all rows leave memory, and go on from a snapshot."""
     for _ in range(3):
-        books.send()
-    books.restore(books.image())
+        state.send()
+    state.restore(state.snapshot())
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize(("before", "after", "rest"), [(3, 6, 100), (5, 6, 100), (6, 6, 100), (5, 5, 60)])
 def test_a_refund_that_was_reversed_under_any_version_can_be_made_again(before, after, rest, is_restarted):
-    books = Books(before)
-    assert books.pay(ORDER, DISPUTE, WON) == ["created"] * 3
+    state = SealingLedger(before)
+    assert state.pay(ORDER, DISPUTE, WON) == ["created"] * 3
     if is_restarted:
-        restart(books)
-    books.version = after
+        restart(state)
+    state.version = after
 
-    assert books.pay(REST) == ["created"]
+    assert state.pay(REST) == ["created"]
 
-    assert books.books.lookup_transfer("rest").amount == refunded(books) == rest
-    assert books.ledger.version_min == after
-    assert books.pay(on("rest", "again", F.REVERSAL), REST) == ["created", "exists"]
+    assert state.state.lookup_transfer("rest").amount == refunded(state) == rest
+    assert state.ledger.version_min == after
+    assert state.pay(on("rest", "again", F.REVERSAL), REST) == ["created", "exists"]
 
 
 @pytest.mark.parametrize("is_sealed", [False, True])
 def test_a_partial_refund_after_a_reversed_one_does_not_pass_for_the_rest(is_sealed):
-    books = Books(6)
-    books.sealed = OnDisk()
-    books.restore(books.image())
-    books.pay(ORDER, replace(DISPUTE, amount=100), WON, part := on("order", "part", F.REVERSAL, 10))
+    state = SealingLedger(6)
+    state.sealed = OnDisk()
+    state.restore(state.snapshot())
+    state.pay(ORDER, replace(DISPUTE, amount=100), WON, part := on("order", "part", F.REVERSAL, 10))
     if is_sealed:
-        restart(books)
+        restart(state)
 
-    assert books.pay(replace(REST, id="part"), part, REST) == ["exists_with_different_amount", "exists", "created"]
-    assert books.pay(on("part", "back", F.REVERSAL), REST) == ["created", "exists"]
+    assert state.pay(replace(REST, id="part"), part, REST) == ["exists_with_different_amount", "exists", "created"]
+    assert state.pay(on("part", "back", F.REVERSAL), REST) == ["created", "exists"]
 
 
 def test_reversing_a_transaction_cannot_refund_a_payment_twice():
-    books = Books(6)
-    books.pay(ORDER, DISPUTE)
-    books.transact(Transaction("x", [WON]))
-    books.pay(REST)
-    restart(books)
+    state = SealingLedger(6)
+    state.pay(ORDER, DISPUTE)
+    state.transact(Transaction("x", [WON]))
+    state.pay(REST)
+    restart(state)
 
-    assert books.transact(Transaction("y", reverses="x"))[0] == "exceeds_reversible_amount"
+    assert state.transact(Transaction("y", reverses="x"))[0] == "exceeds_reversible_amount"
 
 
 def test_all_refunds_of_a_payment_are_read_from_sealed_files():
-    books = Books(6)
-    books.sealed = OnDisk()
-    books.restore(books.image())
+    state = SealingLedger(6)
+    state.sealed = OnDisk()
+    state.restore(state.snapshot())
     parts = [on("order", f"part{number}", F.REVERSAL, 1) for number in range(600)]
-    books.pay(replace(ORDER, amount=600), *parts)
-    books.pay(*(on(part.id, f"won-{part.id}", F.REVERSAL) for part in parts[1::2]))
-    restart(books)
-    assert refunded(books) == 300
-    restart(books)
+    state.pay(replace(ORDER, amount=600), *parts)
+    state.pay(*(on(part.id, f"won-{part.id}", F.REVERSAL) for part in parts[1::2]))
+    restart(state)
+    assert refunded(state) == 300
+    restart(state)
 
-    assert books.pay(REST, on("won-part599", "lost", F.REVERSAL)) == ["created", "exceeds_reversible_amount"]
-    assert refunded(books) == 600
+    assert state.pay(REST, on("won-part599", "lost", F.REVERSAL)) == ["created", "exceeds_reversible_amount"]
+    assert refunded(state) == 600
 
 
 def test_a_lookup_that_a_reversal_overtakes_leaves_no_stale_figure():
-    books = Books(6)
-    books.pay(ORDER, DISPUTE)
-    restart(books)
-    slices = len(list(books.ledger.queries.lookup_transfers(["order"])))
-    restart(books)
-    lookup = books.ledger.queries.lookup_transfers(["order"])
+    state = SealingLedger(6)
+    state.pay(ORDER, DISPUTE)
+    restart(state)
+    slices = len(list(state.ledger.queries.lookup_transfers(["order"])))
+    restart(state)
+    lookup = state.ledger.queries.lookup_transfers(["order"])
     for _ in range(slices):
         next(lookup)
 
-    books.pay(WON)
+    state.pay(WON)
 
-    assert (at_once(lookup)[0].refunded, refunded(books)) == (40, 0)
+    assert (run_slices(lookup)[0].refunded, refunded(state)) == (40, 0)
 
 
 def test_levels_beyond_the_limit_are_accepted_and_can_only_overstate_a_refund():
-    books, target = Books(6), "order"
-    books.pay(ORDER)
+    state, target = SealingLedger(6), "order"
+    state.pay(ORDER)
     for level in range(1, LEVELS_MAX + 4):
-        assert books.pay(on(target, f"r{level}", F.REVERSAL)) == ["created"]
-        target, before = f"r{level}", refunded(books)
-        restart(books)
-        assert before == refunded(books) == (100 if level % 2 or level > LEVELS_MAX else 0)
+        assert state.pay(on(target, f"r{level}", F.REVERSAL)) == ["created"]
+        target, before = f"r{level}", refunded(state)
+        restart(state)
+        assert before == refunded(state) == (100 if level % 2 or level > LEVELS_MAX else 0)
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_net_refunds_do_not_depend_on_what_is_in_memory(seed, monkeypatch):
     monkeypatch.setattr("raftpay.ledger.tables.reversed_amounts._CACHED_MAX", 8)
-    dice, twin, real = Random(seed), Twin(), Real(WindowSizes(2, 5), sealed=SealedInMemory())
-    for ledger in (twin, real):
+    dice, model, real = Random(seed), LedgerModel(), Real(WindowSizes(2, 5), sealed=SealedInMemory())
+    for ledger in (model, real):
         ledger.apply(Command(1, [CreateAccounts(ACCOUNTS), CreateTransfers([ORDER])]))
     for step in range(1, 70):
-        events, targets = [], list(twin.books.transfers)
+        events, targets = [], list(model.state.transfers)
         for place, linked in enumerate((dice.randrange(2), 0)):
             flags, amount = dice.choice([(0, 3), (0, 20), (0, None), (F.TAKE_REST, None)])
             events.append(on(dice.choice(targets), f"r{step}-{place}", int(F.REVERSAL | flags | linked), amount))
             targets.append(events[-1].id)
-        known = dice.choice(list(twin.books.transfers.values()))
+        known = dice.choice(list(model.state.transfers.values()))
         events.append(on(known.target_id, known.id, int(F.REVERSAL | F.TAKE_REST)))
         command = Command(100 * step, [CreateTransfers(events)])
         (answer,) = real.ledger.apply(read_command(b"\6" + msgspec.msgpack.encode(command)))
-        assert [R(number).wire_name for number in answer.results] == twin.apply(command)[0][1]
+        assert [R(number).wire_name for number in answer.results] == model.apply(command)[0][1]
         real.seal(dice.randrange(2))
         real.drop()
         if dice.random() < 0.3:
-            real.restore(b"".join(real.ledger.image().chunks()))
-        asked = dice.choice(list(twin.books.transfers))
-        assert refunded(real, asked) == twin.books.net_refund(asked)
+            real.restore(b"".join(real.ledger.snapshot().chunks()))
+        asked = dice.choice(list(model.state.transfers))
+        assert refunded(real, asked) == model.state.net_refund(asked)
 
     assert real.ledger.version_min == 6, "no refund was made again"
-    assert refunded(real) == 100 - real.books.lookup_account("shop").balance
+    assert refunded(real) == 100 - real.state.lookup_account("shop").balance
 
 
 @pytest.mark.parametrize(("version", "early"), [(5, "created"), (6, "value_date_out_of_range")])
 def test_a_reversal_does_not_count_before_its_target(version, early):
-    books = at_midnight()
-    books.version = version
-    books.pay(dated("today", None), dated("earlier", NOV_30))
+    state = at_midnight()
+    state.version = version
+    state.pay(dated("today", None), dated("earlier", NOV_30))
 
     def refund(target, day):
-        return books.pay(on(target, f"{target}-{day}", F.REVERSAL, 1, value_date=day))[0]
+        return state.pay(on(target, f"{target}-{day}", F.REVERSAL, 1, value_date=day))[0]
 
     assert [refund("today", NOV_30), refund("earlier", NOV_30.replace(day=29))] == [early] * 2
     assert [refund("today", DEC_1), refund("earlier", NOV_30)] == ["created"] * 2
-    assert replayed(books, on("today", "lost", F.REVERSAL, 1, value_date=NOV_30)) == [0]
-    assert books.books.lookup_transfer("lost").value_date == (NOV_30 if version == 5 else None)
-    assert acts(books, days.offsetting(-60)) == ["done"]
-    assert books.pay(on("today", "west", F.REVERSAL, 1, value_date=NOV_30)) == ["created"]
+    assert replayed(state, on("today", "lost", F.REVERSAL, 1, value_date=NOV_30)) == [0]
+    assert state.state.lookup_transfer("lost").value_date == (NOV_30 if version == 5 else None)
+    assert acts(state, days.day_offset_setting(-60)) == ["done"]
+    assert state.pay(on("today", "west", F.REVERSAL, 1, value_date=NOV_30)) == ["created"]
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize("account", ["ann", "shop"])
 def test_an_open_hold_that_reserves_nothing_keeps_both_its_accounts_from_closing(account, is_restarted):
-    books = Books(5)
-    books.pay(Transfer("top", "bank", "ann", 90), HOLD, on("h", "night", PART, 20), on("h", "bill", F.ADJUST, 20))
+    state = SealingLedger(5)
+    state.pay(Transfer("top", "bank", "ann", 90), HOLD, on("h", "night", PART, 20), on("h", "bill", F.ADJUST, 20))
     if is_restarted:
-        restart(books)
-    books.version = 6
+        restart(state)
+    state.version = 6
 
     def close(id_):
-        return books.transact(Transaction(id_, closing_legs(id_, account_id=account, credit_account="bank")))[0]
+        return state.transact(Transaction(id_, closing_legs(id_, account_id=account, credit_account="bank")))[0]
 
     assert close("first") == "account_not_empty"
-    assert books.pay(on("h", "void", F.VOID_PENDING)) == ["created"]
+    assert state.pay(on("h", "void", F.VOID_PENDING)) == ["created"]
     assert close("second") == "created"

@@ -9,11 +9,11 @@ import pytest
 from msgspec import structs
 
 from raftpay.ledger import Ledger
-from raftpay.ledger.snapshot.digest import FoldState
-from raftpay.ledger.snapshot.image import LedgerImage
-from raftpay.ledger.snapshot.image_format import PART_ROWS, ImageVersionError
-from raftpay.ledger.tables.remains import Part
-from raftpay.ledger.transfers import Block
+from raftpay.ledger.snapshot.digest import HasherState
+from raftpay.ledger.snapshot.image import LedgerSnapshot
+from raftpay.ledger.snapshot.image_format import PART_ROWS, LedgerSnapshotVersionError
+from raftpay.ledger.tables.remains import RetainedPart
+from raftpay.ledger.transfers import RowBlock
 from raftpay.ledger.types import (
     BATCH_EVENTS_MAX,
     Account,
@@ -31,13 +31,15 @@ from tests.ledger import recording
 ACCOUNTS = PART_ROWS + 10
 
 
-def with_head(image: LedgerImage, **fields: object) -> None:
-    image._head = structs.replace(image._head, **fields)
+def with_head(snapshot: LedgerSnapshot, **fields: object) -> None:
+    snapshot._head = structs.replace(snapshot._head, **fields)
 
 
-def pendings_of(block: Block) -> Part:
+def pendings_of(block: RowBlock) -> RetainedPart:
     """What would be left of the block if it were dropped."""
-    return Part(array("q", range(block.first, block.end)), block).only([int(flags == 2) for flags in block.flags])
+    return RetainedPart(array("q", range(block.first, block.end)), block).only(
+        [int(flags == 2) for flags in block.flags]
+    )
 
 
 def a_ledger() -> Ledger:
@@ -63,7 +65,7 @@ def a_ledger() -> Ledger:
 def test_a_restored_ledger_has_digest_time_and_expiries_of_the_original() -> None:
     ledger, restored = a_ledger(), Ledger()
 
-    restored.load(ledger.image().chunks())()
+    restored.load(ledger.snapshot().chunks())()
 
     assert restored.state_digest() == ledger.state_digest()
     assert restored.time == ledger.time
@@ -73,17 +75,17 @@ def test_a_restored_ledger_has_digest_time_and_expiries_of_the_original() -> Non
 
 def test_an_image_is_the_same_bytes_however_late_it_is_written() -> None:
     ledger = a_ledger()
-    image = ledger.image()
-    at_once = b"".join(image.chunks())
+    snapshot = ledger.snapshot()
+    at_once = b"".join(snapshot.chunks())
 
     void = Transfer("v", "", "", None, flags=int(TransferFlag.VOID_PENDING), target_id="p1")
     ledger.apply(Command(ledger.time + 1, [CreateTransfers([void]), CreateAccounts([Account("new", "USD")])]))
 
-    assert b"".join(image.chunks()) == at_once
+    assert b"".join(snapshot.chunks()) == at_once
 
 
 def test_a_cut_image_is_refused_and_the_ledger_stays_what_it_was() -> None:
-    chunks, ledger = list(a_ledger().image().chunks()), a_ledger()
+    chunks, ledger = list(a_ledger().snapshot().chunks()), a_ledger()
     digest = ledger.state_digest()
     whole = b"".join(chunks)
 
@@ -96,53 +98,53 @@ def test_a_cut_image_is_refused_and_the_ledger_stays_what_it_was() -> None:
 
 def test_balances_that_do_not_follow_from_the_transfers_are_refused() -> None:
     ledger = a_ledger()
-    image = ledger.image()
-    image._limits_and_balances[2][5] += 1
+    snapshot = ledger.snapshot()
+    snapshot._limits_and_balances[2][5] += 1
 
     with pytest.raises(ValueError, match="do not follow"):
-        Ledger().load(image.chunks())()
+        Ledger().load(snapshot.chunks())()
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize(
     ("contradict", "complaint"),
     [
-        (lambda image: with_head(image, fold=FoldState(folded=ACCOUNTS + 1)), "its digest covers"),
-        (lambda image: with_head(image, pendings=7), "its head says"),
-        (lambda image: with_head(image, accounts=ACCOUNTS + 1), f"its head says {ACCOUNTS + 1}"),
-        (lambda image: with_head(image, cuts=[]), "first cut"),
+        (lambda snapshot: with_head(snapshot, fold=HasherState(folded=ACCOUNTS + 1)), "its digest covers"),
+        (lambda snapshot: with_head(snapshot, pendings=7), "its head says"),
+        (lambda snapshot: with_head(snapshot, accounts=ACCOUNTS + 1), f"its head says {ACCOUNTS + 1}"),
+        (lambda snapshot: with_head(snapshot, boundaries=[]), "first cut"),
         (
-            lambda image: with_head(image, cuts=[structs.replace(image._head.cuts[0], row=1)]),
+            lambda snapshot: with_head(snapshot, boundaries=[structs.replace(snapshot._head.boundaries[0], row=1)]),
             "at row 1, is not at the start",
         ),
         (
-            lambda image: image._blocks.pop(0),
+            lambda snapshot: snapshot._blocks.pop(0),
             "starts at row|are not those that are open|its head says|is not at the start",
         ),
-        (lambda image: image._blocks.clear(), "no block"),
-        (lambda image: image._statuses.__setitem__(0, 9), "unknown status"),
-        (lambda image: image._remains.append(pendings_of(image._blocks[-1])), "are not those that are open"),
-        (lambda image: image._blocks[-1].links.__setitem__(-2, 77), "has the slot of another row"),
-        (lambda image: image._blocks[-1].debits.__setitem__(0, ACCOUNTS), "names an account"),
+        (lambda snapshot: snapshot._blocks.clear(), "no block"),
+        (lambda snapshot: snapshot._statuses.__setitem__(0, 9), "unknown status"),
+        (lambda snapshot: snapshot._retained.append(pendings_of(snapshot._blocks[-1])), "are not those that are open"),
+        (lambda snapshot: snapshot._blocks[-1].links.__setitem__(-2, 77), "has the slot of another row"),
+        (lambda snapshot: snapshot._blocks[-1].debits.__setitem__(0, ACCOUNTS), "names an account"),
         (
-            lambda image: setattr(image._blocks[-1], "ids", ["t0", *image._blocks[-1].ids[1:]]),
+            lambda snapshot: setattr(snapshot._blocks[-1], "ids", ["t0", *snapshot._blocks[-1].ids[1:]]),
             "the same transfer id twice",
         ),
         (
-            lambda image: image._blocks[0].amounts.__setitem__(slice(0, 2), array("q", [2**63 - 1] * 2)),
+            lambda snapshot: snapshot._blocks[0].amounts.__setitem__(slice(0, 2), array("q", [2**63 - 1] * 2)),
             "exceeds what an account",
         ),
     ],
 )
 def test_parts_that_contradict_each_other_are_refused_and_change_nothing(
-    contradict: Callable[[LedgerImage], object], complaint: str
+    contradict: Callable[[LedgerSnapshot], object], complaint: str
 ) -> None:
     source, ledger = a_ledger(), Ledger()
-    image = source.image()
-    contradict(image)
+    snapshot = source.snapshot()
+    contradict(snapshot)
 
     with pytest.raises(ValueError, match=complaint):
-        ledger.load(image.chunks())()
+        ledger.load(snapshot.chunks())()
 
     assert ledger.state_digest() == Ledger().state_digest()
     assert ledger.time == 0
@@ -163,7 +165,7 @@ def test_many_reversals_and_changed_limits_are_carried_in_blocks() -> None:
     ledger.apply(Command(ledger.time + 1, [Operate(OperatorAction.SET_OVERDRAFT_LIMIT, "l", 70)]))
     restored = Ledger()
 
-    restored.load(ledger.image().chunks())()
+    restored.load(ledger.snapshot().chunks())()
 
     assert restored.state_digest() == ledger.state_digest()
     again = Command(ledger.time + 1, [CreateTransfers([Transfer("x", "", "", 6, flags=reversal, target_id="t3")])])
@@ -175,7 +177,7 @@ def test_the_room_of_an_image_is_had_with_the_accounts() -> None:
     """To have it from the system takes longer than to copy: not within the image, for which all wait."""
     ledger = a_ledger()
     restored = Ledger()
-    restored.load(ledger.image().chunks())()
+    restored.load(ledger.snapshot().chunks())()
     ledger.apply(Command(ledger.time + 1, [CreateAccounts([Account(f"new{number}", "EUR") for number in range(99)])]))
 
     for one in (ledger, restored):
@@ -186,7 +188,7 @@ def test_a_state_that_is_loaded_takes_its_place_when_it_is_called() -> None:
     ledger, other = a_ledger(), Ledger()
     digest, empty = ledger.state_digest(), other.state_digest()
 
-    become = other.load(ledger.image().chunks())
+    become = other.load(ledger.snapshot().chunks())
 
     assert other.state_digest() == empty
     other.apply(Command(other.time + 1, [CreateAccounts([Account("meanwhile", "EUR")])]))
@@ -197,30 +199,30 @@ def test_a_state_that_is_loaded_takes_its_place_when_it_is_called() -> None:
 def test_images_one_after_the_other_and_at_once_hold_their_own_moments() -> None:
     ledger = a_ledger()
     expected = []
-    images = []
+    snapshots = []
     for step in range(4):
         if step != 2:
-            images.append(ledger.image())
+            snapshots.append(ledger.snapshot())
         else:
-            images.pop().release()
+            snapshots.pop().release()
             expected.pop()
-            images.append(ledger.image())
+            snapshots.append(ledger.snapshot())
         expected.append(ledger.state_digest())
         ledger.apply(Command(ledger.time + 1, [CreateTransfers([Transfer(f"more{step}", "a3", "a4", 9)])]))
         ledger.apply(Command(ledger.time + 1, [CreateAccounts([Account(f"later{step}", "EUR")])]))
 
-    for image, digest in zip(images, expected, strict=True):
+    for snapshot, digest in zip(snapshots, expected, strict=True):
         restored = Ledger()
-        restored.load(image.chunks())()
+        restored.load(snapshot.chunks())()
         assert restored.state_digest() == digest
 
 
 def test_an_image_of_another_version_is_named() -> None:
-    chunks = list(a_ledger().image().chunks())
+    chunks = list(a_ledger().snapshot().chunks())
     head = bytearray(chunks[0])
     head[5] = 1
 
-    with pytest.raises(ImageVersionError, match="version 1, this release knows 2 to 6"):
+    with pytest.raises(LedgerSnapshotVersionError, match="version 1, this release knows 2 to 6"):
         Ledger().load([bytes(head), *chunks[1:]])()
 
 

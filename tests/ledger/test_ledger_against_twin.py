@@ -37,7 +37,7 @@ ENUMS = {"account": CreateAccountResult, "transfer": CreateTransferResult, "oper
 dice = st.randoms(use_true_random=False)
 
 
-class LedgerAgainstTwin(RuleBasedStateMachine):
+class LedgerAgainstModel(RuleBasedStateMachine):
     """Hypothesis chooses which kinds of command come, and shrinks a failure to the few that matter."""
 
     def __init__(self) -> None:
@@ -97,7 +97,7 @@ class LedgerAgainstTwin(RuleBasedStateMachine):
         self.pair.ask(dice)
 
     @rule()
-    def restore_from_an_image(self) -> None:
+    def restore_from_a_snapshot(self) -> None:
         self.pair.restore()
 
     @rule(dice=dice)
@@ -111,10 +111,10 @@ class LedgerAgainstTwin(RuleBasedStateMachine):
     def teardown(self) -> None:
         self.pair.ask_everything()
         self.pair.check_replay(Random(len(self.pair.commands)))
-        self.pair.check_images()
+        self.pair.check_snapshots()
 
 
-LedgerAgainstTwin.TestCase.settings = settings(
+LedgerAgainstModel.TestCase.settings = settings(
     max_examples=EXAMPLES,
     stateful_step_count=STEPS,
     derandomize=not EXAMPLES_ASKED,
@@ -124,7 +124,7 @@ LedgerAgainstTwin.TestCase.settings = settings(
     phases=[Phase.generate, Phase.shrink],
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large],
 )
-TestLedgerAgainstTwin = LedgerAgainstTwin.TestCase
+TestLedgerAgainstModel = LedgerAgainstModel.TestCase
 
 
 def counts_of_run(seed: int) -> Counter[str]:
@@ -146,7 +146,7 @@ def counts_of_run(seed: int) -> Counter[str]:
             pair.restore()
     pair.ask_everything()
     pair.check_replay(dice)
-    pair.check_images()
+    pair.check_snapshots()
     pair.check_fork(dice)
     assert pair.counts["segments dropped"] > 0
     return pair.counts

@@ -88,16 +88,16 @@ def test_both_paths_leave_every_cell_the_same_after_odd_batches(seed: int) -> No
                 python.apply(Command(time, [request]))
                 compiled.apply(Command(time, [request]))
             else:
-                python._books.serve("")
-                python._books.release_due(time)
-                python._books.serve(request.by)
+                python._tables.begin_request("")
+                python._tables.release_due(time)
+                python._tables.begin_request(request.by)
                 expected = create_batch(python._transfers, request.events, time)
                 maker.created += [event for event, result in zip(request.events, expected, strict=True) if not result]
 
                 assert compiled.apply(Command(time, [request]))[0].results == expected
             python.time = compiled.time
             time = compiled.time + 1
-        assert contents(compiled._books) == contents(python._books)
+        assert contents(compiled._tables) == contents(python._tables)
 
 
 @pytest.mark.parametrize("others", [[], [CreateAccounts([Account("late", "EUR")])]], ids=["alone", "with accounts"])
@@ -166,7 +166,7 @@ def test_the_heaps_of_deadlines_agree() -> None:
             for at, slot in added:
                 heap.add(at, slot)
             for _, slot in reversed(added[len(kept) :]):
-                heap.take_back(slot)
+                heap.roll_back(slot)
             if len(statuses) % 97 == 0:
                 heap.drop_ended()
         due = heaps[1].due(TIME_MAX)
@@ -273,11 +273,11 @@ def test_corrupt_rows_of_a_snapshot_are_not_replayed(column: str, cell: int, err
     ledger = Ledger()
     ledger.apply(Command(1, [CreateAccounts([Account("a", "EUR"), Account("b", "EUR")])]))
     ledger.apply(Command(100, [CreateTransfers([Transfer("t", "a", "b", 1)])]))
-    block = ledger._books.transfers.open
+    block = ledger._tables.transfers.open
     getattr(block, column)[0] = cell
 
     with pytest.raises(error):
-        native.applying.replay(ledger._books, block)
+        native.applying.replay(ledger._tables, block)
 
 
 def test_a_module_compiled_from_another_source_is_not_used() -> None:

@@ -96,7 +96,7 @@ def test_a_snapshot_from_behind_the_limit_is_read(limit: int) -> None:
     ledger, restored = begun_below(limit), Ledger(sizes=WindowSizes(4, 8, limit - 3))
     pay(ledger, *(Transfer(f"h{number}", "a", "b", 1, flags=PENDING, timeout_s=60) for number in range(6)))
 
-    restored.load(ledger.image().chunks())()
+    restored.load(ledger.snapshot().chunks())()
     for known in (ledger, restored):
         pay(known, Transfer("post", "", "", None, flags=POST, target_id="h5"), Transfer("t", "a", "b", 1))
 
@@ -105,7 +105,7 @@ def test_a_snapshot_from_behind_the_limit_is_read(limit: int) -> None:
 
 def test_an_image_that_begins_with_another_number_is_refused() -> None:
     with pytest.raises(ValueError, match="expected"):
-        Ledger(sizes=WindowSizes(4, 8)).load(begun_below(2**31).image().chunks())
+        Ledger(sizes=WindowSizes(4, 8)).load(begun_below(2**31).snapshot().chunks())
 
 
 def test_transfers_go_on_when_all_that_was_ever_moved_passes_63_bits() -> None:

@@ -10,7 +10,7 @@ from msgspec.structs import astuple
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer, TransferFlag
 from raftpay.ledger.row import columns_of, joined_texts
 from raftpay.ledger.snapshot.image import _packed_rows
-from raftpay.ledger.snapshot.image_format import PART_ROWS, RemainsPart, packed_message, read_image
+from raftpay.ledger.snapshot.image_format import PART_ROWS, RetainedHoldsPart, packed_message, read_ledger_snapshot
 from raftpay.ledger.snapshot.window import WindowSizes
 from tests.ledger.sealed_in_memory import SealedInMemory
 
@@ -49,10 +49,10 @@ def test_an_image_has_the_open_holds_of_dropped_blocks_in_full_parts(open_count:
             sealed.seal(segment.rows())
         ledger.drop_before(sealed.segments)
 
-    image = b"".join(ledger.image().chunks())
+    snapshot = b"".join(ledger.snapshot().chunks())
 
-    parts = [part for part in read_image([image])[1] if isinstance(part, RemainsPart)]
+    parts = [part for part in read_ledger_snapshot([snapshot])[1] if isinstance(part, RetainedHoldsPart)]
     assert [row for part in parts for row in part.movements] == sealed.movements[1 : open_count + 1]
     assert all(len(part.movements) == PART_ROWS for part in parts[:-1])
-    stored = (RemainsPart([astuple(row)[: 1 + len(columns_of(4))] for row in part.movements]) for part in parts)
-    assert all(packed_message(part) in image for part in stored)
+    stored = (RetainedHoldsPart([astuple(row)[: 1 + len(columns_of(4))] for row in part.movements]) for part in parts)
+    assert all(packed_message(part) in snapshot for part in stored)

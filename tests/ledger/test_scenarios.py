@@ -8,10 +8,10 @@ import pytest
 from raftpay.ledger import CreateAccountResult, CreateTransferResult, OperatorResult, Result
 from tests.ledger.real import Real
 from tests.ledger.tables import Scenario, ScenarioFailure, Side, play, read_file, read_scenarios
-from tests.ledger.twin import Twin
+from tests.ledger.twin import LedgerModel
 
 SCENARIOS = read_scenarios()
-SIDES: dict[str, Callable[[], Side]] = {"ledger": Real, "twin": Twin}
+SIDES: dict[str, Callable[[], Side]] = {"ledger": Real, "twin": LedgerModel}
 RESULTS: dict[str, type[Result]] = {
     "account": CreateAccountResult,
     "transfer": CreateTransferResult,

@@ -1,6 +1,6 @@
 """Settings are replicated state that leaves no row."""
 
-from raftpay.ledger import Act, Ledger, SetSetting, SettingResult
+from raftpay.ledger import AuditEvent, Ledger, SetSetting, SettingResult
 from raftpay.ledger.types import SETTING_BYTES_MAX, SETTINGS_OF_KIND_MAX
 from tests.ledger.test_acts import applied, new_ledger, recorded
 
@@ -26,7 +26,10 @@ def test_a_setting_changes_only_from_the_expected_value():
 
 def test_an_act_is_recorded_only_if_it_changes_the_setting():
     ledger = new_ledger()
-    first, other = Act("ann", "first", SetSetting("a/b", b"1", b"")), Act("bob", "other", SetSetting("a/b", b"2", b""))
+    first, other = (
+        AuditEvent("ann", "first", SetSetting("a/b", b"1", b"")),
+        AuditEvent("bob", "other", SetSetting("a/b", b"2", b"")),
+    )
 
     assert applied(ledger, first, first, other) == [DONE, DONE, CONFLICT]
     assert recorded(ledger) == ["ann first"]
@@ -39,7 +42,7 @@ def test_digest_and_snapshot_have_the_settings():
         applied(ledger, SetSetting("a/b", value))
         digests.append(ledger.state_digest())
 
-    restored.load(ledger.image().chunks())()
+    restored.load(ledger.snapshot().chunks())()
 
     assert digests[0] == digests[2]
     assert len(set(digests)) == 3

@@ -10,13 +10,13 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import astuple, replace
 
-from raftpay.client.sums import Adding
+from raftpay.client.sums import BalanceAggregator
 from raftpay.errors import CursorLost, NotCommitted
 from raftpay.ledger import (
     AMOUNT_MAX,
     TIME_MAX,
     Account,
-    Act,
+    AuditEvent,
     BalancesQuery,
     Command,
     CreateAccounts,
@@ -28,7 +28,7 @@ from raftpay.ledger import (
     days,
 )
 from raftpay.ledger.query import sums
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.tables import totals
 from raftpay.operations import Operations
@@ -36,7 +36,7 @@ from raftpay.service import reports
 from tests.archive.test_twin import OnDisk
 from tests.ledger.real import Real, pages
 from tests.ledger.sealed_in_memory import SealedInMemory
-from tests.ledger.twin import Twin
+from tests.ledger.twin import LedgerModel
 
 F = TransferFlag
 DAY = 86_400 * 10**9
@@ -49,12 +49,15 @@ class Pair:
     """A ledger that seals and drops as soon as it can, and the naive twin."""
 
     def __init__(self, sealed=None, **version):
-        self.real, self.twin = Real(WindowSizes(4, 16), sealed=sealed or SealedInMemory(), **version), Twin(**version)
+        self.real, self.model = (
+            Real(WindowSizes(4, 16), sealed=sealed or SealedInMemory(), **version),
+            LedgerModel(**version),
+        )
         self.ledger = self.real.ledger
 
     def apply(self, command):
         results = self.real.apply(command)
-        assert results == self.twin.apply(command)
+        assert results == self.model.apply(command)
         self.real.seal(100)
         self.real.drop()
         return results
@@ -65,16 +68,16 @@ class Pair:
         return self.apply(Command(time, [kind(list(events))] if kind else list(events)))[0][1]
 
     def sheet(self, query, *, work_max=1000, meanwhile=lambda: None, lineage=0):
-        adding, self.parts = Adding(query), 0
+        aggregator, self.parts = BalanceAggregator(query), 0
         while True:
-            slices = reports.sum_part(self.ledger, lineage, replace(adding.request, work_max=work_max))
+            slices = reports.sum_part(self.ledger, lineage, replace(aggregator.request, work_max=work_max))
             self.parts += 1
             try:
                 while True:
                     next(slices)
                     meanwhile()
             except StopIteration as end:
-                if sheet := adding.take(Operations.balances.reply_decoder.decode(msgpack.encode(end.value))):
+                if sheet := aggregator.take(Operations.balances.reply_decoder.decode(msgpack.encode(end.value))):
                     return sheet
 
     def lines(self, query, **how):
@@ -84,7 +87,7 @@ class Pair:
 
     def statement(self, query, limit=100, meanwhile=lambda: None):
         found = []
-        for page in pages(lambda one: at_once(reports.value_transfers(self.ledger, 0, one)), query, limit):
+        for page in pages(lambda one: run_slices(reports.value_transfers(self.ledger, 0, one)), query, limit):
             found += [one.id for one in page.items]
             meanwhile()
         return found
@@ -93,7 +96,7 @@ class Pair:
         """By the twin: each transfer with its value date."""
         return [
             (one.value_date or days.date_of((one.timestamp + offset) // DAY), one)
-            for one in self.twin.books.transfers.values()
+            for one in self.model.state.transfers.values()
             if account in (one.debit_account, one.credit_account)
             and one.amount
             and not one.flags & (F.PENDING | F.VOID_PENDING | F.ADJUST)
@@ -103,8 +106,8 @@ class Pair:
         """By the twin, one account after the other."""
         lines = defaultdict(lambda: [0] * 5)
         time = (days.day_number(query.value_date) + 1) * DAY - offset - 1 if query.value_date else query.at
-        for name, account in self.twin.books.accounts.items():
-            then = self.twin.books.balance_at(name, time)
+        for name, account in self.model.state.accounts.items():
+            then = self.model.state.balance_at(name, time)
             figures = [1, *astuple(then)[1:5]] if then else [0] * 5
             if query.value_date:
                 counted = [one for day, one in self.moved(name, offset) if day <= query.value_date]
@@ -119,14 +122,14 @@ class Pair:
 
 def go_on(pair, dice, offset=0):
     """Some hours later: perhaps a new account, and payments, holds, captures and refunds, some of them back-dated."""
-    books = pair.twin.books
-    if fresh := [name for name in NAMES if name not in books.accounts][:2]:
+    state = pair.model.state
+    if fresh := [name for name in NAMES if name not in state.accounts][:2]:
         pair.send(*(Account(name, "USD" if name in ("c:de:2", "fees:fx") else "EUR") for name in fresh))
     today, events = days.date_of((pair.ledger.time + offset) // DAY), []
     for number in range(5):
-        id_, sides = f"t{pair.ledger.time}-{number}", dice.sample([one for one in NAMES if one in books.accounts], 2)
+        id_, sides = f"t{pair.ledger.time}-{number}", dice.sample([one for one in NAMES if one in state.accounts], 2)
         dated = dice.choice((None, today - timedelta(dice.choice((0, 1, 2, 9, 40, 3000)))))
-        target = dice.choice([*books.transfers][-12:] or ["none"])
+        target = dice.choice([*state.transfers][-12:] or ["none"])
         kinds = (
             *[Transfer(id_, *sides, dice.randint(5, 99), value_date=dated)] * 3,
             Transfer(id_, *sides, 50, flags=F.PENDING, timeout_s=dice.choice((0, 40_000))),
@@ -143,15 +146,15 @@ def test_sums_and_statements_are_the_twins_whatever_is_paid_meanwhile(minutes, l
     monkeypatch.setattr(sums, "_STEP", 4)
     monkeypatch.setattr(sums, "_LOOKUP_WORK", lookup_work)
     if not is_compiled:
-        monkeypatch.setattr(sums, "new_sums", totals.Sums)
+        monkeypatch.setattr(sums, "new_sums", totals.GroupSums)
     pair, dice, offset = Pair(OnDisk()), Random(minutes), minutes * 60 * 10**9
     pair.send(Account("bank", "EUR"))
-    pair.send(Act("ann", "set_day_offset", days.offsetting(minutes)))
+    pair.send(AuditEvent("ann", "set_day_offset", days.day_offset_setting(minutes)))
     for _ in range(16):
         go_on(pair, dice, offset)
         todo = [partial(go_on, pair, dice, offset)]
         meanwhile = partial(lambda todo: todo and dice.random() < 0.2 and todo.pop()(), todo)
-        times = [one.timestamp - dice.randrange(2) for one in pair.twin.books.transfers.values() if one.timestamp] or [
+        times = [one.timestamp - dice.randrange(2) for one in pair.model.state.transfers.values() if one.timestamp] or [
             1
         ]
         first, last = sorted(days.date_of(dice.choice(times) // DAY - dice.choice((0, 0, 3))) for _ in range(2))
@@ -167,7 +170,7 @@ def test_sums_and_statements_are_the_twins_whatever_is_paid_meanwhile(minutes, l
         moved = sorted(pair.moved(name, offset), key=lambda one: one[0])
         expected = [one.id for day, one in moved if (asked.date_from or day) <= day <= (asked.date_to or day)]
         assert pair.statement(asked, dice.choice((1, 3, 100)), meanwhile) == expected, asked
-    assert pair.ledger.cuts[0].number > 2
+    assert pair.ledger.boundaries[0].number > 2
 
 
 def opened(**version):
@@ -188,11 +191,13 @@ def test_a_closed_period_keeps_its_figures():
     open_figures = figures()
     pair.send(Transfer("late", "bank", "c", 1, value_date=day), after=DAY)
     final = figures()
-    pair.send(Act("ann", "close_period", days.closing(day)))
+    pair.send(AuditEvent("ann", "close_period", days.close_period_setting(day)))
 
     assert pair.send(Transfer("later", "bank", "c", 1, value_date=day)) == ["period_closed"]
     pair.send(Account("old", "EUR", flags=8, timestamp=(FIRST_DAY + 4) * DAY - 1))
-    pair.ledger.apply(Command(pair.ledger.time + 1, [Act("ann", "set_day_offset", days.offsetting(600))]))
+    pair.ledger.apply(
+        Command(pair.ledger.time + 1, [AuditEvent("ann", "set_day_offset", days.day_offset_setting(600))])
+    )
     pair.send(Transfer("undone", "", "", 1, flags=F.REVERSAL, target_id="late"))
     for _ in range(15):
         go_on(pair, dice)
@@ -276,6 +281,6 @@ def test_any_step_of_a_payment_leads_to_all(others):
         pair.send(step, *(Transfer(f"{step.id}{n}", "c", "bank", 1) for n in range(others)))
 
     for step in steps:
-        found = at_once(pair.ledger.queries.related_transfers(step.id, "c"))
+        found = run_slices(pair.ledger.queries.related_transfers(step.id, "c"))
         assert ([one.id for one in found], found[0].captured) == ([one.id for one in steps], 50)
-    assert at_once(pair.ledger.queries.related_transfers("hold", "fees")) == []
+    assert run_slices(pair.ledger.queries.related_transfers("hold", "fees")) == []

@@ -16,7 +16,7 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.tables import totals
 
@@ -35,7 +35,7 @@ def ledger_of_the_rich(sizes: WindowSizes) -> Ledger:
 def test_sums_pass_all_that_an_account_can_hold(sizes: WindowSizes) -> None:
     ledger = ledger_of_the_rich(sizes)
     restored = Ledger(sizes=sizes)
-    restored.load(ledger.image().chunks())()
+    restored.load(ledger.snapshot().chunks())()
 
     expected = [CurrencyTotals("EUR", 10, 0, 5 * AMOUNT_MAX, 0, 5 * AMOUNT_MAX)]
     assert ledger.trial_balance() == restored.trial_balance() == ledger.recount() == expected
@@ -45,7 +45,7 @@ def test_sums_pass_all_that_an_account_can_hold(sizes: WindowSizes) -> None:
 def test_a_balance_that_changed_by_itself_shows(column: int) -> None:
     ledger = ledger_of_the_rich(WindowSizes())
 
-    ledger._books.accounts.balance_columns()[column][9] ^= 1
+    ledger._tables.accounts.balance_columns()[column][9] ^= 1
 
     assert not ledger.trial_balance()[0].is_balanced
 
@@ -73,14 +73,14 @@ def test_the_answer_is_that_of_its_first_slice_whatever_is_paid_meanwhile(monkey
         next(slices)
         go_on()
 
-    assert at_once(slices) == expected
+    assert run_slices(slices) == expected
     assert all(line.is_balanced and line.debits_pending and line.debits_posted for line in expected)
 
 
 def test_there_is_no_answer_if_rows_came_and_left_between_two_slices(monkeypatch) -> None:
     monkeypatch.setattr(totals, "_ACCOUNTS_AT_ONCE", 3)
     ledger = ledger_of_the_rich(WindowSizes(2, 4))
-    slices, transfers = ledger.queries.trial_balance(), ledger._books.transfers
+    slices, transfers = ledger.queries.trial_balance(), ledger._tables.transfers
     next(slices)
     ledger.apply(Command(ledger.time + 9, [CreateTransfers([Transfer(f"u{n}", "a1", "a0", 1) for n in range(3)])]))
     while len(transfers.blocks) > 1:
@@ -92,9 +92,9 @@ def test_there_is_no_answer_if_rows_came_and_left_between_two_slices(monkeypatch
 
 def test_a_snapshot_whose_debits_differ_from_its_credits_is_refused(monkeypatch) -> None:
     """Even if the replay of its rows finds nothing, as with a fault that is older than they are."""
-    monkeypatch.setattr("raftpay.ledger.snapshot.restoring._Loading._replay", lambda _: [])
+    monkeypatch.setattr("raftpay.ledger.snapshot.restoring._SnapshotLoader._replay", lambda _: [])
     ledger = ledger_of_the_rich(WindowSizes())
-    ledger._books.accounts.debits_posted[1] += 1
+    ledger._tables.accounts.debits_posted[1] += 1
 
     with pytest.raises(ValueError, match="debits and credits in EUR differ"):
-        ledger.load(ledger.image().chunks())
+        ledger.load(ledger.snapshot().chunks())

@@ -19,7 +19,7 @@ from raftpay.ledger import (
     TransferQuery,
 )
 from raftpay.ledger.query import queries
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.tables.histories import CHECKPOINT_ROWS
 from tests.ledger.real import pages
@@ -59,7 +59,7 @@ class Pair:
             self.send(*(Transfer(f"{name}{number}", "a", "b", 1) for number in range(first, first + 10)))
 
     def is_forgotten(self, transfer_id: str) -> bool:
-        return self.dropping._books.transfers.find(transfer_id) is None
+        return self.dropping._tables.transfers.find(transfer_id) is None
 
 
 def result(name: str) -> int:
@@ -185,7 +185,7 @@ def test_an_open_pending_transfer_is_settled_from_memory_long_after_its_row_has_
     )
     pair.fill("x")
     searched = len(pair.sealed.searched)
-    assert pair.dropping._books.transfers.dropped_blocks > 0
+    assert pair.dropping._tables.transfers.dropped_blocks > 0
 
     post = Transfer("p", "", "", 4, flags=POST, target_id="posted")
     void = Transfer("v", "", "", None, flags=VOID, target_id="voided")
@@ -207,26 +207,26 @@ def test_what_is_kept_of_dropped_blocks_shrinks_as_it_ends() -> None:
     for first in range(0, 120, 10):
         pair.send(*(Transfer(f"p{i}", "a", "b", 1, flags=PENDING, timeout_s=10**6) for i in range(first, first + 10)))
     pair.fill("x")
-    remains = pair.dropping._books.transfers.remains
-    assert sum(map(len, remains.parts())) == 120
+    retained = pair.dropping._tables.transfers.retained
+    assert sum(map(len, retained.parts())) == 120
     order = [(7 * i) % 120 for i in range(120)]
 
     for done, number in enumerate(order, start=1):
         settlement = Transfer(f"q{number}", "", "", None, flags=(POST, VOID)[number % 2], target_id=f"p{number}")
         assert pair.send(settlement) == [0]
-        image = pair.dropping.image()
+        snapshot = pair.dropping.snapshot()
         restored = Ledger(pair.sealed, sizes=SIZES)
-        restored.load(image.chunks())()
+        restored.load(snapshot.chunks())()
 
         assert restored.state_digest() == pair.keeping.state_digest()
         assert restored.next_expiry == pair.keeping.next_expiry
-        for books in (restored._books, pair.dropping._books):
-            kept = [slot for part in books.transfers.remains.parts() for slot in part.cells.links]
+        for tables in (restored._tables, pair.dropping._tables):
+            kept = [slot for part in tables.transfers.retained.parts() for slot in part.cells.links]
             assert set(order[done:]) <= set(kept)
             assert len(kept) <= 2 * (120 - done) + 1
-            assert len([id_ for id_ in books.transfers.rows if id_[0] == "p"]) == len(kept)
+            assert len([id_ for id_ in tables.transfers.rows if id_[0] == "p"]) == len(kept)
 
-    assert not remains
+    assert not retained
 
 
 def test_a_kept_transfer_that_ends_during_a_lookup_is_found() -> None:
@@ -237,13 +237,13 @@ def test_a_kept_transfer_that_ends_during_a_lookup_is_found() -> None:
         pair.send()  # frees the sealed blocks
     lookup = pair.dropping.queries.lookup_transfers(["held", "x0"])
     next(lookup)
-    dropped = pair.dropping._books.transfers.dropped_blocks
+    dropped = pair.dropping._tables.transfers.dropped_blocks
 
     pair.send(Transfer("post", "", "", None, flags=POST, target_id="held"))
 
     assert pair.is_forgotten("held")
-    assert pair.dropping._books.transfers.dropped_blocks == dropped
-    assert [record and record.id for record in at_once(lookup)] == ["held", "x0"]
+    assert pair.dropping._tables.transfers.dropped_blocks == dropped
+    assert [record and record.id for record in run_slices(lookup)] == ["held", "x0"]
 
 
 def test_a_kept_transfer_that_ends_again_after_its_chain_was_taken_back_is_let_go_of_once() -> None:
@@ -256,7 +256,7 @@ def test_a_kept_transfer_that_ends_again_after_its_chain_was_taken_back_is_let_g
 
     others = [Transfer(f"q{i}", "", "", None, flags=VOID, target_id=f"p{i}") for i in range(1, 10)]
     assert [result for event in others for result in pair.send(event)] == [0] * 9
-    assert not pair.dropping._books.transfers.remains
+    assert not pair.dropping._tables.transfers.retained
 
 
 def test_a_pending_transfer_that_ended_long_ago_ends_only_once() -> None:
@@ -325,18 +325,18 @@ def test_nothing_of_a_dropped_block_stays_in_memory_but_what_is_open() -> None:
     )
     pair.fill("y", 60)
 
-    books = pair.dropping._books
+    tables = pair.dropping._tables
     # An open segment, and for each of the last commands a block that may not have left yet.
     window = 30 + 2 * 10
-    assert len(books.transfers.rows) <= window + len(["open"])
-    assert sum(len(block.ids) for block in books.transfers.blocks) <= window
-    assert [part.cells.ids for part in books.transfers.remains.parts()] == [["open"]]
-    assert books.transfers.recalled == {}
-    assert books.failed_ids == {}
-    assert len(books.histories.rows[0]) <= window + CHECKPOINT_ROWS
-    assert [len(rows) for rows in books.histories.rows[2:4]] == [0, 0]
-    assert len(books.histories.checkpoints.get(0, ())) <= 4 * (window // CHECKPOINT_ROWS + 1)
-    assert set(books.histories.checkpoints) <= {0, 1}
+    assert len(tables.transfers.rows) <= window + len(["open"])
+    assert sum(len(block.ids) for block in tables.transfers.blocks) <= window
+    assert [part.cells.ids for part in tables.transfers.retained.parts()] == [["open"]]
+    assert tables.transfers.prefetched == {}
+    assert tables.failed_ids == {}
+    assert len(tables.histories.rows[0]) <= window + CHECKPOINT_ROWS
+    assert [len(rows) for rows in tables.histories.rows[2:4]] == [0, 0]
+    assert len(tables.histories.checkpoints.get(0, ())) <= 4 * (window // CHECKPOINT_ROWS + 1)
+    assert set(tables.histories.checkpoints) <= {0, 1}
 
 
 def test_the_histories_of_all_accounts_are_trimmed_however_often_the_base_moves() -> None:
@@ -347,8 +347,8 @@ def test_the_histories_of_all_accounts_are_trimmed_however_often_the_base_moves(
 
     pair.fill("x", 200)
 
-    rows = pair.dropping._books.accounts.rows
-    assert sum(len(pair.dropping._books.histories.rows[rows[name]]) for name in names) == 0
+    rows = pair.dropping._tables.accounts.rows
+    assert sum(len(pair.dropping._tables.histories.rows[rows[name]]) for name in names) == 0
 
 
 def test_balances_of_a_busy_account_go_on_over_every_border() -> None:
@@ -379,7 +379,7 @@ def test_a_page_looks_at_as_many_rows_on_both_sides_of_the_border(
         (lambda ledger: ledger.account_transfers, AccountQuery("c", code=2, newest_first=newest_first)),
         (lambda ledger: ledger.account_balances, AccountQuery("a", newest_first=newest_first)),
     ]
-    assert pair.dropping._books.transfers.base > 30
+    assert pair.dropping._tables.transfers.base > 30
 
     for ask, query in asked:
         for limit in (1, 3, 100):
@@ -393,7 +393,7 @@ def test_a_page_of_an_account_continues_from_any_row_on_both_sides_of_the_border
     pair = Pair()
     for first in range(0, 70, 10):
         pair.send(*(Transfer(f"t{i}", "a" if i in (3, 4, 60) else "b", "c", 1) for i in range(first, first + 10)))
-    assert pair.dropping._books.transfers.base > 30
+    assert pair.dropping._tables.transfers.base > 30
 
     for row in range(72):
         query = AccountQuery("a", newest_first=newest_first, cursor=f"h{'n' if newest_first else 'o'}{row}")
@@ -428,19 +428,19 @@ def test_a_page_shows_a_bounded_number_of_items_whatever_its_limit(
 def test_an_image_is_the_same_bytes_after_its_blocks_were_dropped() -> None:
     pair = Pair()
     pair.fill("x", 20)
-    image = pair.dropping.image()
-    at_once = b"".join(image.chunks())
+    snapshot = pair.dropping.snapshot()
+    at_once = b"".join(snapshot.chunks())
 
     pair.fill("y", 100)
 
     assert pair.is_forgotten("x0")
-    assert b"".join(image.chunks()) == at_once
+    assert b"".join(snapshot.chunks()) == at_once
 
 
 def test_an_image_that_needs_more_sealed_history_than_there_is_is_refused() -> None:
     pair = Pair()
     pair.fill("x", 70)
-    chunks = list(pair.dropping.image().chunks())
+    chunks = list(pair.dropping.snapshot().chunks())
     elsewhere = Ledger(SealedInMemory(), sizes=SIZES)
     digest = elsewhere.state_digest()
 
@@ -454,18 +454,18 @@ def test_an_image_without_an_open_pending_transfer_of_dropped_blocks_is_refused(
     pair = Pair()
     pair.send(Transfer("held", "a", "b", 1, flags=PENDING))
     pair.fill("x")
-    image = pair.dropping.image()
-    image._remains.clear()
+    snapshot = pair.dropping.snapshot()
+    snapshot._retained.clear()
 
     with pytest.raises(ValueError, match="are not those that are open"):
-        Ledger(pair.sealed, sizes=SIZES).load(image.chunks())()
+        Ledger(pair.sealed, sizes=SIZES).load(snapshot.chunks())()
 
 
 def test_an_image_of_other_sizes_is_refused() -> None:
     pair = Pair()
 
     with pytest.raises(ValueError, match=r"block_entries=10, segment_entries=30.*, expected"):
-        Ledger().load(pair.keeping.image().chunks())()
+        Ledger().load(pair.keeping.snapshot().chunks())()
 
 
 def test_what_is_not_sealed_is_never_dropped() -> None:
@@ -479,24 +479,24 @@ def test_what_is_not_sealed_is_never_dropped() -> None:
 def test_the_columns_of_a_dropped_cut_are_used_again_also_for_more_accounts() -> None:
     pair = Pair()
     pair.fill("x", 60)
-    column = weakref.ref(pair.dropping.cuts[0].balances[3])
+    column = weakref.ref(pair.dropping.boundaries[0].balances[3])
     pair.apply(Command(pair.keeping.time + 1, [CreateAccounts([Account("new", "EUR")])]))
 
     pair.fill("y", 60)
 
-    assert any(column() is used for used in pair.dropping.cuts[-1].balances)
-    assert pair.dropping.cuts[-1] == pair.keeping.cuts[-1]
+    assert any(column() is used for used in pair.dropping.boundaries[-1].balances)
+    assert pair.dropping.boundaries[-1] == pair.keeping.boundaries[-1]
 
 
 def test_an_image_stays_as_it_was_however_many_cuts_are_dropped_while_it_is_written() -> None:
     pair = Pair()
     pair.fill("x", 60)
-    image = pair.dropping.image()
-    before = b"".join(image.chunks())
+    snapshot = pair.dropping.snapshot()
+    before = b"".join(snapshot.chunks())
 
     pair.fill("y", 150)
 
-    assert b"".join(image.chunks()) == before
+    assert b"".join(snapshot.chunks()) == before
 
 
 @pytest.mark.parametrize("is_open", [False, True])
@@ -511,7 +511,7 @@ def test_an_image_leaves_out_sealed_blocks_up_to_one_with_an_open_pending_transf
     assert pair.sealed.segments == 1
     assert not pair.is_forgotten("first0")
 
-    pair.dropping.load(list(pair.dropping.image().chunks()))()
+    pair.dropping.load(list(pair.dropping.snapshot().chunks()))()
 
     assert (pair.is_forgotten("first0"), pair.is_forgotten("later0")) == (True, not is_open)
     again = [Transfer(id_, "a", "b", 1) for id_ in ("first0", "later19", "failed")]
@@ -528,7 +528,7 @@ def test_failed_ids_are_found_in_memory_sealed_and_while_recalled() -> None:
 
     assert pair.is_forgotten("x0")
     for ledger in (pair.dropping, pair.keeping):
-        found = at_once(ledger.queries.failed_among(["old", "recalled", "new", "x0", "x99", "never"]))
+        found = run_slices(ledger.queries.failed_among(["old", "recalled", "new", "x0", "x99", "never"]))
         assert found == {"old", "recalled", "new"}
 
 
@@ -547,4 +547,4 @@ def test_the_reason_of_a_refusal_is_found_while_a_retry_recalls_its_id(monkeypat
     next(lookup)
 
     assert pair.send(refused) == [result("id_already_failed")]
-    assert at_once(lookup) == [result("credit_account_not_found")]
+    assert run_slices(lookup) == [result("credit_account_not_found")]

@@ -11,8 +11,8 @@ from typing import Any
 from msgspec import structs
 
 from raftpay.ledger import (
-    ACTS,
     AMOUNT_MAX,
+    AUDIT_ACCOUNT,
     CODE_MAX,
     CURRENCY_LENGTH_MAX,
     REFERENCE_LENGTH_MAX,
@@ -20,7 +20,7 @@ from raftpay.ledger import (
     Access,
     Account,
     AccountFlag,
-    Act,
+    AuditEvent,
     Command,
     CreateAccounts,
     CreateTransactions,
@@ -36,7 +36,7 @@ from raftpay.ledger import (
 from raftpay.ledger.tables.pendings import EXPIRIES_PER_COMMAND_MAX
 from raftpay.ledger.types import COMMAND_VERSION
 from tests.ledger import twin_cards as cards
-from tests.ledger.twin_books import Books, expires_at, is_id, is_metadata
+from tests.ledger.twin_books import ModelState, expires_at, is_id, is_metadata
 from tests.ledger.twin_cards import ADJUST, FORCED, KEEP_REST, TAKE_REST
 from tests.ledger.twin_transactions import refusal, transact
 
@@ -156,7 +156,7 @@ def transfer_form_fault(t: Transfer) -> str:
     )
 
 
-class Twin:
+class LedgerModel:
     """Answers as raftpay.ledger.Ledger does, with names for numbers. version: of all its commands.
 
     receipts: of the transactions of the last command. caller: of the request at hand.
@@ -164,7 +164,7 @@ class Twin:
 
     def __init__(self, version: int = COMMAND_VERSION) -> None:
         self.version = version
-        self.books = Books()
+        self.state = ModelState()
         self.time = 0
         self.receipts: list[Receipt] = []
         self.caller = ""
@@ -186,7 +186,7 @@ class Twin:
             return [self._operate(request)]
         if isinstance(request, UpdateAccount):
             return [self._update(request)]
-        if isinstance(request, Act):
+        if isinstance(request, AuditEvent):
             return [self._grant(request, now) if isinstance(request.change, Access) else self._set_period(request, now)]
         if isinstance(request, CreateTransactions):
             made = [transact(self, event, now + i) for i, event in enumerate(request.events)]
@@ -195,53 +195,55 @@ class Twin:
         return self._batch(request, now)
 
     def _update(self, update: UpdateAccount) -> str:
-        if update.account_id not in self.books.accounts:
+        if update.account_id not in self.state.accounts:
             return "account_not_found"
-        pairs = dict(self.books.metadata[update.account_id])
+        pairs = dict(self.state.metadata[update.account_id])
         for key, value in update.metadata.items():
             pairs.pop(key, None)
             pairs |= {} if value is None else {key: value}
         if not is_metadata(pairs):
             return "metadata_invalid"
-        self.books.metadata[update.account_id] = pairs
+        self.state.metadata[update.account_id] = pairs
         return "done"
 
-    def _grant(self, act: Act, now: int) -> str:
+    def _grant(self, act: AuditEvent, now: int) -> str:
         """Gives or revokes access, which is recorded as a transfer between two accounts of the ledger's own."""
-        books, entry = self.books, act.change
+        state, entry = self.state, act.change
         assert isinstance(entry, Access)
-        known = books.access.get(entry.name)
+        known = state.access.get(entry.name)
         if known is not None and (known == entry or known.role == entry.role == ""):
             return "done"
         if known is not None and entry.role:
             return "name_taken"
-        books.access[entry.name] = structs.replace(entry, accounts=(known or entry).accounts)
+        state.access[entry.name] = structs.replace(entry, accounts=(known or entry).accounts)
         return self._record(act, now)
 
-    def _set_period(self, act: Act, now: int) -> str:
+    def _set_period(self, act: AuditEvent, now: int) -> str:
         name, number = act.change.key.removeprefix("period/"), int(act.change.value)
-        if self.books.period.get(name) == number:
+        if self.state.period.get(name) == number:
             return "done"
-        if fault := cards.period_fault(self.books, act.change, now):
+        if fault := cards.period_fault(self.state, act.change, now):
             return fault
-        self.books.period[name] = number
+        self.state.period[name] = number
         return self._record(act, now)
 
-    def _record(self, act: Act, now: int) -> str:
-        books = self.books
-        opened_at = max(account.timestamp for account in books.accounts.values())
-        for id_ in (ACTS, "raftpay people"):
-            if id_ not in books.accounts:
+    def _record(self, act: AuditEvent, now: int) -> str:
+        state = self.state
+        opened_at = max(account.timestamp for account in state.accounts.values())
+        for id_ in (AUDIT_ACCOUNT, "raftpay people"):
+            if id_ not in state.accounts:
                 self.keep(Account(id_, "XXX", flags=int(AccountFlag.CLOSED), timestamp=opened_at))
-        at = max([books.last_expiry_at, *(known.timestamp for known in books.transfers.values())])
+        at = max([state.last_expiry_at, *(known.timestamp for known in state.transfers.values())])
         said = f"{act.by} {act.what}"
-        self.keep(Transfer(f"act {now}", ACTS, "raftpay people", 0, reference=said, currency="XXX", timestamp=at))
+        self.keep(
+            Transfer(f"act {now}", AUDIT_ACCOUNT, "raftpay people", 0, reference=said, currency="XXX", timestamp=at)
+        )
         return "done"
 
     # Who asks.
 
     def _prefix(self, name: str) -> str:
-        return self.books.access[name].accounts if name in self.books.access else ""
+        return self.state.access[name].accounts if name in self.state.access else ""
 
     def _owns(self, account_id: str) -> bool:
         prefix = self._prefix(self.caller)
@@ -251,8 +253,8 @@ class Twin:
         return self._owns(t.debit_account) or self._owns(t.credit_account)
 
     def _may_end(self, t: Transfer, hold: Transfer) -> bool:
-        maker = self.books.makers[hold.id]
-        is_revoked = maker in self.books.access and not self.books.access[maker].role
+        maker = self.state.makers[hold.id]
+        is_revoked = maker in self.state.access and not self.state.access[maker].role
         if hold.flags & MAKER_ONLY and maker != self.caller and not (is_revoked and t.flags & VOID):
             return False
         if not self._prefix(self.caller):
@@ -263,7 +265,7 @@ class Twin:
 
     def _told(self, fault: str, t: Transfer) -> str:
         """What a limited caller hears of a fault that is about another's account."""
-        target, credit = self.books.transfers.get(t.target_id), t.credit_account
+        target, credit = self.state.transfers.get(t.target_id), t.credit_account
         if target is not None:
             credit = target.debit_account if t.flags & REVERSAL else target.credit_account
         if self._owns(credit):
@@ -276,30 +278,30 @@ class Twin:
     # Changes.
 
     def _expire(self, now: int) -> None:
-        pendings = self.books.open_pendings()
-        due = [t for t in pendings if t.timeout_s and self.books.deadline(t) <= now]
+        pendings = self.state.open_pendings()
+        due = [t for t in pendings if t.timeout_s and self.state.deadline(t) <= now]
         # A stable sort: of two that are due at the same instant, the one created first.
-        due.sort(key=self.books.deadline)
+        due.sort(key=self.state.deadline)
         for pending in due[:EXPIRIES_PER_COMMAND_MAX]:
-            self.books.ended[pending.id] = "expired"
-            self.books.remember((pending.debit_account, pending.credit_account), now, "")
-            self.books.last_expiry_at = now
+            self.state.ended[pending.id] = "expired"
+            self.state.remember((pending.debit_account, pending.credit_account), now, "")
+            self.state.last_expiry_at = now
 
     def _operate(self, act: Operate) -> str:
-        books, account = self.books, self.books.accounts.get(act.account_id)
+        state, account = self.state, self.state.accounts.get(act.account_id)
         if account is None:
             return "account_not_found"
         if act.action in (OperatorAction.SET_OVERDRAFT_LIMIT, OperatorAction.FORCE_OVERDRAFT_LIMIT):
             limited = account.flags & DEBITS_LIMITED
             if not limited or not 0 <= act.overdraft_limit <= AMOUNT_MAX:
                 return "overdraft_limit_invalid"
-            now = books.balances(account.id)
+            now = state.balances(account.id)
             is_below = now["debits_pending"] + now["debits_posted"] > now["credits_posted"] + act.overdraft_limit
             if is_below and act.action == OperatorAction.SET_OVERDRAFT_LIMIT:
                 return "overdraft_limit_below_use"
-            books.limits[account.id] = act.overdraft_limit
+            state.limits[account.id] = act.overdraft_limit
         else:
-            books.frozen[account.id] = act.action == OperatorAction.FREEZE
+            state.frozen[account.id] = act.action == OperatorAction.FREEZE
         return "done"
 
     def _batch(self, request: CreateAccounts | CreateTransfers, time: int) -> list[str]:
@@ -319,15 +321,15 @@ class Twin:
         """A chain of one is an ordinary event. judge tells what to call an event and what to keep of it."""
         if len(chain) > 1 and not is_open and all(judge(*event)[0] == "exists" for event in chain):
             return ["exists"] * len(chain)
-        before = self.books.copy()
+        before = self.state.copy()
         for i, event in enumerate(chain):
             is_last = i == len(chain) - 1
             name, stored = ("linked_event_chain_open", None) if is_open and is_last else judge(*event)
             if name != "created":
-                self.books = before
+                self.state = before
                 is_part = name == "exceeds_pending_transfer_amount" and event[0].flags & KEEP_REST
                 if name in RECORDED or is_part or (name in OVERFLOWS and self.version > 1):
-                    self.books.failed.setdefault(event[0].id, refusal(name) if self.version >= 4 else Receipt())
+                    self.state.failed.setdefault(event[0].id, refusal(name) if self.version >= 4 else Receipt())
                 names = ["linked_event_failed"] * len(chain)
                 names[i] = name
                 if is_open:
@@ -337,26 +339,26 @@ class Twin:
         return ["created"] * len(chain)
 
     def keep(self, stored: Account | Transfer) -> None:
-        books = self.books
+        state = self.state
         if isinstance(stored, Account):
-            books.accounts[stored.id] = stored
-            books.metadata[stored.id], books.openers[stored.id] = stored.metadata or {}, self.caller
-            books.remember((stored.id,), stored.timestamp, "")
+            state.accounts[stored.id] = stored
+            state.metadata[stored.id], state.openers[stored.id] = stored.metadata or {}, self.caller
+            state.remember((stored.id,), stored.timestamp, "")
             return
-        reserved = books.transfers[stored.target_id].amount if stored.target_id else 0
+        reserved = state.transfers[stored.target_id].amount if stored.target_id else 0
         rest = reserved - stored.amount
         if stored.flags & ADJUST:
-            rest, books.totals[stored.id] = stored.amount - books.captured(stored.target_id), stored.amount
+            rest, state.totals[stored.id] = stored.amount - state.captured(stored.target_id), stored.amount
             stored = structs.replace(stored, flags=stored.flags | VOID, amount=reserved)
         if stored.flags & REVERSAL and self.version >= 6:
-            follows_reversed = books.net_refund(stored.target_id) != books.reversed_amount(stored.target_id)
-            books.is_partial_refund[stored.id] = follows_reversed and stored.amount < self._rest(stored)
-        books.transfers[stored.id], books.makers[stored.id] = stored, self.caller
+            follows_reversed = state.net_refund(stored.target_id) != state.reversed_amount(stored.target_id)
+            state.is_partial_refund[stored.id] = follows_reversed and stored.amount < self._rest(stored)
+        state.transfers[stored.id], state.makers[stored.id] = stored, self.caller
         if stored.flags & (POST | VOID):
-            books.ended[stored.target_id] = "posted" if stored.flags & POST else "voided"
-        books.remember((stored.debit_account, stored.credit_account), stored.timestamp, stored.id)
+            state.ended[stored.target_id] = "posted" if stored.flags & POST else "voided"
+        state.remember((stored.debit_account, stored.credit_account), stored.timestamp, stored.id)
         if stored.flags & ADJUST or (stored.flags & KEEP_REST and rest > 0):
-            cards.keep_successor(books, stored, rest)
+            cards.keep_successor(state, stored, rest)
 
     # What is asked of an account.
 
@@ -369,16 +371,16 @@ class Twin:
             or self._same_account(a)
             or account_form_fault(a)
         )
-        last = max((known.timestamp for known in self.books.accounts.values()), default=0)
+        last = max((known.timestamp for known in self.state.accounts.values()), default=0)
         if not fault and is_imported and (a.timestamp <= last or self._is_locked(a)):
             fault = "imported_event_timestamp_must_not_regress"
         return (fault, None) if fault else ("created", structs.replace(a, timestamp=a.timestamp or time))
 
     def _is_locked(self, event: Account | Transfer) -> bool:
-        return cards.is_closed(self.books, cards.day_of(self.books, event.timestamp))
+        return cards.is_closed(self.state, cards.day_of(self.state, event.timestamp))
 
     def _same_account(self, a: Account) -> str:
-        known = self.books.accounts.get(a.id)
+        known = self.state.accounts.get(a.id)
         if known is None:
             return ""
         for name in ("flags", "reference", "currency", "code", "overdraft_limit"):
@@ -396,9 +398,9 @@ class Twin:
             or ("reserved_flag" if t.flags & ~known_flags else "")
             or ("" if is_id(t.id) else "id_invalid")
             or self._same_transfer(t)
-            or ("id_already_failed" if t.id in self.books.failed else "")
+            or ("id_already_failed" if t.id in self.state.failed else "")
             or transfer_form_fault(t)
-            or cards.date_fault(self.books, t, time)
+            or cards.date_fault(self.state, t, time)
             or ("value_date_out_of_range" if self._is_before_its_target(t) else "")
             or self._names_fault(t, time)
         )
@@ -411,27 +413,27 @@ class Twin:
         return (self._told(fault, t), None) if fault else ("created", stored)
 
     def _is_before_its_target(self, t: Transfer) -> bool:
-        target = self.books.newest(t.target_id)
+        target = self.state.newest(t.target_id)
         if self.version < 6 or not (t.flags & REVERSAL and t.value_date and target and self.sees(target)):
             return False
-        booked = cards.day_of(self.books, target.timestamp)
+        booked = cards.day_of(self.state, target.timestamp)
         return t.value_date < min(target.value_date or booked, booked)
 
     def _rest(self, t: Transfer) -> int:
         if t.flags & REVERSAL:
-            refunded = self.books.net_refund if self.version >= 6 else self.books.reversed_amount
-            return self.books.transfers[t.target_id].amount - refunded(t.target_id)
-        now = self.books.balances(t.debit_account)
+            refunded = self.state.net_refund if self.version >= 6 else self.state.reversed_amount
+            return self.state.transfers[t.target_id].amount - refunded(t.target_id)
+        now = self.state.balances(t.debit_account)
         return max(0, now["credits_posted"] - now["debits_posted"] - now["debits_pending"])
 
     def _same_transfer(self, t: Transfer) -> str:
-        books, known = self.books, self.books.transfers.get(t.id)
-        if t.id in books.transactions:
-            is_seen = self._owns(books.transactions[t.id].receipt.legs[0].debit_account)
+        state, known = self.state, self.state.transfers.get(t.id)
+        if t.id in state.transactions:
+            is_seen = self._owns(state.transactions[t.id].receipt.legs[0].debit_account)
             return "exists_with_different_flags" if is_seen else "exists_with_different_debit_account"
         if known is None:
             return ""
-        is_leg = t.id in books.transaction_of and self.sees(known)
+        is_leg = t.id in state.transaction_of and self.sees(known)
         return "exists_with_different_flags" if is_leg else self.compared(t, known)
 
     def compared(self, t: Transfer, known: Transfer) -> str:
@@ -439,15 +441,15 @@ class Twin:
             return "exists_with_different_debit_account"
         from_target = t.flags & (POST | VOID | ADJUST | REVERSAL)
         if t.flags & TAKE_REST:
-            paid = self.books.transfers[known.target_id].amount if known.flags & REVERSAL else 0
-            same_amount = t.amount is None and self.books.reversed_amount(known.target_id) >= paid
-            same_amount &= not (self.version >= 6 and self.books.is_partial_refund.get(known.id))
+            paid = self.state.transfers[known.target_id].amount if known.flags & REVERSAL else 0
+            same_amount = t.amount is None and self.state.reversed_amount(known.target_id) >= paid
+            same_amount &= not (self.version >= 6 and self.state.is_partial_refund.get(known.id))
         elif known.flags & ADJUST:
-            same_amount = t.amount in (None, self.books.totals[known.id])
+            same_amount = t.amount in (None, self.state.totals[known.id])
         elif t.flags & BALANCING:
             same_amount = t.amount is not None and known.amount <= t.amount
         elif from_target and t.amount is None and known.flags == t.flags:
-            same_amount = known.amount == self.books.transfers[known.target_id].amount
+            same_amount = known.amount == self.state.transfers[known.target_id].amount
         else:
             same_amount = known.amount == t.amount
         comparisons = {
@@ -461,13 +463,13 @@ class Twin:
             "currency": t.currency in ("", known.currency),
             "code": known.code == self._own_or_targets(t, "code"),
             "metadata": not t.metadata or t.metadata == known.metadata,
-            "value_date": t.value_date in (None, known.value_date or cards.day_of(self.books, known.timestamp)),
+            "value_date": t.value_date in (None, known.value_date or cards.day_of(self.state, known.timestamp)),
         }
         return next((f"exists_with_different_{name}" for name, is_same in comparisons.items() if not is_same), "exists")
 
     def _own_or_targets(self, t: Transfer, name: str) -> Any:
         """What stands in the books as reference or code of the transfer."""
-        target = self.books.transfers.get(t.target_id)
+        target = self.state.transfers.get(t.target_id)
         is_taken_over = self.version > 1 or (name == "code" and t.flags & (POST | VOID))
         return getattr(t, name) or (getattr(target, name) if target and is_taken_over else getattr(t, name))
 
@@ -477,7 +479,7 @@ class Twin:
             return self._pending_fault(t, time)
         if t.flags & REVERSAL:
             return self._reversal_fault(t)
-        debit, credit = self.books.accounts.get(t.debit_account), self.books.accounts.get(t.credit_account)
+        debit, credit = self.state.accounts.get(t.debit_account), self.state.accounts.get(t.credit_account)
         if debit is None:
             return "debit_account_not_found"
         if credit is None:
@@ -487,7 +489,7 @@ class Twin:
         return "" if t.currency in ("", debit.currency) else "transfer_must_have_the_same_currency_as_accounts"
 
     def _pending_fault(self, t: Transfer, time: int) -> str:
-        target = self.books.newest(t.target_id)
+        target = self.state.newest(t.target_id)
         if target is None or not self.sees(target):
             return "pending_transfer_not_found"
         if not target.flags & PENDING:
@@ -499,20 +501,20 @@ class Twin:
             return "exceeds_pending_transfer_amount"
         if t.flags & VOID and t.amount is not None and t.amount < target.amount:
             return "pending_transfer_has_different_amount"
-        end = self.books.ended.get(target.id)
+        end = self.state.ended.get(target.id)
         if end in ("posted", "voided"):
             return f"pending_transfer_already_{end}"
-        is_late = target.timeout_s and time >= self.books.deadline(target)
+        is_late = target.timeout_s and time >= self.state.deadline(target)
         if end == "expired" or is_late:
             return "pending_transfer_expired"
-        is_debit = t.flags & ADJUST and cards.grows(self.books, t, time)
+        is_debit = t.flags & ADJUST and cards.grows(self.state, t, time)
         if not self._may_end(t, target) or (is_debit and not self._owns(target.debit_account)):
             return "target_not_permitted"
-        is_low = t.flags & ADJUST and t.amount is not None and t.amount < self.books.captured(target.id)
+        is_low = t.flags & ADJUST and t.amount is not None and t.amount < self.state.captured(target.id)
         return "total_below_captured" if is_low else ""
 
     def _reversal_fault(self, t: Transfer) -> str:
-        target = self.books.transfers.get(t.target_id)
+        target = self.state.transfers.get(t.target_id)
         if target is None or not self.sees(target):
             return "reversed_transfer_not_found"
         if t.currency not in ("", target.currency):
@@ -523,7 +525,7 @@ class Twin:
             return "target_not_permitted"
         amount = max(1, self._rest(t)) if t.flags & TAKE_REST else target.amount if t.amount is None else t.amount
         is_more = amount > self._rest(t)
-        after = self.books.copy()
+        after = self.state.copy()
         after.transfers[t.id] = structs.replace(t, amount=amount)
         while self.version >= 6 and target.flags & REVERSAL:
             target = after.transfers[target.target_id]
@@ -533,8 +535,8 @@ class Twin:
     def _filled_in(self, t: Transfer) -> Transfer:
         """The transfer as it is stored: what it left to its target or accounts is filled in."""
         if t.flags & (POST | VOID | ADJUST | REVERSAL):
-            target = self.books.newest(t.target_id)
-            whole = target.amount + (self.books.captured(target.id) if t.flags & ADJUST else 0)
+            target = self.state.newest(t.target_id)
+            whole = target.amount + (self.state.captured(target.id) if t.flags & ADJUST else 0)
             debit, credit = target.debit_account, target.credit_account
             if t.flags & REVERSAL:
                 debit, credit = credit, debit
@@ -551,59 +553,59 @@ class Twin:
             )
         amount = t.amount
         if t.flags & TransferFlag.BALANCING_DEBIT:
-            now = self.books.balances(t.debit_account)
-            most_debits = now["credits_posted"] + self.books.limit(t.debit_account)
+            now = self.state.balances(t.debit_account)
+            most_debits = now["credits_posted"] + self.state.limit(t.debit_account)
             room = most_debits - now["debits_posted"] - now["debits_pending"]
             amount = min(amount, max(0, room))
         if t.flags & TransferFlag.BALANCING_CREDIT:
-            now = self.books.balances(t.credit_account)
+            now = self.state.balances(t.credit_account)
             room = now["debits_posted"] - now["credits_posted"] - now["credits_pending"]
             amount = min(amount, max(0, room))
-        return structs.replace(t, amount=amount, currency=self.books.accounts[t.debit_account].currency)
+        return structs.replace(t, amount=amount, currency=self.state.accounts[t.debit_account].currency)
 
     def _import_fault(self, t: Transfer) -> str:
         if not t.flags & TransferFlag.IMPORTED:
             return ""
-        last_expiry_at = self.books.last_expiry_at if self.version > 1 else 0
-        last = max([last_expiry_at, *(known.timestamp for known in self.books.transfers.values())])
+        last_expiry_at = self.state.last_expiry_at if self.version > 1 else 0
+        last = max([last_expiry_at, *(known.timestamp for known in self.state.transfers.values())])
         if t.timestamp <= last or self._is_locked(t):
             return "imported_event_timestamp_must_not_regress"
         if t.flags & (POST | VOID | ADJUST | REVERSAL):
             return ""
-        if t.timestamp <= self.books.accounts[t.debit_account].timestamp:
+        if t.timestamp <= self.state.accounts[t.debit_account].timestamp:
             return "imported_event_timestamp_must_postdate_debit_account"
-        if t.timestamp <= self.books.accounts[t.credit_account].timestamp:
+        if t.timestamp <= self.state.accounts[t.credit_account].timestamp:
             return "imported_event_timestamp_must_postdate_credit_account"
         return "imported_event_timeout_must_be_zero" if t.timeout_s else ""
 
     def _account_state_fault(self, t: Transfer) -> str:
-        is_closing = t.target_id and self.books.transfers[t.target_id].flags & CLOSING
-        if t.flags & VOID or (t.flags & ADJUST and not is_closing and not cards.grows(self.books, t, t.timestamp)):
+        is_closing = t.target_id and self.state.transfers[t.target_id].flags & CLOSING
+        if t.flags & VOID or (t.flags & ADJUST and not is_closing and not cards.grows(self.state, t, t.timestamp)):
             return ""
         if is_closing and t.flags & FORCED and not t.flags & KEEP_REST:
-            return cards.final_fault(self.books, t, self.version)
-        if self.books.frozen.get(t.debit_account) and not t.flags & FORCED:
+            return cards.final_fault(self.state, t, self.version)
+        if self.state.frozen.get(t.debit_account) and not t.flags & FORCED:
             return "debit_account_frozen"
-        if self.books.frozen.get(t.credit_account) and not t.flags & FORCED:
+        if self.state.frozen.get(t.credit_account) and not t.flags & FORCED:
             return "credit_account_frozen"
-        if self.books.is_closed(t.debit_account):
+        if self.state.is_closed(t.debit_account):
             return "debit_account_already_closed"
-        return "credit_account_already_closed" if self.books.is_closed(t.credit_account) else ""
+        return "credit_account_already_closed" if self.state.is_closed(t.credit_account) else ""
 
     def _room_fault(self, t: Transfer, time: int) -> str:
         if t.flags & ADJUST and expires_at(t, time) > TIME_MAX:
             return "overflows_timeout"
         if t.flags & (POST | VOID | ADJUST):
-            t = structs.replace(t, amount=cards.more_reserved(self.books, t), flags=t.flags & FORCED or PENDING)
+            t = structs.replace(t, amount=cards.more_reserved(self.state, t), flags=t.flags & FORCED or PENDING)
             if t.amount <= 0:
                 return ""
-        dr, cr = self.books.balances(t.debit_account), self.books.balances(t.credit_account)
+        dr, cr = self.state.balances(t.debit_account), self.state.balances(t.credit_account)
         debits_pending, credits_pending = dr["debits_pending"] + t.amount, cr["credits_pending"] + t.amount
         debits_posted, credits_posted = dr["debits_posted"] + t.amount, cr["credits_posted"] + t.amount
         debits, credits = dr["debits_pending"] + debits_posted, cr["credits_pending"] + credits_posted
-        debits_most = dr["credits_posted"] + self.books.limit(t.debit_account)
-        debit_flags = 0 if t.flags & FORCED else self.books.accounts[t.debit_account].flags
-        credit_flags = 0 if t.flags & FORCED else self.books.accounts[t.credit_account].flags
+        debits_most = dr["credits_posted"] + self.state.limit(t.debit_account)
+        debit_flags = 0 if t.flags & FORCED else self.state.accounts[t.debit_account].flags
+        credit_flags = 0 if t.flags & FORCED else self.state.accounts[t.credit_account].flags
         return first(
             {
                 "overflows_debits_pending": t.flags & PENDING and debits_pending > AMOUNT_MAX,

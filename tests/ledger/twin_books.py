@@ -54,7 +54,7 @@ def expires_at(transfer: Transfer, created_at: int) -> int:
 
 
 @dataclass
-class Books:
+class ModelState:
     """Events are kept as they were asked for, with everything that they left open filled in."""
 
     accounts: dict[str, Account] = field(default_factory=dict)
@@ -76,8 +76,8 @@ class Books:
     is_partial_refund: dict[str, bool] = field(default_factory=dict)  # known only after a reversed refund
     period: dict[str, int] = field(default_factory=dict)  # "closed" and "offset"
 
-    def copy(self) -> "Books":
-        return Books(*[type(part)(part) for part in vars(self).values()])
+    def copy(self) -> "ModelState":
+        return ModelState(*[type(part)(part) for part in vars(self).values()])
 
     # What follows from the transfers.
 

@@ -5,7 +5,7 @@ from datetime import UTC, date, datetime, timedelta
 from msgspec import structs
 
 from raftpay.ledger import SetSetting, Transfer, TransferFlag
-from tests.ledger.twin_books import SECOND, Books
+from tests.ledger.twin_books import SECOND, ModelState
 
 F = TransferFlag
 FORCED, KEEP_REST, ADJUST, TAKE_REST = map(int, (F.FORCED, F.KEEP_REST, F.ADJUST, F.TAKE_REST))
@@ -26,47 +26,47 @@ def are_exclusive(flags: int) -> bool:
     return is_stray or any(flags & flag and flags & ~(flag | others) for flag, others in GOES_WITH.items())
 
 
-def day_of(books: Books, time: int) -> date:
-    return (EPOCH + timedelta(seconds=time // SECOND, minutes=books.period.get("offset", 0))).date()
+def day_of(state: ModelState, time: int) -> date:
+    return (EPOCH + timedelta(seconds=time // SECOND, minutes=state.period.get("offset", 0))).date()
 
 
-def is_closed(books: Books, day: date) -> bool:
-    return "closed" in books.period and (day - EPOCH.date()).days <= books.period["closed"]
+def is_closed(state: ModelState, day: date) -> bool:
+    return "closed" in state.period and (day - EPOCH.date()).days <= state.period["closed"]
 
 
-def date_fault(books: Books, t: Transfer, time: int) -> str:
+def date_fault(state: ModelState, t: Transfer, time: int) -> str:
     if t.value_date is None:
         return ""
-    if not EPOCH.date() < t.value_date <= min(day_of(books, t.timestamp or time), date(2149, 6, 6)):
+    if not EPOCH.date() < t.value_date <= min(day_of(state, t.timestamp or time), date(2149, 6, 6)):
         return "value_date_out_of_range"
-    return "period_closed" if is_closed(books, t.value_date) else ""
+    return "period_closed" if is_closed(state, t.value_date) else ""
 
 
-def period_fault(books: Books, change: SetSetting, time: int) -> str:
+def period_fault(state: ModelState, change: SetSetting, time: int) -> str:
     number = int(change.value)
     if change.key == "period/offset":
-        is_fixed = "closed" in books.period and number != books.period.get("offset", 0)
+        is_fixed = "closed" in state.period and number != state.period.get("offset", 0)
         return "invalid" if abs(number) > 840 else "period_closed" if is_fixed else ""
     day = EPOCH.date() + timedelta(days=number)
-    if number < 1 or day >= day_of(books, time):
+    if number < 1 or day >= day_of(state, time):
         return "invalid" if number < 1 else "day_not_over"
-    return "period_closed" if is_closed(books, day) else ""
+    return "period_closed" if is_closed(state, day) else ""
 
 
-def more_reserved(books: Books, t: Transfer) -> int:
+def more_reserved(state: ModelState, t: Transfer) -> int:
     """What an adjustment, or a post beyond its hold, adds to the accounts. May be negative."""
-    hold = books.newest(t.target_id)
-    return 0 if t.amount is None else t.amount - hold.amount - (books.captured(hold.id) if t.flags & ADJUST else 0)
+    hold = state.newest(t.target_id)
+    return 0 if t.amount is None else t.amount - hold.amount - (state.captured(hold.id) if t.flags & ADJUST else 0)
 
 
-def grows(books: Books, t: Transfer, time: int) -> bool:
-    deadline = books.deadline(books.newest(t.target_id))
-    return more_reserved(books, t) > 0 or bool(t.timeout_s and deadline and time + t.timeout_s * SECOND > deadline)
+def grows(state: ModelState, t: Transfer, time: int) -> bool:
+    deadline = state.deadline(state.newest(t.target_id))
+    return more_reserved(state, t) > 0 or bool(t.timeout_s and deadline and time + t.timeout_s * SECOND > deadline)
 
 
-def final_fault(books: Books, post: Transfer, version: int) -> str:
+def final_fault(state: ModelState, post: Transfer, version: int) -> str:
     """Of the forced post of a closing hold."""
-    hold, voided, posted = books.transfers[post.target_id], books.copy(), books.copy()
+    hold, voided, posted = state.transfers[post.target_id], state.copy(), state.copy()
     voided.ended[hold.id], posted.ended[hold.id], posted.transfers[post.id] = "voided", "posted", post
     for side in ("debit_account", "credit_account"):
         if voided.is_closed(getattr(hold, side)):
@@ -80,12 +80,12 @@ def final_fault(books: Books, post: Transfer, version: int) -> str:
     return ""
 
 
-def keep_successor(books: Books, t: Transfer, rest: int) -> None:
+def keep_successor(state: ModelState, t: Transfer, rest: int) -> None:
     """t: has just ended the hold's row."""
-    first, *others = books.rows_of(t.target_id)
-    deadline = t.timestamp + t.timeout_s * SECOND if t.timeout_s else books.deadline(books.transfers[t.target_id])
+    first, *others = state.rows_of(t.target_id)
+    deadline = t.timestamp + t.timeout_s * SECOND if t.timeout_s else state.deadline(state.transfers[t.target_id])
     id_ = f"{first.id} {len(others) + 1}"
-    books.transfers[id_] = structs.replace(
+    state.transfers[id_] = structs.replace(
         first,
         id=id_,
         amount=rest,
@@ -94,6 +94,6 @@ def keep_successor(books: Books, t: Transfer, rest: int) -> None:
         timestamp=t.timestamp,
         value_date=None,
     )
-    books.makers[id_], books.deadlines[id_] = books.makers[first.id], deadline
-    books.totals[id_] = books.captured(id_) + rest
-    books.remember((first.debit_account, first.credit_account), t.timestamp, id_)
+    state.makers[id_], state.deadlines[id_] = state.makers[first.id], deadline
+    state.totals[id_] = state.captured(id_) + rest
+    state.remember((first.debit_account, first.credit_account), t.timestamp, id_)

@@ -9,7 +9,7 @@ from raftpay.ledger import AccountBalances, CreateTransferResult, MovedLeg, Rece
 from tests.ledger.twin_books import is_id, is_metadata
 
 if TYPE_CHECKING:
-    from tests.ledger.twin import Twin
+    from tests.ledger.twin import LedgerModel
 
 LINKED, IMPORTED = int(TransferFlag.LINKED), int(TransferFlag.IMPORTED)
 
@@ -26,27 +26,27 @@ def refusal(name: str, **place: int) -> Receipt:
     return Receipt(reason=CreateTransferResult[name.upper()], **place)
 
 
-def transact(twin: "Twin", t: Transaction, time: int) -> tuple[str, Receipt]:
+def transact(model: "LedgerModel", t: Transaction, time: int) -> tuple[str, Receipt]:
     """The result and the receipt."""
-    books = twin.books
+    state = model.state
     if not is_id(t.id):
         return "id_invalid", refusal("id_invalid")
-    if t.id in books.transfers:
+    if t.id in state.transfers:
         return "id_belongs_to_a_transfer", refusal("id_belongs_to_a_transfer")
-    if t.id in books.transactions:
-        name = _compared(twin, t, books.transactions[t.id])
-        return name, books.transactions[t.id].receipt if name == "exists" else refusal(name)
-    if t.id in books.failed:
-        return "id_already_failed", books.failed[t.id]
-    before = books.copy()
-    receipt = _form_refusal(t) or _attempt(twin, t, time)
+    if t.id in state.transactions:
+        name = _compared(model, t, state.transactions[t.id])
+        return name, state.transactions[t.id].receipt if name == "exists" else refusal(name)
+    if t.id in state.failed:
+        return "id_already_failed", state.failed[t.id]
+    before = state.copy()
+    receipt = _form_refusal(t) or _attempt(model, t, time)
     if receipt.reason:
-        twin.books = before
+        model.state = before
         before.failed[t.id] = receipt
     else:
-        if t.reverses and not t.metadata and twin.version >= 5:
-            t = structs.replace(t, metadata=books.transactions[t.reverses].sent.metadata)
-        books.transactions[t.id] = Made(t, receipt)
+        if t.reverses and not t.metadata and model.version >= 5:
+            t = structs.replace(t, metadata=state.transactions[t.reverses].sent.metadata)
+        state.transactions[t.id] = Made(t, receipt)
     return CreateTransferResult(receipt.reason).wire_name, receipt
 
 
@@ -76,40 +76,40 @@ def _as_entered(t: Transaction, legs: list[Transfer], i: int) -> Transfer:
     return structs.replace(legs[i], id=legs[i].id or f"{t.id}/{i}", flags=flags, metadata=metadata)
 
 
-def _attempt(twin: "Twin", t: Transaction, time: int) -> Receipt:
-    books, legs = twin.books, list(t.legs)
+def _attempt(model: "LedgerModel", t: Transaction, time: int) -> Receipt:
+    state, legs = model.state, list(t.legs)
     if t.reverses:
-        undone = books.transactions[t.reverses].receipt.legs if t.reverses in books.transactions else ()
-        if not any(twin.sees(books.transfers[leg.id]) for leg in undone):
+        undone = state.transactions[t.reverses].receipt.legs if t.reverses in state.transactions else ()
+        if not any(model.sees(state.transfers[leg.id]) for leg in undone):
             return refusal("reversed_transaction_not_found")
         for leg in undone[::-1]:
-            is_hold = books.transfers[leg.id].flags & TransferFlag.PENDING
+            is_hold = state.transfers[leg.id].flags & TransferFlag.PENDING
             kind = TransferFlag.VOID_PENDING if is_hold else TransferFlag.REVERSAL
-            newest = books.newest(leg.id)
-            parts = [one for one in books.captures(leg.id) if one.amount and one.target_id != newest.id]
-            if twin.sees(newest) and any(books.transaction_of.get(one.id) != t.reverses for one in parts):
+            newest = state.newest(leg.id)
+            parts = [one for one in state.captures(leg.id) if one.amount and one.target_id != newest.id]
+            if model.sees(newest) and any(state.transaction_of.get(one.id) != t.reverses for one in parts):
                 return refusal("pending_transfer_already_posted")
-            is_settled_here = is_hold and any(books.transfers[other.id].target_id == newest.id for other in undone)
-            is_void = books.transfers[leg.id].flags & TransferFlag.VOID_PENDING
-            if not is_void and not is_settled_here and books.ended.get(newest.id) not in ("voided", "expired"):
+            is_settled_here = is_hold and any(state.transfers[other.id].target_id == newest.id for other in undone)
+            is_void = state.transfers[leg.id].flags & TransferFlag.VOID_PENDING
+            if not is_void and not is_settled_here and state.ended.get(newest.id) not in ("voided", "expired"):
                 legs.append(Transfer("", "", "", None, flags=int(kind), target_id=leg.id))
         if not legs:
             return refusal("reversed_transfer_not_posted")
     moved = []
     for i in range(len(legs)):
         leg = _as_entered(t, legs, i)
-        if leg.id in (t.id, *books.transfers, *books.transactions, *books.failed):
+        if leg.id in (t.id, *state.transfers, *state.transactions, *state.failed):
             return refusal("leg_id_taken", leg=i)
-        name, stored = twin.transfer(leg, time, False)
+        name, stored = model.transfer(leg, time, False)
         if stored is None:
             return refusal(name, leg=i)
-        twin.keep(stored)
-        books.transaction_of[leg.id] = books.transaction_of[next(reversed(books.transfers))] = t.id
-        moved.append(MovedLeg(leg.id, stored.debit_account, stored.credit_account, books.transfers[leg.id].amount))
+        model.keep(stored)
+        state.transaction_of[leg.id] = state.transaction_of[next(reversed(state.transfers))] = t.id
+        moved.append(MovedLeg(leg.id, stored.debit_account, stored.credit_account, state.transfers[leg.id].amount))
     for i, condition in enumerate(t.conditions):
-        if condition.account_id not in books.accounts:
+        if condition.account_id not in state.accounts:
             return refusal("condition_account_not_found", condition=i)
-        now = books.balances(condition.account_id)
+        now = state.balances(condition.account_id)
         balance = now["credits_posted"] - now["debits_posted"]
         ends = (
             [balance - now["debits_pending"], balance + now["credits_pending"]] if condition.with_holds else [balance]
@@ -118,20 +118,20 @@ def _attempt(twin: "Twin", t: Transaction, time: int) -> Receipt:
         if any((low is not None and end < low) or (high is not None and end > high) for end in ends):
             return refusal("condition_not_met", condition=i)
     accounts = dict.fromkeys(account for leg in moved for account in (leg.debit_account, leg.credit_account))
-    return Receipt(time, tuple(moved), tuple(AccountBalances(id_, **books.balances(id_)) for id_ in accounts))
+    return Receipt(time, tuple(moved), tuple(AccountBalances(id_, **state.balances(id_)) for id_ in accounts))
 
 
-def _compared(twin: "Twin", t: Transaction, made: Made) -> str:
+def _compared(model: "LedgerModel", t: Transaction, made: Made) -> str:
     if t.reverses != made.sent.reverses or len(t.legs) != len(made.sent.legs):
         return "exists_with_different_legs"
-    undone = twin.books.transactions[t.reverses].receipt.legs if t.reverses else ()
-    if undone and not any(twin.sees(twin.books.transfers[leg.id]) for leg in undone):
+    undone = model.state.transactions[t.reverses].receipt.legs if t.reverses else ()
+    if undone and not any(model.sees(model.state.transfers[leg.id]) for leg in undone):
         return "exists_with_different_legs"
     names = set()
     for i, sent in enumerate(t.legs):
         leg = _as_entered(structs.replace(t, metadata=sent.metadata and made.sent.metadata), t.legs, i)
         is_in_place = leg.id == made.receipt.legs[i].id and not sent.flags & LINKED and not sent.timestamp
-        names.add(twin.compared(leg, twin.books.transfers[leg.id]) if is_in_place else "another leg")
+        names.add(model.compared(leg, model.state.transfers[leg.id]) if is_in_place else "another leg")
     if names - {"exists", "exists_with_different_metadata"}:
         return "exists_with_different_legs"
     if t.conditions != made.sent.conditions:

@@ -11,7 +11,7 @@ from raftpay.errors import EngineStoppedError, LeadershipLostError, NotLeaderErr
 from raftpay.ledger import Ledger
 from raftpay.raft import messages
 from raftpay.raft.messages import AppendEntries, LogEntry, ReadIndexReply
-from raftpay.replica.machine import Machine
+from raftpay.replica.machine import LedgerStateMachine
 from tests.raft.lab import Lab
 from tests.raft.test_node import Group, with_group
 
@@ -148,7 +148,7 @@ def test_s19_a_command_without_a_leader_is_refused_and_never_made(lab: Lab) -> N
 
 
 def test_s20_a_node_that_does_not_know_the_version_of_a_command_stops_before_it(lab: Lab) -> None:
-    old_release = Machine(Ledger())
+    old_release = LedgerStateMachine(Ledger())
     lab.members["n2"].engine.applier.apply = old_release.apply
     lab.elect("n1")
     lab.propose(b"\x07 a command of the next version")

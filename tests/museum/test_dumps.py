@@ -24,8 +24,8 @@ def test_d4_d7_the_engine_writes_no_dump_and_forks_no_process(lab: Lab, monkeypa
         lab.run_s(60, step_s=10)
 
     for member in lab.members.values():
-        assert (member.engine.stock.conf.fullDumpFile, member.engine.stock.conf.useFork) == (None, False)
-        assert member.engine.stock._SyncObj__serializer.checkSerializing()[1] is None
+        assert (member.engine.state.conf.fullDumpFile, member.engine.state.conf.useFork) == (None, False)
+        assert member.engine.state._SyncObj__serializer.checkSerializing()[1] is None
 
 
 def test_d5_d6_a_kill_anywhere_in_compaction_leaves_what_was_synced(tmp_path: Path) -> None:
@@ -55,7 +55,7 @@ def test_d14_d15_the_engine_knows_no_methods_and_the_log_gives_the_whole_state_a
         lab.propose(b"p%d" % number)
     lab.run_s(0.2)
     before = lab.members["n1"].applied
-    assert lab.members["n1"].engine.stock._methodToID == {}
+    assert lab.members["n1"].engine.state._methodToID == {}
 
     for name in lab.names:
         lab.kill(name)

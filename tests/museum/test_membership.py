@@ -14,13 +14,13 @@ def test_s10_stocks_own_changes_cannot_be_written(lab: Lab) -> None:
     lab.settle()
     length = lab.members["n1"].journal.last_index
 
-    for change in (leader.stock.addNodeToCluster, leader.stock.removeNodeFromCluster):
+    for change in (leader.state.addNodeToCluster, leader.state.removeNodeFromCluster):
         with pytest.raises(Exception, match="dynamicMembershipChange is disabled"):
             change("n4")
     lab.run_s(1)
 
     assert lab.members["n1"].journal.last_index == length
-    assert {node.id for node in leader.stock.otherNodes} == {"n2", "n3"}
+    assert {node.id for node in leader.state.otherNodes} == {"n2", "n3"}
 
 
 def test_s23_stocks_own_change_in_the_log_stops_the_node(lab: Lab) -> None:
@@ -36,4 +36,4 @@ def test_s23_stocks_own_change_in_the_log_stops_the_node(lab: Lab) -> None:
     again = lab.start("n2")
 
     assert again.journal.last_index == last + 1
-    assert {node.id for node in again.engine.stock.otherNodes} == {"n1", "n3"}
+    assert {node.id for node in again.engine.state.otherNodes} == {"n1", "n3"}

@@ -155,14 +155,14 @@ class Cluster:
 
         def has_met(one: Engine) -> bool:
             return bool(one.membership.members) and {*one.membership.others} <= one.membership.heard & {
-                *one.stock.reached
+                *one.state.reached
             }
 
         await until(lambda: has_leader() or all(map(has_met, engines)))
         if not has_leader():
             candidate = random.choice([one for one in engines if one.membership.counts_self])
             for one in engines:
-                one.elections.leader_hung_up(may_stand=one is candidate)
+                one.elections.leader_hung_up(may_campaign=one is candidate)
 
     def try_found(self) -> bool:
         """Found the cluster as its operator does. False while the founders have yet to meet."""

@@ -15,7 +15,7 @@ from raftpay.client import AsyncClient
 from raftpay.errors import Rejected
 from raftpay.fronts import rpc
 from raftpay.ledger import (
-    ACTS,
+    AUDIT_ACCOUNT,
     Account,
     AccountFlag,
     AccountQuery,
@@ -32,7 +32,7 @@ from raftpay.operations import AccessInfo, Role
 from raftpay.ops import certificates
 from raftpay.replica.epochs import Epoch
 from raftpay.wire.rpc import encode_request
-from raftpay.wire.tls import call_any_node
+from raftpay.wire.tls import client_tls
 from tests.node.cluster import Cluster, run_scenario, until
 from tests.node.test_tls import make_config
 
@@ -64,7 +64,7 @@ async def level(cluster: Cluster) -> None:
 @pytest.fixture
 def no_hang_ups(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each second a node hangs up on revoked callers, whose next request would then be refused at the login."""
-    monkeypatch.setattr("raftpay.fronts.rpc.LOOK_EVERY_S", 3600.0)
+    monkeypatch.setattr("raftpay.fronts.rpc.CHECK_INTERVAL_S", 3600.0)
 
 
 @pytest.mark.usefixtures("no_hang_ups")
@@ -145,14 +145,14 @@ def test_access_by_certificate_is_taken_back_by_name(tmp_path: Path) -> None:
                 with pytest.raises(Rejected, match="alice has no access any more"):
                     await alice.create_transfer(Transfer("t2", "a", "b", 1))
                 # Nor does she take a place from others.
-                connections = [node.front.connections for node in cluster.nodes.values()]
+                connections = [node.rpc_server.connections for node in cluster.nodes.values()]
                 assert any(one.caller.name == "alice" for known in connections for one in known)
                 await until(
                     lambda: (
                         not any(
                             one.caller.name == "alice"
                             for node in cluster.nodes.values()
-                            for one in node.front.connections
+                            for one in node.rpc_server.connections
                         )
                     )
                 )
@@ -188,14 +188,14 @@ def test_access_outlives_restarts_from_snapshots(tmp_path: Path) -> None:
 
 async def call_as_stranger(node: Node, tls: Path) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """A connection that shows no certificate."""
-    call = call_any_node(tls / "any", "a token that is not sent")
+    call = client_tls(tls / "any", "a token that is not sent")
     host, port = split_address(node.node_config.client)
     return await asyncio.open_connection(host, port, ssl=call.context, server_hostname=call.name)
 
 
 @pytest.mark.long
 def test_strangers_may_log_in_and_nothing_else(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rpc, "STRANGERS_MAX", 2)
+    monkeypatch.setattr(rpc, "UNAUTHENTICATED_MAX", 2)
     monkeypatch.setattr(rpc, "LOG_IN_TIMEOUT_S", 0.5)
 
     async def scenario() -> None:
@@ -260,7 +260,7 @@ def test_acts_are_on_record_with_who_did_them(tmp_path: Path) -> None:
             await admin.remove_member("n4")
             await admin.remove_member(leader.name)
 
-            acts = await admin.account_transfers(AccountQuery(ACTS))
+            acts = await admin.account_transfers(AccountQuery(AUDIT_ACCOUNT))
 
             assert [act.reference for act in acts.items] == [
                 "carl freeze a",
@@ -319,7 +319,7 @@ def test_a_role_may_be_limited_to_accounts_of_a_prefix(tmp_path: Path) -> None:
                     (shop.create_transfer(closing), "uses 'bank:a'"),
                     (shop.lookup_accounts(["shop:till", "bank:a"]), "uses 'bank:a'"),
                     (shop.account_transfers(AccountQuery("bank:a")), "uses 'bank:a'"),
-                    (shop.account_transfers(AccountQuery(ACTS)), "uses 'raftpay acts'"),
+                    (shop.account_transfers(AccountQuery(AUDIT_ACCOUNT)), "uses 'raftpay acts'"),
                     (shop.list_accounts(AccountsQuery()), "does not name"),
                     (shop.balances(BalancesQuery()), "does not name"),
                     (shop.balances(BalancesQuery("shop")), "uses 'shop'"),

@@ -6,10 +6,10 @@ import json
 import pytest
 
 from raftpay import Account, AsyncClient, CursorLost, NotCommitted, Transfer
-from raftpay.gateway.gateway import Options
+from raftpay.gateway.gateway import GatewayOptions
 from raftpay.health.doctor import Doctor
 from raftpay.ops.routes import live_addresses
-from raftpay.recovery.backups import Backups
+from raftpay.recovery.backups import BackupRepository
 from raftpay.recovery.stores.store import FolderStore
 from raftpay_cli.root import run
 from tests.gateway.web import in_thread
@@ -30,7 +30,7 @@ def check_readers(both, kept, lost):
         assert raftpay(*words, cursor).exit_code == 1
         rewound, opened, *_ = map(json.loads, raftpay(*words, cursor, "--rewind").stdout.splitlines())
         assert (rewound["kind"], rewound["sequence"], opened["sequence"]) == ("ledger.rewound", 3, 4)
-    with in_thread(Options(both)) as web:
+    with in_thread(GatewayOptions(both)) as web:
         for path in ("changes", "changes/stream"):
             gone = web("GET", f"/v1/{path}?after={lost.cursor}&rewinds=true")
             assert (gone.status, gone["rewind_to"], gone["sequence"]) == (410, kept.cursor, 3)
@@ -47,7 +47,7 @@ def test_only_the_promoted_site_answers_and_its_readers_rewind(run_cluster, tmp_
     way.symlink_to(target)
 
     async def promote(old, new, client, both):
-        doctor, heir = Doctor(client, timeout_s=20), await new.leader()
+        doctor, successor = Doctor(client, timeout_s=20), await new.leader()
         await doctor.examine()
         assert ("forbidden" in await verdicts(old), await verdicts(new)) == (True, {"unavailable"})
         await client.lookup_accounts(["a"])
@@ -70,13 +70,13 @@ def test_only_the_promoted_site_answers_and_its_readers_rewind(run_cluster, tmp_
         await until(lambda: client.known.clusters._replaced)
         await level(new)
         await doctor.examine()
-        assert {node.status.founding_id for node in doctor.nodes} == {heir.raft.founding_id}
+        assert {node.status.founding_id for node in doctor.nodes} == {successor.raft.bootstrap_id}
         assert set(await asyncio.to_thread(live_addresses, both)) & set(new.config.client_addresses)
         await asyncio.to_thread(check_readers, both, kept, lost)
 
     async def scenario():
         async with run_cluster(f"{STEADY}{backup_to(way)}lease_s = 4.0\n") as old:
-            leader, backups = await old.leader(), Backups(FolderStore(target))
+            leader, backups = await old.leader(), BackupRepository(FolderStore(target))
             async with AsyncClient(old.config.client_addresses, deadline_s=60) as client:
                 await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
                 await client.create_transfer(Transfer("kept", "a", "b", 1))

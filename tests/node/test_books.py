@@ -7,7 +7,7 @@ from contextlib import AbstractAsyncContextManager
 import pytest
 
 from raftpay import AsyncClient
-from raftpay.errors import WrongBooksError
+from raftpay.errors import DivergedLedgerError
 from raftpay.ledger import Account, Transfer
 from raftpay.node import Node
 from tests.node.cluster import Cluster, run_scenario, until
@@ -18,7 +18,7 @@ RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
 async def flip_balance(node: Node) -> None:
     """As a bit of bad memory would."""
     await until(lambda: node.replica.ledger.account_count == 2)
-    node.replica.ledger._books.accounts.debits_posted[0] ^= 1 << 40
+    node.replica.ledger._tables.accounts.debits_posted[0] ^= 1 << 40
 
 
 async def pay_until(client: AsyncClient, condition: Callable[[], object]) -> None:
@@ -41,9 +41,11 @@ def test_a_node_with_a_flipped_balance_stops_and_does_not_start_again(run_cluste
                 await flip_balance(wrong)
                 await pay_until(client, wrong.raft.failure.done)
 
-                assert isinstance(wrong.raft.failure.result(), WrongBooksError)
+                assert isinstance(wrong.raft.failure.result(), DivergedLedgerError)
                 await cluster.close_node(wrong)
-                with pytest.raises(WrongBooksError, match=r"has diverged from the majority .*`raftpay node rebuild`"):
+                with pytest.raises(
+                    DivergedLedgerError, match=r"has diverged from the majority .*`raftpay node rebuild`"
+                ):
                     await Node.start(cluster.config, wrong.name)
                 # The others go on, with the right balance.
                 await client.create_transfer(Transfer("last", "payer", "shop", 1))

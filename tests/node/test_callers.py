@@ -5,9 +5,9 @@ from contextlib import AbstractAsyncContextManager
 
 from raftpay.errors import ProtocolError
 from raftpay.fronts.rpc_calls import RpcCall
-from raftpay.ledger import Access, Act, Command
-from raftpay.operations import OPERATIONS, Lookup, Operations, Role, Write
-from raftpay.service.callers import LOCAL, STRANGER, Caller, known_client
+from raftpay.ledger import Access, AuditEvent, Command
+from raftpay.operations import OPERATIONS, LookupRequest, Operations, Role, Write
+from raftpay.service.callers import LOCAL, UNAUTHENTICATED, Caller, known_client
 from tests.node.cluster import Cluster, run_scenario, until
 from tests.node.test_calls import Collected
 
@@ -76,9 +76,9 @@ def test_each_role_may_do_what_it_is_there_for(
             def allowed(caller: Caller) -> set[str]:
                 found = set()
                 for name, operation in OPERATIONS.items():
-                    outlet = Collected(caller)
-                    service.begin(RpcCall(outlet, 1), operation, unread)
-                    error = outlet.only().error
+                    connection = Collected(caller)
+                    service.begin(RpcCall(connection, 1), operation, unread)
+                    error = connection.only().error
                     assert error is not None
                     if error.code != "forbidden":
                         found.add(name)
@@ -88,7 +88,7 @@ def test_each_role_may_do_what_it_is_there_for(
                 return found
 
             assert {role: allowed(known_client("ann", role.value)) for role in Role} == MAY
-            assert allowed(STRANGER) == {"log_in"}
+            assert allowed(UNAUTHENTICATED) == {"log_in"}
             assert allowed(LOCAL) == set(OPERATIONS)
 
     run_scenario(scenario)
@@ -105,13 +105,15 @@ def test_a_question_that_waited_while_access_was_taken_back_is_refused(
     async def scenario() -> None:
         async with run_cluster(start=False) as cluster:
             await cluster.start("n1")
-            node, outlet = cluster.nodes["n1"], Collected(known_client("ann", "reader"))
+            node, connection = cluster.nodes["n1"], Collected(known_client("ann", "reader"))
 
-            node.service.begin(RpcCall(outlet, 1), Operations.lookup_accounts, lambda: Lookup(["a"], read="local"))
-            node.replica.ledger.apply(Command(1, [Act("bob", "remove ann", Access("ann", ""))]))
-            await until(lambda: outlet.responses)
+            node.service.begin(
+                RpcCall(connection, 1), Operations.lookup_accounts, lambda: LookupRequest(["a"], read="local")
+            )
+            node.replica.ledger.apply(Command(1, [AuditEvent("bob", "remove ann", Access("ann", ""))]))
+            await until(lambda: connection.responses)
 
-            error = outlet.only().error
+            error = connection.only().error
             assert error is not None
             assert (error.code, error.message) == (
                 "forbidden",
@@ -123,10 +125,10 @@ def test_a_question_that_waited_while_access_was_taken_back_is_refused(
 
 def test_a_call_is_of_whoever_made_it_though_another_logs_in_on_its_connection() -> None:
     """The answer to a reader who is limited to some accounts was filtered for the monitor who came after."""
-    outlet = Collected(known_client("ann", "reader"))
-    call = RpcCall(outlet, 1)
+    connection = Collected(known_client("ann", "reader"))
+    call = RpcCall(connection, 1)
 
-    outlet.identify(known_client("bob", "monitor"))
+    connection.identify(known_client("bob", "monitor"))
 
     assert call.caller.name == "ann"
 
@@ -140,13 +142,13 @@ def test_long_questions_wait_within_a_budget_and_short_ones_still_get_in(
             node, longest = cluster.nodes["n1"], cluster.config.limits.message_bytes_max
 
             def is_taken(size_bytes: int) -> bool:
-                call = RpcCall(outlet, 1, size_bytes)
-                node.service.begin(call, Operations.lookup_accounts, lambda: Lookup(["a"], read="local"))
+                call = RpcCall(connection, 1, size_bytes)
+                node.service.begin(call, Operations.lookup_accounts, lambda: LookupRequest(["a"], read="local"))
                 return call.is_open
 
-            for outlet in (Collected(), Collected()):
+            for connection in (Collected(), Collected()):
                 assert [*map(is_taken, [longest] * 5 + [100])] == [True] * 4 + [False, True]
-                await until(lambda outlet=outlet: len(outlet.responses) == 6)
+                await until(lambda connection=connection: len(connection.responses) == 6)
 
     run_scenario(scenario)
 
@@ -163,9 +165,9 @@ def test_every_write_of_a_client_that_knows_another_lineage_is_refused(run_clust
             service = (await cluster.leader()).service
             for name, operation in OPERATIONS.items():
                 if isinstance(operation, Write) and name not in exempt:
-                    outlet = Collected(LOCAL)
-                    outlet.lineage = 7
-                    service.begin(RpcCall(outlet, 1), operation, lambda: None)
-                    assert outlet.only().error.code == "restored", name
+                    connection = Collected(LOCAL)
+                    connection.lineage = 7
+                    service.begin(RpcCall(connection, 1), operation, lambda: None)
+                    assert connection.only().error.code == "restored", name
 
     run_scenario(scenario)

@@ -12,7 +12,7 @@ from raftpay.errors import (
 )
 from raftpay.fronts.rpc_calls import RpcCall
 from raftpay.service.callers import LOCAL, Caller
-from raftpay.service.calls import Refusals
+from raftpay.service.calls import RefusalSender
 from raftpay.wire.rpc import RpcDecoder, RpcError, RpcResponse
 
 ADDRESSES = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
@@ -68,12 +68,12 @@ REFUSALS = [
 
 @pytest.mark.parametrize(("error", "expected"), REFUSALS)
 def test_each_error_has_its_refusal(error: RaftpayError, expected: RpcError) -> None:
-    outlet = Collected()
-    call = RpcCall(outlet, 42)
+    connection = Collected()
+    call = RpcCall(connection, 42)
 
-    Refusals("n1", ADDRESSES.get, str).refuse(call, error)
+    RefusalSender("n1", ADDRESSES.get, str).refuse(call, error)
 
-    response = outlet.only()
+    response = connection.only()
     assert (response.message_id, response.error) == (42, expected)
     assert not call.is_open
 
@@ -82,27 +82,29 @@ def test_an_error_that_no_client_can_cause_is_raised_again() -> None:
     call = RpcCall(Collected(), 1)
 
     with pytest.raises(EngineStoppedError):
-        Refusals("n1", ADDRESSES.get, str).refuse(call, EngineStoppedError("broken"))
+        RefusalSender("n1", ADDRESSES.get, str).refuse(call, EngineStoppedError("broken"))
 
     assert call.is_open
 
 
 def test_a_call_is_answered_once() -> None:
-    outlet = Collected()
-    call = RpcCall(outlet, 1)
+    connection = Collected()
+    call = RpcCall(connection, 1)
     call.answer([5, b"\0"])
 
     with pytest.raises(AssertionError, match="a call is answered once"):
         call.refuse("unknown", "late")
 
-    assert len(outlet.responses) == 1
+    assert len(connection.responses) == 1
 
 
 def test_a_node_that_waits_for_its_operator_does_not_speak_of_elections() -> None:
-    outlet = Collected()
+    connection = Collected()
 
-    Refusals("n1", ADDRESSES.get, lambda: "run `raftpay found`").refuse(RpcCall(outlet, 1), NotLeaderError(None))
+    RefusalSender("n1", ADDRESSES.get, lambda: "run `raftpay found`").refuse(
+        RpcCall(connection, 1), NotLeaderError(None)
+    )
 
-    error = outlet.only().error
+    error = connection.only().error
     assert error is not None
     assert error.message == "n1 knows no leader that is ready; run `raftpay found`"

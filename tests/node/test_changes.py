@@ -27,7 +27,7 @@ F = TransferFlag
 
 
 def waiting(cluster):
-    return {name: len(node.service.tails._waiting) for name, node in cluster.nodes.items()}
+    return {name: len(node.service.change_waiters._waiting) for name, node in cluster.nodes.items()}
 
 
 def test_a_reader_waits_on_a_follower_and_goes_on_when_that_is_gone(run_cluster):

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from raftpay import Account, AsyncClient, NotCommitted, OutcomeUnknown, Transfer
-from raftpay.recovery.backups import Backups
+from raftpay.recovery.backups import BackupRepository
 from raftpay.recovery.stores.store import FolderStore
 from tests.node.cluster import STEADY, backup_to, run_scenario, until
 from tests.node.test_epochs import RunCluster, restored, running, target
@@ -41,7 +41,7 @@ def test_a_client_with_the_addresses_of_both_clusters_follows_a_switch(both: Bot
 
 def test_only_a_client_of_the_copy_alone_writes_to_it(run_cluster: RunCluster, target: Path, tmp_path: Path) -> None:
     async def scenario() -> None:
-        backups = Backups(FolderStore(target))
+        backups = BackupRepository(FolderStore(target))
         async with run_cluster(f"{STEADY}{backup_to(target)}") as original:
             leader, of_original = await original.leader(), original.config.client_addresses
             async with AsyncClient(of_original, deadline_s=60) as client:

@@ -89,7 +89,7 @@ def test_a_clock_beyond_2262_stops_nobody(run_clocks: RunClocks) -> None:
             for name in cluster.nodes:
                 clocks.ahead_ns[name] = 2**64
             leader = await cluster.leader()
-            await until(lambda: leader.raft.notes.time_ns() >= TIME_MAX)
+            await until(lambda: leader.raft.cross_checks.time_ns() >= TIME_MAX)
             asker = await cluster.client(leader)
             refused = await asker.refusal_of(asker.send_transfers(Transfer("two", "payer", "shop", 1)))
 
@@ -105,7 +105,7 @@ def test_where_a_majority_was_wrong_new_holds_expire_all_the_same(run_clocks: Ru
         async with run_clocks(ahead_ns=YEAR_NS) as (cluster, clocks, client):
             leader = await cluster.leader()
             clocks.ahead_ns.clear()
-            await until(lambda: leader.raft.notes.time_ns() < time.time_ns() + DAY_S)
+            await until(lambda: leader.raft.cross_checks.time_ns() < time.time_ns() + DAY_S)
 
             await pay(client, Transfer("hold", "payer", "shop", 100, flags=PENDING, timeout_s=1))
             await until(lambda: leader.replica.ledger.pending_count == 0)
@@ -118,11 +118,11 @@ def test_where_a_majority_was_wrong_new_holds_expire_all_the_same(run_clocks: Ru
 def test_the_status_shows_that_all_clocks_were_set_back(run_clocks: RunClocks) -> None:
     async def scenario() -> None:
         async with run_clocks() as (cluster, clocks, _):
-            overview = (await cluster.leader()).service.overview
-            assert overview.status().ledger_ahead_s < 1
+            reporter = (await cluster.leader()).service.reporter
+            assert reporter.status().ledger_ahead_s < 1
 
             clocks.ahead_ns.subtract(dict.fromkeys(cluster.nodes, DAY_S * 10**9))
 
-            await until(lambda: round(overview.status().ledger_ahead_s / DAY_S) == 1)
+            await until(lambda: round(reporter.status().ledger_ahead_s / DAY_S) == 1)
 
     run_scenario(scenario)

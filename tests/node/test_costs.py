@@ -4,14 +4,17 @@ import pytest
 
 from bench.costly_requests import CASES, costly_cluster, sender, take_peak_mb
 from raftpay.operations import OPERATIONS, Write
-from raftpay.operations.echoes import ECHOED, SUFFIX
+from raftpay.operations.echoes import RECORD_RETURNING_METHODS, RECORDS_SUFFIX
 
 # A busy machine should seldom change the leader, or let a request time out.
 PATIENT = "[raft]\nelection_timeout_min_s = 4.0\nelection_timeout_max_s = 5.0\n[limits]\nrequest_timeout_s = 120\n"
 
 
 def test_every_operation_has_a_case():
-    assert {case.operation for case in CASES} == {*OPERATIONS, *(name + SUFFIX for name in ECHOED)}
+    assert {case.operation for case in CASES} == {
+        *OPERATIONS,
+        *(name + RECORDS_SUFFIX for name in RECORD_RETURNING_METHODS),
+    }
 
 
 def send_to_leader(cluster, case, token):
@@ -35,6 +38,6 @@ def test_no_request_takes_more_than_its_share_of_memory(tmp_path):
 
             assert code == case.refusal, case.name
             assert peak_mb < 1024, case.name
-            if not isinstance(OPERATIONS[case.operation.removesuffix(SUFFIX)], Write):
+            if not isinstance(OPERATIONS[case.operation.removesuffix(RECORDS_SUFFIX)], Write):
                 assert peak_mb - before_mb < (400 if "changes" in case.operation else 60), case.name
         assert not cluster.died()

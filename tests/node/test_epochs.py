@@ -13,8 +13,8 @@ from raftpay.config import parse
 from raftpay.ledger import Transfer, TransferFlag
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_ports
-from raftpay.recovery.backups import Backups
-from raftpay.recovery.heirs import Succession
+from raftpay.recovery.backups import BackupRepository
+from raftpay.recovery.heirs import SuccessorRecord
 from raftpay.recovery.live import inheriting
 from raftpay.recovery.restoring import restore
 from raftpay.recovery.stores.store import FolderStore
@@ -32,12 +32,12 @@ def target(tmp_path: Path) -> Path:
 
 
 def restored(
-    target: Path, path: Path, settings: str = STEADY, founding: int | None = None, *, is_copy: bool = False
+    target: Path, path: Path, settings: str = STEADY, bootstrap: int | None = None, *, is_copy: bool = False
 ) -> Cluster:
     """A cluster in that folder, not started yet, with everything that was backed up."""
     config = parse(cluster_text(free_ports(6), settings), path / "cluster.toml")
-    backups = Backups(FolderStore(target))
-    history = backups.history(config.cluster_id, founding)
+    backups = BackupRepository(FolderStore(target))
+    history = backups.history(config.cluster_id, bootstrap)
     restore(backups, history.recipe(history.end), config, time.time_ns(), sizes=WindowSizes(), is_copy=is_copy)
     return Cluster(config, is_founded=True)
 
@@ -65,7 +65,7 @@ def test_restored_books_are_closed_until_somebody_opens_them(
             client = await old.client(leader)
             await client.create_accounts("alice", "bob")
             assert (await client.result(client.send_transfers(hold)))[1] == b"\0"
-            backups = Backups(FolderStore(target))
+            backups = BackupRepository(FolderStore(target))
             await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
             digest = leader.replica.ledger.state_digest()
             cursor = (await client.call("list_accounts", {"limit": 1}))["cursor"]
@@ -119,9 +119,9 @@ def test_restored_books_are_closed_until_somebody_opens_them(
             shutil.rmtree(lost.node_config.data)
             await new.start(lost.name, clock_ns=an_hour_later)
             client = await new.client(new.nodes[lost.name])
-            while not (books := await client.call("greet", None))["is_open"]:
+            while not (greeting := await client.call("greet", None))["is_open"]:
                 """Ask again as the client library does."""
-            assert books["lineage"] == lineage
+            assert greeting["lineage"] == lineage
 
     run_scenario(scenario)
 
@@ -137,43 +137,43 @@ async def opened(client: Client, *replaces: int) -> tuple[str, str] | None:
 def test_opening_ends_only_a_cluster_that_is_silent_and_seen_to_be_down_or_named(
     run_cluster: RunCluster, target: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settings, backups = f"{STEADY}{backup_to(target)}", Backups(FolderStore(target))
+    settings, backups = f"{STEADY}{backup_to(target)}", BackupRepository(FolderStore(target))
 
     async def scenario() -> None:
         async with run_cluster(settings) as old:
             first = await old.leader()
-            founding = first.raft.founding_id
+            bootstrap = first.raft.bootstrap_id
             await until(lambda: backups.states() and backups.history("test").end >= first.raft.applied_index)
             async with running(restored(target, tmp_path / "new", settings)) as new:
                 leader = await new.leader()
                 client = await new.client(leader)
                 other = (await client.call("opening"))["predecessor"]
-                assert (other["founding_id"], other["is_fenced"]) == (founding, True)
+                assert (other["founding_id"], other["is_fenced"]) == (bootstrap, True)
                 assert other["nodes"] == {name: node.peer for name, node in old.config.nodes.items()}
 
-                assert "and that backed up" in (await opened(client, founding))[1]
+                assert "and that backed up" in (await opened(client, bootstrap))[1]
                 # From here on its backup has been silent for long.
                 monkeypatch.setattr(inheriting, "_SILENCE_S", 0)
                 assert "it is running: n1 at" in (await opened(client))[1]
-                outside = leader.inheriting._target.outside
-                leader.inheriting._target.outside = replace(outside, knock=lambda _address: None)
-                assert f"--replace {founding:x}" in (await opened(client))[1]
-                assert "Nothing was changed" in (await opened(client, founding + 1))[1]
-                assert backups.history("test").heir == 0
+                environment = leader.inheriting._target.environment
+                leader.inheriting._target.environment = replace(environment, knock=lambda _address: None)
+                assert f"--replace {bootstrap:x}" in (await opened(client))[1]
+                assert "Nothing was changed" in (await opened(client, bootstrap + 1))[1]
+                assert backups.history("test").successor == 0
 
                 # It may be cut off, and go on until its lease ends.
-                Succession(backups.store, "test", founding).watch(0.3)
+                SuccessorRecord(backups.store, "test", bootstrap).watch(0.3)
                 asked_s = time.monotonic()
-                assert await opened(client, founding) is None
+                assert await opened(client, bootstrap) is None
                 assert time.monotonic() - asked_s > 0.3
-                await until(lambda: first.replica.machine.epoch.heir == leader.raft.founding_id)
+                await until(lambda: first.replica.machine.epoch.successor == leader.raft.bootstrap_id)
 
                 # Another point in time: the cluster that was opened first must be named, and is closed in turn.
-                async with running(restored(target, tmp_path / "third", settings, founding)) as third:
+                async with running(restored(target, tmp_path / "third", settings, bootstrap)) as third:
                     client = await third.client(await third.leader())
-                    assert f"--replace {leader.raft.founding_id:x}" in (await opened(client))[1]
-                    assert await opened(client, leader.raft.founding_id) is None
-                    await until(lambda: leader.replica.machine.epoch.heir)
+                    assert f"--replace {leader.raft.bootstrap_id:x}" in (await opened(client))[1]
+                    assert await opened(client, leader.raft.bootstrap_id) is None
+                    await until(lambda: leader.replica.machine.epoch.successor)
 
     run_scenario(scenario)
 
@@ -182,7 +182,7 @@ def test_a_cluster_whose_hosts_say_that_it_is_down_need_not_be_named(
     run_cluster: RunCluster, target: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(inheriting, "_SILENCE_S", 0)
-    settings, backups = f"{STEADY}{backup_to(target)}", Backups(FolderStore(target))
+    settings, backups = f"{STEADY}{backup_to(target)}", BackupRepository(FolderStore(target))
 
     async def scenario() -> None:
         async with run_cluster(settings) as old:
@@ -191,7 +191,7 @@ def test_a_cluster_whose_hosts_say_that_it_is_down_need_not_be_named(
             await until(backups.states)
             shipper.raft.snapshots.is_wanted = True
             await until(lambda: shipper.raft.snapshot_index)
-            shipper.shipping._keeping._state_due_s = 0.0
+            shipper.shipping._snapshot_shipper._state_due_s = 0.0
             await until(lambda: backups.history("test").snapshots)
         async with running(restored(target, tmp_path / "new", settings)) as new:
             leader = await new.leader()
@@ -203,7 +203,9 @@ def test_a_cluster_whose_hosts_say_that_it_is_down_need_not_be_named(
             assert nodes == {name: node.peer for name, node in old.config.nodes.items()}
 
             assert await opened(client) is None
-            assert Succession(backups.store, "test", first.raft.founding_id).heir() == leader.raft.founding_id
+            assert (
+                SuccessorRecord(backups.store, "test", first.raft.bootstrap_id).successor() == leader.raft.bootstrap_id
+            )
 
     run_scenario(scenario)
 
@@ -211,7 +213,7 @@ def test_a_cluster_whose_hosts_say_that_it_is_down_need_not_be_named(
 def test_a_copy_leaves_the_original_alone_whatever_its_file_says(
     run_cluster: RunCluster, target: Path, tmp_path: Path
 ) -> None:
-    settings, backups = f"{STEADY}{backup_to(target)}", Backups(FolderStore(target))
+    settings, backups = f"{STEADY}{backup_to(target)}", BackupRepository(FolderStore(target))
 
     async def scenario() -> None:
         async with run_cluster(settings) as old:

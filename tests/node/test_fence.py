@@ -12,10 +12,10 @@ import pytest
 from raftpay.errors import StorageError
 from raftpay.ledger import Transfer
 from raftpay.node import Node
-from raftpay.recovery.backups import Backups
-from raftpay.recovery.heirs import Succession
+from raftpay.recovery.backups import BackupRepository
+from raftpay.recovery.heirs import SuccessorRecord
 from raftpay.recovery.live import succession
-from raftpay.recovery.live.inheriting import lease_of
+from raftpay.recovery.live.inheriting import longest_lease_s
 from raftpay.recovery.stores.store import FolderStore
 from tests.node.cluster import Client, Cluster, backup_to, run_scenario, until
 from tests.node.test_epochs import RunCluster, target
@@ -38,7 +38,7 @@ async def is_paid(client: Client, id_: str) -> bool:
 
 async def begun(cluster: Cluster, target: Path) -> tuple[Node, Client]:
     """The leader and a client of it, once there are accounts and a backup of them."""
-    leader, backups = await cluster.leader(), Backups(FolderStore(target))
+    leader, backups = await cluster.leader(), BackupRepository(FolderStore(target))
     client = await cluster.client(leader)
     await client.create_accounts("alice", "bob")
     await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
@@ -73,7 +73,7 @@ def test_a_restarted_cluster_acknowledges_nothing_before_the_target_has_answered
         async with run_cluster(f"{RAFT}{backup_to(target)}") as cluster:
             leader, _ = await begun(cluster, target)
             await close_all(cluster)
-            Succession(FolderStore(target), "test", leader.raft.founding_id).claim(7)
+            SuccessorRecord(FolderStore(target), "test", leader.raft.bootstrap_id).claim(7)
             monkeypatch.setattr(FolderStore, "get", slow)
             monkeypatch.setattr(succession, "_BEGIN_S", 0.3)
             monkeypatch.setattr(succession, "_ANSWER_S", 0.0)
@@ -81,7 +81,7 @@ def test_a_restarted_cluster_acknowledges_nothing_before_the_target_has_answered
 
             assert not await is_paid(await cluster.client(await refusal(cluster, "since its start")), "t1")
             answers.set()
-            await until(lambda: all(node.replica.machine.epoch.heir == 7 for node in cluster.nodes.values()))
+            await until(lambda: all(node.replica.machine.epoch.successor == 7 for node in cluster.nodes.values()))
 
     run_scenario(scenario)
 
@@ -154,7 +154,7 @@ def test_a_lease_that_the_target_loses_is_known_all_the_same_and_written_again(
             await until(lease.exists)
         lease.unlink()
 
-        assert lease_of(Backups(FolderStore(target)), "test", leader.raft.founding_id) > 30
+        assert longest_lease_s(BackupRepository(FolderStore(target)), "test", leader.raft.bootstrap_id) > 30
 
     run_scenario(scenario)
 
@@ -162,7 +162,7 @@ def test_a_lease_that_the_target_loses_is_known_all_the_same_and_written_again(
 def test_disks_that_were_rolled_back_take_no_payments_and_leave_the_backup_alone(
     run_cluster: RunCluster, target: Path
 ) -> None:
-    backups = Backups(FolderStore(target))
+    backups = BackupRepository(FolderStore(target))
 
     async def scenario() -> None:
         async with run_cluster(f"{RAFT}{backup_to(target)}") as cluster:
@@ -199,7 +199,7 @@ def test_whichever_node_still_reaches_the_target_ships(
     run_cluster: RunCluster, target: Path, tmp_path: Path, monkeypatch
 ) -> None:
     monkeypatch.setattr("raftpay.recovery.live.shipping._STUCK_S", 0.2)
-    backups = Backups(FolderStore(target))
+    backups = BackupRepository(FolderStore(target))
 
     async def scenario() -> None:
         async with run_cluster(f"{RAFT}{backup_to(target)}", start=False) as cluster:

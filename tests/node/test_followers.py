@@ -6,17 +6,17 @@ from msgspec.structs import replace
 
 from raftpay import Account, AccountQuery, AsyncClient, Transfer
 from raftpay.fronts.rpc_calls import RpcCall
-from raftpay.ledger import Access, Act, Command
-from raftpay.operations import OfAccount, Operations
+from raftpay.ledger import Access, AuditEvent, Command
+from raftpay.operations import HistoryRequest, Operations
 from raftpay.raft.fitness import STARVED
-from raftpay.raft.vitals import Monitor
+from raftpay.raft.vitals import HealthMonitor
 from raftpay.service.callers import known_client
 from tests.node.cluster import run_scenario, until
 from tests.node.test_calls import Collected
 
 
 def test_history_from_followers_has_the_payment_just_made(run_cluster, monkeypatch):
-    monkeypatch.setattr("raftpay.raft.fitness.Survey.sickness", lambda *_: "")
+    monkeypatch.setattr("raftpay.raft.fitness.HealthSurvey.sickness", lambda *_: "")
     monkeypatch.setattr("raftpay.client.followers.LAG_S_MAX", 10.0)
 
     async def scenario():
@@ -25,7 +25,7 @@ def test_history_from_followers_has_the_payment_just_made(run_cluster, monkeypat
             nodes = [await cluster.leader(), *await cluster.followers()]
             newest = AccountQuery("a", limit=1, newest_first=True)
             await client.account_transfers(newest)
-            await client._session.neighbours._asking
+            await client._session.discovery._asking
             before = [node.service.reads.round_count for node in nodes]
 
             for number in range(20):
@@ -42,15 +42,17 @@ def test_a_follower_that_was_behind_shows_nothing_under_rights_that_are_gone(run
     async def scenario():
         async with run_cluster(start=False) as cluster:
             await cluster.start("n1")
-            node, asked = cluster.nodes["n1"], OfAccount(AccountQuery("bank"), read="local")
+            node, asked = cluster.nodes["n1"], HistoryRequest(AccountQuery("bank"), read="local")
             errors = []
             for entry in (Access("ann", "reader", accounts="shop:"), Access("bob", "monitor")):
-                outlet = Collected(known_client(entry.name, "reader"))
+                connection = Collected(known_client(entry.name, "reader"))
 
-                node.service.begin(RpcCall(outlet, 1), Operations.account_transfers, lambda: asked)
-                node.replica.ledger.apply(Command(node.replica.ledger.time + 1, [Act("eve", "add_access", entry)]))
-                await until(partial(len, outlet.responses))
-                errors.append(outlet.only().error)
+                node.service.begin(RpcCall(connection, 1), Operations.account_transfers, lambda: asked)
+                node.replica.ledger.apply(
+                    Command(node.replica.ledger.time + 1, [AuditEvent("eve", "add_access", entry)])
+                )
+                await until(partial(len, connection.responses))
+                errors.append(connection.only().error)
 
             assert [error and error.code for error in errors] == ["unavailable"] * 2
 
@@ -61,8 +63,8 @@ def test_the_list_of_members_names_a_sick_one(run_cluster, monkeypatch):
     async def scenario():
         async with run_cluster() as cluster, AsyncClient(cluster.config.client_addresses) as client:
             await cluster.followers()
-            well = replace(cluster.nodes["n1"].raft.vitals.own, stalled=0.0, busy=0.0)
-            monkeypatch.setattr(Monitor, "peers", {"n2": well, "n3": replace(well, stalled=0.9)})
+            well = replace(cluster.nodes["n1"].raft.health.own, stalled=0.0, busy=0.0)
+            monkeypatch.setattr(HealthMonitor, "peers", {"n2": well, "n3": replace(well, stalled=0.9)})
 
             listed = await client.members(address=cluster.nodes["n1"].node_config.client)
 

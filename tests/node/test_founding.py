@@ -54,7 +54,7 @@ def test_volumes_that_are_mounted_too_late_found_no_second_ledger(run_cluster: R
             await cluster.start()
 
             await assert_no_empty_node_leads(cluster)
-            assert "mount missing volumes" in cluster.nodes["n1"].service.overview.status().waits_for
+            assert "mount missing volumes" in cluster.nodes["n1"].service.reporter.status().waits_for
 
             for node in list(cluster.nodes.values()):
                 await cluster.close_node(node)
@@ -93,7 +93,7 @@ def test_founders_with_empty_disks_found_nothing_beside_later_members_with_the_b
                 await asyncio.sleep(LONG_S / 3)
             await cluster.start("n1")
 
-            await until(lambda: cluster.nodes["n1"].raft.founding_id == cluster.nodes["n4"].raft.founding_id)
+            await until(lambda: cluster.nodes["n1"].raft.bootstrap_id == cluster.nodes["n4"].raft.bootstrap_id)
             with pytest.raises(MembershipError, match="not bootstrapped again"):
                 cluster.try_found()
             if are_replaced:  # One disk of three: n1 is filled, and the cluster goes on.

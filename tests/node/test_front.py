@@ -181,7 +181,7 @@ def test_a_client_too_many_is_told_so_and_takes_no_place(run_cluster: RunCluster
 
             response = await hung_up_with(await cluster.client(node), b"")
             second.writer.close()
-            await until(lambda: len(node.front.connections) == 1)
+            await until(lambda: len(node.rpc_server.connections) == 1)
 
             assert response[2] == {
                 "code": "overloaded",
@@ -233,7 +233,7 @@ def test_a_client_that_does_not_read_is_not_read_from_and_others_are_served(run_
             bad.writer.transport.pause_reading()  # type: ignore[attr-defined]  # of a transport that reads
             bad.writer.write(LARGE_ANSWERS[name] * 2000)
             # It is held back again and again, until the buffers of the system are full as well.
-            connections = {id(connection): connection for connection in leader.front.connections}
+            connections = {id(connection): connection for connection in leader.rpc_server.connections}
             held_back: dict[int, None] = {}
             await until(
                 lambda: held_back.update({key: None for key, c in connections.items() if c.is_held_back}) or held_back
@@ -258,7 +258,7 @@ def test_questions_in_flight_are_refused_once_too_many_answers_wait(run_cluster:
             with client.held_back():
                 numbers = [client.send("list_accounts", {"limit": 1000}) for _ in range(250)]
             # Until each has been answered or refused: a busy machine would else read between the answers.
-            await until(lambda: any(one.is_held_back and not one.in_flight for one in leader.front.connections))
+            await until(lambda: any(one.is_held_back and not one.in_flight for one in leader.rpc_server.connections))
             client.writer.transport.resume_reading()  # type: ignore[attr-defined]  # as above
             responses = [await client.response(number) for number in numbers]
 
@@ -297,7 +297,7 @@ def test_a_client_that_goes_leaves_nothing_behind(run_cluster: RunCluster) -> No
             await client.writer.drain()
 
             client.writer.transport.abort()
-            await until(lambda: not leader.front.connections)
+            await until(lambda: not leader.rpc_server.connections)
 
             # What had arrived was a request like any other; whether it had is for the retry to say.
             again = await cluster.client(leader)

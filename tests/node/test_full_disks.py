@@ -4,7 +4,7 @@ import pytest
 
 from raftpay.errors import NotCommitted
 from raftpay.ledger import OperatorAction, Transfer
-from raftpay.operations import AccountAct, Operations, Role
+from raftpay.operations import OperateRequest, Operations, Role
 from raftpay.storage.disk import RealDisk
 from tests.node.cluster import run_scenario, until
 from tests.node.test_access import running
@@ -16,12 +16,12 @@ def test_writes_are_refused_but_access_can_be_revoked(in_process_nodes, tmp_path
             await admin.add_access("shop", Role.PAYER)
             monkeypatch.setattr(RealDisk, "free_bytes", lambda _: 0)
             for node in cluster.nodes.values():
-                node.replica.journal._room.is_full = True
-            await until(lambda: any("n1, n2 and n3" in node.raft.lack_of_room for node in cluster.nodes.values()))
+                node.replica.journal._allocator.is_full = True
+            await until(lambda: any("n1, n2 and n3" in node.raft.full_disk_reason for node in cluster.nodes.values()))
 
             address = (await cluster.leader()).node_config.client
             with pytest.raises(NotCommitted, match="disk_full: the disks of n1, n2 and n3 are full"):
-                await admin._ask(Operations.operate, AccountAct(OperatorAction.FREEZE, "a"), address=address)
+                await admin._ask(Operations.operate, OperateRequest(OperatorAction.FREEZE, "a"), address=address)
             await admin.remove_access("shop")
             assert await admin.lookup_transfers(["t"]) == [None]
 

@@ -18,7 +18,7 @@ from tests.node.cluster import STEADY, run_scenario, until
 
 @pytest.fixture(autouse=True)
 def _quick_looks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(health_port, "LOOK_EVERY_S", 0.05)
+    monkeypatch.setattr(health_port, "REFRESH_INTERVAL_S", 0.05)
 
 
 def get(port: int, path: str, method: str = "GET") -> tuple[int, str]:

@@ -6,7 +6,7 @@ from raftpay import __version__
 from raftpay.errors import ConfigError, Rejected
 from raftpay.node import Node
 from raftpay.operations import Rejoin
-from raftpay.recovery.live.rejoining import Rejoining
+from raftpay.recovery.live.rejoining import NodeRejoin
 from tests.node.cluster import backup_to, run_scenario
 
 
@@ -34,6 +34,6 @@ def test_a_site_does_not_lose_its_hold_by_rejoining(run_cluster, tmp_path, monke
         async with run_cluster(backup_to(tmp_path)) as cluster:
             node = await cluster.leader()
             with pytest.raises(Rejected, match="raftpay upgrade finish"):
-                await Rejoining(node.replica, node.config, node.name).rejoin(Rejoin("prepare"))
+                await NodeRejoin(node.replica, node.config, node.name).rejoin(Rejoin("prepare"))
 
     run_scenario(scenario)

@@ -18,7 +18,7 @@ from raftpay.addresses import split_address
 from raftpay.config import ClusterConfig, load
 from raftpay.local.ports import free_ports
 from raftpay.ops.new_cluster import make_cluster
-from raftpay.ops.probe import silence_of, wait_for
+from raftpay.ops.probe import liveness_problem, wait_for
 from raftpay_cli.root import root
 from tests.node.cluster import cluster_text
 
@@ -43,7 +43,7 @@ def started(config: ClusterConfig, name: str, *, log: int, files_max: int = 0) -
 
 
 def wait_alive(config: ClusterConfig, name: str = "n1") -> None:
-    assert wait_for(silence_of, config.node(name).client, deadline_s=60, certificate=config.certificate) == ""
+    assert wait_for(liveness_problem, config.node(name).client, deadline_s=60, certificate=config.certificate) == ""
 
 
 def read_until(process: "subprocess.Popen[bytes]", text: str) -> str:

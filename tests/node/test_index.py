@@ -5,9 +5,9 @@ import threading
 
 import pytest
 
-from raftpay.archive.index.accounts import AccountRuns
-from raftpay.archive.index.index import Index
-from raftpay.archive.index.reading import Reading
+from raftpay.archive.index.accounts import AccountSegmentIndex
+from raftpay.archive.index.index import KeyIndex
+from raftpay.archive.index.reading import ReadCache
 from raftpay.ledger import CreateTransferResult, Transfer
 from tests.node.cluster import run_scenario, until
 from tests.node.test_scrubbing import BUSY, IDLE, RunCluster, begin, bytes_of, flip, mended
@@ -18,7 +18,7 @@ AGAIN = Transfer("t0", "alice", "bob", 987_654)
 
 
 def test_a_read_that_hangs_does_not_block_the_event_loop(run_cluster: RunCluster, monkeypatch: pytest.MonkeyPatch):
-    is_waiting, may_go_on, gather = threading.Event(), threading.Event(), Reading.gather
+    is_waiting, may_go_on, gather = threading.Event(), threading.Event(), ReadCache.gather
 
     def hanging(reading, *arguments):
         reading.before_waiting()
@@ -33,7 +33,7 @@ def test_a_read_that_hangs_does_not_block_the_event_loop(run_cluster: RunCluster
             await until(sealed(cluster, 4))
             leader = await cluster.leader()
             other = await cluster.client(leader)
-            monkeypatch.setattr(Reading, "gather", hanging)
+            monkeypatch.setattr(ReadCache, "gather", hanging)
 
             retry = asyncio.ensure_future(results_of(client, AGAIN))
             try:
@@ -56,7 +56,7 @@ def test_an_id_is_refused_while_its_run_is_corrupt_and_the_run_is_rebuilt(run_cl
             await until(sealed(cluster, 4))
             node = await cluster.leader()
             index = node.replica.archive.index
-            await until(lambda: len(node.replica.ledger.cuts) == 1 and not index.has_work)
+            await until(lambda: len(node.replica.ledger.boundaries) == 1 and not index.has_work)
             run = index.runs[0]
             before = bytes_of(node, run.name)
             flip(node, run.name, 4096 * run.layout.levels[-1][0])
@@ -77,14 +77,14 @@ def test_a_search_reads_sealed_rows_while_it_waits_for_a_majority_and_still_sees
             await pay(client, 0, 400)
             await until(sealed(cluster, 4))
             leader, may_go_on, found = await cluster.leader(), asyncio.Event(), []
-            read_barrier, try_few = leader.raft.read_barrier, Index.try_few
+            read_barrier, try_few = leader.raft.read_barrier, KeyIndex.try_few
 
             async def slow_barrier():
                 await may_go_on.wait()
                 await read_barrier()
 
             monkeypatch.setattr(leader.raft, "read_barrier", slow_barrier)
-            monkeypatch.setattr(Index, "try_few", lambda *given: found.append(try_few(*given)) or found[-1])
+            monkeypatch.setattr(KeyIndex, "try_few", lambda *given: found.append(try_few(*given)) or found[-1])
 
             search = client.send("query_transfers", {"reference": "r"})
             await until(lambda: [0] in found and not leader.service.reads._due.count)
@@ -101,14 +101,14 @@ def test_a_search_reads_sealed_rows_while_it_waits_for_a_majority_and_still_sees
 @pytest.mark.long
 @pytest.mark.parametrize("finder", ["query", "scrub"])
 def test_a_node_builds_its_index_by_account_and_repairs_it(run_cluster, monkeypatch, finder):
-    monkeypatch.setattr(AccountRuns, "width", 2)
+    monkeypatch.setattr(AccountSegmentIndex, "width", 2)
 
     async def scenario() -> None:
         async with run_cluster(BUSY if finder == "scrub" else SETTINGS, start=False) as cluster:
             client = await begin(cluster)
             node = await cluster.leader()
             index = node.replica.archive.by_account
-            await until(lambda: len(node.replica.ledger.cuts) == 1 and not node.replica.sealing._is_tending)
+            await until(lambda: len(node.replica.ledger.boundaries) == 1 and not node.replica.sealer._is_tending)
             run = index.runs[0]
             before = bytes_of(node, run.name)
             flip(node, run.name, 4096 * run.layout.levels[-1][0])

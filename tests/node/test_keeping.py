@@ -10,10 +10,10 @@ import pytest
 from raftpay.errors import RaftpayError, StorageError
 from raftpay.health import backup_problem
 from raftpay.recovery import objects
-from raftpay.recovery.backups import Backups
-from raftpay.recovery.keys import Keys, make_key_files
+from raftpay.recovery.backups import BackupRepository
+from raftpay.recovery.keys import BackupKeys, make_key_files
 from raftpay.recovery.live import keeping
-from raftpay.recovery.rebuilding import rebuilt
+from raftpay.recovery.rebuilding import rebuild_ledger
 from raftpay.recovery.stores.store import FolderStore
 from raftpay.storage.journal import Entry
 from tests.node.cluster import STEADY, backup_to, run_scenario, until
@@ -43,7 +43,7 @@ def test_whatever_the_target_loses_or_damages_is_repaired_or_reported(
 ) -> None:
     """The backup is encrypted, so nodes cannot read it."""
     make_key_files("test", tmp_path / "backup.key", tmp_path / "backup.identity")
-    keys = Keys.load(tmp_path / "backup.identity")
+    keys = BackupKeys.load(tmp_path / "backup.identity")
 
     def files(pattern: str) -> list[Path]:
         found = sorted(file for file in target.glob(pattern) if file.is_file())
@@ -76,23 +76,23 @@ def test_whatever_the_target_loses_or_damages_is_repaired_or_reported(
             leader, shipper = await cluster.leader(), min(await cluster.followers(), key=lambda node: node.name)
             shipper.raft.snapshots.is_wanted = True
             await until(lambda: shipper.replica.snapshots.newest and shipper.replica.snapshots.newest.header.files)
-            shipper.shipping._keeping._state_due_s = 0.0
+            shipper.shipping._snapshot_shipper._state_due_s = 0.0
 
             def is_restorable(digest: str) -> bool:
-                backups, index = Backups(FolderStore(target), keys), leader.raft.applied_index
+                backups, index = BackupRepository(FolderStore(target), keys), leader.raft.applied_index
                 try:
                     history = backups.history("test", is_whole=False)
                     if not history.snapshots or history.end < index or not shipper.shipping.shipped_index:
                         return False
-                    with rebuilt(backups, history.recipe(index), tmp_path, SIZES) as books:
-                        return books.replica.ledger.state_digest() == digest
+                    with rebuild_ledger(backups, history.recipe(index), tmp_path, SIZES) as state:
+                        return state.replica.ledger.state_digest() == digest
                 except RaftpayError:
                     return False
 
             def is_checked() -> Callable[[], bool]:
                 """Whether a check that began after now has found nothing."""
-                due_s = shipper.shipping._keeping._now_s() + 0.15
-                return lambda: shipper.shipping._keeping._check_due_s > due_s
+                due_s = shipper.shipping._snapshot_shipper._now_s() + 0.15
+                return lambda: shipper.shipping._snapshot_shipper._check_due_s > due_s
 
             async def until_restorable() -> None:
                 await until(is_checked())
@@ -110,12 +110,14 @@ def test_whatever_the_target_loses_or_damages_is_repaired_or_reported(
             assert (target / "key/recipient").exists()
 
             def problem() -> str:
-                nodes = [node.service.overview.status() for node in cluster.nodes.values()]
-                return backup_problem(leader.service.overview.status(), nodes)
+                nodes = [node.service.reporter.status() for node in cluster.nodes.values()]
+                return backup_problem(leader.service.reporter.status(), nodes)
 
             # Another cluster on copies of these disks: a newer snapshot leads past its entries.
             index = leader.raft.applied_index
-            Backups(FolderStore(target)).put_entries("test", leader.raft.founding_id, [Entry(index, 1, b"\0other")])
+            BackupRepository(FolderStore(target)).put_entries(
+                "test", leader.raft.bootstrap_id, [Entry(index, 1, b"\0other")]
+            )
             await until(lambda: "another cluster writes its log" in shipper.shipping.info.problem)
             await pay(client, "after-the-fork")
             await until_restorable()

@@ -13,13 +13,13 @@ from raftpay.client import AsyncClient
 from raftpay.client.ids import new_token
 from raftpay.errors import Rejected
 from raftpay.ledger import (
-    ACTS,
+    AUDIT_ACCOUNT,
     Access,
     Account,
     AccountFlag,
     AccountQuery,
     AccountsQuery,
-    Act,
+    AuditEvent,
     Condition,
     CreateTransferResult,
     OperatorAction,
@@ -30,9 +30,9 @@ from raftpay.ledger import (
 from raftpay.ledger.types import AMOUNT_MAX
 from raftpay.operations import Role
 from raftpay.ops import certificates
-from raftpay.service.callers import hash_of
+from raftpay.service.callers import token_hash
 from raftpay.service.group_commit import GroupCommit
-from raftpay.service.requests import build_command, check_act
+from raftpay.service.requests import build_command, check_single_request
 from tests.node.cluster import Cluster, run_scenario, until
 from tests.node.test_access import level, running
 
@@ -148,9 +148,13 @@ def test_holds_of_earlier_releases_keep_their_owners_through_an_upgrade(
             await admin.create_account(Account("shop:shut", "EUR"))
             await admin.create_transfer(Transfer("shut", "shop:shut", "b", 0, flags=F.PENDING | F.CLOSING_DEBIT))
             leader = await cluster.leader()
-            grant = Act("operator", "add_access old payer shop:", Access("old", "payer", hash_of(token), "shop:"))
+            grant = AuditEvent(
+                "operator", "add_access old payer shop:", Access("old", "payer", token_hash(token), "shop:")
+            )
             await until(lambda: not leader.service.group_commit.in_flight_count)
-            await leader.raft.propose(build_command(leader.replica.ledger.time + 1, [check_act(grant)], version=3))
+            await leader.raft.propose(
+                build_command(leader.replica.ledger.time + 1, [check_single_request(grant)], version=3)
+            )
 
             async with await ledger.bearer(token) as old, await ledger.limited("new") as new:
                 await admin.create_transfer(hold("reserve"))
@@ -300,11 +304,11 @@ def test_results_tell_nothing_of_other_accounts_and_their_transfers(tmp_path: Pa
             assert await results(admin, pay("ice", 1)) == [R.CREDIT_ACCOUNT_FROZEN]
 
             async with await ledger.limited("r", "r") as short:
-                act = (await admin.account_transfers(AccountQuery(ACTS))).items[0]
+                act = (await admin.account_transfers(AccountQuery(AUDIT_ACCOUNT))).items[0]
                 assert await short.lookup_transfers([act.id]) == [None]
                 assert (await short.list_accounts(AccountsQuery("r"))).items == []
                 with pytest.raises(Rejected, match="uses 'raftpay acts'"):
-                    await short.account_transfers(AccountQuery(ACTS))
+                    await short.account_transfers(AccountQuery(AUDIT_ACCOUNT))
 
     run_scenario(scenario)
 

@@ -84,7 +84,7 @@ def test_a_removed_node_that_begins_anew_is_told_that_it_was_removed(run_cluster
 
             again = cluster.nodes[removed.name] = await Node.start(cluster.config, removed.name)
 
-            await until(lambda: "it has been removed" in again.service.overview.status().waits_for)
+            await until(lambda: "it has been removed" in again.service.reporter.status().waits_for)
             await client.close()
 
     run_scenario(scenario)

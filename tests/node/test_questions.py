@@ -310,7 +310,7 @@ def test_a_question_that_fails_is_refused_alone(run_cluster: RunCluster) -> None
             for first in range(0, 420, 20):
                 ids = [f"t{number}" for number in range(first, first + 20)]
                 if first == 400:  # What is sealed leaves the memory with the next command.
-                    await until(lambda: leader.replica.ledger.cuts[0].number == 4)
+                    await until(lambda: leader.replica.ledger.boundaries[0].number == 4)
                 await client.result(client.send_transfers(*(Transfer(id_, "alice", "bob", 1) for id_ in ids)))
             for folder in ("archive", "index"):
                 for path in (leader.node_config.data / folder).iterdir():

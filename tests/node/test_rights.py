@@ -7,14 +7,14 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay import new_id
-from raftpay.client.echoes import EchoClient
+from raftpay.client.echoes import RecordClient
 from raftpay.errors import Rejected
 from raftpay.ledger import (
     Access,
     Account,
     AccountFlag,
     AccountsQuery,
-    Act,
+    AuditEvent,
     Command,
     Condition,
     CreateAccounts,
@@ -26,7 +26,7 @@ from raftpay.ledger import (
     Transfer,
     TransferQuery,
 )
-from raftpay.ledger.internal import FILES, NO_CURRENCY
+from raftpay.ledger.internal import FILES_ACCOUNT, NO_CURRENCY
 from raftpay.operations import AccessInfo, Role
 from tests.node.cluster import run_scenario
 from tests.node.test_limited import TILL, F, R, hold, results, settle, with_shop
@@ -134,10 +134,10 @@ def test_nothing_new_is_granted_or_sent_while_a_node_could_not_apply_it(in_proce
 )
 def test_an_upgrade_neither_gives_nor_takes_the_right_to_capture(versions, result):
     before, ledger = Ledger(), Ledger()
-    grant = Act("operator", "add_access shop", Access("shop", "payer", b"hash", "shop:"))
+    grant = AuditEvent("operator", "add_access shop", Access("shop", "payer", b"hash", "shop:"))
     before.apply(Command(1, [grant, CreateAccounts([Account("a", "EUR"), Account(TILL, "EUR")])]), version=versions[0])
     before.apply(Command(10, [CreateTransfers([INCOMING], "operator")]), version=versions[1])
-    ledger.load(before.image().chunks())()
+    ledger.load(before.snapshot().chunks())()
 
     (answer,) = ledger.apply(Command(20, [CreateTransfers([ending()], "shop")]), version=5)
 
@@ -229,9 +229,9 @@ def test_a_limited_token_lists_and_adjusts_only_what_is_its_own(in_process_nodes
 
 
 def test_an_echo_shows_a_limited_token_no_account_that_it_cannot_look_up(in_process_nodes, tmp_path, monkeypatch):
-    monkeypatch.setattr("tests.node.test_limited.AsyncClient", EchoClient)
+    monkeypatch.setattr("tests.node.test_limited.AsyncClient", RecordClient)
     register, own = (
-        Account(FILES, NO_CURRENCY),
+        Account(FILES_ACCOUNT, NO_CURRENCY),
         Account("shop:new", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS),
     )
 

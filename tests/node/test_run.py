@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from raftpay.node.run import _note_bug
-from raftpay.node.systemd import tell_started
-from raftpay.wire.file_limit import allow_files
+from raftpay.node.systemd import notify_systemd_started
+from raftpay.wire.file_limit import raise_file_limit
 from tests.node.cluster import run_scenario, until
 
 
@@ -38,7 +38,7 @@ def test_clients_do_not_use_up_the_files_that_a_shell_allows() -> None:
     allowed, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(500, most), most))
     try:
-        allow_files()
+        raise_file_limit()
 
         assert resource.getrlimit(resource.RLIMIT_NOFILE) == (most, most)
     finally:
@@ -58,7 +58,7 @@ def test_systemd_hears_that_the_node_has_started_and_that_its_loop_turns(
 
         async def scenario() -> None:
             loop = asyncio.get_running_loop()
-            tell_started(loop)
+            notify_systemd_started(loop)
             heard = [await loop.sock_recv(systemd, 99) for _ in range(3)]
 
             assert heard == [b"READY=1", b"WATCHDOG=1", b"WATCHDOG=1"]

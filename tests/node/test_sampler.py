@@ -10,7 +10,7 @@ from raftpay import Account, AsyncClient, Rejected, Transfer
 from raftpay.health.doctor import Doctor
 from raftpay.indicators import INDICATORS, PEER_INDICATORS, SAMPLES_MAX, PeerSample, Sample
 from raftpay.node import machine
-from raftpay.node.sample_file import NAME, SLOT_BYTES, SampleFile
+from raftpay.node.sample_file import FILE_NAME, SLOT_BYTES, SampleFile
 from tests.node.cluster import STEADY, run_scenario, until
 
 
@@ -37,15 +37,15 @@ def test_the_file_keeps_the_latest_samples_over_several_runs(tmp_path):
     written(tmp_path, [Sample(time_s=second) for second in range(700, 1000)])
 
     assert times_in(tmp_path) == list(range(100, 1000))
-    assert (tmp_path / NAME).stat().st_size == SAMPLES_MAX * SLOT_BYTES
+    assert (tmp_path / FILE_NAME).stat().st_size == SAMPLES_MAX * SLOT_BYTES
 
 
 def test_damage_costs_only_the_samples_that_it_hits(tmp_path):
     written(tmp_path, [Sample(time_s=second) for second in range(4)])
-    data = bytearray((tmp_path / NAME).read_bytes())
+    data = bytearray((tmp_path / FILE_NAME).read_bytes())
     data[SLOT_BYTES + 20] ^= 1
 
-    (tmp_path / NAME).write_bytes(data[: 3 * SLOT_BYTES + 5])
+    (tmp_path / FILE_NAME).write_bytes(data[: 3 * SLOT_BYTES + 5])
 
     assert times_in(tmp_path) == [0, 2]
 
@@ -60,7 +60,7 @@ def test_a_sample_too_large_for_its_slot_does_not_spill_into_the_next(tmp_path):
 
 @pytest.mark.parametrize("make", [Path.mkdir, os.mkfifo])
 def test_a_file_that_cannot_be_written_is_done_without(tmp_path, make):
-    make(tmp_path / NAME)
+    make(tmp_path / FILE_NAME)
 
     assert written(tmp_path, [Sample(time_s=1)]) == [False]
 

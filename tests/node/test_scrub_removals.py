@@ -9,12 +9,12 @@ from raftpay.archive.archive import Archive
 from raftpay.archive.parquet.plain_store import PlainStore
 from raftpay.config import ScrubConfig
 from raftpay.errors import StorageError
-from raftpay.raft.files import Files
-from raftpay.raft.snapshots import Snapshots
+from raftpay.raft.files import FileTransfers
+from raftpay.raft.snapshots import Snapshotter
 from raftpay.raft.state_machine import SnapshotOptions, SnapshotParts
-from raftpay.replica.scrub_items import JournalItem, Parts
-from raftpay.replica.scrubbing import Scrubbing
-from raftpay.storage.background import Background, Done, Steps
+from raftpay.replica.scrub_items import JournalItem, ScrubParts
+from raftpay.replica.scrubbing import Scrubber
+from raftpay.storage.background import BackgroundWorker, Steps, StepsDone
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.sim_disk import SimDisk
 from raftpay.storage.snapshots import SnapshotStore
@@ -33,11 +33,11 @@ class Desk:
             self.journal.append(index, 1, bytes(700))
         self.journal.sync()
         self.at, self.meanwhile = at, meanwhile
-        self.files = Files(self.journal, self.disk, SnapshotOptions(), lambda _peer, _message: None, list)
+        self.files = FileTransfers(self.journal, self.disk, SnapshotOptions(), lambda _peer, _message: None, list)
         self.commit_index = 30
-        background = Background(self.disk, self, 1 << 30)
+        background = BackgroundWorker(self.disk, self, 1 << 30)
         self.failures: list[Exception] = []
-        self.snapshots = Snapshots(
+        self.snapshots = Snapshotter(
             SnapshotParts(
                 SnapshotStore.open(self.disk, CLUSTER),
                 None,  # type: ignore[arg-type]  # no image is made
@@ -49,10 +49,10 @@ class Desk:
             cluster_id=CLUSTER,
         )
         archive = Archive.open(self.disk, CLUSTER, PlainStore())
-        parts = Parts(self.journal, self, archive, background)
-        self.scrubbing = Scrubbing(ScrubConfig(rate_bytes_max=1 << 30), parts, lambda: 1)
+        parts = ScrubParts(self.journal, self, archive, background)
+        self.scrubber = Scrubber(ScrubConfig(rate_bytes_max=1 << 30), parts, lambda: 1)
 
-    def submit(self, steps: Steps, done: Done) -> None:
+    def submit(self, steps: Steps, done: StepsDone) -> None:
         error = None
         try:
             while True:
@@ -93,10 +93,10 @@ def test_a_segment_that_changes_under_the_scrub_is_not_called_damaged(
     async def scenario() -> None:
         desk = Desk(at, meanwhile)
 
-        await desk.scrubbing._pass()
+        await desk.scrubber._pass()
 
         assert desk.at < 0, "it happened within the pass"
-        assert (desk.scrubbing.report.found, desk.scrubbing.damaged, desk.failures) == (0, [], [])
+        assert (desk.scrubber.report.found, desk.scrubber.damaged, desk.failures) == (0, [], [])
 
     asyncio.run(scenario())
 
@@ -105,14 +105,14 @@ def test_what_was_cut_while_it_was_mended_is_left_alone() -> None:
     async def scenario() -> None:
         desk = Desk(-1, compact)
         number = desk.journal.segment_numbers[2]
-        item = JournalItem(Parts(desk.journal, desk, None, None), number)  # type: ignore[arg-type]  # not asked
+        item = JournalItem(ScrubParts(desk.journal, desk, None, None), number)  # type: ignore[arg-type]  # not asked
         first = desk.journal._segments[2].first_index
         desk.disk.flip_bit(item.name, desk.journal._segments[2].offset_of(first) + 100)
         with pytest.raises(StorageError) as found:
             list(item.read(desk.disk.open))
         cut(desk)
 
-        assert await item.mend(found.value) is None
+        assert await item.repair(found.value) is None
 
         assert desk.journal.entry(9).term == 2
 

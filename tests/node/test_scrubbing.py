@@ -8,7 +8,7 @@ from pathlib import Path
 import duckdb
 import pytest
 
-from raftpay.archive.chain import about, lookup_name
+from raftpay.archive.chain import file_metadata, lookup_name
 from raftpay.archive.deep import check_archive
 from raftpay.ledger import Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
@@ -50,14 +50,14 @@ def packed_by_duckdb(file: Path, said: dict[str, str]) -> bytes:
 
 async def passes(node: Node, count: int = 2) -> None:
     """Wait until the node has looked at all of its disk again, from beginning to end."""
-    wanted = node.replica.scrubbing.report.passes + count
-    await until(lambda: node.replica.scrubbing.report.passes >= wanted)
+    wanted = node.replica.scrubber.report.passes + count
+    await until(lambda: node.replica.scrubber.report.passes >= wanted)
 
 
 async def mended(node: Node, count: int = 1) -> None:
     """At least so many files, each as often as it was found."""
-    await until(lambda: node.replica.scrubbing.report.repaired >= count and not node.replica.scrubbing.damaged)
-    assert node.replica.scrubbing.report.found == node.replica.scrubbing.report.repaired
+    await until(lambda: node.replica.scrubber.report.repaired >= count and not node.replica.scrubber.damaged)
+    assert node.replica.scrubber.report.found == node.replica.scrubber.report.repaired
 
 
 async def begin(cluster: Cluster, payments: int = 400, sizes: WindowSizes = SIZES) -> Client:
@@ -99,7 +99,7 @@ def test_an_entry_that_rots_is_written_again_from_memory(run_cluster: RunCluster
                 flip(node, name, place_of(node, 6)[1])
                 await mended(node)
 
-                assert [node.replica.journal.is_whole(index) for index in (5, 6)] == [True, True]
+                assert [node.replica.journal.is_intact(index) for index in (5, 6)] == [True, True]
                 assert node.replica.journal.entry(5) == before
                 assert node.replica.journal.synced_index == node.replica.journal.last_index
 
@@ -167,7 +167,7 @@ def test_damage_that_stops_a_node_does_so_if_the_backup_has_found_it(run_cluster
             name, _ = place_of(node, node.raft.last_index)
             (node.node_config.data / name).unlink()
 
-            await node.replica.scrubbing.look_at(name)
+            await node.replica.scrubber.check_now(name)
 
             assert "while this node writes to it" in str(node.raft.failure.result())
 
@@ -190,11 +190,11 @@ def test_an_entry_that_nobody_has_any_more_is_compacted_away(run_cluster: RunClu
 
             for node in cluster.nodes.values():
                 flip(node, *place_of(node, 4))
-            await until(lambda: all(node.replica.scrubbing.damaged for node in cluster.nodes.values()))
-            assert "no peer has an intact copy" in leader.replica.scrubbing.damaged[0]
+            await until(lambda: all(node.replica.scrubber.damaged for node in cluster.nodes.values()))
+            assert "no peer has an intact copy" in leader.replica.scrubber.damaged[0]
             # The file is full after some more, and goes.
             await pay_much(client, 400)
-            await until(lambda: not any(node.replica.scrubbing.damaged for node in cluster.nodes.values()))
+            await until(lambda: not any(node.replica.scrubber.damaged for node in cluster.nodes.values()))
 
             assert all(node.replica.journal.first_index > 4 for node in cluster.nodes.values())
             assert all(not node.raft.failure.done() for node in cluster.nodes.values())
@@ -264,10 +264,10 @@ def test_a_peer_whose_copy_is_damaged_too_is_passed_over(run_cluster: RunCluster
             flip(nodes[0], file.name, 100)
             flip(cluster.nodes[asked[0]], file.name, 200)
 
-            scrubbing = nodes[0].replica.scrubbing
-            scrubbing._config = type(scrubbing._config)(interval_s=0.05, rate_bytes_max=1 << 30)
+            scrubber = nodes[0].replica.scrubber
+            scrubber._config = type(scrubber._config)(interval_s=0.05, rate_bytes_max=1 << 30)
             nodes[0].replica.background.rate_bytes_s = 1 << 30
-            scrubbing.start()
+            scrubber.start()
             await mended(nodes[0])
 
             assert bytes_of(nodes[0], file.name) == before
@@ -300,11 +300,11 @@ def test_rows_that_another_release_has_packed_otherwise_are_taken(run_cluster: R
             node = await cluster.leader()
             header = node.replica.archive.sealed.headers[0]
             name = next(file.name for file in header.files if file.name.endswith("-transfers.parquet"))
-            data = packed_by_duckdb(node.node_config.data / name, about(header.manifest))
+            data = packed_by_duckdb(node.node_config.data / name, file_metadata(header.manifest))
             assert data != bytes_of(node, name)
             for other in cluster.nodes.values():
                 if other is not node:
-                    other.replica.scrubbing.stop()
+                    other.replica.scrubber.stop()
                     (other.node_config.data / name).write_bytes(data)
 
             flip(node, name, 50)
@@ -313,9 +313,9 @@ def test_rows_that_another_release_has_packed_otherwise_are_taken(run_cluster: R
             assert bytes_of(node, name) == data
             assert next(file for file in node.replica.archive.files if file.name == name).size_bytes == len(data)
             assert len(await statement(client)) == 400
-            found = node.replica.scrubbing.report.found
+            found = node.replica.scrubber.report.found
             await passes(node)
-            assert node.replica.scrubbing.report.found == found
+            assert node.replica.scrubber.report.found == found
 
     run_scenario(scenario)
 
@@ -356,7 +356,7 @@ def test_a_lookup_file_that_is_mended_for_a_question_is_counted_and_logged(
             page = await client.call("query_transfers", {"limit": 50}, "local")
 
             assert [transfer["id"] for transfer in page["items"]] == [f"t{number}" for number in range(50)]
-            assert (node.replica.scrubbing.report.found, node.replica.scrubbing.report.repaired) == (1, 1)
+            assert (node.replica.scrubber.report.found, node.replica.scrubber.report.repaired) == (1, 1)
             assert "found damaged during a query, and rebuilt" in caplog.text
 
     run_scenario(scenario)
@@ -373,7 +373,7 @@ def test_what_compaction_removes_is_no_damage(run_cluster: RunCluster) -> None:
 
             for node in cluster.nodes.values():
                 await passes(node)
-                assert node.replica.scrubbing.report.found == 0
+                assert node.replica.scrubber.report.found == 0
                 assert not node.raft.failure.done()
 
     run_scenario(scenario)
@@ -388,10 +388,10 @@ def test_the_status_says_what_was_found(run_cluster: RunCluster) -> None:
             await passes(node)
             for other in cluster.nodes.values():
                 if other is not node:
-                    other.replica.scrubbing.stop()
+                    other.replica.scrubber.stop()
                     other.replica.archive.disk.remove(node.replica.archive.files[0].name)
             flip(node, node.replica.archive.files[0].name, 20)
-            await until(lambda: node.replica.scrubbing.damaged)
+            await until(lambda: node.replica.scrubber.damaged)
             await passes(node)
 
             scrub = (await client.call("status"))["scrub"]

@@ -26,9 +26,9 @@ from raftpay.ledger import (
 from raftpay.ledger.row import COLUMNS
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.node import Node
-from raftpay.ops.deep_check import DeepCheck, SeenBooks, check_deeply
-from raftpay.replica.sealing import Sealing
-from raftpay.storage.background import Background, Done, Steps
+from raftpay.ops.deep_check import DeepCheck, StateDigests, check_deeply
+from raftpay.replica.sealing import Sealer
+from raftpay.storage.background import BackgroundWorker, Steps, StepsDone
 from raftpay.storage.files import read_whole
 from raftpay.storage.sim_disk import SimDisk
 from tests.node.cluster import DEADLINE_S, STEADY, Client, Cluster, run_scenario, until
@@ -186,7 +186,7 @@ def test_the_disks_of_running_nodes_give_the_books_that_they_have(run_cluster: R
             await pay(client, 0, 300)
             await until(sealed(cluster, 2))
             asked = await client.call("state_digest")
-            running = SeenBooks(asked["index"], {leader.name: asked["digest"]})
+            running = StateDigests(asked["index"], {leader.name: asked["digest"]})
             paths = {name: node.node_config.data for name, node in cluster.nodes.items()}
 
             def check() -> DeepCheck:
@@ -244,7 +244,7 @@ COMPACTING = (
 
 @pytest.mark.long
 def test_a_node_that_was_away_fetches_the_segments_that_it_lacks(run_cluster: RunCluster, monkeypatch) -> None:
-    monkeypatch.setattr("raftpay.archive.index.accounts.AccountRuns.width", 2)
+    monkeypatch.setattr("raftpay.archive.index.accounts.AccountSegmentIndex.width", 2)
 
     async def scenario() -> None:
         async with run_cluster(COMPACTING, start=False) as cluster:
@@ -292,7 +292,7 @@ def test_a_node_that_was_away_fetches_the_segments_that_it_lacks(run_cluster: Ru
     run_scenario(scenario)
 
 
-class Books:
+class LedgerFixture:
     """A ledger of small segments over a simulated disk, and what seals it: at once, or when the test says so."""
 
     def __init__(self) -> None:
@@ -300,24 +300,24 @@ class Books:
         self.archive = Archive.open(self.disk, "test", PlainStore())
         self.ledger = Ledger(SealedFiles(self.archive), sizes=WindowSizes(block_entries=5, segment_entries=20))
         self.now_s, self.time, self.paid = 0.0, 0, 0
-        self.waiting: list[tuple[Steps, Done]] = []
+        self.waiting: list[tuple[Steps, StepsDone]] = []
         self.is_put_off = False
         self.rests: list[float] = []
-        self.sealing = Sealing(self.ledger, self.archive, Background(self.disk, self, 1), lambda: self.now_s)
-        self.sealing.on_behind = self.rests.append
+        self.sealer = Sealer(self.ledger, self.archive, BackgroundWorker(self.disk, self, 1), lambda: self.now_s)
+        self.sealer.on_behind = self.rests.append
         self.apply(CreateAccounts([Account("alice", "EUR"), Account("bob", "EUR")]))
 
     def apply(self, request: CreateAccounts | CreateTransfers) -> None:
         self.ledger.apply(Command(self.time + 1, [request]))
         self.time += len(request.events)
-        self.sealing.look()
+        self.sealer.look()
 
     def pay(self, count: int) -> None:
         for _ in range(count):
             self.apply(CreateTransfers([Transfer(f"t{self.paid}", "alice", "bob", 1)]))
             self.paid += 1
 
-    def submit(self, steps: Steps, done: Done) -> None:
+    def submit(self, steps: Steps, done: StepsDone) -> None:
         self.waiting.append((steps, done))
         if not self.is_put_off:
             self.go_on()
@@ -330,57 +330,57 @@ class Books:
 
 
 def test_what_is_closed_is_sealed_and_leaves_the_memory() -> None:
-    books = Books()
+    fixture = LedgerFixture()
 
-    books.pay(100)
+    fixture.pay(100)
 
-    assert books.archive.segments == 5
-    assert books.ledger.segments() == []
+    assert fixture.archive.segments == 5
+    assert fixture.ledger.segments() == []
 
 
 def test_the_further_sealing_is_behind_the_longer_a_leader_rests_after_each_block() -> None:
-    books = Books()
-    books.pay(100)
-    books.is_put_off = True
-    books.pay(25)
-    assert books.rests == []
+    fixture = LedgerFixture()
+    fixture.pay(100)
+    fixture.is_put_off = True
+    fixture.pay(25)
+    assert fixture.rests == []
 
-    books.pay(100)
+    fixture.pay(100)
 
-    assert len(books.rests) == 100 // 5
-    assert books.rests == sorted(books.rests)
-    assert books.rests[0] < books.rests[-2] == books.rests[-1] < 0.2
+    assert len(fixture.rests) == 100 // 5
+    assert fixture.rests == sorted(fixture.rests)
+    assert fixture.rests[0] < fixture.rests[-2] == fixture.rests[-1] < 0.2
 
 
 def test_a_moderate_load_is_not_slowed_down_however_far_sealing_is_behind() -> None:
-    books = Books()
-    books.is_put_off = True
+    fixture = LedgerFixture()
+    fixture.is_put_off = True
 
     for _ in range(40):
-        books.now_s += 0.2
-        books.pay(5)
+        fixture.now_s += 0.2
+        fixture.pay(5)
 
-    assert books.rests == []
+    assert fixture.rests == []
 
 
 def test_a_full_disk_puts_sealing_off_and_it_goes_on_when_there_is_room() -> None:
-    books = Books()
-    books.disk.capacity_bytes = 100
-    books.pay(50)
-    operations = books.disk.operations
+    fixture = LedgerFixture()
+    fixture.disk.capacity_bytes = 100
+    fixture.pay(50)
+    operations = fixture.disk.operations
 
-    books.pay(10)
+    fixture.pay(10)
 
-    assert (books.archive.segments, len(books.ledger.segments())) == (0, 3)
-    assert books.disk.operations == operations, "it is not tried again at once"
-    books.disk.capacity_bytes = 1 << 40
-    books.now_s += 10.0
-    books.pay(1)
-    assert (books.archive.segments, books.ledger.segments()) == (3, [])
+    assert (fixture.archive.segments, len(fixture.ledger.segments())) == (0, 3)
+    assert fixture.disk.operations == operations, "it is not tried again at once"
+    fixture.disk.capacity_bytes = 1 << 40
+    fixture.now_s += 10.0
+    fixture.pay(1)
+    assert (fixture.archive.segments, fixture.ledger.segments()) == (3, [])
 
 
 def test_a_snapshot_that_takes_the_ledger_past_a_segment_while_it_is_sealed_does_no_harm() -> None:
-    ahead, behind = Books(), Books()
+    ahead, behind = LedgerFixture(), LedgerFixture()
     behind.is_put_off = True
     behind.pay(25)
     ahead.pay(70)
@@ -389,29 +389,29 @@ def test_a_snapshot_that_takes_the_ledger_past_a_segment_while_it_is_sealed_does
 
     for _ in behind.archive.take_in():
         continue
-    behind.ledger.load(ahead.ledger.image().chunks())()
+    behind.ledger.load(ahead.ledger.snapshot().chunks())()
     behind.is_put_off = False
     behind.go_on()
 
     assert behind.archive.segments == 3
     assert behind.ledger.state_digest() == ahead.ledger.state_digest()
     behind.time, behind.paid = ahead.time, ahead.paid
-    for books in (ahead, behind):
-        books.pay(30)
+    for fixture in (ahead, behind):
+        fixture.pay(30)
     assert behind.ledger.state_digest() == ahead.ledger.state_digest()
     assert behind.archive.sealed.headers[-1].manifest == ahead.archive.sealed.headers[-1].manifest
 
 
 def test_a_segment_that_differs_from_what_lies_sealed_stops_the_node() -> None:
-    books, other = Books(), Books()
+    fixture, other = LedgerFixture(), LedgerFixture()
     other.pay(3)
     other.apply(CreateTransfers([Transfer("another", "alice", "bob", 5)]))
     other.pay(20)
     for folder in ("archive", "index"):
         for name in other.disk.list(folder):
-            books.disk.create(f"{folder}/{name}").pwrite(read_whole(other.disk, f"{folder}/{name}"), 0)
-    for _ in books.archive.take_in():
+            fixture.disk.create(f"{folder}/{name}").pwrite(read_whole(other.disk, f"{folder}/{name}"), 0)
+    for _ in fixture.archive.take_in():
         continue
 
     with pytest.raises(CorruptionError, match="segment 0 on this disk differs from what the log gives"):
-        books.pay(25)
+        fixture.pay(25)

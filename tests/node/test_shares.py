@@ -13,23 +13,23 @@ from raftpay.client.arguments import TRANSFER_EVENTS, encode_events, join_events
 from raftpay.client.transactions import _encode_transactions
 from raftpay.config import MIB, LimitsConfig
 from raftpay.errors import Rejected, TooLargeError
-from raftpay.fronts.rpc import ClientFront
+from raftpay.fronts.rpc import RpcServer
 from raftpay.fronts.rpc_calls import RpcCall
-from raftpay.fronts.turns import TURN_S
+from raftpay.fronts.turns import TURN_BUDGET_S
 from raftpay.ledger import CreateTransfers, Ledger, Transaction, Transfer, TransferFlag
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.replica.epochs import Epoch
 from raftpay.service.callers import known_client
-from raftpay.service.pacing import Pacing
-from raftpay.service.questions import HEAVY_MAX, Questions
+from raftpay.service.pacing import WriteThrottle
+from raftpay.service.questions import HEAVY_MAX, QueryScheduler
 from raftpay.service.requests import check_create_transactions, check_create_transfers
 from raftpay.service.weights import ITEMS_MAX
 from raftpay.service.write_queue import QueuedWrite, WriteQueue
 from raftpay.wire.rpc import encode_request
 from tests.node.cluster import STEADY, run_scenario, until
 from tests.node.test_calls import Collected
-from tests.node.test_sealing import Books
+from tests.node.test_sealing import LedgerFixture
 from tests.node.test_turns import Line
 
 GREEDY, MODEST = known_client("greedy", "payer"), known_client("modest", "payer")
@@ -47,8 +47,8 @@ class Wire(Line):
     abort = close
 
 
-def connect(front, caller):
-    connection, wire = front.connect(), Wire()
+def connect(rpc_server, caller):
+    connection, wire = rpc_server.connect(), Wire()
     connection.caller = caller
     connection.connection_made(wire)
     return connection
@@ -66,11 +66,11 @@ def refunds(name, count, flags=0):
 
 def test_a_full_node_takes_connections_from_the_caller_that_has_most():
     async def scenario():
-        front = ClientFront(LimitsConfig(connections_max=6), lambda *_: None)
+        rpc_server = RpcServer(LimitsConfig(connections_max=6), lambda *_: None)
         for caller in [GREEDY] * 9 + [MODEST] * 9 + [GREEDY]:
-            connect(front, caller)
+            connect(rpc_server, caller)
 
-        assert sorted(one.caller.name for one in front.connections) == ["greedy"] * 3 + ["modest"] * 3
+        assert sorted(one.caller.name for one in rpc_server.connections) == ["greedy"] * 3 + ["modest"] * 3
 
     run_scenario(scenario)
 
@@ -81,11 +81,11 @@ def test_slow_requests_on_many_connections_delay_another_caller_by_one():
 
         def begin(call, *_):
             begun.append(call.caller.name)
-            time.sleep(TURN_S)
+            time.sleep(TURN_BUDGET_S)
 
-        front = ClientFront(LimitsConfig(), begin)
+        rpc_server = RpcServer(LimitsConfig(), begin)
         for caller in [GREEDY] * 5 + [MODEST]:
-            connect(front, caller).data_received(encode_request(1, "status", []))
+            connect(rpc_server, caller).data_received(encode_request(1, "status", []))
 
         await until(lambda: len(begun) == 6)
         assert begun.index("modest") == 1
@@ -95,7 +95,7 @@ def test_slow_requests_on_many_connections_delay_another_caller_by_one():
 
 def test_queries_take_turns_by_caller_and_few_heavy_ones_are_under_way():
     async def scenario():
-        questions, done, running, most = Questions("n1", lambda _, then: then()), [], set(), 0
+        questions, done, running, most = QueryScheduler("n1", lambda _, then: then()), [], set(), 0
 
         def steps(call):
             nonlocal most
@@ -128,7 +128,7 @@ def test_a_caller_that_fills_the_write_queue_neither_keeps_another_out_nor_goes_
 
 def test_a_caller_rests_after_a_slow_command_only_if_others_write():
     now_s, large, small = 100.0, write_of(GREEDY, 20), write_of(GREEDY)
-    pacing = Pacing(Ledger(), lambda: now_s, small_events_max=10)
+    pacing = WriteThrottle(Ledger(), lambda: now_s, small_events_max=10)
     pacing.ended([large], 0.6)
     assert not pacing.held([large])
 
@@ -151,7 +151,7 @@ def test_requests_that_may_store_much_wait_for_sealing_and_for_memory(run_cluste
             leader = await cluster.leader()
             commit, (one, other, small) = leader.service.group_commit, [await cluster.client(leader) for _ in range(3)]
             await one.create_accounts("alice", "bob")
-            leader.replica.sealing._retry_at_s = float("inf")
+            leader.replica.sealer._retry_at_s = float("inf")
             await one.call("create_transactions", payroll("first"))
 
             shared, inherited = (
@@ -164,8 +164,8 @@ def test_requests_that_may_store_much_wait_for_sealing_and_for_memory(run_cluste
             ] == bytes(1)
             assert leader.replica.ledger.transfer_count == 257
 
-            leader.replica.sealing._retry_at_s = 0
-            leader.replica.sealing.look()
+            leader.replica.sealer._retry_at_s = 0
+            leader.replica.sealer.look()
             assert ((await one.result(shared))[1], (await other.result(inherited))[1]) == (bytes(1), bytes(200))
 
             commit.pacing.memory_free_bytes = lambda: 130 * MIB
@@ -177,17 +177,17 @@ def test_requests_that_may_store_much_wait_for_sealing_and_for_memory(run_cluste
 
 def test_long_chains_are_read_one_at_a_time(monkeypatch):
     monkeypatch.setattr("raftpay.ledger.query.changes._LONG_CHAIN_METADATA", 1000)
-    books = Books()
-    books.is_put_off = True
-    books.apply(CreateTransfers([Transfer("fat", "alice", "bob", 1, metadata={"k": "v" * 200})]))
-    changes, at = books.ledger.changes, books.ledger.changes.extent
-    books.apply(CreateTransfers(refunds("r", 600, TransferFlag.LINKED) + refunds("last", 1)))
+    fixture = LedgerFixture()
+    fixture.is_put_off = True
+    fixture.apply(CreateTransfers([Transfer("fat", "alice", "bob", 1, metadata={"k": "v" * 200})]))
+    changes, at = fixture.ledger.changes, fixture.ledger.changes.extent
+    fixture.apply(CreateTransfers(refunds("r", 600, TransferFlag.LINKED) + refunds("last", 1)))
     first, second = (changes.page(at, limit=100, lineages=Epoch().lineages(1)) for _ in range(2))
 
     for page in [first] * 2 + [second] * 100:
         next(page)
 
-    assert at_once(first) == at_once(second)
+    assert run_slices(first) == run_slices(second)
 
 
 def test_a_batch_that_would_take_too_long_to_decode_is_refused():
@@ -281,7 +281,7 @@ def test_a_follower_that_seals_slowly_stops_applying_and_then_catches_up(run_clu
 
             for number in range(4):
                 await client.call("create_transactions", [Transaction(f"t{number}", [LEG] * 256, [], MOST)])
-            await until(lambda: slow.replica.sealing._resume)
+            await until(lambda: slow.replica.sealer._resume)
             applied = slow.replica.ledger.transfer_count
             may_seal.set()
 

@@ -13,10 +13,10 @@ from raftpay.errors import DiskFullError, StorageError
 from raftpay.ledger import Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.node import Node
-from raftpay.recovery.backups import Backups, History
+from raftpay.recovery.backups import BackupHistory, BackupRepository
 from raftpay.recovery.live import shipping
-from raftpay.recovery.live.shipping import Shipping
-from raftpay.recovery.rebuilding import rebuilt
+from raftpay.recovery.live.shipping import LogShipper
+from raftpay.recovery.rebuilding import rebuild_ledger
 from raftpay.recovery.stores.store import FolderStore
 from tests.node.cluster import STEADY, Client, Cluster, backup_to, run_scenario, until
 from tests.node.test_scrubbing import IDLE, begin, bytes_of, flip, place_of
@@ -40,9 +40,9 @@ def ships(node: Node) -> bool:
 def test_what_is_paid_is_in_the_backup_whoever_ships_it(run_cluster: RunCluster, tmp_path: Path) -> None:
     target = tmp_path / "target"
     target.mkdir()
-    backups = Backups(FolderStore(target))
+    backups = BackupRepository(FolderStore(target))
 
-    def saved() -> History:
+    def saved() -> BackupHistory:
         return backups.history("test")
 
     async def scenario() -> None:
@@ -63,15 +63,15 @@ def test_what_is_paid_is_in_the_backup_whoever_ships_it(run_cluster: RunCluster,
             # A volume that is not mounted any more.
             target.rename(tmp_path / "away")
             # The write under way, if there is one, fails in words of its own.
-            await until(lambda: f"there is no folder {target}" in second.service.overview.shipping().problem)
+            await until(lambda: f"there is no folder {target}" in second.service.reporter.shipping().problem)
             await pay(client, "t4")
             (tmp_path / "away").rename(target)
             await until(lambda: saved().end >= leader.raft.applied_index)
 
-            await until(lambda: not second.service.overview.shipping().problem)
-            with rebuilt(backups, saved().recipe(saved().end), tmp_path, WindowSizes()) as books:
-                assert None not in books.replica.ledger.lookup_transfers(["t1", "t2", "t3", "t4"])
-                assert books.replica.ledger.state_digest() == leader.replica.ledger.state_digest()
+            await until(lambda: not second.service.reporter.shipping().problem)
+            with rebuild_ledger(backups, saved().recipe(saved().end), tmp_path, WindowSizes()) as rebuilt_state:
+                assert None not in rebuilt_state.replica.ledger.lookup_transfers(["t1", "t2", "t3", "t4"])
+                assert rebuilt_state.replica.ledger.state_digest() == leader.replica.ledger.state_digest()
 
     run_scenario(scenario)
 
@@ -80,7 +80,7 @@ def test_the_leader_ships_while_the_follower_that_should_has_a_full_disk(
     run_cluster: RunCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shipping, "_STUCK_S", 0.2)
-    backups = Backups(FolderStore(tmp_path))
+    backups = BackupRepository(FolderStore(tmp_path))
 
     def full(*_: object) -> None:
         raise DiskFullError("no room")
@@ -96,7 +96,7 @@ def test_the_leader_ships_while_the_follower_that_should_has_a_full_disk(
             stand_in = leader.shipping
             assert stand_in is not None
             # Its state is still on its way when the follower is back.
-            monkeypatch.setattr(stand_in._keeping, "_digest", asyncio.Event().wait)
+            monkeypatch.setattr(stand_in._snapshot_shipper, "_digest", asyncio.Event().wait)
             with monkeypatch.context() as patch:
                 patch.setattr(chosen.replica.journal, "append", full)
                 await pay(client, "t1")
@@ -116,7 +116,7 @@ def test_a_target_that_was_away_until_the_log_was_compacted_has_the_newest_books
 ) -> None:
     target, away = tmp_path / "target", tmp_path / "away"
     target.mkdir()
-    backups = Backups(FolderStore(target))
+    backups = BackupRepository(FolderStore(target))
     settings = "[snapshot]\nlog_bytes_max = 65536\ntail_bytes = 0\n[journal]\nsegment_bytes = 1048576\n"
 
     async def scenario() -> None:
@@ -138,8 +138,8 @@ def test_a_target_that_was_away_until_the_log_was_compacted_has_the_newest_books
             await until(lambda: backups.history("test").end >= leader.raft.applied_index)
             history = backups.history("test")
             assert history.gaps
-            with rebuilt(backups, history.recipe(history.end), tmp_path, WindowSizes()) as books:
-                assert books.replica.ledger.transfer_count == (batch + 1) * 500
+            with rebuild_ledger(backups, history.recipe(history.end), tmp_path, WindowSizes()) as rebuilt_state:
+                assert rebuilt_state.replica.ledger.transfer_count == (batch + 1) * 500
 
     run_scenario(scenario)
 
@@ -148,7 +148,7 @@ def test_a_sealed_file_that_rotted_is_put_right_for_the_backup(run_cluster: RunC
     """No scrub comes by, and without that file there would be no further backup."""
     target, away = tmp_path / "target", tmp_path / "away"
     target.mkdir()
-    backups = Backups(FolderStore(target))
+    backups = BackupRepository(FolderStore(target))
     settings = f"{IDLE}{backup_to(target)}"
 
     async def scenario() -> None:
@@ -170,14 +170,14 @@ def test_a_sealed_file_that_rotted_is_put_right_for_the_backup(run_cluster: RunC
                 flip(node, file.name, 100)
 
             for node in followers:
-                node.shipping._keeping._state_due_s = 0.0
+                node.shipping._snapshot_shipper._state_due_s = 0.0
             away.rename(target)
             await until(lambda: any(state.snapshot for state in backups.states()))
 
             assert before in [bytes_of(node, file.name) for node in followers]
             history = backups.history("test")
-            with rebuilt(backups, history.recipe(history.end), tmp_path, SIZES) as books:
-                assert books.replica.ledger.transfer_count == 400
+            with rebuild_ledger(backups, history.recipe(history.end), tmp_path, SIZES) as rebuilt_state:
+                assert rebuilt_state.replica.ledger.transfer_count == 400
 
     run_scenario(scenario)
 
@@ -186,7 +186,7 @@ def test_an_entry_that_rotted_is_put_right_for_the_backup(run_cluster: RunCluste
     """Otherwise the backup would be stalled at that entry until a scrub came by."""
     target, away = tmp_path / "target", tmp_path / "away"
     target.mkdir()
-    backups = Backups(FolderStore(target))
+    backups = BackupRepository(FolderStore(target))
 
     async def scenario() -> None:
         async with run_cluster(f"{STEADY}{IDLE}{backup_to(target)}") as cluster:
@@ -236,12 +236,12 @@ def test_two_nodes_that_ship_to_an_unreliable_store_make_a_right_backup(
 ) -> None:
     """Each takes itself for the one that ships."""
     store = Unreliable(tmp_path)
-    backups = Backups(store)
+    backups = BackupRepository(store)
     for name in ("open_backups", "open_to_write"):
         monkeypatch.setattr(f"raftpay.recovery.live.target.{name}", lambda *_: backups)
     monkeypatch.setattr(shipping, "_SHORT_BLOCKS_MAX", 3)
     monkeypatch.setattr(shipping, "_SHORT_BLOCKS_MIN", 2)
-    monkeypatch.setattr(Shipping, "_place", lambda self: int(self._raft.leader in (None, self._name)))
+    monkeypatch.setattr(LogShipper, "_place", lambda self: int(self._raft.leader in (None, self._name)))
 
     async def scenario() -> None:
         async with run_cluster(f"{STEADY}{backup_to(tmp_path)}") as cluster:
@@ -259,8 +259,8 @@ def test_two_nodes_that_ship_to_an_unreliable_store_make_a_right_backup(
             await until(lambda: backups.history("test").end >= leader.raft.applied_index)
 
             history = backups.history("test")
-            with rebuilt(backups, history.recipe(history.end), tmp_path, WindowSizes()) as books:
-                assert books.replica.ledger.transfer_count == number + 1
-                assert books.replica.ledger.state_digest() == leader.replica.ledger.state_digest()
+            with rebuild_ledger(backups, history.recipe(history.end), tmp_path, WindowSizes()) as rebuilt_state:
+                assert rebuilt_state.replica.ledger.transfer_count == number + 1
+                assert rebuilt_state.replica.ledger.state_digest() == leader.replica.ledger.state_digest()
 
     run_scenario(scenario)

@@ -25,11 +25,11 @@ from raftpay.ledger import (
     TransferFlag,
     TransferQuery,
 )
-from raftpay.ledger.slices import Job, Slices, at_once
+from raftpay.ledger.slices import DiskJob, Slices, run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import BATCH_EVENTS_MAX, TIME_MAX, Command, CreateAccounts, CreateTransfers
-from raftpay.replica.machine import COMMAND_VERSION, Machine
-from raftpay.storage.files import finish
+from raftpay.replica.machine import COMMAND_VERSION, LedgerStateMachine
+from raftpay.storage.files import run_steps
 from raftpay.storage.sim_disk import SimDisk, SimFile
 
 pytestmark = pytest.mark.medium
@@ -63,7 +63,7 @@ def transfer(number: int, flags: int = 0) -> Transfer:
     return Transfer(f"order-{number}", "a0", payee, 1, number % 9, flags, f"invoice {number}")
 
 
-class Books:
+class LedgerFixture:
     """So many transfers, sealed a hundred at a time. dropped: how many segments of them have left the memory."""
 
     def __init__(self, made: int = TRANSFERS, dropped: int = TRANSFERS) -> None:
@@ -71,8 +71,8 @@ class Books:
         self.archive = Archive.open(self.disk, "test", PlainStore())
         sizes = WindowSizes(block_entries=PER_SEGMENT, segment_entries=PER_SEGMENT)
         self.ledger = Ledger(SealedFiles(self.archive), sizes=sizes)
-        self.machine, self.index, self.made = Machine(self.ledger), 0, 0
-        self.jobs: list[Job] = []
+        self.machine, self.index, self.made = LedgerStateMachine(self.ledger), 0, 0
+        self.jobs: list[DiskJob] = []
         self.machine.on_job = self.jobs.append
         accounts = [Account(id_, "EUR") for id_ in ("sleeper", *(f"a{number}" for number in range(8)))]
         self.ledger.apply(Command(1, [CreateAccounts(accounts)]))
@@ -97,7 +97,7 @@ class Books:
         yield
         self.machine.apply(self.index, payload)
 
-    def most_work(self, ask: Callable[["Books"], object]) -> tuple[int, int]:
+    def most_work(self, ask: Callable[["LedgerFixture"], object]) -> tuple[int, int]:
         """The most calls, and the most reads, of any slice of a request. Its jobs run off the event loop."""
         self.archive.close()  # All files are opened again.
         calls = most_calls = most_reads = 0
@@ -115,15 +115,15 @@ class Books:
             is_over = not isinstance(request, Iterator) or (step := next(request, self)) is self
             sys.setprofile(None)
             most_calls, most_reads = max(most_calls, calls), max(most_reads, self.disk.reads - reads)
-            self.jobs += [step] if not is_over and isinstance(step, Job) else []
+            self.jobs += [step] if not is_over and isinstance(step, DiskJob) else []
             while self.jobs:
-                finish(self.jobs.pop().steps)
+                run_steps(self.jobs.pop().steps)
         return most_calls, most_reads
 
 
 @pytest.fixture(scope="module")
-def books() -> Books:
-    return Books()
+def fixture() -> LedgerFixture:
+    return LedgerFixture()
 
 
 def reversals(ids: Iterable[str]) -> list[Transfer]:
@@ -131,37 +131,43 @@ def reversals(ids: Iterable[str]) -> list[Transfer]:
 
 
 @pytest.fixture(scope="module")
-def full_batch(books: Books) -> int:
+def full_batch(fixture: LedgerFixture) -> int:
     """The calls of applying 8,190 reversals of new transfers in Python, which takes those of version 1."""
-    made = books.new(BATCH_EVENTS_MAX)
-    books.most_work(lambda books: books.apply(made))
-    return books.most_work(lambda books: books.apply(reversals(event.id for event in made), version=1))[0]
+    made = fixture.new(BATCH_EVENTS_MAX)
+    fixture.most_work(lambda fixture: fixture.apply(made))
+    return fixture.most_work(lambda fixture: fixture.apply(reversals(event.id for event in made), version=1))[0]
 
 
 OLD: Final = [1 + number * 7919 % (TRANSFERS - 1000) for number in range(BATCH_EVENTS_MAX)]
 IDS: Final = [f"order-{number}" for number in OLD]
 SLEEPER: Final = AccountQuery("sleeper", time_from=100, time_to=TIME_MAX - 1)
 
-REQUESTS: dict[str, Callable[[Books], object]] = {
-    "old transfers sent again": lambda books: books.apply([transfer(number) for number in OLD]),
-    "old transfers reversed": lambda books: books.apply(reversals(IDS)),
-    "lookup_accounts": lambda books: books.ledger.queries.lookup_accounts(["sleeper"] * BATCH_EVENTS_MAX),
-    "lookup_transfers": lambda books: books.ledger.queries.lookup_transfers(IDS),
-    "balance_at": lambda books: books.ledger.queries.balance_at("sleeper", TIME_MAX - 1),
-    "account_transfers": lambda books: books.ledger.queries.account_transfers(SLEEPER),
-    "account_transfers of many": lambda books: books.ledger.queries.account_transfers(AccountQuery("a1", limit=8190)),
-    "account_balances": lambda books: books.ledger.queries.account_balances(AccountQuery("a2", newest_first=True)),
-    "query_transfers": lambda books: books.ledger.queries.query_transfers(TransferQuery(reference="none", code=3)),
-    "query_transfers by currency": lambda books: books.ledger.queries.query_transfers(TransferQuery(currency="EUR")),
-    "list_accounts": lambda books: books.ledger.queries.list_accounts(AccountsQuery(prefix="z")),
-    "trial_balance": lambda books: books.ledger.queries.trial_balance(),
-    "state_digest": lambda books: books.ledger.state_digest_in_slices(),
+REQUESTS: dict[str, Callable[[LedgerFixture], object]] = {
+    "old transfers sent again": lambda fixture: fixture.apply([transfer(number) for number in OLD]),
+    "old transfers reversed": lambda fixture: fixture.apply(reversals(IDS)),
+    "lookup_accounts": lambda fixture: fixture.ledger.queries.lookup_accounts(["sleeper"] * BATCH_EVENTS_MAX),
+    "lookup_transfers": lambda fixture: fixture.ledger.queries.lookup_transfers(IDS),
+    "balance_at": lambda fixture: fixture.ledger.queries.balance_at("sleeper", TIME_MAX - 1),
+    "account_transfers": lambda fixture: fixture.ledger.queries.account_transfers(SLEEPER),
+    "account_transfers of many": lambda fixture: fixture.ledger.queries.account_transfers(
+        AccountQuery("a1", limit=8190)
+    ),
+    "account_balances": lambda fixture: fixture.ledger.queries.account_balances(AccountQuery("a2", newest_first=True)),
+    "query_transfers": lambda fixture: fixture.ledger.queries.query_transfers(TransferQuery(reference="none", code=3)),
+    "query_transfers by currency": lambda fixture: fixture.ledger.queries.query_transfers(
+        TransferQuery(currency="EUR")
+    ),
+    "list_accounts": lambda fixture: fixture.ledger.queries.list_accounts(AccountsQuery(prefix="z")),
+    "trial_balance": lambda fixture: fixture.ledger.queries.trial_balance(),
+    "state_digest": lambda fixture: fixture.ledger.state_digest_in_slices(),
 }
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-def test_no_slice_of_a_request_is_more_work_than_a_full_batch(books: Books, full_batch: int, name: str) -> None:
-    calls, reads = books.most_work(REQUESTS[name])
+def test_no_slice_of_a_request_is_more_work_than_a_full_batch(
+    fixture: LedgerFixture, full_batch: int, name: str
+) -> None:
+    calls, reads = fixture.most_work(REQUESTS[name])
 
     assert calls <= full_batch
     assert reads == 0
@@ -179,9 +185,9 @@ QUESTIONS: dict[str, Callable[[Ledger], Slices[object]]] = {
 @pytest.mark.parametrize("name", QUESTIONS)
 def test_an_answer_is_the_same_when_rows_leave_the_memory_between_its_slices(name: str) -> None:
     """Some are read before they leave, some after, and none is passed over or shown twice."""
-    books = Books(made=2000, dropped=5)
-    expected = at_once(QUESTIONS[name](books.ledger))
-    slices = QUESTIONS[name](books.ledger)
+    fixture = LedgerFixture(made=2000, dropped=5)
+    expected = run_slices(QUESTIONS[name](fixture.ledger))
+    slices = QUESTIONS[name](fixture.ledger)
     dropped, answer = 5, None
 
     while answer is None:
@@ -189,10 +195,10 @@ def test_an_answer_is_the_same_when_rows_leave_the_memory_between_its_slices(nam
             next(slices)
         except StopIteration as end:
             answer = end.value
-        dropped = min(dropped + 1, books.archive.segments)
-        books.ledger.drop_before(dropped)
+        dropped = min(dropped + 1, fixture.archive.segments)
+        fixture.ledger.drop_before(dropped)
         for _ in range(2):  # With each command a block goes.
-            books.ledger.apply(Command(books.ledger.time + 1, []))
+            fixture.ledger.apply(Command(fixture.ledger.time + 1, []))
 
     assert answer == expected
     assert dropped > 6
@@ -200,26 +206,26 @@ def test_an_answer_is_the_same_when_rows_leave_the_memory_between_its_slices(nam
 
 @pytest.mark.parametrize("between", [0, 150])
 def test_a_refund_reads_only_the_refunds_that_were_sealed_since_the_last(between: int) -> None:
-    books, count = Books(made=0), 150 if between else 5000
-    ledger = books.ledger
+    fixture, count = LedgerFixture(made=0), 150 if between else 5000
+    ledger = fixture.ledger
 
     def refund(id_: str, amount: int = 1) -> Transfer:
         return Transfer(id_, "", "", amount, flags=TransferFlag.REVERSAL, target_id="pool")
 
     def seal(*events: Transfer) -> list[int]:
-        (answer,) = ledger.apply(Command(ledger.time + 1, [CreateTransfers([*events, *books.new(PER_SEGMENT)])]))
-        finish(books.archive.seal(ledger.segments()[-1].rows()))
-        ledger.drop_before(books.archive.segments)
+        (answer,) = ledger.apply(Command(ledger.time + 1, [CreateTransfers([*events, *fixture.new(PER_SEGMENT)])]))
+        run_steps(fixture.archive.seal(ledger.segments()[-1].rows()))
+        ledger.drop_before(fixture.archive.segments)
         for _ in range(2):
             ledger.apply(Command(ledger.time + 1, []))
         return answer.results[: len(events)]
 
-    parts = (one for number in range(count) for one in (refund(f"r{number}"), *books.new(between)))
+    parts = (one for number in range(count) for one in (refund(f"r{number}"), *fixture.new(between)))
     seal(Transfer("pool", "a0", "a1", count + 3), *parts)
     assert seal(refund("first")) == [0]
 
     calls = cProfile.Profile()
-    calls.runcall(finish, books.apply([refund("second")]))
+    calls.runcall(run_steps, fixture.apply([refund("second")]))
 
     assert sum(one.callcount for one in calls.getstats()) < 1500
     assert seal(refund("too-much", 2), refund("last")) == [CreateTransferResult.EXCEEDS_REVERSIBLE_AMOUNT, 0]

@@ -12,12 +12,12 @@ from raftpay import Account, AsyncClient, Transfer
 from raftpay.addresses import split_address
 from raftpay.config import parse, render_local
 from raftpay.errors import ClockError
-from raftpay.ledger import ACTS, AccountQuery
+from raftpay.ledger import AUDIT_ACCOUNT, AccountQuery
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
 from raftpay.raft.members import voters
-from raftpay.recovery.backups import Backups
-from raftpay.recovery.heirs import Succession
+from raftpay.recovery.backups import BackupRepository
+from raftpay.recovery.heirs import SuccessorRecord
 from raftpay.recovery.restoring import restore
 from raftpay.recovery.stores.store import FolderStore
 from raftpay.replica.automatic import pause_of, steps_of
@@ -63,7 +63,7 @@ def test_two_of_three_voters_are_destroyed_in_turn_and_nothing_is_lost(tmp_path)
                 await client.create_transfers([Transfer("t2", "a", "b", 2)])
 
                 assert [one.amount for one in await client.lookup_transfers(["t1", "t2"])] == [1, 2]
-                acts = [one.reference async for one in client.iter_account_transfers(AccountQuery(ACTS))]
+                acts = [one.reference async for one in client.iter_account_transfers(AccountQuery(AUDIT_ACCOUNT))]
                 assert acts[2].startswith("(automatic) promote_spare n4: n1 silent for ")
                 assert acts[3:] == ["(automatic) demote n1: n4 votes in its place"]
 
@@ -88,7 +88,7 @@ def test_a_standby_replaces_a_voter_after_the_pause_and_logs_it_once_promoted(ru
     async def scenario():
         async with run_cluster(backup_to(target)) as first:
             assert (await command(first, "maintenance", "--for", "1h"))["in_cluster"]
-            backups, index = Backups(FolderStore(target)), (await first.leader()).raft.applied_index
+            backups, index = BackupRepository(FolderStore(target)), (await first.leader()).raft.applied_index
             await until(lambda: backups.states() and backups.history("test").end >= index)
             restore(backups, backups.history("test").recipe(index), config, time.time_ns(), sizes=WindowSizes())
             async with running(Cluster(config, is_founded=True)) as standby:
@@ -144,7 +144,7 @@ def test_a_pause_is_refused_while_the_time_is_not_known(run_cluster, monkeypatch
     async def scenario():
         async with run_cluster() as cluster:
             client = await cluster.client(leader := await cluster.leader())
-            monkeypatch.setattr(leader.raft.notes, "time_ns", unknown)
+            monkeypatch.setattr(leader.raft.cross_checks, "time_ns", unknown)
 
             told = await client.refusal("pause_automation", 3600.0, "")
 
@@ -163,7 +163,7 @@ def test_a_member_without_a_backup_withdraws_the_lease_of_its_cluster(run_cluste
             await cluster.start("n1", "n2")
             cluster.config = replace(cluster.config, backup=None)
             await cluster.start("n3")
-            succession = Succession(FolderStore(target), "test", cluster.nodes["n1"].raft.founding_id)
+            succession = SuccessorRecord(FolderStore(target), "test", cluster.nodes["n1"].raft.bootstrap_id)
 
             await until(lambda: sorted(succession.leases_s()) == [0, 30])
 

@@ -12,7 +12,7 @@ import pytest
 from raftpay.errors import StorageError
 from raftpay.ledger import Transfer
 from raftpay.node import Node
-from raftpay.recovery.backups import Backups
+from raftpay.recovery.backups import BackupRepository
 from raftpay.recovery.live import following, succession
 from raftpay.recovery.stores.store import FolderStore
 from tests.node.cluster import STEADY, Client, Cluster, backup_to, run_scenario, until
@@ -34,7 +34,7 @@ def following_closely(monkeypatch: pytest.MonkeyPatch) -> None:
 def both(run_cluster: RunCluster, target: Path, tmp_path: Path) -> Both:
     @asynccontextmanager
     async def run() -> AsyncIterator[tuple[Cluster, Client, Cluster]]:
-        backups = Backups(FolderStore(target))
+        backups = BackupRepository(FolderStore(target))
         async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
             leader = await old.leader()
             client = await old.client(leader)
@@ -75,8 +75,8 @@ def test_a_standby_has_the_books_of_the_cluster_that_it_follows(both: Both) -> N
             assert (await new.refusal("lookup_transfers", ["t3"]))[0] == "unavailable"
             assert (await new.call("lookup_transfers", ["t3"], "local"))[0]["id"] == "t3"
             assert (await new.refusal("open_books"))[0] == "invalid"
-            await until(lambda: second.service.overview.following().time)
-            assert second.service.overview.following().problem == ""
+            await until(lambda: second.service.reporter.following().time)
+            assert second.service.reporter.following().problem == ""
 
     run_scenario(scenario)
 
@@ -92,23 +92,23 @@ def test_a_promoted_standby_has_the_last_block_though_it_begins_with_an_entry_of
 ) -> None:
     """Two nodes have shipped, and the second one had looked before the first one was done."""
     monkeypatch.setattr(following, "_CLOSING_S_MAX", 0.1)
-    backups = Backups(FolderStore(target))
+    backups = BackupRepository(FolderStore(target))
 
     async def scenario() -> None:
         async with both() as (old, client, standby):
-            leader, heir = await old.leader(), await standby.leader()
-            await until(lambda: heir.replica.machine.epoch.index >= leader.raft.applied_index)
+            leader, successor = await old.leader(), await standby.leader()
+            await until(lambda: successor.replica.machine.epoch.index >= leader.raft.applied_index)
             stop_shipping(old)
             first = leader.raft.applied_index + 1
             await pay(client, "t1", "t2", "t3")
             entries = leader.replica.journal.entries(first, leader.raft.applied_index, bytes_max=1 << 20)
-            backups.put_entries("test", leader.raft.founding_id, entries[:1])
-            await until(lambda: has(heir, "t1"))
-            backups.put_entries("test", leader.raft.founding_id, entries)
+            backups.put_entries("test", leader.raft.bootstrap_id, entries[:1])
+            await until(lambda: has(successor, "t1"))
+            backups.put_entries("test", leader.raft.bootstrap_id, entries)
 
-            await take_over(await standby.client(heir), accepts_loss=True)
+            await take_over(await standby.client(successor), accepts_loss=True)
 
-            assert has(heir, "t2", "t3")
+            assert has(successor, "t2", "t3")
 
     run_scenario(scenario)
 
@@ -118,12 +118,12 @@ def test_whoever_leads_a_standby_reports_that_nothing_is_backed_up(both: Both, m
         async with both() as (old, _, standby):
             stop_shipping(old)
             first = await standby.leader()
-            await until(lambda: first.service.overview.following().time)
+            await until(lambda: first.service.reporter.following().time)
             await standby.close_node(first)
             second = await standby.leader()
             monkeypatch.setattr(following, "_SILENCE_S_MAX", 0.0)
 
-            await until(lambda: "nothing has been backed up" in second.service.overview.following().problem)
+            await until(lambda: "nothing has been backed up" in second.service.reporter.following().problem)
 
     run_scenario(scenario)
 
@@ -132,8 +132,8 @@ def test_books_that_are_opened_without_the_cluster_that_they_followed_end_with_t
     async def scenario() -> None:
         async with both() as (_, client, standby):
             await pay(client, "late")
-            heir = await standby.leader()
-            await until(lambda: has(heir, "late"))
+            successor = await standby.leader()
+            await until(lambda: has(successor, "late"))
             for node in list(standby.nodes.values()):
                 await standby.close_node(node)
 
@@ -178,8 +178,8 @@ def test_an_empty_node_of_a_standby_names_no_lineage_to_a_new_client(both: Both)
 def test_a_switch_loses_nothing(both: Both) -> None:
     async def scenario() -> None:
         async with both() as (old, client, standby):
-            heir = await standby.leader()
-            new = await standby.client(heir)
+            successor = await standby.leader()
+            new = await standby.client(successor)
             await pay(client, "t0")
             taking_over, paid, refusal = asyncio.create_task(take_over(new)), ["t0"], None
             while refusal is None:
@@ -189,12 +189,12 @@ def test_a_switch_loses_nothing(both: Both) -> None:
             await taking_over
 
             assert refusal.code in ("unavailable", "unknown")
-            assert has(heir, *paid)
+            assert has(successor, *paid)
             # Who knew the old books may go on: nothing is missing.
             assert (await new.call("greet", 0))["lineage"] == 0
             await pay(new, "after")
             # The old ones are closed for good, and their answers would be old.
-            await until(lambda: all(node.replica.machine.epoch.heir for node in old.nodes.values()))
+            await until(lambda: all(node.replica.machine.epoch.successor for node in old.nodes.values()))
             assert (await client.refusal("lookup_transfers", ["t0"]))[0] == "unavailable"
             assert (await client.refusal("open_books"))[0] == "invalid"
 
@@ -204,7 +204,7 @@ def test_a_switch_loses_nothing(both: Both) -> None:
 def waiting_reads(node: Node) -> list[Iterator[None]]:
     """From now on queries wait for a majority, until their steps in this list are taken."""
     waiting: list[Iterator[None]] = []
-    node.service.reads.submit = lambda _call, steps, _ahead=None, **_: waiting.append(steps)  # type: ignore[method-assign]
+    node.service.reads.submit = lambda _call, steps, _deriver=None, **_: waiting.append(steps)  # type: ignore[method-assign]
     return waiting
 
 
@@ -216,7 +216,7 @@ def test_a_query_that_waited_during_a_switch_is_not_answered_from_the_old_books(
             number = client.send("lookup_transfers", ["t1"])
             await until(lambda: waiting)
             await take_over(await standby.client(await standby.leader()))
-            await until(lambda: leader.replica.machine.epoch.heir)
+            await until(lambda: leader.replica.machine.epoch.successor)
 
             list(waiting.pop())
 
@@ -243,7 +243,7 @@ def test_after_an_election_a_standby_knows_that_it_was_told_to_take_over(both: B
     async def scenario() -> None:
         async with both() as (old, _, standby):
             first = await standby.leader()
-            await until(lambda: first.service.overview.following().time)
+            await until(lambda: first.service.reporter.following().time)
             leader = await old.leader()
             assert leader.fence is not None
             await leader.fence.stop()  # it does not close its books
@@ -289,7 +289,7 @@ def test_a_switch_goes_on_though_both_leaders_die(both: Both) -> None:
 def test_a_standby_whose_books_differ_stops_following(both: Both) -> None:
     async def scenario() -> None:
         async with both() as (old, client, standby):
-            heir = await standby.leader()
+            successor = await standby.leader()
             for node in old.nodes.values():
                 node.replica.ledger.sample = lambda: 1  # type: ignore[method-assign]  # as if other books were there
 
@@ -299,11 +299,11 @@ def test_a_standby_whose_books_differ_stops_following(both: Both) -> None:
                     await pay(client, f"t{number}")
 
             paying = asyncio.create_task(pay_on())
-            await until(lambda: "differs from that of the cluster" in heir.service.overview.following().problem)
+            await until(lambda: "differs from that of the cluster" in successor.service.reporter.following().problem)
             paying.cancel()
             await asyncio.wait({paying})
 
-            assert (await (await standby.client(heir)).refusal("take_over"))[0] == "invalid"
+            assert (await (await standby.client(successor)).refusal("take_over"))[0] == "invalid"
 
     run_scenario(scenario)
 
@@ -344,14 +344,14 @@ def test_a_standby_does_not_begin_empty(run_cluster: RunCluster, target: Path) -
 def test_a_standby_that_was_replaced_in_turn_does_not_take_over_again(both: Both) -> None:
     async def scenario() -> None:
         async with both() as (_, _, standby):
-            heir = await standby.leader()
-            client = await standby.client(heir)
+            successor = await standby.leader()
+            client = await standby.client(successor)
             await take_over(client)
-            heir.service.group_commit.end(7)
-            await until(lambda: heir.replica.machine.epoch.heir)
+            successor.service.group_commit.end(7)
+            await until(lambda: successor.replica.machine.epoch.successor)
 
             assert (await client.refusal("take_over"))[0] == "invalid"
-            assert heir.service.overview.following() is None
+            assert successor.service.reporter.following() is None
 
     run_scenario(scenario)
 
@@ -361,14 +361,14 @@ def test_a_standby_that_cannot_read_on_does_not_end_the_cluster_that_it_follows(
 ) -> None:
     async def scenario() -> None:
         async with both() as (_, client, standby):
-            heir = await standby.leader()
+            successor = await standby.leader()
             monkeypatch.setattr(following, "is_known", lambda *_: False)
             await pay(client, "t1")
-            await until(lambda: heir.service.overview.following().problem)
+            await until(lambda: successor.service.reporter.following().problem)
 
-            code, message = await (await standby.client(heir)).refusal("take_over", True)
+            code, message = await (await standby.client(successor)).refusal("take_over", True)
 
             assert (code, "upgrade all nodes of this standby" in message) == ("unavailable", True)
-            assert Backups(FolderStore(target)).history("test").heir == 0
+            assert BackupRepository(FolderStore(target)).history("test").successor == 0
 
     run_scenario(scenario)

@@ -17,7 +17,7 @@ from raftpay.config import ClusterConfig, load
 from raftpay.errors import ConfigError, FormatVersionError, RaftError, StorageError
 from raftpay.ledger import CreateTransferResult, Transfer
 from raftpay.local.ports import free_ports
-from raftpay.ops.found import found
+from raftpay.ops.found import bootstrap_cluster
 from raftpay.ops.probe import probe
 from tests.node.cluster import Cluster, cluster_text, run_scenario, until
 
@@ -234,7 +234,7 @@ def test_a_signal_stops_a_node_in_good_order(cluster_file: Path, number: signal.
 
 def leader_of(config: ClusterConfig) -> str:
     """The node that serves, once the cluster is founded and there is one."""
-    found(config, deadline_s=20, settled_s=0)
+    bootstrap_cluster(config, deadline_s=20, settled_s=0)
     give_up = time.monotonic() + 20
     while time.monotonic() < give_up:
         for node in config.nodes.values():

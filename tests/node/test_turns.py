@@ -4,11 +4,11 @@ import asyncio
 from collections.abc import Iterator
 
 from raftpay.config import LimitsConfig
-from raftpay.fronts.rpc import BULK_BYTES, BULK_PER_TURN, ClientFront
+from raftpay.fronts.rpc import BULK_BYTES, BULK_PER_TURN, RpcServer
 from raftpay.fronts.rpc_calls import RpcCall
-from raftpay.ledger.slices import waited
+from raftpay.ledger.slices import as_disk_job
 from raftpay.service.calls import Call
-from raftpay.service.questions import Questions
+from raftpay.service.questions import QueryScheduler
 from raftpay.wire.rpc import encode_request
 from tests.node.cluster import run_scenario, until
 from tests.node.test_calls import Collected
@@ -18,7 +18,7 @@ def test_a_question_waits_for_one_step_of_each_other_connection() -> None:
     """And not for the hundred questions, of a thousand steps each, that one of them has asked before."""
 
     async def scenario() -> None:
-        questions = Questions("n1", lambda job, then: then())
+        questions = QueryScheduler("n1", lambda job, then: then())
         greedy, modest = Collected(), Collected()
         steps_done = steps_before_modest = 0
 
@@ -52,14 +52,14 @@ def test_a_question_waits_for_one_step_of_each_other_connection() -> None:
 def test_a_question_that_waits_for_the_disk_holds_up_only_its_own_connection() -> None:
     async def scenario() -> None:
         jobs = []
-        questions = Questions("n1", lambda job, then: jobs.append((job, then)))
+        questions = QueryScheduler("n1", lambda job, then: jobs.append((job, then)))
         reader, other = Collected(), Collected()
 
         def answer(call: Call, *, is_cold: bool) -> Iterator[None]:
-            call.answer((yield from waited(lambda: "read")) if is_cold else "known")
+            call.answer((yield from as_disk_job(lambda: "read")) if is_cold else "known")
 
-        for number, outlet in enumerate((reader, reader, other)):
-            call = RpcCall(outlet, number)
+        for number, connection in enumerate((reader, reader, other)):
+            call = RpcCall(connection, number)
             questions.add(call, answer(call, is_cold=number == 0))
         await until(lambda: other.responses)
         assert not reader.responses
@@ -76,7 +76,7 @@ def test_a_question_that_waits_for_the_disk_holds_up_only_its_own_connection() -
 
 def test_a_question_that_raises_is_the_only_one_refused() -> None:
     async def scenario() -> None:
-        questions = Questions("n1", lambda job, then: then())
+        questions = QueryScheduler("n1", lambda job, then: then())
         client = Collected()
 
         def answer(call: Call, reply: int) -> Iterator[None]:
@@ -126,14 +126,14 @@ def test_who_sends_megabytes_is_read_a_part_a_turn_and_a_few_in_each() -> None:
     """uvloop reads eight megabytes of one connection in a row, if it may."""
 
     async def scenario() -> None:
-        front = ClientFront(LimitsConfig(), lambda call, operation, read: call.answer(None))
+        rpc_server = RpcServer(LimitsConfig(), lambda call, operation, read: call.answer(None))
         part = encode_request(1, "create_transfers", [bytes(4 * 1024 * 1024)])[:BULK_BYTES]
         lines = [Line() for _ in range(3 * BULK_PER_TURN)]
         for line in lines:
-            connection = front.connect()
+            connection = rpc_server.connect()
             connection.connection_made(line)
             connection.data_received(part)
-        modest, quick = Line(), front.connect()
+        modest, quick = Line(), rpc_server.connect()
         quick.connection_made(modest)
         quick.data_received(encode_request(1, "status", [])[:-1])
 

@@ -11,7 +11,7 @@ import time
 import pytest
 import yaml
 
-from raftpay.node.metrics import of_status
+from raftpay.node.metrics import status_metrics
 from raftpay.recovery.keys import make_key_files
 from raftpay.recovery.live import verifications
 from tests.node.cluster import backup_to, run_scenario, until
@@ -30,7 +30,7 @@ def scheduled_commands() -> list[str]:
 
 
 def ages_s(node) -> list[float]:
-    families = {family.name: family for family in of_status(node.service.overview.status(), is_ready=True)}
+    families = {family.name: family for family in status_metrics(node.service.reporter.status(), is_ready=True)}
     return [sample.value for sample in families["raftpay_backup_verified_age_seconds"].samples]
 
 
@@ -54,7 +54,7 @@ def test_only_a_good_test_resets_the_age(run_cluster, tmp_path, monkeypatch) -> 
             node = await cluster.leader()
             await (await cluster.client(node)).create_accounts("alice")
             await until(lambda: any(one.shipping.shipped_index for one in cluster.nodes.values()))
-            notes = target / f"verified-test-{node.raft.founding_id:x}"
+            notes = target / f"verified-test-{node.raft.bootstrap_id:x}"
             notes.mkdir()
             (notes / f"{time.time_ns() * 2:020}-1").touch()  # From a wrong clock.
 

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from raftpay.fronts.rpc_calls import RpcCall, RpcOutlet
+from raftpay.fronts.rpc_calls import RpcCall, RpcConnection
 from raftpay.service.requests import CheckedRequest
 from raftpay.service.write_queue import QueuedWrite, WriteQueue
 from tests.node.test_calls import Collected
@@ -16,24 +16,24 @@ def queue() -> WriteQueue:
     return WriteQueue(size_bytes_max=10_000_000, small_events_max=1000, requests_max=1000)
 
 
-def put(queue: WriteQueue, outlet: RpcOutlet, events: int, *, number: int = 0, deadline: float = 1.0) -> None:
+def put(queue: WriteQueue, connection: RpcConnection, events: int, *, number: int = 0, deadline: float = 1.0) -> None:
     request = CheckedRequest(msgspec.Raw(b""), events * 100, events)
-    queue.add(QueuedWrite(RpcCall(outlet, number), request, deadline, is_single=False))
+    queue.add(QueuedWrite(RpcCall(connection, number), request, deadline, is_single=False))
 
 
-def taken(queue: WriteQueue) -> list[tuple[RpcOutlet, int]]:
-    return [(write.call.outlet, write.call.message_id) for write in queue.take_batch(FULL, 10_000_000)]
+def taken(queue: WriteQueue) -> list[tuple[RpcConnection, int]]:
+    return [(write.call.connection, write.call.message_id) for write in queue.take_batch(FULL, 10_000_000)]
 
 
-def small_taken(queue: WriteQueue, events_max: int = FULL) -> list[tuple[RpcOutlet, int]]:
-    return [(write.call.outlet, write.call.message_id) for write in queue.take_small(events_max, 10_000_000)]
+def small_taken(queue: WriteQueue, events_max: int = FULL) -> list[tuple[RpcConnection, int]]:
+    return [(write.call.connection, write.call.message_id) for write in queue.take_small(events_max, 10_000_000)]
 
 
 def test_a_payment_can_go_first_whatever_others_have_sent_before(queue: WriteQueue) -> None:
     greedy, modest = [Collected() for _ in range(3)], Collected()
     for number in range(3):
-        for outlet in greedy:
-            put(queue, outlet, FULL, number=number)
+        for connection in greedy:
+            put(queue, connection, FULL, number=number)
     assert taken(queue) == [(greedy[0], 0)]
 
     put(queue, modest, 1)
@@ -54,13 +54,13 @@ def test_a_small_request_does_not_overtake_a_large_one_of_its_connection(queue: 
 
 
 def test_small_requests_are_taken_as_far_as_they_fit(queue: WriteQueue) -> None:
-    outlets = [Collected() for _ in range(3)]
-    for outlet in outlets:
-        put(queue, outlet, 600)
+    connections = [Collected() for _ in range(3)]
+    for connection in connections:
+        put(queue, connection, 600)
 
     assert not queue.has_large
     assert small_taken(queue, 599) == []
-    assert small_taken(queue, 1200) == [(outlets[0], 0), (outlets[1], 0)]
+    assert small_taken(queue, 1200) == [(connections[0], 0), (connections[1], 0)]
 
 
 def test_the_requests_of_one_connection_keep_their_order(queue: WriteQueue) -> None:
@@ -71,7 +71,7 @@ def test_the_requests_of_one_connection_keep_their_order(queue: WriteQueue) -> N
 
     order = [item for _ in range(5) for item in taken(queue)]
 
-    assert [number for outlet, number in order if outlet is one] == [0, 1, 2, 3, 4]
+    assert [number for connection, number in order if connection is one] == [0, 1, 2, 3, 4]
     assert len(queue) == queue.size_bytes == queue.event_count == 0
 
 
@@ -86,11 +86,11 @@ def test_a_full_batch_is_taken_however_many_small_requests_wait(queue: WriteQueu
 
 
 def test_what_fits_into_one_command_goes_in_the_order_of_arrival(queue: WriteQueue) -> None:
-    outlets = [Collected() for _ in range(10)]
-    for outlet in outlets:
-        put(queue, outlet, 800 if outlet is outlets[0] else 10)
+    connections = [Collected() for _ in range(10)]
+    for connection in connections:
+        put(queue, connection, 800 if connection is connections[0] else 10)
 
-    assert [outlet for outlet, _ in taken(queue)] == outlets
+    assert [connection for connection, _ in taken(queue)] == connections
 
 
 def test_one_connection_never_fills_the_queue(queue: WriteQueue) -> None:

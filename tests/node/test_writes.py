@@ -126,9 +126,9 @@ def test_a_lone_request_waits_for_no_turn_of_the_loop(run_cluster: RunCluster) -
         async with run_cluster() as cluster:
             leader = await cluster.leader()
             await (await cluster.client(leader)).create_accounts("alice", "bob")
-            commit, outlet, seen = leader.service.group_commit, Collected(), []
+            commit, connection, seen = leader.service.group_commit, Collected(), []
             await until(lambda: not commit.in_flight_count and not commit._is_pump_due)
-            outlet.sent_several, call = False, RpcCall(outlet, 1)
+            connection.sent_several, call = False, RpcCall(connection, 1)
             loop = asyncio.get_running_loop()
             leader.replica.machine.on_applied.append(lambda: loop.call_soon(lambda: seen.append(call.is_open)))
 
@@ -291,7 +291,7 @@ async def cut_off_leader(cluster: Cluster) -> Node:
     for node in await cluster.followers():
         await cluster.close_node(node)
     # As on a short link, however busy this machine is.
-    leader.raft.pace.follow(1)
+    leader.raft.timeouts.follow(1)
     return leader
 
 
@@ -300,7 +300,7 @@ def test_on_a_long_link_the_next_command_does_not_wait_for_the_one_before(run_cl
         async with run_cluster(SLOW) as cluster:
             leader = await cut_off_leader(cluster)
             client = await cluster.client(leader)
-            leader.raft.pace.follow(2 * ROUND_TRIP_STEP_US)
+            leader.raft.timeouts.follow(2 * ROUND_TRIP_STEP_US)
 
             for number in range(3):
                 client.send_transfers(payment(f"t{number}"))
@@ -339,7 +339,7 @@ def test_while_sealing_is_behind_a_few_payments_and_all_reads_pass(run_cluster: 
             bulk, client = await cluster.client(leader), await cluster.client(leader)
             await client.create_accounts("alice", "bob")
 
-            leader.replica.sealing.on_behind(2.0)
+            leader.replica.sealer.on_behind(2.0)
             large = bulk.send_transfers(*(payment(f"b{i}") for i in range(3)))
             for id_ in ("t1", "t2"):
                 assert (await client.result(client.send_transfers(payment(id_))))[1] == b"\0"
@@ -367,9 +367,9 @@ def test_steady_payments_overtake_a_full_batch_but_do_not_starve_it(
             before, group_commit, bulk = len(commands_of(leader)), leader.service.group_commit, Collected()
             shops = iter(range(4 * OVERTAKING_MAX))
 
-            def submit(outlet: Collected, *ids: str) -> None:
+            def submit(connection: Collected, *ids: str) -> None:
                 events = msgspec.msgpack.encode([payment(id_) for id_ in ids])
-                group_commit.submit(RpcCall(outlet, 1), check_create_transfers(events))
+                group_commit.submit(RpcCall(connection, 1), check_create_transfers(events))
 
             def pay_once_more() -> None:
                 if (shop := next(shops, None)) is not None:

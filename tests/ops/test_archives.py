@@ -7,18 +7,18 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from raftpay.archive.sql.sql import ask
+from raftpay.archive.sql.sql import run_sql
 from raftpay.errors import ConfigError
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_ports
 from raftpay.ops.archives import KnownHistory, data_directory, known_history
-from raftpay.ops.members import ClusterView, SeenNode
+from raftpay.ops.members import ClusterSurvey, SurveyedNode
 from raftpay.replica.replay import replay
 from raftpay.storage.directory import DataDirectory, read_identity
 from raftpay.storage.journal import Journal
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
-from raftpay_cli.settings import Settings
+from raftpay_cli.settings import CliSettings
 from tests.archive.histories import STORE
 from tests.cli.test_status import status
 from tests.node.cluster import cluster_text
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.medium
 
 
 def ids(path: Path, history: KnownHistory) -> list[str]:
-    answer = ask(path, history.manifests, "SELECT id FROM transfers WHERE id != '' ORDER BY row", history.recent)
+    answer = run_sql(path, history.manifests, "SELECT id FROM transfers WHERE id != '' ORDER BY row", history.recent)
     return [id_ for (id_,) in answer.rows]
 
 
@@ -60,7 +60,9 @@ def test_postings_add_up_to_the_balances_of_their_own_accounts(tmp_path: Path) -
     path = node(tmp_path / "n1", sizes=WindowSizes())
     history = known_history(path, None)
 
-    answer = ask(path, history.manifests, "SELECT account, sum(change) FROM postings GROUP BY account", history.recent)
+    answer = run_sql(
+        path, history.manifests, "SELECT account, sum(change) FROM postings GROUP BY account", history.recent
+    )
 
     assert dict(answer.rows) == {"alice": -PAYMENTS * 70, "bob": PAYMENTS * 35, "carol": PAYMENTS * 35}
 
@@ -85,10 +87,10 @@ def directories(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     return {"n1": behind, "n2": whole, "n3": folder / "n3"}
 
 
-def view(directories: dict[str, Path], up: Sequence[str], *, leader: str = "", removed: str = "") -> ClusterView:
+def view(directories: dict[str, Path], up: Sequence[str], *, leader: str = "", removed: str = "") -> ClusterSurvey:
     found = {name: status(name, data_directory=str(directories[name])) for name in up}
-    nodes = [SeenNode(name, "127.0.0.1:1", name != removed, found.get(name)) for name in directories]
-    return ClusterView(nodes, found.get(leader), None)
+    nodes = [SurveyedNode(name, "127.0.0.1:1", name != removed, found.get(name)) for name in directories]
+    return ClusterSurvey(nodes, found.get(leader), None)
 
 
 def test_the_history_of_the_member_that_has_most_is_read(directories: dict[str, Path]) -> None:
@@ -155,8 +157,8 @@ def test_the_exit_code_says_whether_all_that_is_committed_was_seen(
     said: str,
 ) -> None:
     leader = status("n2", term=term, commit_index=LAST, data_directory=str(directories["n2"]))
-    seen = ClusterView([SeenNode("n2", "127.0.0.1:1", is_member=True, status=leader)], leader, None)
-    monkeypatch.setattr(Settings, "view", lambda *_, **__: seen)
+    seen = ClusterSurvey([SurveyedNode("n2", "127.0.0.1:1", is_member=True, status=leader)], leader, None)
+    monkeypatch.setattr(CliSettings, "view", lambda *_, **__: seen)
 
     done = count_of_the_last_payment(directories, tmp_path, "--node", node)
 

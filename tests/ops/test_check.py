@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftpay.errors import NotCommitted
-from raftpay.ops.check import check_books
+from raftpay.ops.check import check_ledgers
 from raftpay.wire.rpc import RpcDecoder, RpcRequest, encode_response
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
@@ -82,7 +82,7 @@ def listening(*servers: socketserver.TCPServer) -> Iterator[dict[str, str]]:
 
 def test_nodes_with_equal_books_are_good() -> None:
     with listening(SpokenNode([(7, "aa")]), SpokenNode([(7, "aa")]), SpokenNode([(7, "aa")])) as addresses:
-        outcome = check_books(addresses, deadline_s=5)
+        outcome = check_ledgers(addresses, deadline_s=5)
 
     assert outcome.is_good
     assert outcome.index == 7
@@ -91,7 +91,7 @@ def test_nodes_with_equal_books_are_good() -> None:
 
 def test_different_digests_at_one_index_are_found() -> None:
     with listening(SpokenNode([(7, "aa")]), SpokenNode([(7, "bb")]), SpokenNode([(7, "aa")])) as addresses:
-        outcome = check_books(addresses, deadline_s=5)
+        outcome = check_ledgers(addresses, deadline_s=5)
 
     assert outcome.is_balanced
     assert not outcome.has_equal_digests
@@ -100,7 +100,7 @@ def test_different_digests_at_one_index_are_found() -> None:
 
 def test_books_that_do_not_balance_are_found_even_if_all_nodes_agree() -> None:
     with listening(*(SpokenNode([(7, "aa")], debits=501) for _ in range(3))) as addresses:
-        outcome = check_books(addresses, deadline_s=5)
+        outcome = check_ledgers(addresses, deadline_s=5)
 
     assert outcome.has_equal_digests
     assert not outcome.is_balanced
@@ -110,7 +110,7 @@ def test_books_that_do_not_balance_are_found_even_if_all_nodes_agree() -> None:
 def test_it_waits_until_a_node_that_lags_has_caught_up() -> None:
     lagging = SpokenNode([(3, "x3"), (5, "x5"), (9, "x9")])
     with listening(SpokenNode([(9, "x9")]), lagging) as addresses:
-        outcome = check_books(addresses, deadline_s=5)
+        outcome = check_ledgers(addresses, deadline_s=5)
 
     assert outcome.index == 9
     assert outcome.is_good
@@ -120,7 +120,7 @@ def test_nodes_that_never_stand_still_are_compared_at_an_index_where_both_were_s
     ahead = SpokenNode([(4, "x4"), (6, "x6"), (8, "x8"), (10, "x10")])
     behind = SpokenNode([(3, "x3"), (4, "other"), (7, "x7"), (9, "x9")])
     with listening(ahead, behind) as addresses:
-        outcome = check_books(addresses, deadline_s=5)
+        outcome = check_ledgers(addresses, deadline_s=5)
 
     assert outcome.index == 4
     assert not outcome.has_equal_digests
@@ -129,12 +129,12 @@ def test_nodes_that_never_stand_still_are_compared_at_an_index_where_both_were_s
 def test_nodes_that_are_never_seen_at_one_index_prove_nothing() -> None:
     nodes = [SpokenNode([(9, "x9")]), SpokenNode([(3, "x3")])]
     with listening(*nodes) as addresses, pytest.raises(NotCommitted, match="n1 9, n2 3"):
-        check_books(addresses, deadline_s=0.3)
+        check_ledgers(addresses, deadline_s=0.3)
 
 
 def test_a_node_that_does_not_answer_is_left_out_and_named() -> None:
     with listening(SpokenNode([(7, "aa")]), SpokenNode([(7, "aa")])) as addresses:
-        outcome = check_books({**addresses, "n3": NOWHERE}, deadline_s=5)
+        outcome = check_ledgers({**addresses, "n3": NOWHERE}, deadline_s=5)
 
     assert outcome.is_good
     assert outcome.unreachable == ["n3"]
@@ -151,13 +151,13 @@ def test_a_single_node_is_summed_but_its_books_are_not_called_the_same_as_others
 
 def test_without_any_answer_there_is_no_verdict() -> None:
     with pytest.raises(NotCommitted, match=rf"no node can be checked: n1 \({NOWHERE}\): no answer"):
-        check_books({"n1": NOWHERE}, deadline_s=0.3)
+        check_ledgers({"n1": NOWHERE}, deadline_s=0.3)
 
 
 def test_a_server_of_another_kind_is_no_node_and_said_to_be_none() -> None:
     web_server = socketserver.TCPServer(("127.0.0.1", 0), _WebServer)
     with listening(SpokenNode([(7, "aa")]), web_server) as addresses:
-        outcome = check_books(addresses, deadline_s=5)
+        outcome = check_ledgers(addresses, deadline_s=5)
         words = [word for address in addresses.values() for word in ("--address", address)]
         status = CliRunner().invoke(root, [*words[2:], "status"])
 

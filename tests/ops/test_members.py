@@ -16,7 +16,7 @@ from raftpay.errors import ConfigError
 from raftpay.ledger import AccountRecord, BalanceRecord, Page
 from raftpay.local.ports import free_ports
 from raftpay.node import Node
-from raftpay.ops.members import reachable_addresses, view_cluster
+from raftpay.ops.members import reachable_addresses, survey_cluster
 from raftpay.ops.rebuild import put_aside
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
@@ -115,7 +115,7 @@ def test_a_cluster_of_another_name_behind_the_same_ports_is_not_paid_through(in_
 def test_without_any_answer_the_addresses_of_the_file_are_all_there_is() -> None:
     nowhere = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2"}
 
-    view = view_cluster(nowhere)
+    view = survey_cluster(nowhere)
 
     assert (view.leader, view.members) == (None, None)
     assert view.member_addresses == nowhere
@@ -142,7 +142,7 @@ def test_where_another_clusters_node_has_a_members_port_nothing_is_sent_to_it() 
 
 def test_where_two_ledgers_have_one_name_only_one_that_leads_alone_is_sent_anything() -> None:
     leads = {"is_ready": True, "has_quorum": True}
-    nodes = [OneNode("n1", founding_id=7, **leads), OneNode("n2", founding_id=0), OneNode("n3", founding_id=8)]
+    nodes = [OneNode("n1", bootstrap_id=7, **leads), OneNode("n2", bootstrap_id=0), OneNode("n3", bootstrap_id=8)]
     with listening(*nodes) as addresses:
         assert reachable_addresses(addresses, cluster_id="test") == [addresses["n1"], addresses["n2"]]
 

@@ -7,8 +7,8 @@ import pytest
 from raftpay.config import load, render_local
 from raftpay.errors import ConfigError
 from raftpay.ops.certificates import last_role, make_client_certificate
-from raftpay.ops.new_cluster import inherit, make_cluster
-from raftpay.recovery.keys import Keys, make_key_files
+from raftpay.ops.new_cluster import make_cluster, read_primary_settings
+from raftpay.recovery.keys import BackupKeys, make_key_files
 from raftpay.wire.tls import NodeTls
 
 NEAR = {"n1": "near1", "n2": "near2", "n3": "near3"}
@@ -50,7 +50,7 @@ def test_each_host_of_a_standby_has_all_that_it_needs_to_follow_and_take_over(fi
     config = load(first / "cluster.toml")
     make_client_certificate("pay", first / "tls", "auditor", role="reader")
 
-    hosts = make_cluster(tmp_path / "far", "pay", FAR, standby_of=inherit(config, first / "reads"))
+    hosts = make_cluster(tmp_path / "far", "pay", FAR, standby_of=read_primary_settings(config, first / "reads"))
 
     assert last_role(tmp_path / "far/tls", "auditor") == "reader"
     assert load(tmp_path / "far/cluster.toml").certificate.read_bytes() == config.certificate.read_bytes()
@@ -62,7 +62,7 @@ def test_each_host_of_a_standby_has_all_that_it_needs_to_follow_and_take_over(fi
         assert [path.name for path in host.glob("tls/*.key")] == [f"node-{name}.key"]
         assert own.standby.source == own.backup.target == config.backup.target
         assert (own.limits, own.backup.lease_s, own.backup.keep_days) == (config.limits, 30, 35)
-        assert Keys.load(own.standby.key).unpack("x", Keys.load(own.backup.key).pack(b"paid")) == b"paid"
+        assert BackupKeys.load(own.standby.key).unpack("x", BackupKeys.load(own.backup.key).pack(b"paid")) == b"paid"
         assert own.standby.key.stat().st_mode & 0o077 == 0
 
 
@@ -84,14 +84,19 @@ def test_no_standby_is_made_that_could_not_work(first, file, identity, hosts, co
         text.write(BACKUP)
 
     with pytest.raises(ConfigError, match=complaint):
-        make_cluster(first / "far", "pay", hosts, standby_of=inherit(load(first / file), identity and first / identity))
+        make_cluster(
+            first / "far",
+            "pay",
+            hosts,
+            standby_of=read_primary_settings(load(first / file), identity and first / identity),
+        )
 
     assert not (first / "far").exists()
 
 
 def test_the_standby_of_a_cluster_without_tls_has_none(tmp_path):
     (tmp_path / "cluster.toml").write_text(render_local(cluster_id="pay", ports=[(1, 2), (3, 4), (5, 6)]) + BACKUP)
-    inherited = inherit(load(tmp_path / "cluster.toml"), None)
+    inherited = read_primary_settings(load(tmp_path / "cluster.toml"), None)
 
     hosts = make_cluster(tmp_path / "far", "pay", dict.fromkeys(FAR, "127.0.0.1"), standby_of=inherited)
 

@@ -13,9 +13,9 @@ from raftpay.config import load, render_local
 from raftpay.errors import ConfigError
 from raftpay.local.ports import free_ports
 from raftpay.operations import MemberInfo
-from raftpay.ops.found import found
+from raftpay.ops.found import bootstrap_cluster
 from raftpay.ops.new_cluster import make_cluster
-from raftpay.ops.new_host import NewHost, Successor
+from raftpay.ops.new_host import NewHost, ReplacementNode
 from raftpay.recovery.keys import make_key_files
 from raftpay.storage.directory import DataDirectory
 from tests.deployed import payments, until
@@ -45,7 +45,7 @@ def members_of(config, spare=""):
 
 def test_the_folder_has_the_present_members_and_no_secret_but_its_own(tmp_path):
     config = made(tmp_path, 4, spares=["n4"])
-    host = NewHost(config, members_of(config, spare="n2"), "n2", Successor("n5", "host5"))
+    host = NewHost(config, members_of(config, spare="n2"), "n2", ReplacementNode("n5", "host5"))
     host.write_folder()
 
     files = sorted(path.name for path in host.folder.rglob("*.*"))
@@ -57,7 +57,7 @@ def test_the_folder_has_the_present_members_and_no_secret_but_its_own(tmp_path):
 
 
 def test_it_can_be_repeated_until_the_new_node_has_taken_over(tmp_path):
-    config, new = made(tmp_path, metrics_port=9701), Successor("n4", "host4")
+    config, new = made(tmp_path, metrics_port=9701), ReplacementNode("n4", "host4")
     members = members_of(config)
     first = NewHost(config, members, "n2", new)
     first.update_own_file()
@@ -74,11 +74,11 @@ def test_it_can_be_repeated_until_the_new_node_has_taken_over(tmp_path):
     ("old", "new", "lost", "said"),
     [
         ("n9", None, "", "n9 is not a member"),
-        ("n2", Successor("n1", "host4"), "", "n1 is a member already"),
-        ("n2", Successor("../n4", "host4"), "", "expected 1 to 32"),
-        ("n2", Successor("n4", "host4:1"), "", "without a port"),
-        ("n2", Successor("n4", "127.0.0.2"), "", "is taken by"),
-        ("n2", Successor("tls", "host4"), "", "keys of the CAs"),
+        ("n2", ReplacementNode("n1", "host4"), "", "n1 is a member already"),
+        ("n2", ReplacementNode("../n4", "host4"), "", "expected 1 to 32"),
+        ("n2", ReplacementNode("n4", "host4:1"), "", "without a port"),
+        ("n2", ReplacementNode("n4", "127.0.0.2"), "", "is taken by"),
+        ("n2", ReplacementNode("tls", "host4"), "", "keys of the CAs"),
         ("n2", None, "writes.key", "writes.key is missing"),
         ("n2", None, "pay/tls/nodes-ca.key", "nodes-ca.key is missing"),
     ],
@@ -136,7 +136,7 @@ def test_a_dead_machine_and_the_leader_are_replaced_and_no_other_host_or_client_
     try:
         for name in config.nodes:
             start(name)
-        found(config, deadline_s=60, settled_s=0.0)
+        bootstrap_cluster(config, deadline_s=60, settled_s=0.0)
         with Client(config.client_addresses, certificate=config.certificate, deadline_s=30) as client:
             client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
             pay = payments(client)

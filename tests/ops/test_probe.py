@@ -6,7 +6,7 @@ from pathlib import Path
 
 from raftpay.config import parse
 from raftpay.local.ports import free_ports
-from raftpay.ops.probe import unreadiness_of, wait_for
+from raftpay.ops.probe import readiness_problem, wait_for
 from tests.node.cluster import STEADY, Cluster, cluster_text, run_scenario
 
 
@@ -17,12 +17,12 @@ def test_no_node_is_ready_while_the_leader_takes_no_payments(in_process_nodes, t
             await cluster.start()
             leader, addresses = await cluster.leader(), cluster.config.client_addresses
             for address in addresses:
-                assert await asyncio.to_thread(partial(wait_for, unreadiness_of, address, deadline_s=20)) == ""
+                assert await asyncio.to_thread(partial(wait_for, readiness_problem, address, deadline_s=20)) == ""
 
             leader.service.group_commit.host_refusal = lambda: "why"
 
             for address in addresses:
-                said = await asyncio.to_thread(partial(unreadiness_of, address, timeout_s=20))
+                said = await asyncio.to_thread(partial(readiness_problem, address, timeout_s=20))
                 assert said == f"the leader {leader.name} takes no payments: why. See `raftpay status`"
         finally:
             await cluster.close()

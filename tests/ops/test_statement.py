@@ -53,17 +53,17 @@ class Counting:
         return structs.replace(page, items=[item for item in page.items if item.id != self.lost])
 
 
-def statement(books: Counting, name: str, period: Period) -> Statement:
-    account = books.lookup_accounts([name])[0]
+def statement(source: Counting, name: str, period: Period) -> Statement:
+    account = source.lookup_accounts([name])[0]
     assert account is not None
-    return Statement(books, account, period)
+    return Statement(source, account, period)
 
 
 def test_a_page_is_asked_for_when_the_one_before_is_done_with() -> None:
-    books = Counting(ledger_of(3 * PAGE_TRANSFERS + 1))
-    found = statement(books, "a", Period())
+    source = Counting(ledger_of(3 * PAGE_TRANSFERS + 1))
+    found = statement(source, "a", Period())
 
-    asked = [(len(page), len(books.given)) for page in found.pages()]
+    asked = [(len(page), len(source.given)) for page in found.pages()]
 
     assert asked == [(PAGE_TRANSFERS, 1), (PAGE_TRANSFERS, 2), (PAGE_TRANSFERS, 3), (1, 4)]
     assert found.difference() == (0, 0)

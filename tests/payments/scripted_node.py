@@ -23,7 +23,7 @@ from raftpay.ledger import (
     Ledger,
     Transfer,
 )
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.slices import run_slices
 from raftpay.operations import EpochInfo, LedgerClock
 from raftpay.payments.register import FILES
 from raftpay.wire.rpc import RpcDecoder, RpcRequest, array_length, encode_error, encode_response
@@ -158,7 +158,7 @@ class ScriptedNode:
                         writer.write(encode_response(message.message_id, EpochInfo()))
                         continue
                     if message.method == "lookup_refusals":
-                        reasons = at_once(self.ledger.queries.lookup_refusals(_LOOKUP.decode(message.params)[0]))
+                        reasons = run_slices(self.ledger.queries.lookup_refusals(_LOOKUP.decode(message.params)[0]))
                         writer.write(encode_response(message.message_id, reasons))
                         continue
                     if message.method == "units":

@@ -12,7 +12,7 @@ from raftpay.client import Client
 from raftpay.local.cluster import LocalCluster
 from raftpay.payments import Acknowledgement, Noun, PayOptions, PayRun, Summary, check_file, pay_file
 from raftpay.payments.register import CURRENCY
-from raftpay.payments.sample import Sample, SampleOptions, write_sample
+from raftpay.payments.sample import SampleOptions, SamplePaths, write_sample
 from tests.conftest import own_cluster
 
 cluster = own_cluster
@@ -21,7 +21,7 @@ WAIT_S = 30.0
 PAYMENTS = 4000
 
 
-def sample(folder: Path, cluster: LocalCluster, *, seed: int) -> Sample:
+def sample(folder: Path, cluster: LocalCluster, *, seed: int) -> SamplePaths:
     made = write_sample(folder, SampleOptions(accounts=200, payments=PAYMENTS, seed=seed))
     loaded = pay_file(PayOptions(made.accounts, cluster.addresses, noun=Noun.ACCOUNTS))
     assert (loaded.created, loaded.ending) == (200, "done")

@@ -285,8 +285,8 @@ def test_columns_of_metadata_are_kept():
 @example(' "x"')
 def test_text_stays_text_in_a_spreadsheet_and_is_read_back_the_same(reference):
     file = io.StringIO(newline="")
-    csv_out.Writer(file).writerows([CELLS, ["=a", "-5", "1.00", "EUR", reference]])
-    cell = csv_out.text(reference)
+    csv_out.CsvWriter(file).writerows([CELLS, ["=a", "-5", "1.00", "EUR", reference]])
+    cell = csv_out.escape_cell(reference)
 
     assert payments(file.getvalue()) == [("=a", "-5", 100, "EUR", reference)]
     assert cell.isprintable()

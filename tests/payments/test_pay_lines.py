@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from raftpay.errors import ConfigError
 from raftpay.ledger import Account, AccountFlag, Transfer, TransferFlag
 from raftpay.payments import Layout, Noun, PayOptions, check_file
-from raftpay.payments.formats.records import RECORD_MAX, Text
+from raftpay.payments.formats.records import RECORD_MAX, CsvReader
 from tests.payments.reading import events, read, rejections
 
 HEADER = b"id,debit_account,credit_account,amount,currency,code,reference,pending,timeout_s\n"
@@ -258,7 +258,7 @@ def test_what_the_csv_module_writes_is_read_back(rows: list[list[str]], quoting:
     text = io.StringIO(newline="")
     csv.writer(text, quoting=quoting).writerows(rows := [["header"], *rows])  # type: ignore[arg-type]  # one of the two above
 
-    records = list(Text(io.BytesIO(text.getvalue().encode()), "f"))
+    records = list(CsvReader(io.BytesIO(text.getvalue().encode()), "f"))
 
     assert [record.problem for record in records] == [""] * len(records)
     assert [record.fields for record in records] == [row for row in rows if "".join(row).strip()]
@@ -266,6 +266,6 @@ def test_what_the_csv_module_writes_is_read_back(rows: list[list[str]], quoting:
 
 @given(st.binary(max_size=300) | st.text(alphabet='a ,"\n\r', max_size=60).map(str.encode))
 def test_any_bytes_are_records_or_problems_in_order(data: bytes) -> None:
-    lines = [record.line for record in Text(io.BytesIO(data), "f")]
+    lines = [record.line for record in CsvReader(io.BytesIO(data), "f")]
 
     assert lines == sorted(set(lines))

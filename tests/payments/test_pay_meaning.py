@@ -30,12 +30,12 @@ from raftpay.ledger import (
 )
 from raftpay.operations import Operations
 from raftpay.payments import PayOptions, PayRun
-from raftpay.payments.crew import Crew
-from raftpay.payments.earlier import Earlier
-from raftpay.payments.register import Register, Run, note
-from raftpay.service.own_accounts import complaint_about
+from raftpay.payments.crew import WorkerPool
+from raftpay.payments.earlier import EarlierPayments
+from raftpay.payments.register import FileRegister, FileRun, register_record
+from raftpay.service.own_accounts import scope_violation
 from raftpay.service.requests import check_create_transfers
-from raftpay.service.service import ENTRIES
+from raftpay.service.service import HANDLERS
 from raftpay_cli.root import run
 from tests.payments.dialects import workbook
 from tests.payments.scripted_node import Fate, ScriptedNode
@@ -94,8 +94,10 @@ class Office:
 def office(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch) -> Iterator[Office]:
     with ScriptedNode() as node, workers_on_threads():
         # Only the script exhausts a short patience, and not a pause of the machine.
-        is_out = Crew._is_out_of_patience
-        monkeypatch.setattr(Crew, "_is_out_of_patience", lambda *given: node.fate is not Fate.ANSWER and is_out(*given))
+        is_out = WorkerPool._has_timed_out
+        monkeypatch.setattr(
+            WorkerPool, "_has_timed_out", lambda *given: node.fate is not Fate.ANSWER and is_out(*given)
+        )
         yield Office(node, tmp_path, capsys)
 
 
@@ -635,7 +637,7 @@ def test_a_command_still_at_work_hears_that_its_version_is_replaced(office: Offi
     def replace(number: int) -> Fate:
         # As another command does with --rest, before it pays the later version.
         if number == 2:
-            taken = [note(f"{prefix}:{line}", "replaced by a later version") for line in (3, 4)]
+            taken = [register_record(f"{prefix}:{line}", "replaced by a later version") for line in (3, 4)]
             office.apply(CreateTransfers(taken))
         return Fate.ANSWER
 
@@ -649,13 +651,13 @@ def test_a_command_still_at_work_hears_that_its_version_is_replaced(office: Offi
 
 
 def test_of_two_versions_that_begin_at_once_one_is_second(office: Office) -> None:
-    async def begin() -> tuple[Run | None, Run | None]:
+    async def begin() -> tuple[FileRun | None, FileRun | None]:
         async with AsyncClient([office.node.address]) as client:
-            one, other = (Register(client, content=letter * 32, name="salaries.csv") for letter in "ab")
+            one, other = (FileRegister(client, content=letter * 32, name="salaries.csv") for letter in "ab")
             assert not await one.runs()
             assert not await other.runs()
-            first = await one.begin(Run("a" * 32, 1, "a" * 32, 3, has_ids=False, base=1))
-            second = await other.begin(Run("b" * 32, 1, "b" * 32, 3, has_ids=False, base=1))
+            first = await one.begin(FileRun("a" * 32, 1, "a" * 32, 3, has_ids=False, base=1))
+            second = await other.begin(FileRun("b" * 32, 1, "b" * 32, 3, has_ids=False, base=1))
             assert await other.runs() == [first]
             return first, second
 
@@ -757,8 +759,8 @@ def test_a_payment_that_arrives_just_before_its_id_is_replaced_counts(
     office.pay(WAGES, "--batch", "1", "--patience", "0.3")
     office.node.script = lambda _: Fate.ANSWER
     office.pay(WAGES.replace("w2,firm,bob,1300", "w2b,firm,bob,1310"))
-    replace = Earlier.replace
-    monkeypatch.setattr(Earlier, "replace", lambda *arguments: office.node.deliver() or replace(*arguments))
+    replace = EarlierPayments.replace
+    monkeypatch.setattr(EarlierPayments, "replace", lambda *arguments: office.node.deliver() or replace(*arguments))
 
     rest = office.pay(None, *office.answer())
 
@@ -776,8 +778,8 @@ def test_who_is_limited_to_some_accounts_can_take_no_id_that_pay_makes(office: O
 
     def is_allowed(id_: str) -> bool:
         request = check_create_transfers(msgpack.encode([Transfer(id_, "bob", "ann", 0)]))
-        return not complaint_about(
-            Operations.create_transfers, ENTRIES[Operations.create_transfers].uses, request, "bob"
+        return not scope_violation(
+            Operations.create_transfers, HANDLERS[Operations.create_transfers].uses, request, "bob"
         )
 
     assert [id_[:4] for id_ in ids if is_allowed(id_)] == ["fund", "w1", "w2"]

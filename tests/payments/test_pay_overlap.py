@@ -7,8 +7,8 @@ import pytest
 
 from raftpay.ledger import Transfer
 from raftpay.payments import PayOptions, pay_file
-from raftpay.payments.overlap import Comparison
-from raftpay.payments.register import Register
+from raftpay.payments.overlap import OverlapSearch
+from raftpay.payments.register import FileRegister
 from raftpay.payments.sketch import Sketch
 from tests.payments import test_pay_meaning
 from tests.payments.scripted_node import Fate
@@ -182,8 +182,8 @@ def test_an_interrupted_file_cannot_pay_what_another_took_over(office):
 def test_a_payment_that_arrives_just_before_the_takeover_counts(office, monkeypatch):
     interrupt(office, "whole", bills(1, 4))
     pay(office, "copy", bills(1, 4, "x"))
-    take_over = Comparison.take_over
-    monkeypatch.setattr(Comparison, "take_over", lambda *given: office.node.deliver() or take_over(*given))
+    take_over = OverlapSearch.take_over
+    monkeypatch.setattr(OverlapSearch, "take_over", lambda *given: office.node.deliver() or take_over(*given))
 
     assert [office.pay(None, *office.answer()), office.pay(None, *office.answer())] == [2, 0]
     assert paid(office) == [1, 2, 3]
@@ -219,16 +219,16 @@ def test_every_line_that_would_be_left_out_is_named(office):
 
 @pytest.mark.parametrize(("first", "code", "count"), [(1, 2, 3), (4, 0, 6)])
 def test_of_two_files_that_begin_at_once_the_second_compares_again(office, monkeypatch, first, code, count):
-    other, begin = office.path.with_name("other.csv"), Register.begin
+    other, begin = office.path.with_name("other.csv"), FileRegister.begin
     other.write_text(HEADER + bills(first, first + 3, "x"))
 
     def overtaken(*given):
-        monkeypatch.setattr(Register, "begin", begin)
+        monkeypatch.setattr(FileRegister, "begin", begin)
         with ThreadPoolExecutor() as thread:
             thread.submit(pay_file, PayOptions(other, [office.node.address])).result()
         return begin(*given)
 
-    monkeypatch.setattr(Register, "begin", overtaken)
+    monkeypatch.setattr(FileRegister, "begin", overtaken)
 
     assert (pay(office, "mine", bills(1, 4)), len(paid(office))) == (code, count)
 

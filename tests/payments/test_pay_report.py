@@ -7,7 +7,7 @@ import pytest
 
 from raftpay.errors import ConfigError
 from raftpay.payments.lines import Rejection
-from raftpay.payments.report import COLUMNS, Report
+from raftpay.payments.report import COLUMNS, RejectionReport
 
 POOR = Rejection(7, "p7", "exceeds_credits", "AM04", "Not enough funds,\nsays the ledger")
 FAILED_BEFORE = Rejection(7, "p7", "id_already_failed", None, "Use a new id")
@@ -20,7 +20,7 @@ def rows(path: Path) -> str:
 
 
 def test_lines_are_in_the_partial_file_until_the_run_is_through(tmp_path: Path) -> None:
-    report = Report(tmp_path / "r.csv")
+    report = RejectionReport(tmp_path / "r.csv")
 
     report.add([POOR])
     meanwhile = rows(tmp_path / "r.csv.partial")
@@ -36,11 +36,11 @@ def test_lines_are_in_the_partial_file_until_the_run_is_through(tmp_path: Path) 
 
 
 def test_a_reason_found_by_a_broken_run_is_in_the_report_of_the_next(tmp_path: Path) -> None:
-    broken = Report(tmp_path / "r.csv")
+    broken = RejectionReport(tmp_path / "r.csv")
     broken.add([POOR, WRONG])
     broken.close()
 
-    following = Report(tmp_path / "r.csv")
+    following = RejectionReport(tmp_path / "r.csv")
     following.add([following.explain(FAILED_BEFORE._replace(line=8))])
     following.finish()
 
@@ -52,17 +52,17 @@ def test_a_reason_found_by_a_broken_run_is_in_the_report_of_the_next(tmp_path: P
 
 def test_a_reason_survives_two_broken_runs(tmp_path: Path) -> None:
     for _ in range(2):
-        broken = Report(tmp_path / "r.csv")
+        broken = RejectionReport(tmp_path / "r.csv")
         broken.add([broken.explain(POOR)])
         broken.close()
 
-    assert Report(tmp_path / "r.csv").explain(FAILED_BEFORE) == POOR
+    assert RejectionReport(tmp_path / "r.csv").explain(FAILED_BEFORE) == POOR
 
 
 def test_a_line_that_was_cut_off_when_a_run_was_killed_is_passed_over(tmp_path: Path) -> None:
     (tmp_path / "r.csv.partial").write_text(",".join(COLUMNS) + '\r\n7,p7,exceeds_credits,AM04,Why\r\n8,p8,"exce')
 
-    report = Report(tmp_path / "r.csv")
+    report = RejectionReport(tmp_path / "r.csv")
 
     assert report.explain(FAILED_BEFORE).result == "exceeds_credits"
     assert report.explain(FAILED_BEFORE._replace(id="p8")).result == "id_already_failed"
@@ -75,7 +75,7 @@ def test_a_line_that_was_cut_off_when_a_run_was_killed_is_passed_over(tmp_path: 
 def test_an_empty_file_in_its_place_is_no_hindrance(name: str, tmp_path: Path) -> None:
     (tmp_path / name).write_text("")
 
-    report = Report(tmp_path / "r.csv")
+    report = RejectionReport(tmp_path / "r.csv")
     report.add([WRONG])
 
     assert report.finish() == tmp_path / "r.csv"
@@ -83,7 +83,7 @@ def test_an_empty_file_in_its_place_is_no_hindrance(name: str, tmp_path: Path) -
 
 
 def test_what_is_not_known_is_not_made_up(tmp_path: Path) -> None:
-    assert Report(tmp_path / "r.csv").explain(FAILED_BEFORE) == FAILED_BEFORE
+    assert RejectionReport(tmp_path / "r.csv").explain(FAILED_BEFORE) == FAILED_BEFORE
 
 
 @pytest.mark.parametrize("name", ["r.csv", "r.csv.partial"])
@@ -92,7 +92,7 @@ def test_a_foreign_file_is_left_as_it_is(name: str, content: str, tmp_path: Path
     (tmp_path / name).write_text(content)
 
     with pytest.raises(ConfigError) as error:
-        Report(tmp_path / "r.csv")
+        RejectionReport(tmp_path / "r.csv")
 
     assert f"{name} is not a report of rejected lines" in str(error.value)
     assert rows(tmp_path / name) == content
@@ -104,4 +104,4 @@ def test_a_report_replaces_no_device_and_no_link(tmp_path: Path) -> None:
 
     for name in ("pipe", "link"):
         with pytest.raises(ConfigError, match="is not a regular file"):
-            Report(tmp_path / name)
+            RejectionReport(tmp_path / name)

@@ -26,7 +26,7 @@ from raftpay.ledger import (
     Transfer,
 )
 from raftpay.payments import Layout, Noun, PayOptions, check_file
-from raftpay.payments.formats.looks import looks_of
+from raftpay.payments.formats.looks import read_displays
 from raftpay.payments.formats.looks.sheet import ERROR, formatted
 from tests.payments.dialects import workbook
 from tests.payments.reading import events, read
@@ -131,7 +131,7 @@ def test_the_records_of_xlsb_tell_what_is_hidden():
         columns, row = record(b"\x3c", "<IIIIH", 1, 2, 2304, 0, 1), record(b"\0", "<IIHH5x", 7, 0, 300, 1 << 12)
         archive.writestr("xl/1.bin", columns + row + record(b"\3", "<IIB", 4, 0, 0x2A))
 
-    (look,) = looks_of(data)
+    (look,) = read_displays(data)
 
     assert (look.hidden_rows, look.hidden_columns, look.flaws) == ({7}, {1, 2}, {7: {4: ERROR}})
 

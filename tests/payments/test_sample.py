@@ -12,7 +12,7 @@ from raftpay.ledger import CreateAccounts, CreateTransferResult, CreateTransfers
 from raftpay.ledger.types import Command
 from raftpay.payments import Noun, PayOptions, check_file
 from raftpay.payments.forms import AccountForm, PaymentForm
-from raftpay.payments.sample import CARD, REFUND, RENT, SALARY, Sample, SampleOptions, write_sample
+from raftpay.payments.sample import CARD, REFUND, RENT, SALARY, SampleOptions, SamplePaths, write_sample
 
 pytestmark = pytest.mark.medium
 
@@ -125,7 +125,7 @@ def test_account_ids_have_right_check_digits(tmp_path: Path) -> None:
 
 
 def test_a_sample_names_its_files(tmp_path: Path) -> None:
-    assert write_sample(tmp_path, SMALL) == Sample(tmp_path / "accounts.csv", tmp_path / "payments.csv")
+    assert write_sample(tmp_path, SMALL) == SamplePaths(tmp_path / "accounts.csv", tmp_path / "payments.csv")
 
 
 def test_the_same_sample_may_be_written_again_and_leaves_nothing_beside_it(tmp_path: Path) -> None:

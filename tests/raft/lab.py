@@ -11,20 +11,20 @@ from dataclasses import dataclass, field
 from itertools import count
 
 import msgspec
-import pysyncobj.syncobj as stock
+from pysyncobj import syncobj
 
 from raftpay.errors import StorageError
-from raftpay.raft.catch_up import restore
+from raftpay.raft.catch_up import restore_state_machine
 from raftpay.raft.engine import LEADER, Engine
-from raftpay.raft.files import FILE_MESSAGES, Files
+from raftpay.raft.files import FILE_MESSAGES, FileTransfers
 from raftpay.raft.log import RaftLog
 from raftpay.raft.members import Member as RaftMember
-from raftpay.raft.members import encode_members, founding_id
+from raftpay.raft.members import bootstrap_id, encode_members
 from raftpay.raft.messages import Message
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.snapshots import Snapshots
+from raftpay.raft.snapshots import Snapshotter
 from raftpay.raft.state_machine import SnapshotOptions, SnapshotParts
-from raftpay.storage.background import Background, Done, Steps
+from raftpay.storage.background import BackgroundWorker, Steps, StepsDone
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.sim_disk import SimDisk
@@ -46,12 +46,12 @@ class Clock:
 
 @contextmanager
 def simulated_clock() -> Iterator[Clock]:
-    clock, real = Clock(), stock.monotonicTime
-    stock.monotonicTime = clock
+    clock, real = Clock(), syncobj.monotonicTime
+    syncobj.monotonicTime = clock
     try:
         yield clock
     finally:
-        stock.monotonicTime = real
+        syncobj.monotonicTime = real
 
 
 @dataclass
@@ -60,10 +60,10 @@ class Member:
     disk: SimDisk
     journal: Journal
     engine: Engine
-    files: Files
+    files: FileTransfers
     # (index, payload) in the order of apply, in this life of the process.
     applied: list[tuple[int, bytes]] = field(default_factory=list)
-    snapshots: Snapshots | None = None
+    snapshots: Snapshotter | None = None
 
 
 class ListImage:
@@ -88,7 +88,7 @@ class ListMachine:
     def __init__(self, applied: list[tuple[int, bytes]], apply: Callable[[int, bytes], bytes]) -> None:
         self._applied, self.apply = applied, apply
 
-    def image(self) -> ListImage:
+    def snapshot(self) -> ListImage:
         return ListImage(self._applied)
 
     def take_in(self, *, waits=True) -> Steps:
@@ -104,7 +104,7 @@ class ListMachine:
         return become
 
 
-def run_at_once(steps: Steps, done: Done) -> None:
+def run_at_once(steps: Steps, done: StepsDone) -> None:
     try:
         for _ in steps:
             continue
@@ -140,7 +140,7 @@ class Lab:
         self.names = [f"n{number}" for number in range(1, size + 1)]
         self.disks = {name: SimDisk(seed=seed * 100 + number) for number, name in enumerate(self.names)}
         # As if the cluster had been founded before: these are the incarnations of the first disks.
-        self.founding = {
+        self.bootstrap_config = {
             name: RaftMember("127.0.0.1:1", "", is_voter=True, incarnation=number, command_version=1)
             for number, name in enumerate(self.names, 1)
         }
@@ -177,8 +177,8 @@ class Lab:
         hard_state = HardStateFile.open(disk, cluster_id=CLUSTER, draw=lambda: next(self._incarnations))
         if name in self.unfounded:
             self.unfounded.remove(name)
-            founding = encode_members(self.founding)
-            hard_state.found(founding, founding_id(founding))
+            bootstrap_config = encode_members(self.bootstrap_config)
+            hard_state.found(bootstrap_config, bootstrap_id(bootstrap_config))
         known = dict.fromkeys(self.names, "127.0.0.1:1")
         options = RaftOptions(
             name,
@@ -202,7 +202,7 @@ class Lab:
                 term = self.members[name].engine.term
                 assert self.leaders.setdefault(term, name) == name, f"two leaders in term {term}"
 
-        files = Files(
+        files = FileTransfers(
             journal,
             disk,
             self.snapshot_options or SnapshotOptions(),
@@ -217,7 +217,7 @@ class Lab:
             send=lambda peer, message: self._send(name, peer, message),
             on_role=on_role,
             on_members=lambda: self._members_changed(name),
-            on_renewed=lambda: self.renewed.append(name),
+            on_hello_changed=lambda: self.renewed.append(name),
             snapshots=snapshots,
             rng=self._timeouts,
         )
@@ -228,20 +228,20 @@ class Lab:
         engine = self.members[name].engine
         self.changed.setdefault(name, []).append(sorted(engine.membership.addresses(engine.commit_index)))
 
-    def _snapshots(self, name: str, disk: SimDisk, files: Files, machine: ListMachine) -> Snapshots | None:
+    def _snapshots(self, name: str, disk: SimDisk, files: FileTransfers, machine: ListMachine) -> Snapshotter | None:
         if self.snapshot_options is None:
             return None
         store = SnapshotStore.open(disk, CLUSTER)
-        restore(files.journal, store, machine)
-        return Snapshots(
-            SnapshotParts(store, machine, Background(disk, self, 1), self.snapshot_options),
+        restore_state_machine(files.journal, store, machine)
+        return Snapshotter(
+            SnapshotParts(store, machine, BackgroundWorker(disk, self, 1), self.snapshot_options),
             files,
             members=lambda index: self.members[name].engine.log.members_at(index),
             install=lambda info, become: self.members[name].engine.install(info, become),
             cluster_id=CLUSTER,
         )
 
-    def submit(self, steps: Steps, done: Done) -> None:
+    def submit(self, steps: Steps, done: StepsDone) -> None:
         """The lab runs the background work of its nodes."""
         self.run_steps(steps, done)
 
@@ -278,7 +278,7 @@ class Lab:
 
     def found(self) -> bool:
         """As an operator does."""
-        return self.members["n1"].engine.foundation.found(self._founders)
+        return self.members["n1"].engine.bootstrapper.found(self._founders)
 
     def leader(self) -> str | None:
         leading = [member for member in self.members.values() if member.engine.role == LEADER]
@@ -295,7 +295,7 @@ class Lab:
             return
         self.links[sender, receiver] = deque()
         self.members[receiver].files.reconnected(sender)
-        self.members[receiver].engine.introduced(self.members[sender].engine.hello(receiver))
+        self.members[receiver].engine.hello_received(self.members[sender].engine.hello(receiver))
         self.members[sender].files.reconnected(receiver)
         self.members[sender].engine.connected(receiver)
 

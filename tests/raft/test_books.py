@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftpay.errors import WrongBooksError
-from raftpay.raft.books import Books
-from raftpay.raft.fitness import Fitness
+from raftpay.errors import DivergedLedgerError
+from raftpay.raft.books import DivergenceDetector
+from raftpay.raft.fitness import StepAsidePolicy
 from raftpay.raft.handover import Handover
 from raftpay.raft.messages import TimeoutNow
 from tests.raft.lab import FREQUENT, Clock, Lab, simulated_clock
@@ -22,12 +22,14 @@ class Group:
     """Three members, of which n1 leads."""
 
     def __init__(self) -> None:
-        self.members = {name: Books(name, lambda names: len(list(names)) >= 2) for name in ("n1", "n2", "n3")}
+        self.members = {
+            name: DivergenceDetector(name, lambda names: len(list(names)) >= 2) for name in ("n1", "n2", "n3")
+        }
 
     def sample(self, index: int, **digests: int) -> None:
-        for name, books in self.members.items():
+        for name, divergence in self.members.items():
             if name in digests:
-                books.sampled(index, digests[name])
+                divergence.record_sample(index, digests[name])
 
     def heartbeat(self, *followers: str) -> list[str]:
         """To these and back; returns who has stopped."""
@@ -37,7 +39,7 @@ class Group:
             try:
                 self.members[name].from_leader(*leader.to_followers())
                 leader.from_follower(name, *self.members[name].to_leader())
-            except WrongBooksError as error:
+            except DivergedLedgerError as error:
                 stopped.append(str(error).split()[3])
         return stopped
 
@@ -82,22 +84,22 @@ def test_where_two_differ_and_one_is_away_nothing_is_answered_until_it_is_back(g
 
     assert group.members["n1"].doubt.startswith("the ledgers of n1, n2 differ after entry 10, and no majority agrees")
 
-    assert group.members["n1"].may_be_wrong
+    assert group.members["n1"].may_have_diverged
     assert group.heartbeat("n2") == []
-    assert group.members["n2"].may_be_wrong
+    assert group.members["n2"].may_have_diverged
 
     # It comes back by a snapshot, behind the entry in question; the leader goes on taking samples.
     group.sample(11, n1=5, n2=6, n3=5)
 
     assert group.heartbeat("n3", "n2") == ["n2"]
     assert group.members["n1"].doubt == ""
-    assert not group.members["n1"].may_be_wrong
+    assert not group.members["n1"].may_have_diverged
 
 
 def test_where_a_sample_is_a_part_of_the_books_a_doubt_lasts_until_all_was_compared(group: Group, clock: Clock) -> None:
     def sample(index: int, **digests: int) -> None:
         for name, digest in digests.items():
-            group.members[name].sampled(index, digest, 3)
+            group.members[name].record_sample(index, digest, 3)
 
     sample(10, n1=7, n2=8)
     group.heartbeat("n2")
@@ -129,7 +131,7 @@ def test_no_snapshot_is_made_while_it_may_hold_wrong_books(clock: Clock) -> None
     lab.kill("n3")
     both = [lab.members[name] for name in ("n1", "n2")]
     for digest, member in enumerate(both, 1):
-        member.engine.notes.books.sampled(member.engine.applied_index, digest)
+        member.engine.cross_checks.divergence.record_sample(member.engine.applied_index, digest)
     lab.run_s(1)
 
     for member in both:
@@ -139,7 +141,7 @@ def test_no_snapshot_is_made_while_it_may_hold_wrong_books(clock: Clock) -> None
     assert [member.snapshots.index for member in both if member.snapshots is not None] == [0, 0]
 
     for member in both:
-        member.engine.notes.books.sampled(member.engine.applied_index + 1, 3)
+        member.engine.cross_checks.divergence.record_sample(member.engine.applied_index + 1, 3)
     lab.run_s(1)
     assert all(member.snapshots.index > 0 for member in both if member.snapshots is not None)
 
@@ -153,10 +155,12 @@ def test_a_leader_whose_books_are_in_doubt_asks_another_to_lead(clock: Clock, si
     for name in gone:
         lab.kill(name)
     for digest, member in enumerate(lab.members.values(), 1):
-        member.engine.notes.books.sampled(member.engine.applied_index, digest)
+        member.engine.cross_checks.divergence.record_sample(member.engine.applied_index, digest)
     lab.propose(b"x")
     lab.run_s(0.2)
-    handover = Handover(leader, until=None, successors=lambda _: [], vitals=None, fitness=Fitness("n1", 8))
+    handover = Handover(
+        leader, until=None, successors=lambda _: [], health=None, step_aside_policy=StepAsidePolicy("n1", 8)
+    )
     handover.tick()
 
     clock.now_s += 10
@@ -173,4 +177,4 @@ def test_the_clock_of_a_member_that_is_gone_counts_no_longer(clock: Clock) -> No
 
     lab.kill("n3")
 
-    assert leader.notes.clocks.known == ["n1", "n2"]
+    assert leader.cross_checks.clocks.known == ["n1", "n2"]

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 import pytest
 
 from raftpay.errors import ClockError
-from raftpay.raft.clocks import Clocks, agreed_time
+from raftpay.raft.clocks import ClusterClock, agreed_time
 
 S = 10**9
 YEAR_S = 365 * 86400
@@ -17,7 +17,7 @@ class Machine:
 
     def __init__(self, *, members: int = 3, wall_ahead_s: float = 0.0) -> None:
         self.now_s, self.wall_ahead_s, self._members = 1000.0, wall_ahead_s, members
-        self.clocks = Clocks("n1", REACH_S * S, lambda: int((self.now_s + self.wall_ahead_s) * S), self.steady_ns)
+        self.clocks = ClusterClock("n1", REACH_S * S, lambda: int((self.now_s + self.wall_ahead_s) * S), self.steady_ns)
 
     def steady_ns(self) -> int:
         return int((self.now_s - 900) * S)

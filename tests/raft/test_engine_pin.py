@@ -5,10 +5,9 @@ import inspect
 from importlib.metadata import version
 from pathlib import Path
 
-import pysyncobj.syncobj as stock
-from pysyncobj import SyncObj
+from pysyncobj import SyncObj, syncobj
 
-from raftpay.raft.stock_engine import PYSYNCOBJ_VERSION, StockEngine
+from raftpay.raft.stock_engine import PYSYNCOBJ_VERSION, RaftState
 
 
 def test_the_installed_pysyncobj_is_the_one_the_overrides_were_written_for() -> None:
@@ -16,9 +15,9 @@ def test_the_installed_pysyncobj_is_the_one_the_overrides_were_written_for() -> 
 
 
 def test_every_private_name_that_the_engine_touches_exists_in_pysyncobj() -> None:
-    touched = _private_names_of_stock(Path(inspect.getfile(StockEngine)))
+    touched = _private_names_of_stock(Path(inspect.getfile(RaftState)))
 
-    missing = touched - _names(Path(stock.__file__))
+    missing = touched - _names(Path(syncobj.__file__))
 
     assert touched
     assert missing == set()
@@ -26,7 +25,7 @@ def test_every_private_name_that_the_engine_touches_exists_in_pysyncobj() -> Non
 
 def test_overridden_methods_are_methods_of_pysyncobj() -> None:
     overridden = [
-        name for name in vars(StockEngine) if name.startswith("_SyncObj__") and callable(getattr(StockEngine, name))
+        name for name in vars(RaftState) if name.startswith("_SyncObj__") and callable(getattr(RaftState, name))
     ]
 
     assert len(overridden) >= 2
@@ -34,20 +33,20 @@ def test_overridden_methods_are_methods_of_pysyncobj() -> None:
 
 
 def test_no_other_module_touches_private_names_of_pysyncobj() -> None:
-    folder = Path(inspect.getfile(StockEngine)).parent
+    folder = Path(inspect.getfile(RaftState)).parent
 
     assert [path.name for path in sorted(folder.glob("*.py")) if _private_names_of_stock(path)] == ["stock_engine.py"]
 
 
 def test_there_is_no_method_to_replicate_in_the_engine() -> None:
-    names = [name for kind in StockEngine.__mro__ for name in vars(kind)]
+    names = [name for kind in RaftState.__mro__ for name in vars(kind)]
 
     assert "doTick" in names
-    assert [name for name in names if hasattr(inspect.getattr_static(StockEngine, name), "replicated")] == []
+    assert [name for name in names if hasattr(inspect.getattr_static(RaftState, name), "replicated")] == []
 
 
 def test_pickle_is_out_of_reach_of_the_engine() -> None:
-    assert type(stock.pickle).__name__ == "_PickleRefused"
+    assert type(syncobj.pickle).__name__ == "_PickleRefused"
 
 
 def _names(path: Path) -> set[str]:

@@ -1,7 +1,7 @@
 """Events in an unlucky order, on real engines: between two looks at the clock, two lives of a node, two connections."""
 
-import pysyncobj.syncobj as stock
 import pytest
+from pysyncobj import syncobj
 
 from raftpay.errors import NotLeaderError
 from raftpay.raft import replication
@@ -72,9 +72,9 @@ def test_a_deadline_that_passes_within_a_tick_does_not_spare_the_pre_vote(lab: L
         start_s += 0.75
         return start_s
 
-    stock.monotonicTime = a_second_at_each_look
+    syncobj.monotonicTime = a_second_at_each_look
     engine.tick()
-    stock.monotonicTime = clock
+    syncobj.monotonicTime = clock
 
     assert (engine.role, engine.term) == (FOLLOWER, term)
 

@@ -3,7 +3,7 @@
 import pytest
 
 from raftpay.errors import EngineStoppedError, NotLeaderError
-from raftpay.raft.engine import CANDIDATE, FOLLOWER, LEADER, LITTLE_BYTES
+from raftpay.raft.engine import CANDIDATE, FOLLOWER, LEADER, SMALL_BACKLOG_BYTES
 from raftpay.raft.entries import REGULAR
 from raftpay.raft.messages import (
     AppendEntries,
@@ -541,7 +541,7 @@ def test_a_follower_leaves_a_small_entry_to_its_tick_and_applies_a_large_one_at_
     lab = Lab(clock)
     leader, follower = lab.elect("n1"), lab.members["n2"].engine
     lab.run_s(1)
-    for payload, left in ((b"small", 1), (bytes(LITTLE_BYTES), 0)):
+    for payload, left in ((b"small", 1), (bytes(SMALL_BACKLOG_BYTES), 0)):
         index = follower.last_index + 1
         entries = [LogEntry(index, leader.term, REGULAR + payload)]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from raftpay.raft.determinism import clock_replaced
-from raftpay.raft.files import TIMEOUT_S, Files, entry_name
+from raftpay.raft.files import TIMEOUT_S, FileTransfers, entry_name
 from raftpay.raft.messages import FileChunk, FileFetch, Message
 from raftpay.raft.state_machine import SnapshotOptions
 from raftpay.storage.journal import Journal, JournalOptions
@@ -22,12 +22,12 @@ class Peers:
         self.disks = {name: SimDisk(seed=number) for number, name in enumerate(names)}
         self.files = {name: self._node(name, rate_bytes_s) for name in names}
 
-    def _node(self, name: str, rate_bytes_s: int) -> Files:
+    def _node(self, name: str, rate_bytes_s: int) -> FileTransfers:
         disk = self.disks[name]
         journal = Journal.open(disk, JournalOptions(segment_bytes=4096, first_segment_bytes=4096, reserve_bytes=0))
         options = SnapshotOptions(chunk_bytes=100, rate_bytes_s=rate_bytes_s)
         others = [other for other in self.disks if other != name]
-        return Files(
+        return FileTransfers(
             journal, disk, options, lambda peer, message: self.sent.append((name, peer, message)), lambda: others
         )
 

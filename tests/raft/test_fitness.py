@@ -5,24 +5,24 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
-from raftpay.raft.fitness import SLOW_DISK, SLOW_LINKS, STARVED, Fitness, Survey
-from raftpay.raft.messages import Link, Vitals
+from raftpay.raft.fitness import SLOW_DISK, SLOW_LINKS, STARVED, HealthSurvey, StepAsidePolicy
+from raftpay.raft.messages import HealthStats, LinkStats
 
-WELL = Vitals(late_s=0.0005, busy=0.1, fsync_s=0.001)
-NEAR, SLOW, FAR = Link(0.0002, 0.0002, 0.0004), Link(0.05, 0.0002, 0.051), Link(0.05, 0.05, 0.051)
-LOSSY, WAITING = Link(0.0002, 0.0002, 0.2), Link(0.02, 0.0002, 0.09)
+WELL = HealthStats(late_s=0.0005, busy=0.1, fsync_s=0.001)
+NEAR, SLOW, FAR = LinkStats(0.0002, 0.0002, 0.0004), LinkStats(0.05, 0.0002, 0.051), LinkStats(0.05, 0.05, 0.051)
+LOSSY, WAITING = LinkStats(0.0002, 0.0002, 0.2), LinkStats(0.02, 0.0002, 0.09)
 HUNGRY = {"stalled": 0.8, "late_s": 0.06}
 
 
-def survey(links=None, size=3, **figures) -> Survey:
+def survey(links=None, size=3, **figures) -> HealthSurvey:
     """links: by the two digits of a pair. figures: by node, where it is not well."""
     names = [f"n{number}" for number in range(1, size + 1)]
 
-    def links_of(name: str) -> dict[str, Link]:
+    def links_of(name: str) -> dict[str, LinkStats]:
         pairs = {other: "".join(sorted(name[1] + other[1])) for other in names if other != name}
         return {other: (links or {}).get(pair, NEAR) for other, pair in pairs.items()}
 
-    return Survey({name: replace(WELL, links=links_of(name), **figures.get(name, {})) for name in names}, names)
+    return HealthSurvey({name: replace(WELL, links=links_of(name), **figures.get(name, {})) for name in names}, names)
 
 
 CASES = {
@@ -41,18 +41,18 @@ CASES = {
     "all disks": (survey(n1={"fsync_s": 0.06}, n2={"fsync_s": 0.03}, n3={"fsync_s": 0.02}), "", []),
     "busy": (survey({"12": WAITING, "13": WAITING}, n1={"late_s": 0.04, "busy": 0.6, "stalled": 0.3}), "", []),
     "writing bulk": (survey(n1={"fsync_s": 0.02, "sent_bytes_s": 10**7}), "", []),
-    "peers of an older release": (Survey({"n1": replace(WELL, stalled=0.9)}, ["n1", "n2", "n3"]), "", []),
+    "peers of an older release": (HealthSurvey({"n1": replace(WELL, stalled=0.9)}, ["n1", "n2", "n3"]), "", []),
 }
 
 
 @pytest.mark.parametrize(("seen", "sickness", "better"), CASES.values(), ids=CASES)
-def test_a_node_is_judged_against_its_peers_and_its_past(seen: Survey, sickness: str, better: list[str]) -> None:
+def test_a_node_is_judged_against_its_peers_and_its_past(seen: HealthSurvey, sickness: str, better: list[str]) -> None:
     assert (seen.sickness("n1"), seen.better_than("n1")) == (sickness, better)
 
 
 def asides(is_starved, seconds: int) -> list[int]:
     """When leadership moves among three nodes. is_starved: of the leader, by the second and its seconds in office."""
-    nodes = {name: Fitness(name, 8.0) for name in ("n1", "n2", "n3")}
+    nodes = {name: StepAsidePolicy(name, 8.0) for name in ("n1", "n2", "n3")}
     leader, moves = "n1", []
     nodes[leader].begin_term(0)
     for now_s in range(1, seconds):
@@ -79,7 +79,7 @@ def test_leadership_moves_ever_more_rarely_if_whoever_leads_is_starved() -> None
 
 
 def test_a_node_rests_for_longer_each_time_that_it_steps_aside() -> None:
-    node, rests_s = Fitness("n1", 8.0), []
+    node, rests_s = StepAsidePolicy("n1", 8.0), []
 
     for at_s in (0, 1000, 2000, 20_000):
         node.stepped_aside(at_s)

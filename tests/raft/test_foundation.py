@@ -4,7 +4,7 @@ import pytest
 
 from raftpay.errors import MembershipError
 from raftpay.raft.engine import Engine
-from raftpay.raft.members import newcomer
+from raftpay.raft.members import new_member
 from raftpay.raft.transport import refusal
 from raftpay.storage.hard_state import HardStateFile
 from tests.raft.lab import Clock, Lab
@@ -36,7 +36,7 @@ def test_empty_directories_found_nothing_by_themselves(new: Lab) -> None:
 
     assert new.leader() is None
     assert [voters(new, name) for name in new.names] == [[]] * 3
-    assert "run `raftpay found` once all its nodes are up" in engine(new, "n1").foundation.waits_for
+    assert "run `raftpay found` once all its nodes are up" in engine(new, "n1").bootstrapper.waits_for
 
 
 def test_an_operator_founds_a_cluster_and_it_elects_a_leader(new: Lab) -> None:
@@ -44,15 +44,15 @@ def test_an_operator_founds_a_cluster_and_it_elects_a_leader(new: Lab) -> None:
     new.settle()
 
     assert [voters(new, name) for name in new.names] == [["n1", "n2", "n3"]] * 3
-    assert len({engine(new, name).log.founding_id for name in new.names}) == 1
+    assert len({engine(new, name).log.bootstrap_id for name in new.names}) == 1
     assert new.elect("n2").is_ready
-    assert engine(new, "n1").foundation.waits_for == ""
+    assert engine(new, "n1").bootstrapper.waits_for == ""
 
 
 def test_an_act_that_is_repeated_changes_nothing(new: Lab) -> None:
     """The answer to the first may have been lost."""
     new.found()
-    first = engine(new, "n1").log.founding_id
+    first = engine(new, "n1").log.bootstrap_id
 
     assert not new.found()
     new.settle()
@@ -61,7 +61,7 @@ def test_an_act_that_is_repeated_changes_nothing(new: Lab) -> None:
     new.run_s(0.5)
     assert not new.found()
 
-    assert {engine(new, name).log.founding_id for name in new.names} == {first}
+    assert {engine(new, name).log.bootstrap_id for name in new.names} == {first}
 
 
 def test_a_founder_that_is_not_there_puts_the_act_off(new: Lab) -> None:
@@ -71,7 +71,7 @@ def test_a_founder_that_is_not_there_puts_the_act_off(new: Lab) -> None:
         new.found()
 
     assert refused.value.is_passing
-    assert "not reached yet: n3" in engine(new, "n1").foundation.waits_for
+    assert "not reached yet: n3" in engine(new, "n1").bootstrapper.waits_for
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ def test_an_act_that_two_nodes_could_understand_differently_is_refused(
     new: Lab, name: str, founders: list[str], reason: str
 ) -> None:
     with pytest.raises(MembershipError, match=reason):
-        engine(new, name).foundation.found(founders)
+        engine(new, name).bootstrapper.found(founders)
 
 
 def test_a_foundation_reaches_a_founder_that_was_away_when_it_was_told(new: Lab) -> None:
@@ -176,7 +176,7 @@ def test_a_node_that_the_file_does_not_name_keeps_the_founders_from_beginning_an
     """All founders were replaced, and come back with empty disks. Only n3 is reached by n4, which has the books."""
     lab = with_books(clock)
     lab.join("n4")
-    engine(lab, "n1").changes.add("n4", newcomer("n4:1", "n4:2"), done=nothing)
+    engine(lab, "n1").changes.add("n4", new_member("n4:1", "n4:2"), done=nothing)
     lab.run_s(1.0)
     for name in lab.names:
         lab.kill(name)
@@ -196,7 +196,7 @@ def test_a_node_that_the_file_does_not_name_keeps_the_founders_from_beginning_an
     lab.connect_all()
     with pytest.raises(MembershipError, match="already exists"):
         lab.found()
-    assert "its leader fills the directory" in engine(lab, "n1").foundation.waits_for
+    assert "its leader fills the directory" in engine(lab, "n1").bootstrapper.waits_for
 
 
 # ---- which founding --------------------------------------------------------------------------------------------------
@@ -216,33 +216,33 @@ def test_a_node_of_another_founding_is_not_heard(clock: Clock) -> None:
 
 def test_an_emptied_node_belongs_to_the_founding_that_fills_it(clock: Clock) -> None:
     lab = with_books(clock)
-    founding = engine(lab, "n1").log.founding_id
+    bootstrap_config = engine(lab, "n1").log.bootstrap_id
 
     lab.wipe("n3")
     lab.run_s(1.0)
     lab.kill("n3", power_loss=True)
 
-    assert lab.start("n3").engine.log.founding_id == founding
+    assert lab.start("n3").engine.log.bootstrap_id == bootstrap_config
     assert voters(lab, "n1") == ["n1", "n2", "n3"]
 
 
 def test_a_directory_of_an_earlier_release_finds_out_its_founding(clock: Clock) -> None:
     """A founder has it in the configuration it began with; one that joined later asks those whom it knows."""
     lab = with_books(clock)
-    founding = engine(lab, "n1").log.founding_id
+    bootstrap_config = engine(lab, "n1").log.bootstrap_id
     lab.wipe("n3")
     lab.run_s(1.0)
     for name in lab.names:
         lab.kill(name)
-        forget_founding(lab, name)
+        forget_bootstrap(lab, name)
 
-    assert [lab.start(name).engine.log.founding_id for name in lab.names] == [founding, founding, 0]
+    assert [lab.start(name).engine.log.bootstrap_id for name in lab.names] == [bootstrap_config, bootstrap_config, 0]
     lab.connect_all()
 
-    assert engine(lab, "n3").log.founding_id == founding
+    assert engine(lab, "n3").log.bootstrap_id == bootstrap_config
 
 
-def forget_founding(lab: Lab, name: str) -> None:
+def forget_bootstrap(lab: Lab, name: str) -> None:
     """Write the hard state as the release before did."""
     state = HardStateFile.open(lab.disks[name], cluster_id="lab")
     state._replace(type(state._body)(*[getattr(state._body, field) for field in state._body.__struct_fields__[:5]]))

@@ -4,7 +4,7 @@ import pytest
 
 from raftpay.errors import MembershipError, NotLeaderError
 from raftpay.raft.engine import FOLLOWER, LEADER
-from raftpay.raft.members import decode_members, newcomer
+from raftpay.raft.members import decode_members, new_member
 from raftpay.raft.messages import AppendReply, Vote
 from raftpay.raft.transport import refusal
 from tests.raft.lab import FREQUENT, Clock, Lab
@@ -16,7 +16,7 @@ def nothing(_result: object, _error: Exception | None) -> None:
 
 def add(lab: Lab, name: str, leader: str = "n1") -> None:
     engine = lab.members[leader].engine
-    engine.changes.add(name, newcomer(f"{name}:1", f"{name}:2"), done=nothing)
+    engine.changes.add(name, new_member(f"{name}:1", f"{name}:2"), done=nothing)
 
 
 def voters(lab: Lab, name: str) -> list[str]:
@@ -82,7 +82,7 @@ def test_a_wiped_node_learns_and_then_votes_again(lab: Lab) -> None:
     assert voters(lab, "n1") == ["n1", "n2", "n3"]
     assert lab.members["n1"].engine.membership.members["n3"].incarnation != before
     # One change took its vote, another gave it to the new disk.
-    entries = lab.members["n1"].journal.beginning_with(0x10)
+    entries = lab.members["n1"].journal.indexes_starting_with(0x10)
     assert len(entries) == 2
     first = decode_members(lab.members["n1"].journal.entry(entries[0]).payload[1:])
     assert not first["n3"].is_voter
@@ -122,7 +122,7 @@ def test_the_old_disk_of_a_node_that_comes_back_learns_like_an_empty_one(lab: La
     lab.settle()
 
     assert lab.members["n3"].engine.membership.counts_self
-    assert len(lab.members["n1"].journal.beginning_with(0x10)) == 4
+    assert len(lab.members["n1"].journal.indexes_starting_with(0x10)) == 4
 
 
 # ---- one more, one less ----------------------------------------------------------------------------------------------
@@ -298,9 +298,9 @@ def test_a_removal_does_not_count_on_a_disk_that_has_just_been_replaced(lab: Lab
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        (lambda engine: engine.changes.add("n2", newcomer("a:1", "b:1"), done=nothing), "n2 is already a member"),
+        (lambda engine: engine.changes.add("n2", new_member("a:1", "b:1"), done=nothing), "n2 is already a member"),
         (
-            lambda engine: engine.changes.add("n9", newcomer("127.0.0.1:1", "b:1"), done=nothing),
+            lambda engine: engine.changes.add("n9", new_member("127.0.0.1:1", "b:1"), done=nothing),
             "needs addresses of its own",
         ),
         (lambda engine: engine.changes.remove("n9", nothing), "n9 is not a member; the members are n1, n2, n3"),

@@ -18,7 +18,7 @@ from raftpay.errors import (
 )
 from raftpay.raft import RaftNode, RaftOptions, handover
 from raftpay.raft.files import entry_name
-from raftpay.raft.messages import FileFetch, Vitals
+from raftpay.raft.messages import FileFetch, HealthStats
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Entry, Journal, JournalOptions
@@ -271,7 +271,7 @@ def test_a_preferred_node_is_not_asked_to_lead_while_another_is_down(
         await group.wait_until(lambda: any(not peer.is_connected for peer in leader.raft.peers()))
         leader.raft._engine.membership._options = replace(leader.options, preferred_leaders=(preferred.options.name,))
 
-        leader.raft._handover.look_at_preference()
+        leader.raft._handover.hand_over_if_not_preferred()
 
         assert leader.raft._handover._moving is None
 
@@ -428,8 +428,8 @@ def test_every_member_learns_how_the_others_run_and_followers_measure_each_other
         leader = await group.leader()
         one, other = (name for name, member in group.members.items() if member is not leader)
 
-        def told() -> Vitals:
-            return leader.raft.vitals.peers.get(one, Vitals())
+        def told() -> HealthStats:
+            return leader.raft.health.peers.get(one, HealthStats())
 
         await group.wait_until(lambda: other in told().links and told().busy > 0)
         link = told().links[other]

@@ -63,7 +63,7 @@ def test_an_older_copy_learns_and_then_votes_again(lab: Lab) -> None:
     lab.connect_all()
     lab.run_s(2.0)
 
-    assert len(lab.members["n1"].journal.beginning_with(0x10)) == 2  # It learns; it votes.
+    assert len(lab.members["n1"].journal.indexes_starting_with(0x10)) == 2  # It learns; it votes.
     assert lab.members["n2"].engine.membership.counts_self
     lab.check_outcome()
 

@@ -21,7 +21,7 @@ from raftpay.raft.state_machine import RETRY_S, SnapshotOptions
 from raftpay.storage.background import Steps
 from raftpay.storage.records import REBUILD_ADVICE
 from raftpay.storage.sim_disk import PowerLossError, SimDisk
-from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore, Written, part_name
+from raftpay.storage.snapshots import SnapshotInfo, SnapshotResult, SnapshotStore, part_name
 from raftpay.storage.state_files import StateFile, encode_list
 from tests.raft.lab import CLUSTER, FREQUENT, Clock, Lab, ListImage, ListMachine, run_at_once, simulated_clock
 
@@ -126,7 +126,7 @@ def test_7_a_follower_without_room_for_a_new_log_does_not_fetch_the_snapshot_wit
     received: list[str] = []
     receive = SnapshotStore.receive
 
-    def counted(store: SnapshotStore, part: str, index: int, term: int, written: Written) -> Steps:
+    def counted(store: SnapshotStore, part: str, index: int, term: int, written: SnapshotResult) -> Steps:
         received.append(part)
         return receive(store, part, index, term, written)
 
@@ -201,9 +201,9 @@ def doubt_books(lab: Lab) -> None:
     """Those of n1 and n2 differ."""
     for digest, name in enumerate(("n1", "n2"), 1):
         engine = lab.members[name].engine
-        engine.notes.books.sampled(engine.applied_index, digest)
+        engine.cross_checks.divergence.record_sample(engine.applied_index, digest)
     lab.run_s(0.5)
-    assert lab.members["n1"].engine.notes.books.may_be_wrong
+    assert lab.members["n1"].engine.cross_checks.divergence.may_have_diverged
 
 
 def test_7_books_in_doubt_replace_a_damaged_snapshot_once_no_others_are_left(lab: Lab) -> None:
@@ -238,7 +238,7 @@ def test_7_the_last_books_in_doubt_are_not_written_while_the_disk_has_older_ones
     lab.wipe("n2")
     lab.run_s(1)
 
-    assert lab.members["n1"].engine.notes.books.is_left_alone
+    assert lab.members["n1"].engine.cross_checks.divergence.has_last_disputed_copy
     assert newest_of_leader(lab) == newest
 
 
@@ -323,21 +323,21 @@ def test_7_a_new_leader_offers_its_snapshot_while_the_one_of_the_old_is_being_re
     follower, successor = sealed.members["n3"].snapshots, sealed.members["n2"].snapshots
     assert follower is not None
     assert successor is not None
-    monkeypatch.setattr(follower.fetching, "run", lambda steps, done: waiting.append((steps, done)))
+    monkeypatch.setattr(follower.fetcher, "run", lambda steps, done: waiting.append((steps, done)))
     write(sealed, 1)
     successor.is_wanted = True
     sealed.run_s(1)
     assert successor.store.newest != newest_of_leader(sealed)
     assert waiting
-    offer = follower.fetching.offer
+    offer = follower.fetcher.offer
     assert offer is not None
 
     sealed.kill("n1")
     sealed.run_s(3)
 
     assert sealed.leader() == "n2"
-    assert follower.fetching.offer == offer
-    monkeypatch.setattr(follower.fetching, "run", run_at_once)
+    assert follower.fetcher.offer == offer
+    monkeypatch.setattr(follower.fetcher, "run", run_at_once)
     for steps, done in waiting:
         run_at_once(steps, done)
     sealed.run_s(8)
@@ -448,15 +448,15 @@ def test_a_file_that_is_being_verified_stays_though_another_was_given_up(sealed:
     def hold_back(steps: Steps, done: Callable[[StorageError | None], None]) -> None:
         if sealed.disks["n3"].exists(part) and sealed.disks["n3"].open(part).size() == len(HISTORY):
             waiting.append((steps, done))
-            snapshots.fetching.not_before_s = sealed.clock.now_s + RETRY_S  # As for a file that nobody has.
+            snapshots.fetcher.not_before_s = sealed.clock.now_s + RETRY_S  # As for a file that nobody has.
         else:
             run_at_once(steps, done)
 
     sealed.run_steps = hold_back
     sealed.run_s(1)
-    assert snapshots.fetching.offer is None
+    assert snapshots.fetcher.offer is None
 
-    snapshots.fetching.forget_parts()
+    snapshots.fetcher.remove_partial_files()
     run_at_once(*waiting[0])
 
     assert sealed.disks["n3"].exists(SEALED.name)
@@ -547,7 +547,7 @@ def test_a_snapshot_that_was_fetched_is_there_though_an_older_one_is_taken_in_la
     lab.run_steps = lambda steps, done: waiting.append((steps, done))
     assert follower.snapshots is not None
     applied = follower.engine.applied_index
-    follower.snapshots.pass_over(applied)
+    follower.snapshots.compact_past(applied)
     follower.snapshots.tick(applied, lab.clock.now_s)
     lab.connect_all()
     lab.run_s(1)
@@ -689,11 +689,11 @@ def test_7_a_fetch_goes_on_where_it_was_when_another_leader_offers_the_same_snap
     fetch_a_part(lab)
     snapshots = lab.members["n3"].snapshots
     assert snapshots is not None
-    offer, have = snapshots.fetching.offer, sum(part_sizes(lab, "n3"))
+    offer, have = snapshots.fetcher.offer, sum(part_sizes(lab, "n3"))
     assert offer is not None
     lab.links["n3", "n2"].clear()
 
-    snapshots.fetching.offered("n2", structs.replace(offer, term=offer.term + 1))
+    snapshots.fetcher.offered("n2", structs.replace(offer, term=offer.term + 1))
 
     first = lab.links["n3", "n2"][0]
     assert isinstance(first, FileFetch)
@@ -760,7 +760,7 @@ def test_7_a_log_that_agrees_with_the_snapshot_is_kept(lab: Lab) -> None:
     follower = lab.members["n2"]
     first, last = follower.journal.first_index, follower.journal.last_index
     info = snapshot_of(lab, "n2")
-    follower.engine.stock.applied_index = 3  # as if it had yet to apply what it has
+    follower.engine.state.applied_index = 3  # as if it had yet to apply what it has
 
     taken: list[str] = []
     assert follower.engine.install(info, lambda: taken.append("the snapshot's state"))

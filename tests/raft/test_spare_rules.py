@@ -6,8 +6,8 @@ import pytest
 from raftpay.errors import MembershipError
 from raftpay.raft import members as rules
 from raftpay.raft.member_changes import MemberChanges
-from raftpay.raft.members import Member, encode_members, newcomer
-from raftpay.raft.spares import Spares
+from raftpay.raft.members import Member, encode_members, new_member
+from raftpay.raft.spares import SparePolicy
 from tests.raft.lab import Lab
 from tests.raft.test_membership_rules import members, nothing, voters
 from tests.sim.remedies.mutations import Around, Instead, Returns, taken_out
@@ -230,10 +230,10 @@ def test_a_demoted_node_returns_as_the_next_spare(clock, has_disk):
 def test_a_successor_gets_the_place_that_the_old_member_has_by_then(clock, meanwhile, left, voting):
     lab = cluster(clock)
     lab.kill("n3")
-    leader(lab).changes.add("n5", newcomer("n5:1", "n5:2", replaces="n3"), nothing)
+    leader(lab).changes.add("n5", new_member("n5:1", "n5:2", replaces="n3"), nothing)
     wait(lab, AFTER_S + 0.5 if meanwhile == "the spare" else 1)
     with pytest.raises(MembershipError, match="n5 is about to replace n3"):
-        leader(lab).changes.add("n6", newcomer("n6:1", "n6:2", replaces="n3"), nothing)
+        leader(lab).changes.add("n6", new_member("n6:1", "n6:2", replaces="n3"), nothing)
     if meanwhile == "removed":
         leader(lab).changes.remove("n3", nothing)
     lab.join("n5")
@@ -248,7 +248,7 @@ def test_a_replacement_that_waits_for_a_dead_learner_does_not_keep_that_from_bei
         lab.wipe("n4")
         wait(lab, 0.5)
     lab.kill("n4")
-    leader(lab).changes.add("n5", newcomer("n5:1", "n5:2", replaces="n4"), nothing)
+    leader(lab).changes.add("n5", new_member("n5:1", "n5:2", replaces="n4"), nothing)
     lab.join("n5")
     wait(lab, 1)
 
@@ -269,7 +269,7 @@ def test_a_removal_does_not_leave_two_voters_beside_an_idle_spare(clock):
 
 def test_older_releases_never_lead_a_spare(clock):
     with pytest.raises(MembershipError, match="need command version 5"):
-        Lab(clock, command_version=4).elect("n1").changes.add("n4", newcomer("a:1", "a:2", is_spare=True), nothing)
+        Lab(clock, command_version=4).elect("n1").changes.add("n4", new_member("a:1", "a:2", is_spare=True), nothing)
     with pytest.raises(MembershipError, match="need command version 5"):
         Lab(clock, size=4, is_founded=False, command_version=4, spares=["n4"]).found()
     assert msgspec.msgpack.decode(encode_members({"n1": Member("a", "b", True, 7, 5)})) == {"n1": ["a", "b", 1, 7, 5]}
@@ -286,9 +286,9 @@ def _ignoring(hook, value):
         setattr(spares, hook, lambda *_: value)
         return right(spares, members)
 
-    return Around(Spares._decide, decide), lambda clock: test_a_pause_and_an_unseen_target_hold_it_back_while_they_last(
-        clock, hook
-    )
+    return Around(
+        SparePolicy._decide, decide
+    ), lambda clock: test_a_pause_and_an_unseen_target_hold_it_back_while_they_last(clock, hook)
 
 
 def _since_the_start(right, spares, followers, commit_index, now_s):
@@ -308,15 +308,18 @@ def _at_once(right, members, *, old, new, why=None):
 
 _IN_ORDER = test_the_spare_votes_first_and_the_dead_voter_stays_a_member
 WITHOUT = {
-    "the time": (Returns(Spares._is_gone, True), test_a_rolling_reboot_changes_nothing),
-    "of this term": (Around(Spares.look, _since_the_start), test_a_new_leader_counts_from_zero),
-    "the other voters": (Around(Spares._decide, _heedless), test_all_other_voters_must_be_in_touch),
+    "the time": (Returns(SparePolicy._is_gone, True), test_a_rolling_reboot_changes_nothing),
+    "of this term": (Around(SparePolicy.look, _since_the_start), test_a_new_leader_counts_from_zero),
+    "the other voters": (Around(SparePolicy._decide, _heedless), test_all_other_voters_must_be_in_touch),
     "the pause": _ignoring("is_paused", False),
     "the target": _ignoring("has_seen_target", True),
-    "a current spare": (Returns(Spares._is_current, True), test_a_spare_must_have_kept_up_for_a_while),
-    "zones": (Returns(Spares._gives_majority, False), lambda clock: test_no_zone_gains_a_majority(clock, "abca", "n3")),
-    "an answer just now": (Returns(Spares._has_just_answered, True), test_a_spare_that_has_just_died_gets_no_vote),
-    "promote first": (Around(rules.swapped, _at_once), _IN_ORDER),
+    "a current spare": (Returns(SparePolicy._is_current, True), test_a_spare_must_have_kept_up_for_a_while),
+    "zones": (
+        Returns(SparePolicy._gives_majority, False),
+        lambda clock: test_no_zone_gains_a_majority(clock, "abca", "n3"),
+    ),
+    "an answer just now": (Returns(SparePolicy._has_just_answered, True), test_a_spare_that_has_just_died_gets_no_vote),
+    "promote first": (Around(rules.with_replacement_begun, _at_once), _IN_ORDER),
     "never remove": (Instead(rules.without_vote, rules.without_member), _IN_ORDER),
     "the second change": (Returns(MemberChanges._demoted, None), test_a_new_leader_makes_the_second_change),
 }

@@ -10,8 +10,8 @@ from raftpay import Account, AccountFlag, Client, Rejected, Transfer, TransferFl
 from raftpay.fronts.rpc_calls import RpcCall
 from raftpay.ledger import CreateTransfers
 from raftpay.ledger.types import Step
-from raftpay.operations import LostEvents, Operations, Role
-from raftpay.recovery.backups import Backups
+from raftpay.operations import Operations, ReplayRequest, Role
+from raftpay.recovery.backups import BackupRepository
 from raftpay.recovery.stores.store import FolderStore
 from raftpay.service.callers import known_client
 from tests.cli.usage import assert_usage_error
@@ -69,7 +69,7 @@ def test_the_operator_brings_all_back_and_no_single_role_can(run_cluster, tmp_pa
 
     async def scenario():
         async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
-            leader, backups = await old.leader(), Backups(FolderStore(target))
+            leader, backups = await old.leader(), BackupRepository(FolderStore(target))
             await (await old.client(leader)).create_accounts("a", "b")
             await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
             new = restored(target, tmp_path / "new")
@@ -80,10 +80,10 @@ def test_the_operator_brings_all_back_and_no_single_role_can(run_cluster, tmp_pa
                 recover, new.config.client_addresses, [one.data for one in old.config.nodes.values()]
             )
             for role in Role:
-                outlet = Collected(known_client("eve", role.value))
+                connection = Collected(known_client("eve", role.value))
                 (await new.leader()).service.begin(
-                    RpcCall(outlet, 1), Operations.replay, lambda: LostEvents(FORGED, 2**62)
+                    RpcCall(connection, 1), Operations.replay, lambda: ReplayRequest(FORGED, 2**62)
                 )
-                assert outlet.only().error.code == "forbidden"
+                assert connection.only().error.code == "forbidden"
 
     run_scenario(scenario)

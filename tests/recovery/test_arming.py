@@ -6,12 +6,12 @@ from msgspec.structs import replace
 from raftpay.config import parse, render_local
 from raftpay.errors import CorruptionError, Rejected, StorageError
 from raftpay.local.ports import free_pairs
-from raftpay.recovery.arming import Arming, ArmingRecord, pause_promotion
+from raftpay.recovery.arming import ArmingRecord, ArmingState, pause_promotion
 from raftpay.recovery.stores.store import FolderStore
 from raftpay_cli.disarming import disarm_for
 from raftpay_cli.root import run
 
-ARMED = Arming(standby=2, origin=1, silence_s=60, by="alice")
+ARMED = ArmingState(standby=2, origin=1, silence_s=60, by="alice")
 DECIDED = replace(ARMED, evidence="it was silent")
 
 
@@ -88,4 +88,4 @@ def test_a_damaged_record_arms_nobody(record, tmp_path, damage):
     with pytest.raises(CorruptionError, match="standby arm"):
         record.read()
     pause(tmp_path)
-    assert record.read() == (2, Arming(paused_until_ns=7))
+    assert record.read() == (2, ArmingState(paused_until_ns=7))

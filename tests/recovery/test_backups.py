@@ -17,17 +17,25 @@ from raftpay.config import ClusterConfig, load, parse, render_local
 from raftpay.errors import ConfigError, CorruptionError, DataDirectoryError, Rejected, StorageError
 from raftpay.ledger import Ledger
 from raftpay.local.ports import free_pairs
-from raftpay.raft.members import FOUNDING_INDEX
+from raftpay.raft.members import BOOTSTRAP_INDEX
 from raftpay.recovery import objects
-from raftpay.recovery.backups import Backups, Block, History, Recipe, SavedState, SnapshotObject, open_to_write
-from raftpay.recovery.blocks import UNKNOWN, link
+from raftpay.recovery.backups import (
+    BackupHistory,
+    BackupRepository,
+    LogBlock,
+    RestoreRecipe,
+    SavedState,
+    SnapshotObject,
+    open_to_write,
+)
+from raftpay.recovery.blocks import UNKNOWN_LINK, link_after
 from raftpay.recovery.expiring import obsolete
-from raftpay.recovery.keys import Keys, make_key_files
-from raftpay.recovery.rebuilding import Rebuilt, index_before, rebuilt
-from raftpay.recovery.restoring import fill, restore
+from raftpay.recovery.keys import BackupKeys, make_key_files
+from raftpay.recovery.rebuilding import RebuiltLedger, index_before, rebuild_ledger
+from raftpay.recovery.restoring import fill_disks, restore
 from raftpay.recovery.stores.store import FolderStore, open_store
-from raftpay.recovery.taking import AppliedBooks, take
-from raftpay.replica.machine import Machine
+from raftpay.recovery.taking import AppliedState, take_backup
+from raftpay.replica.machine import LedgerStateMachine
 from raftpay.storage.directory import DataDirectory, read_identity
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Entry
@@ -36,14 +44,14 @@ from raftpay_cli.root import root
 from tests.cli.usage import assert_usage_error
 from tests.replica.test_replay import CLUSTER, LAST, SIZES, SNAPSHOT_AT, commands, node
 
-FOUNDING = 7
+BOOTSTRAP_ID = 7
 
 
 @pytest.fixture(scope="module")
 def digests() -> dict[int, str]:
     """Of the books after each entry, by a ledger that only applies."""
     ledger = Ledger(sizes=SIZES)
-    machine, found = Machine(ledger), {}
+    machine, found = LedgerStateMachine(ledger), {}
     for index, payload in enumerate(commands(), 2):
         machine.apply(index, payload[1:])
         found[index] = ledger.state_digest()
@@ -70,22 +78,22 @@ def in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def keys(tmp_path: Path) -> Keys:
+def keys(tmp_path: Path) -> BackupKeys:
     """Those of both key files."""
     make_key_files(CLUSTER, tmp_path / "backup.key", tmp_path / "backup.identity")
     return dataclasses.replace(
-        Keys.load(tmp_path / "backup.key"), identity=Keys.load(tmp_path / "backup.identity").identity
+        BackupKeys.load(tmp_path / "backup.key"), identity=BackupKeys.load(tmp_path / "backup.identity").identity
     )
 
 
 @pytest.fixture
-def backups(target: Path, keys: Keys) -> Backups:
-    return Backups(open_store(target.as_uri()), keys)
+def backups(target: Path, keys: BackupKeys) -> BackupRepository:
+    return BackupRepository(open_store(target.as_uri()), keys)
 
 
 @pytest.fixture
-def back_up(path: Path, backups: Backups, digests: dict[int, str]) -> Callable[[int], SavedState]:
-    return lambda index: take(path, backups, lambda: AppliedBooks(FOUNDING, index, digests[index]))
+def back_up(path: Path, backups: BackupRepository, digests: dict[int, str]) -> Callable[[int], SavedState]:
+    return lambda index: take_backup(path, backups, lambda: AppliedState(BOOTSTRAP_ID, index, digests[index]))
 
 
 def cluster(tmp_path: Path, cluster_id: str = CLUSTER) -> ClusterConfig:
@@ -94,15 +102,15 @@ def cluster(tmp_path: Path, cluster_id: str = CLUSTER) -> ClusterConfig:
 
 
 def test_the_books_after_any_entry_are_those_of_a_replay_to_it(
-    tmp_path: Path, backups: Backups, back_up: Callable[[int], SavedState], digests: dict[int, str]
+    tmp_path: Path, backups: BackupRepository, back_up: Callable[[int], SavedState], digests: dict[int, str]
 ) -> None:
     for index in (SNAPSHOT_AT - 5, SNAPSHOT_AT + 3, LAST):
         back_up(index)
     history = backups.history(CLUSTER)
 
     for index in (SNAPSHOT_AT, LAST, *random.sample(range(2, LAST), 4)):
-        with rebuilt(backups, history.recipe(index), tmp_path, SIZES) as books:
-            assert (index, books.replica.ledger.state_digest()) == (index, digests[index])
+        with rebuild_ledger(backups, history.recipe(index), tmp_path, SIZES) as state:
+            assert (index, state.replica.ledger.state_digest()) == (index, digests[index])
     assert not list(tmp_path.glob("raftpay-*"))
 
 
@@ -116,7 +124,9 @@ def test_an_object_is_stored_once(target: Path, back_up: Callable[[int], SavedSt
     assert {file: file.stat().st_mtime_ns for folder in folders for file in folder.rglob("*")} == before
 
 
-def test_entries_that_are_not_applied_are_in_no_backup(backups: Backups, back_up: Callable[[int], SavedState]) -> None:
+def test_entries_that_are_not_applied_are_in_no_backup(
+    backups: BackupRepository, back_up: Callable[[int], SavedState]
+) -> None:
     back_up(LAST - 2)
 
     with pytest.raises(Rejected, match=f"entry {LAST - 1} is in no backup"):
@@ -124,7 +134,7 @@ def test_entries_that_are_not_applied_are_in_no_backup(backups: Backups, back_up
 
 
 def test_every_flipped_bit_and_missing_object_is_refused(
-    tmp_path: Path, target: Path, backups: Backups, back_up: Callable[[int], SavedState]
+    tmp_path: Path, target: Path, backups: BackupRepository, back_up: Callable[[int], SavedState]
 ) -> None:
     back_up(LAST)
     config = cluster(tmp_path)
@@ -146,27 +156,27 @@ def test_every_flipped_bit_and_missing_object_is_refused(
 
 
 def test_only_who_has_the_key_file_can_add_to_the_backups(
-    target: Path, path: Path, backups: Backups, digests: dict[int, str]
+    target: Path, path: Path, backups: BackupRepository, digests: dict[int, str]
 ) -> None:
     """Everything else fits: the state is right, and its objects are where they belong."""
-    take(path, Backups(backups.store), lambda: AppliedBooks(FOUNDING, LAST, digests[LAST]))
+    take_backup(path, BackupRepository(backups.store), lambda: AppliedState(BOOTSTRAP_ID, LAST, digests[LAST]))
 
     with pytest.raises(CorruptionError, match="was not signed by this cluster's nodes"):
         backups.history(CLUSTER).recipe(LAST)
-    assert len(Backups(backups.store).states()) == 1
+    assert len(BackupRepository(backups.store).states()) == 1
 
 
 def test_a_node_cannot_read_what_it_has_written(
-    tmp_path: Path, backups: Backups, back_up: Callable[[int], SavedState]
+    tmp_path: Path, backups: BackupRepository, back_up: Callable[[int], SavedState]
 ) -> None:
     back_up(LAST)
-    node = Backups(backups.store, Keys.load(tmp_path / "backup.key"))
+    node = BackupRepository(backups.store, BackupKeys.load(tmp_path / "backup.key"))
 
     with pytest.raises(ConfigError, match="is encrypted"):
         restore(node, node.history(CLUSTER).recipe(LAST), cluster(tmp_path), 0, sizes=SIZES)
 
 
-def test_a_node_with_the_key_file_that_reads_does_not_back_up_in_the_clear(target: Path, keys: Keys) -> None:
+def test_a_node_with_the_key_file_that_reads_does_not_back_up_in_the_clear(target: Path, keys: BackupKeys) -> None:
     reads = target.with_name("backup.identity")
 
     with pytest.raises(ConfigError, match="is the key file that reads backups"):
@@ -192,47 +202,51 @@ class OneObject(FolderStore):
 
 
 def test_an_interrupted_backup_does_not_count_and_is_continued(
-    path: Path, target: Path, backups: Backups, keys: Keys, digests: dict[int, str]
+    path: Path, target: Path, backups: BackupRepository, keys: BackupKeys, digests: dict[int, str]
 ) -> None:
     interruptions = 0
 
     while not backups.states():
         interruptions += 1
         with suppress(Interrupted):
-            take(path, Backups(OneObject(target), keys), lambda: AppliedBooks(FOUNDING, LAST, digests[LAST]))
+            take_backup(
+                path, BackupRepository(OneObject(target), keys), lambda: AppliedState(BOOTSTRAP_ID, LAST, digests[LAST])
+            )
 
     # Sealed files, a snapshot, a block of the log, the state.
     assert interruptions == sum(file.is_file() for file in target.rglob("*")) > 4
 
 
 def test_books_that_differ_from_the_nodes_are_not_restored(
-    tmp_path: Path, path: Path, target: Path, backups: Backups, digests: dict[int, str]
+    tmp_path: Path, path: Path, target: Path, backups: BackupRepository, digests: dict[int, str]
 ) -> None:
-    take(path, backups, lambda: AppliedBooks(FOUNDING, LAST, "the memory of a node that went wrong"))
+    take_backup(path, backups, lambda: AppliedState(BOOTSTRAP_ID, LAST, "the memory of a node that went wrong"))
 
     with pytest.raises(CorruptionError, match="the one in the memory of n1 had"):
         restore(backups, backups.history(CLUSTER).recipe(LAST), cluster(tmp_path), 0, sizes=SIZES)
 
     # As the message says.
-    backups.add(replace(backups.states()[0], index=LAST - 1, digest=digests[LAST - 1], link=UNKNOWN))
+    backups.add(replace(backups.states()[0], index=LAST - 1, digest=digests[LAST - 1], link=UNKNOWN_LINK))
     (target / backups.history(CLUSTER).states[-1].name).unlink()
     history = backups.history(CLUSTER)
     assert restore(backups, history.recipe(history.end), cluster(tmp_path), 0, sizes=SIZES).index == LAST
 
 
 def test_a_node_whose_memory_was_wrong_does_not_block_a_restore_once_another_one_agrees(
-    tmp_path: Path, backups: Backups, back_up: Callable[[int], SavedState]
+    tmp_path: Path, backups: BackupRepository, back_up: Callable[[int], SavedState]
 ) -> None:
     right = back_up(LAST)
 
-    backups.add(replace(right, node="n2", index=LAST - 1, digest="the memory of a node that went wrong", link=UNKNOWN))
+    backups.add(
+        replace(right, node="n2", index=LAST - 1, digest="the memory of a node that went wrong", link=UNKNOWN_LINK)
+    )
 
     recipe = backups.history(CLUSTER).recipe(LAST)
     assert restore(backups, recipe, cluster(tmp_path), 0, sizes=SIZES).index == LAST
 
 
 def test_living_data_is_never_overwritten(
-    tmp_path: Path, backups: Backups, back_up: Callable[[int], SavedState]
+    tmp_path: Path, backups: BackupRepository, back_up: Callable[[int], SavedState]
 ) -> None:
     back_up(LAST)
     config = cluster(tmp_path)
@@ -247,7 +261,7 @@ def test_living_data_is_never_overwritten(
 
 
 def test_a_point_in_time_is_the_last_entry_before_it(
-    tmp_path: Path, backups: Backups, back_up: Callable[[int], SavedState]
+    tmp_path: Path, backups: BackupRepository, back_up: Callable[[int], SavedState]
 ) -> None:
     back_up(SNAPSHOT_AT - 5)
     back_up(LAST)
@@ -285,44 +299,51 @@ class FarAway(FolderStore):
 
 
 def test_a_log_far_away_is_read_ahead(target: Path) -> None:
-    backups = Backups(FarAway(target, "log-"))
+    backups = BackupRepository(FarAway(target, "log-"))
     entries = [Entry(index, 1, b"") for index in range(1, 101)]
-    blocks = [backups.put_entries(CLUSTER, FOUNDING, entries[at : at + 5], []) for at in range(0, 100, 5)]
+    blocks = [backups.put_entries(CLUSTER, BOOTSTRAP_ID, entries[at : at + 5], []) for at in range(0, 100, 5)]
 
-    found = list(backups.entries(Recipe(CLUSTER, FOUNDING, 98, None, blocks, {})))
+    found = list(backups.entries(RestoreRecipe(CLUSTER, BOOTSTRAP_ID, 98, None, blocks, {})))
 
     assert found == entries[:98]
 
 
 def test_sealed_files_far_away_are_read_side_by_side(
-    tmp_path: Path, target: Path, keys: Keys, back_up: Callable[[int], SavedState]
+    tmp_path: Path, target: Path, keys: BackupKeys, back_up: Callable[[int], SavedState]
 ) -> None:
     back_up(LAST)
-    backups = Backups(FarAway(target, "history/"), keys)
+    backups = BackupRepository(FarAway(target, "history/"), keys)
 
-    with rebuilt(backups, backups.history(CLUSTER).recipe(LAST), tmp_path, SIZES) as books:
-        assert books.index == LAST
+    with rebuild_ledger(backups, backups.history(CLUSTER).recipe(LAST), tmp_path, SIZES) as state:
+        assert state.index == LAST
 
 
 def test_without_the_newest_snapshot_the_same_books_are_restored_from_an_older_one(
-    tmp_path: Path, target: Path, backups: Backups, back_up: Callable[[int], SavedState], digests: dict[int, str]
+    tmp_path: Path,
+    target: Path,
+    backups: BackupRepository,
+    back_up: Callable[[int], SavedState],
+    digests: dict[int, str],
 ) -> None:
     back_up(LAST)
     history, told = backups.history(CLUSTER), list[str]()
     (damaged,) = target.glob(f"snapshots-*/*{history.snapshots[0].digest}")
     damaged.write_bytes(damaged.read_bytes()[:-1])
 
-    with rebuilt(backups, history.recipe(LAST), tmp_path, SIZES, on_damage=told.append) as books:
-        assert books.replica.ledger.state_digest() == digests[LAST]
+    with rebuild_ledger(backups, history.recipe(LAST), tmp_path, SIZES, on_damage=told.append) as state:
+        assert state.replica.ledger.state_digest() == digests[LAST]
     assert index_before(backups, history, lambda ledger: ledger.time > 400_009, tmp_path, SIZES) == 42
 
     assert ["is damaged" in what for what in told] == [True]
-    with pytest.raises(CorruptionError, match="is damaged"), rebuilt(backups, history.recipe(LAST), tmp_path, SIZES):
+    with (
+        pytest.raises(CorruptionError, match="is damaged"),
+        rebuild_ledger(backups, history.recipe(LAST), tmp_path, SIZES),
+    ):
         """To verify a backup is to find that."""
 
 
 def test_a_damaged_state_is_named_and_blocks_nothing(
-    target: Path, backups: Backups, back_up: Callable[[int], SavedState]
+    target: Path, backups: BackupRepository, back_up: Callable[[int], SavedState]
 ) -> None:
     for index in (LAST - 1, LAST):
         state = back_up(index)
@@ -337,7 +358,7 @@ def test_a_gap_in_the_log_is_named() -> None:
     def state(snapshot: int, index: int) -> SavedState:
         return SavedState(
             cluster_id=CLUSTER,
-            founding_id=FOUNDING,
+            founding_id=BOOTSTRAP_ID,
             node="n1",
             taken_ns=index,
             index=index,
@@ -346,8 +367,8 @@ def test_a_gap_in_the_log_is_named() -> None:
         )
 
     ranges = [(90, 120), (100, 110), (115, 150), (151, 250), (300, 400)]
-    blocks = [Block(first, last, 0, "") for first, last in ranges]
-    history = History(CLUSTER, FOUNDING, [state(100, 150), state(200, 250), state(350, 400)], blocks)
+    blocks = [LogBlock(first, last, 0, "") for first, last in ranges]
+    history = BackupHistory(CLUSTER, BOOTSTRAP_ID, [state(100, 150), state(200, 250), state(350, 400)], blocks)
 
     assert [(history.recipe(index).first, history.recipe(index).blocks) for index in (199, 250, 400)] == [
         (101, [blocks[0], blocks[2], blocks[3]]),
@@ -362,7 +383,7 @@ def test_a_gap_in_the_log_is_named() -> None:
 
 
 def test_a_directory_that_was_not_filled_to_the_end_is_not_started(
-    tmp_path: Path, backups: Backups, back_up: Callable[[int], SavedState], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, backups: BackupRepository, back_up: Callable[[int], SavedState], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     back_up(LAST)
     config = cluster(tmp_path)
@@ -379,7 +400,7 @@ def test_a_directory_that_was_not_filled_to_the_end_is_not_started(
 
 
 def test_books_of_another_cluster_are_not_restored(
-    tmp_path: Path, backups: Backups, back_up: Callable[[int], SavedState]
+    tmp_path: Path, backups: BackupRepository, back_up: Callable[[int], SavedState]
 ) -> None:
     back_up(LAST)
 
@@ -400,13 +421,13 @@ def test_a_standby_is_not_restored_to_an_earlier_point(tmp_path: Path, target: P
 
 def test_a_backup_with_nothing_but_the_entry_of_empty_disks_is_not_restored() -> None:
     """Seed 3031: a node that lost its disk got the log after that entry, and not the books' epoch."""
-    nothing = Rebuilt("test", 1, FOUNDING_INDEX, 0, 0, None)  # type: ignore[arg-type]  # it is not looked at
+    nothing = RebuiltLedger("test", 1, BOOTSTRAP_INDEX, 0, 0, None)  # type: ignore[arg-type]  # it is not looked at
 
     with pytest.raises(Rejected, match="nothing to restore"):
-        fill({}, {}, nothing, is_standby=True)
+        fill_disks({}, {}, nothing, is_standby=True)
 
 
-def test_a_target_has_one_key(tmp_path: Path, target: Path, keys: Keys) -> None:
+def test_a_target_has_one_key(tmp_path: Path, target: Path, keys: BackupKeys) -> None:
     make_key_files(CLUSTER, tmp_path / "other.key", tmp_path / "other.identity")
     for _ in range(2):
         open_to_write(target.as_uri(), tmp_path / "backup.key")
@@ -428,10 +449,10 @@ def command(tmp_path: Path, target: Path, monkeypatch: pytest.MonkeyPatch) -> Ca
 
 
 def test_a_log_that_goes_on_after_a_missing_block_is_not_cut_off_in_silence(
-    backups: Backups, back_up: Callable[[int], SavedState], command: Callable[..., Result]
+    backups: BackupRepository, back_up: Callable[[int], SavedState], command: Callable[..., Result]
 ) -> None:
     back_up(LAST - 2)
-    backups.put_entries(CLUSTER, FOUNDING, [Entry(LAST, 1, [*commands()][-1])])
+    backups.put_entries(CLUSTER, BOOTSTRAP_ID, [Entry(LAST, 1, [*commands()][-1])])
 
     verified, restored = command("backup", "verify"), command("restore")
 
@@ -441,10 +462,14 @@ def test_a_log_that_goes_on_after_a_missing_block_is_not_cut_off_in_silence(
 
 
 def test_a_standby_is_not_advised_to_begin_before_a_missing_block(
-    tmp_path: Path, target: Path, backups: Backups, back_up: Callable[[int], SavedState], command: Callable[..., Result]
+    tmp_path: Path,
+    target: Path,
+    backups: BackupRepository,
+    back_up: Callable[[int], SavedState],
+    command: Callable[..., Result],
 ) -> None:
     back_up(LAST - 2)
-    backups.put_entries(CLUSTER, FOUNDING, [Entry(LAST, 1, [*commands()][-1])])
+    backups.put_entries(CLUSTER, BOOTSTRAP_ID, [Entry(LAST, 1, [*commands()][-1])])
     with (tmp_path / "cluster.toml").open("a") as config:
         config.write(f'[standby]\nsource = "{target.as_uri()}"\n')
 
@@ -477,15 +502,15 @@ def test_the_command_finds_a_point_by_a_transfer_and_by_its_time(
 
 
 def test_foreign_files_and_another_clusters_damage_block_nothing(
-    target: Path, backups: Backups, back_up: Callable[[int], SavedState], command: Callable[..., Result]
+    target: Path, backups: BackupRepository, back_up: Callable[[int], SavedState], command: Callable[..., Result]
 ) -> None:
     other = replace(back_up(LAST), cluster_id="other")
     backups.add(other)
     assert command("backup", "verify").exit_code == ExitCode.REFUSED
     (target / other.name).write_bytes(b"rot")
-    for founding in (f"other-{FOUNDING}", f"{CLUSTER}-{FOUNDING}"):
-        (target / f"end-{founding}").mkdir()
-    (target / f"end-other-{FOUNDING}/heir").write_bytes(b"rot")
+    for bootstrap in (f"other-{BOOTSTRAP_ID}", f"{CLUSTER}-{BOOTSTRAP_ID}"):
+        (target / f"end-{bootstrap}").mkdir()
+    (target / f"end-other-{BOOTSTRAP_ID}/heir").write_bytes(b"rot")
     for folder in [each for each in target.rglob("*") if each.is_dir()]:
         for name in ("Thumbs.db", "lease-x", "0 copy", "v.txt", "zz~"):
             (folder / name).write_bytes(b"foreign")
@@ -499,10 +524,10 @@ def test_foreign_files_and_another_clusters_damage_block_nothing(
 
 
 def test_another_block_takes_the_place_of_a_damaged_one(target: Path) -> None:
-    backups, entries = Backups(FolderStore(target)), [Entry(index, 1, b"\0x") for index in range(1, 10)]
-    long = backups.put_entries(CLUSTER, FOUNDING, entries)
-    short = [backups.put_entries(CLUSTER, FOUNDING, entries[at : at + 3]) for at in (0, 3, 6)]
-    recipe = History(CLUSTER, FOUNDING, [], backups.log(CLUSTER, FOUNDING).since(0)).recipe(9)
+    backups, entries = BackupRepository(FolderStore(target)), [Entry(index, 1, b"\0x") for index in range(1, 10)]
+    long = backups.put_entries(CLUSTER, BOOTSTRAP_ID, entries)
+    short = [backups.put_entries(CLUSTER, BOOTSTRAP_ID, entries[at : at + 3]) for at in (0, 3, 6)]
+    recipe = BackupHistory(CLUSTER, BOOTSTRAP_ID, [], backups.log(CLUSTER, BOOTSTRAP_ID).since(0)).recipe(9)
     (target / long.name).write_bytes(b"rot")
 
     assert list(backups.entries(recipe)) == entries
@@ -515,22 +540,24 @@ def test_another_block_takes_the_place_of_a_damaged_one(target: Path) -> None:
 @pytest.mark.parametrize("first", [5, 7], ids=["overlapping", "adjacent"])
 def test_the_logs_of_two_copies_of_a_cluster_are_not_spliced(target: Path, first: int) -> None:
     """They differ from entry 4 on. Both have a leader's empty entry at 6, which is the same."""
-    backups = Backups(FolderStore(target))
+    backups = BackupRepository(FolderStore(target))
     one, other = (
         [Entry(index, 1, b"\1" if index == 6 else b"\0" + tag * (index > 3)) for index in range(1, 10)]
         for tag in (b"a", b"b")
     )
-    backups.put_entries(CLUSTER, FOUNDING, one[:6])
-    backups.put_entries(CLUSTER, FOUNDING, other[first - 1 :], (), link(UNKNOWN, other[: first - 1]))
-    history = History(CLUSTER, FOUNDING, [], backups.log(CLUSTER, FOUNDING).since(0))
+    backups.put_entries(CLUSTER, BOOTSTRAP_ID, one[:6])
+    backups.put_entries(CLUSTER, BOOTSTRAP_ID, other[first - 1 :], (), link_after(UNKNOWN_LINK, other[: first - 1]))
+    history = BackupHistory(CLUSTER, BOOTSTRAP_ID, [], backups.log(CLUSTER, BOOTSTRAP_ID).since(0))
 
     with pytest.raises(CorruptionError, match="two different logs at entry 6"):
         list(backups.entries(history.recipe(9)))
     assert list(backups.entries(history.recipe(6))) == one[:6]
 
 
-def test_a_backup_now_refuses_to_continue_another_log(backups: Backups, back_up: Callable[[int], SavedState]) -> None:
-    backups.put_entries(CLUSTER, FOUNDING, [Entry(LAST - 1, 1, b"\0another")])
+def test_a_backup_now_refuses_to_continue_another_log(
+    backups: BackupRepository, back_up: Callable[[int], SavedState]
+) -> None:
+    backups.put_entries(CLUSTER, BOOTSTRAP_ID, [Entry(LAST - 1, 1, b"\0another")])
 
     with pytest.raises(Rejected, match="older copies or clones"):
         back_up(LAST)
@@ -583,5 +610,5 @@ def test_a_restore_names_the_cluster_that_it_replaces_and_does_not_advise_to_rep
 
     told = " ".join(command("restore", "--before", "t30-4").stderr.split())
 
-    assert f"replaces {CLUSTER} (bootstrap id {FOUNDING}" in told
+    assert f"replaces {CLUSTER} (bootstrap id {BOOTSTRAP_ID}" in told
     assert "Send them again" not in told

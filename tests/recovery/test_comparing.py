@@ -11,7 +11,7 @@ from raftpay.app.json_lines import event_in, line_of
 from raftpay.ledger import (
     TIME_MAX,
     Account,
-    Act,
+    AuditEvent,
     Command,
     CreateAccounts,
     CreateTransactions,
@@ -25,24 +25,24 @@ from raftpay.ledger import (
     TransferQuery,
     TransferRecord,
 )
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.slices import run_slices
 from raftpay.payments.export import PAYMENT_COLUMNS, payment_line
 from raftpay.payments.ids import next_id
-from raftpay.payments.register import CURRENCY, FILES, RUNS, note
+from raftpay.payments.register import CURRENCY, FILES, RUNS, register_record
 from raftpay.recovery.reconcile.comparing import (
-    NOT_AS_BEFORE,
-    Fate,
-    Finding,
+    UNSAFE_TO_RESEND,
+    TransferFate,
+    TransferFinding,
     as_sent,
     compare_transfers,
     transaction_as_sent,
 )
 from tests.ledger.random_commands import SECOND, CommandMaker
-from tests.ledger.real import RealBooks
+from tests.ledger.real import RealState
 from tests.payments.reading import read
 
 
-class Told(RealBooks):
+class Told(RealState):
     """A ledger to send commands to."""
 
     def __init__(self) -> None:
@@ -80,7 +80,7 @@ def histories(seed: int) -> tuple[Told, Told]:
     return old, new
 
 
-def compare(old: Told, new: Told, *, certain_until: int = TIME_MAX) -> list[Finding]:
+def compare(old: Told, new: Told, *, certain_until: int = TIME_MAX) -> list[TransferFinding]:
     return list(compare_transfers(old.ledger, new.ledger, certain_until=certain_until, now_ns=old.ledger.time))
 
 
@@ -95,13 +95,13 @@ def test_every_transfer_that_is_missing_or_was_made_again_is_found(seed: int) ->
 
     found = compare(old, new)
 
-    refused = at_once(old.ledger.queries.failed_among(sorted(now.keys() - then.keys())))
-    wholes = at_once(old.ledger.queries.failed_among(sorted({one.transaction_id for one in now.values()} - {""})))
+    refused = run_slices(old.ledger.queries.failed_among(sorted(now.keys() - then.keys())))
+    wholes = run_slices(old.ledger.queries.failed_among(sorted({one.transaction_id for one in now.values()} - {""})))
     refused |= {id_ for id_ in now.keys() - then.keys() if now[id_].transaction_id in wholes}
     changed = [id_ for id_, record in then.items() if id_ not in now or now[id_].timestamp != record.timestamp]
     assert [finding.then.id for finding in found if finding.then is not None] == changed
     assert {finding.record.id for finding in found if finding.then is None} == refused
-    assert [finding.record.id for finding in found if finding.fate is Fate.AGAIN] == [
+    assert [finding.record.id for finding in found if finding.fate is TransferFate.AGAIN] == [
         id_ for id_ in changed if id_ in now and content(now[id_]) == content(then[id_])
     ]
 
@@ -109,7 +109,7 @@ def test_every_transfer_that_is_missing_or_was_made_again_is_found(seed: int) ->
 @pytest.mark.parametrize("seed", range(20))
 def test_the_file_makes_lost_payments_once_whoever_else_sends_them(seed: int) -> None:
     old, new = histories(seed)
-    lost = [finding.record for finding in compare(old, new) if finding.fate is Fate.LOST]
+    lost = [finding.record for finding in compare(old, new) if finding.fate is TransferFate.LOST]
     lost = [record for record in lost if not record.metadata and not record.transaction_id]
     file = StringIO(newline="")
     csv.writer(file).writerows([PAYMENT_COLUMNS, *(payment_line(as_sent(record)) for record in lost)])
@@ -151,8 +151,8 @@ def test_what_may_never_have_been_made_is_left_to_a_person() -> None:
     found = compare(old, new, certain_until=committed)
 
     assert [(finding.record.id, finding.fate) for finding in found] == [
-        ("certain", Fate.LOST),
-        ("doubtful", Fate.DECIDE),
+        ("certain", TransferFate.LOST),
+        ("doubtful", TransferFate.DECIDE),
     ]
 
 
@@ -165,7 +165,10 @@ def test_the_last_transfer_of_a_linked_chain_is_not_paid_alone() -> None:
 
     found = compare(old, new)
 
-    assert [(one.fate, one.why in NOT_AS_BEFORE) for one in found] == [*[(Fate.DECIDE, True)] * 2, (Fate.LOST, False)]
+    assert [(one.fate, one.why in UNSAFE_TO_RESEND) for one in found] == [
+        *[(TransferFate.DECIDE, True)] * 2,
+        (TransferFate.LOST, False),
+    ]
 
 
 def test_an_act_directly_after_the_recovery_point_is_listed() -> None:
@@ -174,11 +177,13 @@ def test_an_act_directly_after_the_recovery_point_is_listed() -> None:
     for told in (old, new):
         told.ledger.apply(Command(1, [CreateAccounts([Account("ann", "EUR"), Account("ben", "EUR")])]))
         told.results([Transfer("kept", "ann", "ben", 1)])
-    old.ledger.apply(Command(old.ledger.time + 1, [Act("eve", "freeze ann", Operate(OperatorAction.FREEZE, "ann"))]))
+    old.ledger.apply(
+        Command(old.ledger.time + 1, [AuditEvent("eve", "freeze ann", Operate(OperatorAction.FREEZE, "ann"))])
+    )
 
     (found,) = compare(old, new)
 
-    assert (found.fate, found.record.reference) == (Fate.DECIDE, "eve freeze ann")
+    assert (found.fate, found.record.reference) == (TransferFate.DECIDE, "eve freeze ann")
 
 
 def test_an_import_that_was_repeated_hides_nothing_before_it() -> None:
@@ -191,7 +196,7 @@ def test_an_import_that_was_repeated_hides_nothing_before_it() -> None:
         told.ledger.apply(Command(1_000, []))
         told.results([Transfer("import", "ann", "ben", 2, flags=TransferFlag.IMPORTED, timestamp=999)])
 
-    assert [(finding.record.id, finding.fate) for finding in compare(old, new)] == [("lost", Fate.LOST)]
+    assert [(finding.record.id, finding.fate) for finding in compare(old, new)] == [("lost", TransferFate.LOST)]
 
 
 # Transfers made before the recovery and lost, those made since, and what is said of the lost ones. Both books have the
@@ -205,22 +210,22 @@ PAID = Transfer("paid", "ann", "ben", 7)
 @pytest.mark.parametrize(
     ("lost", "since", "said"),
     [
-        ([POST], [], [(Fate.DECIDE, "hold")]),
-        ([VOID], [], [(Fate.DECIDE, "hold")]),
-        ([POST], [replace(POST, id="post-2")], [(Fate.OTHERWISE, None)]),
-        ([POST], [VOID], [(Fate.DECIDE, None)]),
-        ([VOID], [POST], [(Fate.OTHERWISE, None)]),
-        ([replace(HOLD, id="h2"), replace(POST, target_id="h2")], [], [(Fate.DECIDE, None)] * 2),
-        ([replace(HOLD, id="h2"), replace(VOID, target_id="h2")], [], [(Fate.NOTHING, None)] * 2),
-        ([PAID], [PAID], [(Fate.AGAIN, None)]),
-        ([PAID], [replace(PAID, amount=8)], [(Fate.OTHERWISE, None)]),
-        ([PAID], [replace(PAID, id="paid-2")], [(Fate.DECIDE, None)]),
+        ([POST], [], [(TransferFate.DECIDE, "hold")]),
+        ([VOID], [], [(TransferFate.DECIDE, "hold")]),
+        ([POST], [replace(POST, id="post-2")], [(TransferFate.OTHERWISE, None)]),
+        ([POST], [VOID], [(TransferFate.DECIDE, None)]),
+        ([VOID], [POST], [(TransferFate.OTHERWISE, None)]),
+        ([replace(HOLD, id="h2"), replace(POST, target_id="h2")], [], [(TransferFate.DECIDE, None)] * 2),
+        ([replace(HOLD, id="h2"), replace(VOID, target_id="h2")], [], [(TransferFate.NOTHING, None)] * 2),
+        ([PAID], [PAID], [(TransferFate.AGAIN, None)]),
+        ([PAID], [replace(PAID, amount=8)], [(TransferFate.OTHERWISE, None)]),
+        ([PAID], [replace(PAID, id="paid-2")], [(TransferFate.DECIDE, None)]),
         # `raftpay pay --retry-refused` gives a refused payment an id of its own.
-        ([PAID], [replace(PAID, id=next_id("paid"))], [(Fate.AGAIN, None)]),
+        ([PAID], [replace(PAID, id=next_id("paid"))], [(TransferFate.AGAIN, None)]),
     ],
 )
 def test_what_is_said_of_a_lost_transfer(
-    lost: list[Transfer], since: list[Transfer], said: list[tuple[Fate, str | None]]
+    lost: list[Transfer], since: list[Transfer], said: list[tuple[TransferFate, str | None]]
 ) -> None:
     old, new = Told(), Told()
     for told in (old, new):
@@ -235,8 +240,8 @@ def test_what_is_said_of_a_lost_transfer(
     assert [(finding.fate, finding.hold and finding.hold.id) for finding in found] == said
 
 
-@pytest.mark.parametrize(("lost", "fate"), [(POST, Fate.DECIDE), (VOID, Fate.NOTHING)])
-def test_a_reservation_that_is_due_expires_before_anybody_can_post_it(lost: Transfer, fate: Fate) -> None:
+@pytest.mark.parametrize(("lost", "fate"), [(POST, TransferFate.DECIDE), (VOID, TransferFate.NOTHING)])
+def test_a_reservation_that_is_due_expires_before_anybody_can_post_it(lost: Transfer, fate: TransferFate) -> None:
     """Closed books have no time: it is pending until they are opened."""
     old, new = Told(), Told()
     for told in (old, new):
@@ -246,17 +251,23 @@ def test_a_reservation_that_is_due_expires_before_anybody_can_post_it(lost: Tran
 
     (found,) = compare_transfers(old.ledger, new.ledger, certain_until=TIME_MAX, now_ns=601 * SECOND)
 
-    assert (found.fate, found.hold, found.why in NOT_AS_BEFORE) == (fate, None, fate is Fate.DECIDE)
+    assert (found.fate, found.hold, found.why in UNSAFE_TO_RESEND) == (fate, None, fate is TransferFate.DECIDE)
 
 
 @pytest.mark.parametrize(
     ("now", "fates"),
     [
-        ("c0ffee 3 0 2 2026-03/wages.csv", [Fate.OTHERWISE, Fate.DECIDE, Fate.DECIDE, Fate.DECIDE]),
-        ("c0ffee 3 0 2 2026-02/copy.csv", [Fate.OTHERWISE, Fate.AGAIN, Fate.LOST, Fate.AGAIN]),
+        (
+            "c0ffee 3 0 2 2026-03/wages.csv",
+            [TransferFate.OTHERWISE, TransferFate.DECIDE, TransferFate.DECIDE, TransferFate.DECIDE],
+        ),
+        (
+            "c0ffee 3 0 2 2026-02/copy.csv",
+            [TransferFate.OTHERWISE, TransferFate.AGAIN, TransferFate.LOST, TransferFate.AGAIN],
+        ),
     ],
 )
-def test_the_wages_of_march_do_not_pass_for_those_of_february(now: str, fates: list[Fate]) -> None:
+def test_the_wages_of_march_do_not_pass_for_those_of_february(now: str, fates: list[TransferFate]) -> None:
     """Both were the second run of their file, and so have the same ids."""
     old, new = Told(), Told()
     wages = [Transfer(f"c0ffee:2:{line}", "ann", "ben", line) for line in (2, 3)]
@@ -264,11 +275,11 @@ def test_the_wages_of_march_do_not_pass_for_those_of_february(now: str, fates: l
     accounts = [Account("ann", "EUR"), Account("ben", "EUR"), Account(FILES, CURRENCY), Account(RUNS, CURRENCY)]
     for told in (old, new):
         told.ledger.apply(Command(1, [CreateAccounts(accounts)]))
-    old.results([note("run:c0ffee:2", "c0ffee 3 0 2 2026-02/wages.csv"), *wages, retry])
+    old.results([register_record("run:c0ffee:2", "c0ffee 3 0 2 2026-02/wages.csv"), *wages, retry])
     new.ledger.apply(Command(SECOND, []))
-    new.results([note("run:c0ffee:2", now), wages[0], retry])
+    new.results([register_record("run:c0ffee:2", now), wages[0], retry])
 
     found = compare(old, new)
 
     assert [finding.fate for finding in found] == fates
-    assert ("2026-02/wages.csv" in found[0].why) == (Fate.DECIDE in fates)
+    assert ("2026-02/wages.csv" in found[0].why) == (TransferFate.DECIDE in fates)

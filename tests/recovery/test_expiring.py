@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftpay.errors import Rejected, StorageError
-from raftpay.recovery.backups import Backups, History, SavedState, SnapshotObject, snapshots_folder
+from raftpay.recovery.backups import BackupHistory, BackupRepository, SavedState, SnapshotObject, snapshots_folder
 from raftpay.recovery.expiring import expire, obsolete
 from raftpay.recovery.stores.store import FolderStore
 from raftpay.storage.journal import Entry
@@ -19,22 +19,22 @@ LAST_DAY = 20
 
 
 @pytest.fixture
-def backups(tmp_path: Path) -> Backups:
-    return Backups(FolderStore(tmp_path))
+def backups(tmp_path: Path) -> BackupRepository:
+    return BackupRepository(FolderStore(tmp_path))
 
 
-def put_log(backups: Backups, first: int, last: int, founding: int = 7) -> None:
-    backups.put_entries("pay-1", founding, [Entry(index, 1, b"") for index in range(first, last + 1)])
+def put_log(backups: BackupRepository, first: int, last: int, bootstrap: int = 7) -> None:
+    backups.put_entries("pay-1", bootstrap, [Entry(index, 1, b"") for index in range(first, last + 1)])
 
 
-def put_state(backups: Backups, day: int, snapshot: int, index: int, founding: int = 7) -> None:
+def put_state(backups: BackupRepository, day: int, snapshot: int, index: int, bootstrap: int = 7) -> None:
     """A snapshot of that entry, and a state which was taken on that day and begins with it."""
     digest = f"{snapshot:064x}"
-    backups.store.put_new(f"{snapshots_folder('pay-1', founding)}/{snapshot:020d}-{1:020d}-{digest}", b"")
+    backups.store.put_new(f"{snapshots_folder('pay-1', bootstrap)}/{snapshot:020d}-{1:020d}-{digest}", b"")
     backups.add(
         SavedState(
             cluster_id="pay-1",
-            founding_id=founding,
+            founding_id=bootstrap,
             node="n1",
             taken_ns=day * DAY_NS,
             index=index,
@@ -44,7 +44,7 @@ def put_state(backups: Backups, day: int, snapshot: int, index: int, founding: i
     )
 
 
-def fill(backups: Backups, dice: random.Random) -> dict[int, int]:
+def fill(backups: BackupRepository, dice: random.Random) -> dict[int, int]:
     """Backups of some weeks: short blocks, some of them written once more as long ones, and a snapshot on most days.
 
     Returns the last entry of each day.
@@ -64,7 +64,7 @@ def fill(backups: Backups, dice: random.Random) -> dict[int, int]:
     return ends
 
 
-def check_points(backups: Backups, indexes: Iterable[int]) -> None:
+def check_points(backups: BackupRepository, indexes: Iterable[int]) -> None:
     """The books after each of these entries can be rebuilt of objects that are there."""
     history, snapshots = backups.history(*KEY), backups.store.list(snapshots_folder(*KEY))
     for index in indexes:
@@ -74,7 +74,9 @@ def check_points(backups: Backups, indexes: Iterable[int]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_every_kept_point_in_time_can_be_restored_wherever_it_is_interrupted(backups: Backups, seed: int) -> None:
+def test_every_kept_point_in_time_can_be_restored_wherever_it_is_interrupted(
+    backups: BackupRepository, seed: int
+) -> None:
     dice = random.Random(seed)
     ends, now_ns = fill(backups, dice), LAST_DAY * DAY_NS
     kept = range(ends[LAST_DAY - KEPT_DAYS], ends[LAST_DAY] + 1)
@@ -92,7 +94,7 @@ def test_every_kept_point_in_time_can_be_restored_wherever_it_is_interrupted(bac
         backups.history(*KEY).recipe(1)
 
 
-def test_the_last_state_stays_however_old_it_is(backups: Backups) -> None:
+def test_the_last_state_stays_however_old_it_is(backups: BackupRepository) -> None:
     """The backup stands still, or the clock of the machine that expires it is years ahead."""
     put_state(backups, 1, 1, 2)
     put_state(backups, 2, 3, 4)
@@ -109,22 +111,22 @@ def test_the_last_state_stays_however_old_it_is(backups: Backups) -> None:
     }
 
 
-def test_a_founding_leaves_as_a_whole_when_a_later_one_has_taken_its_place(backups: Backups) -> None:
-    for founding, day in ((7, 1), (8, 20)):
+def test_a_founding_leaves_as_a_whole_when_a_later_one_has_taken_its_place(backups: BackupRepository) -> None:
+    for bootstrap, day in ((7, 1), (8, 20)):
         backups.clock_ns = lambda day=day: day * DAY_NS
-        put_log(backups, 1, 4, founding)
-        put_state(backups, day, 1, 2, founding)
+        put_log(backups, 1, 4, bootstrap)
+        put_state(backups, day, 1, 2, bootstrap)
 
     expire(backups, "pay-1", keep_days=19, now_ns=20 * DAY_NS)
-    assert [history.founding_id for history in backups.histories()] == [7, 8]
+    assert [history.bootstrap_id for history in backups.histories()] == [7, 8]
     expire(backups, "pay-1", keep_days=18, now_ns=20 * DAY_NS)
 
-    assert [history.founding_id for history in backups.histories()] == [8]
-    old = History("pay-1", 7, [], [])
+    assert [history.bootstrap_id for history in backups.histories()] == [8]
+    old = BackupHistory("pay-1", 7, [], [])
     assert (backups.sizes(old), backups.history("pay-1").end) == ({}, 4)
 
 
-def test_a_gap_in_the_log_is_told(backups: Backups) -> None:
+def test_a_gap_in_the_log_is_told(backups: BackupRepository) -> None:
     for first, last in ((5, 9), (12, 14), (13, 13), (20, 21)):
         put_log(backups, first, last)
     put_state(backups, 1, 4, 9)
@@ -144,7 +146,7 @@ class Expiring(FolderStore):
 
 
 def test_a_state_that_expires_while_they_are_read_is_left_out(tmp_path: Path) -> None:
-    backups = Backups(Expiring(tmp_path))
+    backups = BackupRepository(Expiring(tmp_path))
     put_state(backups, 1, 4, 9)
     put_state(backups, 2, 17, 21)
 
@@ -152,7 +154,7 @@ def test_a_state_that_expires_while_they_are_read_is_left_out(tmp_path: Path) ->
 
 
 def test_old_backups_go_even_if_unfinished_objects_cannot_be_listed(tmp_path: Path) -> None:
-    backups = Backups(FolderStore(tmp_path))
+    backups = BackupRepository(FolderStore(tmp_path))
     put_state(backups, 1, 1, 2)
     put_state(backups, 2, 3, 4)
     put_log(backups, 1, 4)

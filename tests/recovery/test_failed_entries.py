@@ -8,7 +8,7 @@ from raftpay.config import load, render_local
 from raftpay.ledger import Ledger, Transfer
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
-from raftpay.recovery.survivors import survey, surviving_books
+from raftpay.recovery.survivors import survey_disks, surviving_ledger
 from raftpay.replica import replica
 from raftpay.replica.failed_entries import try_read_failure
 from raftpay.storage.disk import RealDisk
@@ -58,14 +58,14 @@ def test_a_node_names_the_entry_until_it_is_past_it(run_cluster, unlucky, caplog
         async with run_cluster() as cluster:
             node = await strike(cluster)
             assert (
-                "raised KeyError in planted_bug (test_failed_entries.py:" in node.service.overview.status().failed_entry
+                "raised KeyError in planted_bug (test_failed_entries.py:" in node.service.reporter.status().failed_entry
             )
             assert "applying nothing for" in caplog.text
 
             unlucky.clear()
             while any(one.raft.failure.done() for one in cluster.nodes.values()):
                 await restart_failed(cluster)
-            await until(lambda: not node.service.overview.status().failed_entry)
+            await until(lambda: not node.service.reporter.status().failed_entry)
             await (await cluster.client(await cluster.leader())).create_accounts("c")
             await until(lambda: try_read_failure(node.replica.disk) is None)
 
@@ -93,8 +93,8 @@ def test_a_majority_without_a_backup_recovers_all_before_the_entry(run_cluster, 
 
     assert [(one["id"], one["by"], one["amount"]) for one in planned["unapplied"]] == [("unlucky", "(local)", 7)]
     assert (planned["caution"], raftpay("recover", "apply", plan, "--config", str(config)).exit_code) == ("", 0)
-    with surviving_books(survey([load(config).nodes["n1"].data]), WindowSizes()) as books:
-        assert books.replica.ledger.lookup_accounts(["b"])[0].balance == 1
+    with surviving_ledger(survey_disks([load(config).nodes["n1"].data]), WindowSizes()) as state:
+        assert state.replica.ledger.lookup_accounts(["b"])[0].balance == 1
 
 
 @pytest.mark.parametrize("is_backup", [False, True])

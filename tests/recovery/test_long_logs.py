@@ -13,20 +13,20 @@ import pytest
 
 from raftpay.config import BackupConfig, StandbyConfig
 from raftpay.errors import OutcomeUnknown, StorageError
-from raftpay.recovery.backups import Backups, SavedState, SnapshotObject
-from raftpay.recovery.blocks import UNKNOWN, Log
+from raftpay.recovery.backups import BackupRepository, SavedState, SnapshotObject
+from raftpay.recovery.blocks import UNKNOWN_LINK, BackupLog
 from raftpay.recovery.live import following
-from raftpay.recovery.live.following import Following
-from raftpay.recovery.live.inheriting import Inheriting
-from raftpay.recovery.live.shipping import Shipping
-from raftpay.recovery.live.target import Target
-from raftpay.recovery.outside import REAL
+from raftpay.recovery.live.following import StandbyFollower
+from raftpay.recovery.live.inheriting import Takeover
+from raftpay.recovery.live.shipping import LogShipper
+from raftpay.recovery.live.target import BackupTarget
+from raftpay.recovery.outside import REAL_ENVIRONMENT
 from raftpay.recovery.stores.store import FolderStore
 from raftpay.replica.epochs import Epoch
 from raftpay.storage.journal import Entry
 from tests.node.cluster import run_scenario
 
-CLUSTER, FOUNDING = "pay-1", 7
+CLUSTER, BOOTSTRAP_ID = "pay-1", 7
 # Entries after the newest snapshot, and between two states.
 RECENT, PER_STATE = 100, 1200
 
@@ -40,12 +40,12 @@ class LongStore(FolderStore):
     def __init__(self, root: Path, count: int, *, is_chained: bool) -> None:
         super().__init__(root)
         self._count, self.requests, self.fails = count, 0, False
-        log = Log(self, CLUSTER, FOUNDING)
+        log = BackupLog(self, CLUSTER, BOOTSTRAP_ID)
         self._old = {
-            f"log-{CLUSTER}-{FOUNDING}" + ".2" * is_chained: (
+            f"log-{CLUSTER}-{BOOTSTRAP_ID}" + ".2" * is_chained: (
                 count,
                 lambda at: (
-                    log.prefix(at + 1, at + 1, 0, before=UNKNOWN, after=UNKNOWN).partition("/")[2]
+                    log.prefix(at + 1, at + 1, 0, before=UNKNOWN_LINK, after=UNKNOWN_LINK).partition("/")[2]
                     if is_chained
                     else f"{at + 1:020d}-{at + 1:020d}-{0:020d}-"
                 ),
@@ -80,7 +80,7 @@ class LongStore(FolderStore):
 def state(index: int) -> SavedState:
     snapshot = SnapshotObject(index, 1, "")
     return SavedState(
-        cluster_id=CLUSTER, founding_id=FOUNDING, node="n1", taken_ns=0, index=index, digest="", snapshot=snapshot
+        cluster_id=CLUSTER, founding_id=BOOTSTRAP_ID, node="n1", taken_ns=0, index=index, digest="", snapshot=snapshot
     )
 
 
@@ -88,16 +88,16 @@ def entry(index: int) -> Entry:
     return Entry(index, 1, b"\0\3%d" % index)
 
 
-def replica(index: int, founding: int, epoch: Epoch) -> SimpleNamespace:
+def replica(index: int, bootstrap: int, epoch: Epoch) -> SimpleNamespace:
     """What these parts use of a node whose log ends there. No real one could have a million entries in this time."""
     machine = SimpleNamespace(epoch=epoch, samples=[])
 
     def propose(_payload: bytes) -> asyncio.Future[None]:
-        machine.epoch = Epoch(2, False, origin=Epoch(), index=machine.epoch.index + 1, origin_id=FOUNDING)
+        machine.epoch = Epoch(2, False, origin=Epoch(), index=machine.epoch.index + 1, origin_id=BOOTSTRAP_ID)
         (done := asyncio.Future()).set_result(None)
         return done
 
-    raft = SimpleNamespace(applied_index=index, last_index=index, founding_id=founding, propose=propose, members={})
+    raft = SimpleNamespace(applied_index=index, last_index=index, bootstrap_id=bootstrap, propose=propose, members={})
     vars(raft).update(role="leader", leader="n2", is_voter=True, is_ready=False, command_version=3, peers=list)
     raft.options, raft.is_spare = SimpleNamespace(entry_bytes_max=1000), False
     journal = SimpleNamespace(first_index=2, entry=entry)
@@ -111,7 +111,7 @@ async def costs(root: Path, count: int, *, is_chained: bool) -> dict[str, tuple[
     """The requests and the peak of memory of each step."""
     root.mkdir()
     store, found = LongStore(root, count, is_chained=is_chained), {}
-    backups, outside = Backups(store), replace(REAL, open_store=lambda _url: store)
+    backups, environment = BackupRepository(store), replace(REAL_ENVIRONMENT, open_store=lambda _url: store)
     for back in range(8):
         backups.add(state(count - RECENT - back))
 
@@ -125,8 +125,8 @@ async def costs(root: Path, count: int, *, is_chained: bool) -> dict[str, tuple[
         finally:
             tracemalloc.stop()
 
-    node = replica(count + 1, FOUNDING, Epoch())
-    shipping = Shipping(Target(node, CLUSTER, BackupConfig("file:///"), outside), "n1")
+    node = replica(count + 1, BOOTSTRAP_ID, Epoch())
+    shipping = LogShipper(BackupTarget(node, CLUSTER, BackupConfig("file:///"), environment), "n1")
     async with step("shipping after a start"):
         await shipping._round()
     node.raft.applied_index, store.fails = count + 2, True
@@ -136,11 +136,11 @@ async def costs(root: Path, count: int, *, is_chained: bool) -> dict[str, tuple[
     async with step("shipping after an error"):
         await shipping._round()
     async with step("checking the log"):
-        await shipping._keeping._mend_log(count - RECENT * is_chained)
+        await shipping._snapshot_shipper._repair_log(count - RECENT * is_chained)
 
-    closed = Epoch(2, False, origin=Epoch(), index=count, origin_id=FOUNDING)
+    closed = Epoch(2, False, origin=Epoch(), index=count, origin_id=BOOTSTRAP_ID)
     standby = replica(0, 8, closed)
-    follower = Following(standby, CLUSTER, StandbyConfig("file:///"), outside)
+    follower = StandbyFollower(standby, CLUSTER, StandbyConfig("file:///"), environment)
     async with step("following"):
         await follower._try_catch_up()
         await follower._try_catch_up()
@@ -151,7 +151,7 @@ async def costs(root: Path, count: int, *, is_chained: bool) -> dict[str, tuple[
         await follower._try_catch_up()
         await follower.take_over(accepts_loss=True)
 
-    inheriting = Inheriting(Target(replica(0, 9, closed), CLUSTER, BackupConfig("file:///"), outside))
+    inheriting = Takeover(BackupTarget(replica(0, 9, closed), CLUSTER, BackupConfig("file:///"), environment))
     async with step("opening"):
         assert (await inheriting.predecessor()).founding_id == 8
     async with step("finding what to restore"):
@@ -181,8 +181,8 @@ def test_a_million_blocks_take_at_most_twice_the_requests_and_memory_of_a_thousa
 @pytest.mark.parametrize("first", [996, 300])
 def test_a_block_of_format_1_that_reaches_beyond_the_chained_log_is_found(tmp_path: Path, first: int) -> None:
     """During an upgrade, a node of the previous release has taken over the shipping."""
-    backups = Backups(FolderStore(tmp_path))
-    backups.put_entries(CLUSTER, FOUNDING, [entry(999), entry(1000)])
-    backups.store.put_new(f"log-{CLUSTER}-{FOUNDING}/{first:020d}-{1005:020d}-{0:020d}-{'0' * 64}", b"")
+    backups = BackupRepository(FolderStore(tmp_path))
+    backups.put_entries(CLUSTER, BOOTSTRAP_ID, [entry(999), entry(1000)])
+    backups.store.put_new(f"log-{CLUSTER}-{BOOTSTRAP_ID}/{first:020d}-{1005:020d}-{0:020d}-{'0' * 64}", b"")
 
-    assert [block.last for block in backups.log(CLUSTER, FOUNDING).since(1000)] == [1005, 1000]
+    assert [block.last for block in backups.log(CLUSTER, BOOTSTRAP_ID).since(1000)] == [1005, 1000]

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from raftpay.ledger import TIME_MAX, Account, CreateAccounts, CreateTransactions, Transaction, Transfer, TransferFlag
 from raftpay.ledger.transfers import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.recovery.reconcile.reconciling import reconcile
-from raftpay.recovery.reconcile.replaying import dropped_since, summed_up
+from raftpay.recovery.reconcile.replaying import dropped_since, summarize_plan
 from tests.ledger.random_commands import SECOND
 from tests.recovery.test_replaying import HOLD, OTHER, applied, named, parted, send
 from tests.recovery.test_replaying_cards import plan_of
@@ -93,7 +93,7 @@ def test_a_capture_that_is_made_while_the_plan_is_made_is_not_doubled(lost, mean
 
     send(new, *meanwhile)
 
-    assert named(summed_up(plan).left) == [lost.id]
+    assert named(summarize_plan(plan).left) == [lost.id]
 
 
 def test_what_a_later_plan_leaves_out_does_not_count_as_brought_back():
@@ -103,7 +103,7 @@ def test_what_a_later_plan_leaves_out_does_not_count_as_brought_back():
 
     _, rest = applied(old, new)
 
-    assert dropped_since(summed_up(shown), rest, shown).ids == ["cancel"]
+    assert dropped_since(summarize_plan(shown), rest, shown).ids == ["cancel"]
 
 
 def test_a_transaction_that_was_refused_then_and_is_paid_now_is_listed():

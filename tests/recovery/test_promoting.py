@@ -24,12 +24,16 @@ def look_up(client: Client, ids: list[str]) -> list[TransferRecord | None]:
 
 
 def cut_off_and_replace(old: LocalCluster, way: Path, new: LocalCluster) -> None:
-    with Client(old.addresses, deadline_s=1) as client, Client(new.addresses) as heir, Payers(old.addresses) as payers:
+    with (
+        Client(old.addresses, deadline_s=1) as client,
+        Client(new.addresses) as successor,
+        Payers(old.addresses) as payers,
+    ):
         payers.wait_for_more(500)
         way.unlink()
         asked_s = time.monotonic()
 
-        heir.take_over(accepts_loss=True, deadline_s=60)
+        successor.take_over(accepts_loss=True, deadline_s=60)
 
         ids = [payers.transfer(number).id for number in payers.acknowledged()]
         debit, credit, *_ = payers.accounts
@@ -39,8 +43,8 @@ def cut_off_and_replace(old: LocalCluster, way: Path, new: LocalCluster) -> None
         assert len(list(payers.acknowledged())) == len(ids)
 
         # What is missing is what came after the time that the standby names, and nothing else.
-        time_of_books = heir.opening().epoch.time
-        there, here = look_up(client, ids), look_up(heir, ids)
+        time_of_books = successor.opening().epoch.time
+        there, here = look_up(client, ids), look_up(successor, ids)
         late = [record is not None and record.timestamp > time_of_books for record in there]
         assert None not in there
         assert [record is None for record in here] == late

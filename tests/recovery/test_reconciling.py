@@ -17,7 +17,7 @@ from raftpay.ledger import (
     Access,
     Account,
     AccountFlag,
-    Act,
+    AuditEvent,
     Command,
     CreateAccounts,
     CreateTransfers,
@@ -33,10 +33,10 @@ from raftpay.local.ports import free_pairs
 from raftpay.payments import Noun
 from raftpay.payments.ids import next_id
 from raftpay.recovery.backups import SavedState, open_backups
-from raftpay.recovery.reconcile.comparing import Fate
-from raftpay.recovery.reconcile.reconciling import LostFiles, reconcile
-from raftpay.recovery.survivors import survey, surviving_books
-from raftpay.recovery.taking import AppliedBooks, take
+from raftpay.recovery.reconcile.comparing import TransferFate
+from raftpay.recovery.reconcile.reconciling import ReportFiles, reconcile
+from raftpay.recovery.survivors import survey_disks, surviving_ledger
+from raftpay.recovery.taking import AppliedState, take_backup
 from raftpay.storage.directory import DataDirectory
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
@@ -121,14 +121,14 @@ def test_accounts_come_back_with_their_rules(tmp_path: Path) -> None:
             10,
             [
                 CreateAccounts([lost, token]),
-                Act("eve", "freeze kept", Operate(OperatorAction.FREEZE, "kept")),
+                AuditEvent("eve", "freeze kept", Operate(OperatorAction.FREEZE, "kept")),
                 Operate(OperatorAction.FREEZE, "lost"),
                 Operate(OperatorAction.SET_OVERDRAFT_LIMIT, "limited", 99),
             ],
         )
     )
 
-    with LostFiles(tmp_path / "lost.csv") as files:
+    with ReportFiles(tmp_path / "lost.csv") as files:
         found = reconcile(old, new, certain_until=10, now_ns=10, files=files)
 
     assert (found.missing_accounts.first, found.altered_accounts.first) == (["lost", "token"], ["kept", "limited"])
@@ -142,7 +142,7 @@ def test_accounts_come_back_with_their_rules(tmp_path: Path) -> None:
         "raftpay account freeze lost",
     ]
     with pytest.raises(ConfigError, match="exists and is not replaced"):
-        LostFiles(tmp_path / "lost.csv")
+        ReportFiles(tmp_path / "lost.csv")
 
 
 def test_a_retried_payment_comes_back_with_its_file_not_beside_it(tmp_path: Path) -> None:
@@ -155,7 +155,7 @@ def test_a_retried_payment_comes_back_with_its_file_not_beside_it(tmp_path: Path
         ledger.apply(Command(1, [CreateAccounts(accounts)]))
     old.apply(Command(10, [CreateTransfers([wage, replace(wage, id=next_id(wage.id)), funds, again])]))
 
-    with LostFiles(tmp_path / "lost.csv") as files:
+    with ReportFiles(tmp_path / "lost.csv") as files:
         reconcile(old, new, certain_until=99, now_ns=10, files=files)
     new.apply(Command(20, [CreateTransfers([funds, wage])]))
     paid = reconcile(old, new, certain_until=99, now_ns=20)
@@ -164,8 +164,8 @@ def test_a_retried_payment_comes_back_with_its_file_not_beside_it(tmp_path: Path
 
     assert column(files.payments.path, "id") == ["funds"]
     assert [column(files.decisions.path, name) for name in ("id", "command")] == [[again.id], [""]]
-    assert (paid.is_good, paid.transfers[Fate.AGAIN].first) == (True, ["funds", again.id])
-    assert (paid_twice.is_good, paid_twice.transfers[Fate.OTHERWISE].first) == (False, [wage.id])
+    assert (paid.is_good, paid.transfers[TransferFate.AGAIN].first) == (True, ["funds", again.id])
+    assert (paid_twice.is_good, paid_twice.transfers[TransferFate.OTHERWISE].first) == (False, [wage.id])
 
 
 def backed_up(tmp_path: Path) -> tuple[str, Path, SavedState]:
@@ -173,9 +173,9 @@ def backed_up(tmp_path: Path) -> tuple[str, Path, SavedState]:
     (tmp_path / "backup").mkdir()
     url, config = (tmp_path / "backup").as_uri(), tmp_path / "new" / "cluster.toml"
     backups, path = open_backups(url, None), node(tmp_path / "n1", sizes=SIZES)
-    with surviving_books(survey([path]), SIZES) as books:
-        applied = AppliedBooks(7, LAST, books.replica.ledger.state_digest())
-    old = take(path, backups, lambda: applied)
+    with surviving_ledger(survey_disks([path]), SIZES) as state:
+        applied = AppliedState(7, LAST, state.replica.ledger.state_digest())
+    old = take_backup(path, backups, lambda: applied)
     config.parent.mkdir()
     config.write_text(render_local(cluster_id=CLUSTER, ports=free_pairs(3)))
     return url, config, old
@@ -185,7 +185,7 @@ def test_the_new_books_are_not_compared_with_their_own_backup(tmp_path: Path) ->
     url, config, old = backed_up(tmp_path)
     assert raftpay("restore", "--config", str(config), "--from", url, "--to-index", str(LAST - 2)).exit_code == 0
     new = load(config).nodes["n1"].data
-    open_backups(url, None).add(replace(old, founding_id=survey([new]).founding_id, taken_ns=old.taken_ns + 1))
+    open_backups(url, None).add(replace(old, founding_id=survey_disks([new]).founding_id, taken_ns=old.taken_ns + 1))
 
     for words in ([], ["--founding", "7"]):
         found = raftpay("reconcile", "--old", url, "--new", str(new), "--json", "--no-mistake", *words)
@@ -244,10 +244,10 @@ CHAIN = CreateTransfers([replace(SALE, flags=TransferFlag.LINKED), Transfer("fee
     ],
 )
 def test_no_file_pays_before_a_decision_that_it_depends_on(tmp_path, lost, decided):
-    shop = Act("root", "add_access shop", Access("shop", "payer", b"1", "a"))
+    shop = AuditEvent("root", "add_access shop", Access("shop", "payer", b"1", "a"))
     old, new = parted([*lost, Transfer("gift", "bank", "ann", 1)], shared=[shop])
 
-    with LostFiles(tmp_path / "lost.csv") as files:
+    with ReportFiles(tmp_path / "lost.csv") as files:
         reconcile(old, new, certain_until=old.time, now_ns=old.time, files=files)
 
     has_command = map(bool, column(files.decisions.path, "command"))
@@ -259,7 +259,7 @@ def test_a_limit_is_lowered_only_after_the_payments_that_used_it(tmp_path):
     high, low = (Operate(OperatorAction.SET_OVERDRAFT_LIMIT, "ann", limit) for limit in (30, 0))
     old, new = parted([PAYOUT, Transfer("gift", "bank", "ann", 30), low], shared=[high])
 
-    with LostFiles(tmp_path / "lost.csv") as files:
+    with ReportFiles(tmp_path / "lost.csv") as files:
         reconcile(old, new, certain_until=old.time, now_ns=old.time, files=files)
 
     assert (files.of_accounts, column(files.decisions.path, "command")) == (0, ["raftpay account limit ann 0 --minor"])

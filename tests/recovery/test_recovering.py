@@ -19,11 +19,11 @@ from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
 from raftpay.raft.entries import NO_OP
 from raftpay.recovery.backups import open_backups
-from raftpay.recovery.heirs import Succession
+from raftpay.recovery.heirs import SuccessorRecord
 from raftpay.recovery.keys import make_key_files
-from raftpay.recovery.planning import carry_out, make_plan
-from raftpay.recovery.survivors import survey, surviving_books
-from raftpay.recovery.taking import AppliedBooks, take
+from raftpay.recovery.planning import execute_plan, make_plan
+from raftpay.recovery.survivors import survey_disks, surviving_ledger
+from raftpay.recovery.taking import AppliedState, take_backup
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.hard_state import HardStateFile
@@ -155,7 +155,7 @@ def test_the_best_disk_has_every_entry_that_any_knows_to_be_committed(
 ) -> None:
     paths = [directory(tmp_path / f"n{number}", log) for number, log in enumerate(logs)]
 
-    found = survey(paths)
+    found = survey_disks(paths)
 
     assert (found.best.node, found.committed_index) == (f"n{best}", committed_index)
 
@@ -170,10 +170,10 @@ def test_a_plan_is_not_carried_out_on_disks_that_have_changed(tmp_path: Path) ->
     journal.close()
 
     with pytest.raises(Rejected, match="not as the plan has seen them"):
-        carry_out(plan, config, 0, sizes=SIZES)
+        execute_plan(plan, config, 0, sizes=SIZES)
 
     assert [file.name for file in config.path.parent.rglob("*") if file.is_file()] == ["lock"] * 3
-    assert carry_out(make_plan([path], SIZES), config, 0, sizes=SIZES).index == LAST + 1
+    assert execute_plan(make_plan([path], SIZES), config, 0, sizes=SIZES).index == LAST + 1
 
 
 def test_directories_that_do_not_belong_together_and_those_in_use_are_refused(tmp_path: Path) -> None:
@@ -182,10 +182,10 @@ def test_directories_that_do_not_belong_together_and_those_in_use_are_refused(tm
     HardStateFile.open(held.disk, CLUSTER).join(5)
 
     with pytest.raises(DataDirectoryError, match="n2 is in use"):
-        survey([one, other])
+        survey_disks([one, other])
     held.close()
     with pytest.raises(Rejected, match="not from one cluster"):
-        survey([one, other])
+        survey_disks([one, other])
 
 
 def backed_up(tmp_path: Path, *, lacking: int = 0, then: int = 0, is_encrypted: bool = False) -> list[str]:
@@ -205,9 +205,9 @@ def backed_up(tmp_path: Path, *, lacking: int = 0, then: int = 0, is_encrypted: 
             journal.append(index, term, NO_OP)
         journal.sync()
         journal.close()
-    with surviving_books(survey([lost]), WindowSizes()) as books:
-        applied = AppliedBooks(books.founding_id, books.index, books.replica.ledger.state_digest())
-    take(lost, open_backups(url, key), lambda: applied)
+    with surviving_ledger(survey_disks([lost]), WindowSizes()) as state:
+        applied = AppliedState(state.bootstrap_id, state.index, state.replica.ledger.state_digest())
+    take_backup(lost, open_backups(url, key), lambda: applied)
     config = tmp_path / "cluster.toml"
     config.write_text(render_local(cluster_id=CLUSTER, ports=free_pairs(3)) + f'[backup]\ntarget = "{url}"\n')
     return ["--config", str(config)]
@@ -272,8 +272,8 @@ def test_a_target_that_is_away_is_not_taken_for_an_empty_one(tmp_path: Path, is_
 def test_a_cluster_with_a_successor_is_not_recovered_even_with_another_target(tmp_path: Path) -> None:
     config = backed_up(tmp_path)
     raftpay("recover", "plan", str(tmp_path / "left"), "--out", str(tmp_path / "plan.json"), *config)
-    founding_id = survey([tmp_path / "left"]).founding_id
-    Succession(open_backups((tmp_path / "backup").as_uri(), None).store, CLUSTER, founding_id).claim(0xABC)
+    bootstrap_id = survey_disks([tmp_path / "left"]).founding_id
+    SuccessorRecord(open_backups((tmp_path / "backup").as_uri(), None).store, CLUSTER, bootstrap_id).claim(0xABC)
     (tmp_path / "cluster.toml").write_text(render_local(cluster_id=CLUSTER, ports=free_pairs(3)))
 
     refused = raftpay("recover", "apply", str(tmp_path / "plan.json"), "--ignore-backup", *config)
@@ -288,7 +288,7 @@ def test_disks_that_never_had_the_live_ledger_do_not_pass_for_it(tmp_path: Path,
     new = parse(render_local(cluster_id=CLUSTER, ports=free_pairs(3)), tmp_path / "new" / "cluster.toml")
 
     plan = make_plan([tmp_path / "n1"], WindowSizes())
-    carry_out(plan, new, 0, sizes=WindowSizes())
+    execute_plan(plan, new, 0, sizes=WindowSizes())
 
-    with surviving_books(survey([new.nodes["n1"].data]), WindowSizes()) as books:
-        assert (books.replica.machine.epoch.is_copy, "two ledgers" in plan.caution) == (bool(words), not words)
+    with surviving_ledger(survey_disks([new.nodes["n1"].data]), WindowSizes()) as state:
+        assert (state.replica.machine.epoch.is_copy, "two ledgers" in plan.caution) == (bool(words), not words)

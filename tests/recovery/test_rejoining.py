@@ -14,8 +14,8 @@ from raftpay.errors import NotCommitted, Rejected
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
 from raftpay.operations import Rejoin
-from raftpay.ops.rejoin import Site
-from raftpay.raft.members import encode_members, founding_id
+from raftpay.ops.rejoin import SiteRejoin
+from raftpay.raft.members import bootstrap_id, encode_members
 from raftpay.recovery.keys import make_key_files
 from raftpay.recovery.restoring import first_members
 from raftpay_cli.root import root
@@ -59,14 +59,14 @@ def sites(tmp_path):
         run(west, f"restore --from {url} --identity {tmp_path}/identity")
         west.start()
         assert "follows file:" in run(west, "standby status", None)  # It waits for the first election.
-        Site(west.config, None, 60).wait_following()
+        SiteRejoin(west.config, None, 60).wait_following()
         yield east, west, unstarted(tmp_path / "lab", name, backup)
 
 
 def test_it_says_at_once_for_which_nodes_it_waits(tmp_path):
     said, path = [], unstarted(tmp_path / "east", "pay", "").config_path
     with pytest.raises(NotCommitted, match="does not answer"):
-        Site(load(path), None, 0.1).look(said.append)
+        SiteRejoin(load(path), None, 0.1).look(said.append)
 
     assert [line.partition(" (")[0] for line in said] == [f"Waiting up to 0.1 s for n{n}" for n in (1, 2, 3)]
 
@@ -74,7 +74,7 @@ def test_it_says_at_once_for_which_nodes_it_waits(tmp_path):
 @pytest.mark.long
 def test_a_switch_and_back_with_everything_that_can_come_between(sites, tmp_path):
     (east, west, lab), identity = sites, tmp_path / "identity"
-    site, rejoin = Site(east.config, None, 60), f"standby rejoin --identity {identity}"
+    site, rejoin = SiteRejoin(east.config, None, 60), f"standby rejoin --identity {identity}"
     assert "has the live ledger" in run(east, rejoin, 1)
     for step in ("prepare", "commit"):
         with pytest.raises(Rejected, match="has the live ledger"):
@@ -103,11 +103,11 @@ def test_a_switch_and_back_with_everything_that_can_come_between(sites, tmp_path
     # The command dies after one node has rejoined, and another node crashes.
     state, members = site.look()["n1"], encode_members(first_members(east.config))
     site._ask_all(Rejoin("prepare", identity.read_bytes(), state.live, state.index, members))
-    site._ask("n1", Rejoin("commit", live=state.live, founding_id=founding_id(members)))
+    site._ask("n1", Rejoin("commit", live=state.live, founding_id=bootstrap_id(members)))
     east.kill("n2")
     east.start_node("n2")
     nodes = json.loads(run(east, f"{rejoin} --json"))["nodes"].values()
-    assert {one["founding_id"] for one in nodes} == {founding_id(members)}
+    assert {one["founding_id"] for one in nodes} == {bootstrap_id(members)}
     run(west, "reconcile " + " ".join(f"--old {one['aside']}" for one in nodes))
 
     # A node that loses its disk loses the note too.

@@ -17,7 +17,7 @@ from raftpay.ledger import (
     Account,
     AccountFlag,
     AccountsQuery,
-    Act,
+    AuditEvent,
     Command,
     Condition,
     CreateAccounts,
@@ -35,16 +35,16 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.logged import read_command
 from raftpay.ledger.rules.replays import AHEAD, MALFORMED
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.ledger.types import Replay, SpendId, Step
+from raftpay.ledger.types import ReplaySteps, SpendId, Step
 from raftpay.money.units import setting_of
-from raftpay.payments.register import CURRENCY, FILES, RUNS, note
+from raftpay.payments.register import CURRENCY, FILES, RUNS, register_record
 from raftpay.recovery.reconcile import missing, replaying
-from raftpay.recovery.reconcile.missing import Choices, all_missing, events_since
+from raftpay.recovery.reconcile.missing import PlanOptions, all_missing, events_since
 from raftpay.recovery.reconcile.reconciling import reconcile
-from raftpay.recovery.reconcile.replaying import bring_back, summed_up
-from raftpay.recovery.reconcile.undoing import Undoing
+from raftpay.recovery.reconcile.replaying import replay_plan, summarize_plan
+from raftpay.recovery.reconcile.undoing import MistakeFilter
 from raftpay.storage.sim_disk import SimDisk
 from tests.archive.histories import PLAIN, run
 from tests.ledger.random_commands import SECOND, CommandMaker
@@ -71,7 +71,7 @@ class Live:
         return answers
 
     def lookup_refusals(self, ids):
-        return at_once(self.ledger.queries.lookup_refusals(ids, None))
+        return run_slices(self.ledger.queries.lookup_refusals(ids, None))
 
     def changes(self, after, *, follow):
         return events_since(self.ledger, 0 if after == "start" else int(after[1:]))
@@ -79,7 +79,7 @@ class Live:
     def replay(self, steps, *, planned_at):
         luck = self.dice.random() if self.dice else 1
         for _ in range(0 if luck < 0.05 else 2 if luck < 0.1 else 1):
-            (answer,) = send(self, Replay(steps, planned_at, "operator"))
+            (answer,) = send(self, ReplaySteps(steps, planned_at, "operator"))
         if luck < 0.05 or 0.1 <= luck < 0.15:
             raise OutcomeUnknown("interrupted")
         return answer.timestamp, bytes(answer.results)
@@ -92,9 +92,11 @@ def send(ledger, *requests, after=1):
 
 def applied(old, new, *, keeps_going=False, **choices):
     """What was refused, and the plan afterwards."""
-    plan = partial(all_missing, old, None, new, Choices(**{"certain_until": TIME_MAX, "now_ns": new.time, **choices}))
-    refused = bring_back(plan, new, planned_at=new.time, keeps_going=keeps_going)
-    return refused, summed_up(plan(), with_ids=True)
+    plan = partial(
+        all_missing, old, None, new, PlanOptions(**{"certain_until": TIME_MAX, "now_ns": new.time, **choices})
+    )
+    refused = replay_plan(plan, new, planned_at=new.time, keeps_going=keeps_going)
+    return refused, summarize_plan(plan(), with_ids=True)
 
 
 def cut_history(seed, kind=CommandMaker):
@@ -118,7 +120,7 @@ def cut_history(seed, kind=CommandMaker):
 
 
 def by_somebody(change, dice):
-    return dice.choice((change, Act("eve", f"{change.action.name.lower()} {change.account_id}", change)))
+    return dice.choice((change, AuditEvent("eve", f"{change.action.name.lower()} {change.account_id}", change)))
 
 
 def story(ledger, lapsed):
@@ -163,17 +165,17 @@ def test_any_history_cut_anywhere_comes_back_however_often_that_is_interrupted(s
             ended = applied(old, new, now_ns=now_ns)
     digest = new.state_digest()
 
-    assert ended == applied(old, new, now_ns=now_ns) == ([], replaying.Plan(omitted=ended[1].omitted))
+    assert ended == applied(old, new, now_ns=now_ns) == ([], replaying.PlanSummary(omitted=ended[1].omitted))
     assert new.state_digest() == digest
     assert (accounts(new), dict(new.access), holds(new.ledger)) == (accounts(old), old.access, holds(old) | lapsed)
     voids = [one.transfer for one in events_since(old, 0) if one.kind == "hold.voided"]
     needless = {one.id for one in voids if one.target_id in lapsed and new.lookup_transfers([one.id]) == [None]}
     assert set(named(ended[1].omitted)) == needless
     assert [*story(new.ledger, ())] == [one for one in story(old, lapsed) if getattr(one, "id", "") not in needless]
-    assert at_once(new._history.refusals(ids)) == at_once(old._history.refusals(ids))
+    assert run_slices(new._history.refusals(ids)) == run_slices(old._history.refusals(ids))
     assert reconcile(old, new, certain_until=TIME_MAX, now_ns=now_ns).is_good
     restarted = Ledger(new.sealed, sizes=SIZES)
-    restarted.load(new.image().chunks())()
+    restarted.load(new.snapshot().chunks())()
     assert restarted.state_digest() == digest
 
 
@@ -186,9 +188,9 @@ PAID, OTHER = Transfer("paid", "ann", "ben", 100), Transfer("other", "dan", "eve
 HOLD = Transfer("hold", "ann", "ben", 100, flags=TransferFlag.PENDING)
 POST = Transfer("post", "", "", 30, flags=TransferFlag.POST_PENDING, target_id="hold")
 SPENT = Transfer("spent", "ann", "bank", 1)
-FREEZE = Act("eve", "freeze ben", Operate(OperatorAction.FREEZE, "ben"))
-GRANT = Act("root", "add_access shop payer", Access("shop", "payer", b"1"))
-REVOKE = Act("root", "remove_access app", Access("app", ""))
+FREEZE = AuditEvent("eve", "freeze ben", Operate(OperatorAction.FREEZE, "ben"))
+GRANT = AuditEvent("root", "add_access shop payer", Access("shop", "payer", b"1"))
+REVOKE = AuditEvent("root", "remove_access app", Access("app", ""))
 
 
 def parted(lost, since=(), *, shared=()):
@@ -229,7 +231,7 @@ def test_it_stops_before_a_refusal_and_goes_on_when_the_money_is_there(lost):
     assert has(new, "fee", "paid", "other") == ["other"]
 
     send(new, Transfer("more", "bank", "ann", 1))
-    assert (applied(old, new), has(new, "paid")) == (([], replaying.Plan()), ["paid"])
+    assert (applied(old, new), has(new, "paid")) == (([], replaying.PlanSummary()), ["paid"])
 
 
 @pytest.mark.parametrize(
@@ -263,7 +265,7 @@ def test_a_mistake_never_comes_back_nor_unasked_what_may_belong_to_it(include, l
     refund = Transfer("refund", "", "", 1, flags=TransferFlag.REVERSAL, target_id="paid")
     old, new = parted([chain, refund, Transfer("on", "ben", "bank", 5), OTHER, FREEZE, GRANT, REVOKE])
 
-    _, rest = applied(old, new, undoing=lambda: Undoing(["paid"]), include=include)
+    _, rest = applied(old, new, mistake_filter=lambda: MistakeFilter(["paid"]), include=include)
 
     assert (named(rest.left), named(rest.omitted), has(new, "fee", "paid", "other")) == (
         left,
@@ -274,8 +276,8 @@ def test_a_mistake_never_comes_back_nor_unasked_what_may_belong_to_it(include, l
 
 
 def test_what_was_decided_since_stands():
-    thaw = Act("eve", "unfreeze ben", Operate(OperatorAction.UNFREEZE, "ben"))
-    ended = Act("root", "remove_access shop", Access("shop", ""))
+    thaw = AuditEvent("eve", "unfreeze ben", Operate(OperatorAction.UNFREEZE, "ben"))
+    ended = AuditEvent("root", "remove_access shop", Access("shop", ""))
     regranted = replace(GRANT, change=Access("shop", "payer", b"2"))
     old, new = parted([thaw, GRANT, ended], [FREEZE, regranted], shared=[FREEZE])
 
@@ -288,14 +290,14 @@ def test_what_was_decided_since_stands():
 def test_a_capture_is_paid_although_its_hold_expired_in_the_outage():
     old, new = parted([POST], shared=[replace(HOLD, timeout_s=10)])
 
-    assert applied(old, new) == ([], replaying.Plan())
+    assert applied(old, new) == ([], replaying.PlanSummary())
     assert any(send(new, POST)[0].results)
     assert accounts(new) == accounts(old)
 
 
 def test_a_file_does_not_pass_for_paid_while_one_of_its_payments_is_missing():
     for since in (SPENT, replace(PAID, id="instead")):
-        old, new = parted([note("run:f:1", "f 2 1 1 /f.csv"), PAID, note("done:f:1")], [since])
+        old, new = parted([register_record("run:f:1", "f 2 1 1 /f.csv"), PAID, register_record("done:f:1")], [since])
 
         applied(old, new, keeps_going=True)
         assert has(new, "run:f:1", "done:f:1") == ["run:f:1"]
@@ -310,7 +312,7 @@ def test_a_ledger_from_before_notes_and_callers_comes_back_as_it_was_in_the_end(
     old.apply(Command(50, [CreateTransfers([OTHER]), FREEZE.change, CreateAccounts([Account("x", "EUR")])]), version=3)
     send(new, after=SECOND)
 
-    assert (applied(old, new), accounts(new)) == (([], replaying.Plan()), accounts(old))
+    assert (applied(old, new), accounts(new)) == (([], replaying.PlanSummary()), accounts(old))
 
 
 @pytest.mark.parametrize(
@@ -322,8 +324,8 @@ def test_a_ledger_from_before_notes_and_callers_comes_back_as_it_was_in_the_end(
         (Step(CreateTransactions([Transaction("", [PAID])])), MALFORMED),
         (Step(CreateTransfers([PAID], "\0")), MALFORMED),
         (Step(SpendId("x", 1 << 16, 0, "")), MALFORMED),
-        (Step(Act("eve", "freeze")), MALFORMED),
-        (Step(Act("eve", "set x", SetSetting("recovery/replayed", b"x"))), MALFORMED),
+        (Step(AuditEvent("eve", "freeze")), MALFORMED),
+        (Step(AuditEvent("eve", "set x", SetSetting("recovery/replayed", b"x"))), MALFORMED),
         (Step(UpdateAccount("ann", {"a": "b"}), TIME_MAX + 1), AHEAD),
     ],
 )
@@ -344,15 +346,15 @@ def test_refused_ids_come_back_from_sealed_history():
             run(archive.seal(segment.rows()))
             old.drop_before(segment.number + 1)
 
-    bring_back(partial(missing.lost_refusals, old, archive, new), new, planned_at=0, keeps_going=False)
+    replay_plan(partial(missing.lost_refusals, old, archive, new), new, planned_at=0, keeps_going=False)
 
     assert archive.segments > 1
-    assert at_once(new._history.refusals(ids)) == at_once(old._history.refusals(ids))
+    assert run_slices(new._history.refusals(ids)) == run_slices(old._history.refusals(ids))
 
 
 @pytest.mark.parametrize(("decimals", "back"), [(6, ["other"]), (2, [])])
 def test_nothing_follows_a_unit_that_has_other_decimals_now(decimals, back):
-    then, now = (Act("eve", f"set_unit USDC {number}", setting_of("USDC", number)) for number in (6, decimals))
+    then, now = (AuditEvent("eve", f"set_unit USDC {number}", setting_of("USDC", number)) for number in (6, decimals))
     old, new = parted([then, OTHER], [now])
 
     applied(old, new)

@@ -12,7 +12,7 @@ from raftpay.errors import OutcomeUnknown
 from raftpay.ledger import (
     TIME_MAX,
     Access,
-    Act,
+    AuditEvent,
     Command,
     CreateAccounts,
     CreateTransactions,
@@ -26,11 +26,11 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.tables.books import CLOSING, CLOSING_DEBIT
 from raftpay.ledger.transfers import ADJUST, FORCED, KEEP_REST, POST, REVERSAL, TAKE_REST, VOID
-from raftpay.ledger.types import Replay
-from raftpay.recovery.reconcile.missing import Choices, all_missing, events_since
-from raftpay.recovery.reconcile.reconciling import LostFiles, reconcile
-from raftpay.recovery.reconcile.replaying import Plan, bring_back, kept_in, read_from, summed_up
-from raftpay.recovery.reconcile.undoing import Undoing
+from raftpay.ledger.types import ReplaySteps
+from raftpay.recovery.reconcile.missing import PlanOptions, all_missing, events_since
+from raftpay.recovery.reconcile.reconciling import ReportFiles, reconcile
+from raftpay.recovery.reconcile.replaying import PlanSummary, read_spooled_plan, replay_plan, spool_plan, summarize_plan
+from raftpay.recovery.reconcile.undoing import MistakeFilter
 from tests.ledger.random_cards import DAY, CardMaker
 from tests.recovery.test_reconciling import column
 from tests.recovery.test_replaying import (
@@ -50,7 +50,7 @@ from tests.recovery.test_replaying import (
 )
 
 LAST = date(2028, 1, 31)
-LOCK = Act("eve", f"close_period {LAST}", days.closing(LAST))
+LOCK = AuditEvent("eve", f"close_period {LAST}", days.close_period_setting(LAST))
 RAISE = Transfer("raise", "", "", 90, flags=ADJUST, target_id="hold")
 PART = Transfer("part", "", "", 60, flags=POST | KEEP_REST, target_id="hold")
 RELEASE = Transfer("release", "", "", None, flags=VOID, target_id="hold")
@@ -62,7 +62,9 @@ class Worded(CardMaker):
 
     def first_command(self):
         first = super().first_command()
-        return replace(first, requests=[Act("eve", "set_day_offset -720", days.offsetting(-720)), *first.requests])
+        return replace(
+            first, requests=[AuditEvent("eve", "set_day_offset -720", days.day_offset_setting(-720)), *first.requests]
+        )
 
     def transfer(self, dice):
         event = super().transfer(dice)
@@ -70,8 +72,8 @@ class Worded(CardMaker):
 
     def request(self, dice):
         asked, day = super().request(dice), self.day(dice)
-        is_of_period = isinstance(asked, Act) and asked.what.startswith("period")
-        return Act("eve", f"close_period {day}", days.closing(day)) if is_of_period else asked
+        is_of_period = isinstance(asked, AuditEvent) and asked.what.startswith("period")
+        return AuditEvent("eve", f"close_period {day}", days.close_period_setting(day)) if is_of_period else asked
 
 
 def by_value_date(ledger):
@@ -84,7 +86,7 @@ def by_value_date(ledger):
 
 
 def plan_of(old, new):
-    return all_missing(old, None, new, Choices(certain_until=TIME_MAX, now_ns=new.time))
+    return all_missing(old, None, new, PlanOptions(certain_until=TIME_MAX, now_ns=new.time))
 
 
 @pytest.mark.parametrize("seed", range(14))
@@ -94,14 +96,14 @@ def test_any_history_comes_back_with_its_balances_and_the_figures_of_each_day(se
 
     if seed % 2:
         new.dice = None
-        summed_up(kept_in(kept, plan_of(old, new)))
-        refused = bring_back(lambda: read_from(kept), new, planned_at=now_ns, keeps_going=False)
-        ended = refused, summed_up(plan_of(old, new))
+        summarize_plan(spool_plan(kept, plan_of(old, new)))
+        refused = replay_plan(lambda: read_spooled_plan(kept), new, planned_at=now_ns, keeps_going=False)
+        ended = refused, summarize_plan(plan_of(old, new))
     while ended is None:
         with suppress(OutcomeUnknown):
             ended = applied(old, new, now_ns=now_ns)
 
-    assert ended == ([], Plan(omitted=[one for one in ended[1].omitted if one.kind in ("voids", "adjustments")]))
+    assert ended == ([], PlanSummary(omitted=[one for one in ended[1].omitted if one.kind in ("voids", "adjustments")]))
     assert (accounts(new), by_value_date(new.ledger)) == (accounts(old), by_value_date(old))
     assert reconcile(old, new, certain_until=TIME_MAX, now_ns=now_ns).is_good
 
@@ -111,7 +113,7 @@ def test_senders_who_repeat_what_came_back_are_told_that_it_exists():
     lost = [SMALL, RAISE, PART, replace(RAISE, id="extend", amount=None, timeout_s=900), refund]
     old, new = parted([*lost, Operate(OperatorAction.FORCE_OVERDRAFT_LIMIT, "ann", 5, "eve")])
 
-    assert (applied(old, new), accounts(new)) == (([], Plan()), accounts(old))
+    assert (applied(old, new), accounts(new)) == (([], PlanSummary()), accounts(old))
     assert [one.results for one in send(new, *lost)] == [one.results for one in send(old, *lost)]
     assert [(one.captured, one.remaining) for one in new.lookup_transfers(["hold"])] == [(60, 30)]
 
@@ -148,7 +150,7 @@ def test_an_account_is_closed_for_good_again_or_named(timeout_s, left, status):
 def test_the_void_after_a_mistaken_capture_releases_all():
     old, new = parted([PART, RELEASE], shared=[HOLD])
 
-    applied(old, new, undoing=lambda: Undoing(["part"]))
+    applied(old, new, mistake_filter=lambda: MistakeFilter(["part"]))
 
     assert (has(new, "part"), new.lookup_accounts(["ann"])[0].available) == ([], 100)
 
@@ -168,7 +170,7 @@ def over_the_end_of_a_month(*since):
 def test_a_closed_month_gets_its_figures_and_its_lock_back():
     old, new = over_the_end_of_a_month()
 
-    assert (applied(old, new), by_value_date(new.ledger)) == (([], Plan()), by_value_date(old))
+    assert (applied(old, new), by_value_date(new.ledger)) == (([], PlanSummary()), by_value_date(old))
     assert [one.value_date for one in new.lookup_transfers(["paid", "other"])] == [LAST, None]
     assert send(new, PAID)[0].results == send(old, PAID)[0].results
 
@@ -195,7 +197,7 @@ def test_a_month_is_not_closed_with_other_figures_unasked(since, choices):
 
 def test_a_month_that_was_closed_since_keeps_its_figures_and_the_plan_says_so():
     old, new = over_the_end_of_a_month(LOCK)
-    assert summed_up(plan_of(old, new)).kinds["moved to today"].first == ["paid"]
+    assert summarize_plan(plan_of(old, new)).kinds["moved to today"].first == ["paid"]
 
     _, rest = applied(old, new)
 
@@ -234,7 +236,7 @@ def test_a_replay_of_version_5_does_not_record_what_it_moved():
     old, new = days_later([DATED], [LOCK])
     before = {*new.settings}
 
-    new.apply(Command(new.time + 1, [Replay([one.step for one in plan_of(old, new)], new.time, "eve")]), version=5)
+    new.apply(Command(new.time + 1, [ReplaySteps([one.step for one in plan_of(old, new)], new.time, "eve")]), version=5)
 
     assert (has(new, "paid"), {*new.settings} - before - {"ledger/cards"}) == (["paid"], {"recovery/replayed"})
 
@@ -243,9 +245,9 @@ def test_a_replay_of_version_5_does_not_record_what_it_moved():
 def test_a_refund_is_moved_to_today_if_its_payment_counts_later_now(since, moved):
     refund = replace(REFUND, value_date=date(2028, 2, 1))
     old, new = days_later([DATED, refund], [since])
-    assert summed_up(plan_of(old, new)).kinds["moved to today"].first == moved
+    assert summarize_plan(plan_of(old, new)).kinds["moved to today"].first == moved
 
-    assert applied(old, new) == ([], Plan())
+    assert applied(old, new) == ([], PlanSummary())
     assert (new.lookup_transfers(["refund"])[0].value_date, result_of(new, refund)) == (None, "exists")
 
 
@@ -253,7 +255,7 @@ def test_all_legs_of_a_transaction_move_with_its_refund():
     legs = [replace(leg, value_date=date(2028, 2, 1)) for leg in (OTHER, REFUND)]
     old, new = days_later([DATED, whole := CreateTransactions([Transaction("return", legs)])], [LOCK])
 
-    assert (applied(old, new), result_of(new, whole)) == (([], Plan()), "exists")
+    assert (applied(old, new), result_of(new, whole)) == (([], PlanSummary()), "exists")
     assert [one.value_date for one in new.lookup_transfers(["other", "refund"])] == [None, None]
 
 
@@ -262,14 +264,14 @@ def test_a_refund_that_was_reversed_and_made_again_comes_back():
         [REFUND, replace(REFUND, id="won", target_id="refund"), replace(REFUND, id="again")], shared=[PAID]
     )
 
-    assert (applied(old, new), accounts(new), has(new, "again")) == (([], Plan()), accounts(old), ["again"])
+    assert (applied(old, new), accounts(new), has(new, "again")) == (([], PlanSummary()), accounts(old), ["again"])
 
 
 def test_a_payment_keeps_its_day_although_its_maker_may_not_backdate():
-    grant = Act("root", "add_access app payer", Access("app", "payer", b"1").without("backdate"))
+    grant = AuditEvent("root", "add_access app payer", Access("app", "payer", b"1").without("backdate"))
     old, new = over_the_end_of_a_month(grant)
 
-    assert (applied(old, new), by_value_date(new.ledger)) == (([], Plan()), by_value_date(old))
+    assert (applied(old, new), by_value_date(new.ledger)) == (([], PlanSummary()), by_value_date(old))
     assert "backdate" in new.access["app"].withheld
 
 
@@ -295,7 +297,7 @@ def test_the_files_have_a_hold_that_was_partly_captured_and_then_released(tmp_pa
         replace(SPENT, flags=FORCED, **dated),
     )
 
-    with LostFiles(tmp_path / "lost.csv") as files:
+    with ReportFiles(tmp_path / "lost.csv") as files:
         reconcile(old, new, certain_until=old.time, now_ns=old.time, files=files)
 
     assert '"value_date":"2028-02-01"' in files.rest.path.read_text()

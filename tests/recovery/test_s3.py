@@ -13,11 +13,11 @@ import pytest
 from raftpay.errors import ConfigError, StorageError
 from raftpay.recovery.stores.bucket import BucketStore
 from raftpay.recovery.stores.s3 import S3Requests
-from raftpay.recovery.stores.store import Store, check_put_new, open_store
+from raftpay.recovery.stores.store import ObjectStore, check_put_new, open_store
 from tests.recovery.conftest import LISTENING, S3Server
 from tests.scripted_s3 import DEAD_ENDPOINT, ENVIRONMENT, Reply, Request, ScriptedS3, error, keep_s3_clients_local
 
-CALLS: dict[str, Callable[[Store], object]] = {
+CALLS: dict[str, Callable[[ObjectStore], object]] = {
     "put_new": lambda store: store.put_new("log/1", b"one"),
     "get": lambda store: store.get("log/1"),
     "has": lambda store: store.has("log/1"),
@@ -29,7 +29,7 @@ PAGE = b"<html><body>\n\nThe service is under maintenance.</body></html>"
 
 
 @pytest.fixture
-def store(scripted_s3: ScriptedS3, monkeypatch: pytest.MonkeyPatch) -> Store:
+def store(scripted_s3: ScriptedS3, monkeypatch: pytest.MonkeyPatch) -> ObjectStore:
     monkeypatch.setenv("AWS_READ_TIMEOUT", "60s")
     return BucketStore(S3Requests("bucket", "pay"), "s3://bucket/pay", pause=lambda _: None)
 
@@ -57,7 +57,7 @@ def has_checksum(request: Request) -> bool:
     ],
 )
 def test_no_failure_reads_as_missing_empty_or_done(
-    store: Store, scripted_s3: ScriptedS3, reply: Reply, advice: str
+    store: ObjectStore, scripted_s3: ScriptedS3, reply: Reply, advice: str
 ) -> None:
     scripted_s3.script = lambda _: reply
 
@@ -66,21 +66,21 @@ def test_no_failure_reads_as_missing_empty_or_done(
             call(store)
 
 
-def test_no_such_key_is_missing(store: Store, scripted_s3: ScriptedS3) -> None:
+def test_no_such_key_is_missing(store: ObjectStore, scripted_s3: ScriptedS3) -> None:
     assert (store.get("log/1"), store.has("log/1"), store.list("log")) == (None, False, {})
     store.check()
     scripted_s3.once("DELETE", error(404, "NoSuchKey"))
     store.remove("log/1")
 
 
-def test_a_denied_read_names_the_right_to_list(store: Store, scripted_s3: ScriptedS3) -> None:
+def test_a_denied_read_names_the_right_to_list(store: ObjectStore, scripted_s3: ScriptedS3) -> None:
     scripted_s3.once("GET", error(403, "AccessDenied"))
 
     with pytest.raises(StorageError, match="s3:ListBucket: without it a missing object is denied too"):
         store.has("log/1")
 
 
-def test_an_archived_object_is_neither_there_nor_missing(store: Store, scripted_s3: ScriptedS3) -> None:
+def test_an_archived_object_is_neither_there_nor_missing(store: ObjectStore, scripted_s3: ScriptedS3) -> None:
     scripted_s3.script = lambda _: error(403, "InvalidObjectState")
 
     for call in ("get", "has"):
@@ -88,7 +88,9 @@ def test_an_archived_object_is_neither_there_nor_missing(store: Store, scripted_
             CALLS[call](store)
 
 
-def test_an_object_is_found_if_it_is_empty_or_the_server_ignores_ranges(store: Store, scripted_s3: ScriptedS3) -> None:
+def test_an_object_is_found_if_it_is_empty_or_the_server_ignores_ranges(
+    store: ObjectStore, scripted_s3: ScriptedS3
+) -> None:
     store.put_new("log/0", b"")
     assert store.has("log/0")
 
@@ -96,14 +98,14 @@ def test_an_object_is_found_if_it_is_empty_or_the_server_ignores_ranges(store: S
     assert store.has("log/1")
 
 
-def test_an_upload_that_met_a_conflict_is_sent_again(store: Store, scripted_s3: ScriptedS3) -> None:
+def test_an_upload_that_met_a_conflict_is_sent_again(store: ObjectStore, scripted_s3: ScriptedS3) -> None:
     scripted_s3.once("PUT", error(409, "ConditionalRequestConflict"))
 
     assert store.put_new("log/1", b"one")
     assert scripted_s3.objects == {"pay/log/1": b"one"}
 
 
-def test_lasting_conflicts_are_an_error_unless_the_object_is_there(store: Store, scripted_s3: ScriptedS3) -> None:
+def test_lasting_conflicts_are_an_error_unless_the_object_is_there(store: ObjectStore, scripted_s3: ScriptedS3) -> None:
     store.put_new("log/0", b"zero")
     scripted_s3.script = lambda request: error(409, "ConditionalRequestConflict") if request.kind == "PUT" else None
 
@@ -112,7 +114,9 @@ def test_lasting_conflicts_are_an_error_unless_the_object_is_there(store: Store,
         store.put_new("log/1", b"one")
 
 
-def test_an_upload_that_is_stored_and_answered_with_500_is_no_error(store: Store, scripted_s3: ScriptedS3) -> None:
+def test_an_upload_that_is_stored_and_answered_with_500_is_no_error(
+    store: ObjectStore, scripted_s3: ScriptedS3
+) -> None:
     scripted_s3.once("PUT", error(500, "InternalError"), is_carried_out=True)
     check_put_new(store)
 
@@ -121,14 +125,16 @@ def test_an_upload_that_is_stored_and_answered_with_500_is_no_error(store: Store
     assert store.get("log/1") == b"one"
 
 
-def test_uploads_have_the_checksum_that_object_lock_demands(store: Store, scripted_s3: ScriptedS3) -> None:
+def test_uploads_have_the_checksum_that_object_lock_demands(store: ObjectStore, scripted_s3: ScriptedS3) -> None:
     store.put_new("log/1", b"one")
     store.put_new("log/2", bytes(1 << 20))
 
     assert [(has_checksum(each), each.headers["if-none-match"]) for each in scripted_s3.requests] == [(True, "*")] * 2
 
 
-def test_a_store_that_refuses_checksums_gets_none_until_it_demands_them(store: Store, scripted_s3: ScriptedS3) -> None:
+def test_a_store_that_refuses_checksums_gets_none_until_it_demands_them(
+    store: ObjectStore, scripted_s3: ScriptedS3
+) -> None:
     scripted_s3.script = lambda request: error(400, "InvalidArgument") if has_checksum(request) else None
     assert store.put_new("log/1", b"one")
     assert store.put_new("log/2", b"two")
@@ -138,7 +144,7 @@ def test_a_store_that_refuses_checksums_gets_none_until_it_demands_them(store: S
     assert list(map(has_checksum, scripted_s3.requests)) == [True, False, False, False, True]
 
 
-def test_a_delete_that_is_refused_inside_a_200_is_an_error(store: Store, scripted_s3: ScriptedS3) -> None:
+def test_a_delete_that_is_refused_inside_a_200_is_an_error(store: ObjectStore, scripted_s3: ScriptedS3) -> None:
     refusal = "<Error><Key>pay/log/1</Key><Code>AccessDenied</Code><Message>Object is WORM protected</Message></Error>"
     scripted_s3.once("DELETE", Reply(200, f"<DeleteResult>{refusal}</DeleteResult>".encode()))
 
@@ -146,7 +152,7 @@ def test_a_delete_that_is_refused_inside_a_200_is_an_error(store: Store, scripte
         store.remove("log/1")
 
 
-def test_a_limited_listing_is_one_request_wherever_it_begins(store: Store, scripted_s3: ScriptedS3) -> None:
+def test_a_limited_listing_is_one_request_wherever_it_begins(store: ObjectStore, scripted_s3: ScriptedS3) -> None:
     names = [f"{number // 100:02d}/{number:04d}-a" for number in range(3500)]
     scripted_s3.objects |= {f"pay/log/{name}": b"" for name in names}
 
@@ -164,14 +170,14 @@ def test_a_directory_bucket_is_listed_to_its_end(scripted_s3: ScriptedS3) -> Non
     assert kinds(scripted_s3) == ["LIST", "LIST"]
 
 
-def test_folder_markers_and_hidden_files_do_not_end_a_listing(store: Store, scripted_s3: ScriptedS3) -> None:
+def test_folder_markers_and_hidden_files_do_not_end_a_listing(store: ObjectStore, scripted_s3: ScriptedS3) -> None:
     scripted_s3.objects |= {f"pay/log/{name}": b"" for name in ("", ".DS_Store", "1/", "1/._a", "1/a")}
 
     assert list(store.list("log", after="1", limit=1)) == ["1/a"]
     assert "" not in store.list("log")
 
 
-def test_probes_leave_one_object_and_later_ones_take_two_requests(store: Store, scripted_s3: ScriptedS3) -> None:
+def test_probes_leave_one_object_and_later_ones_take_two_requests(store: ObjectStore, scripted_s3: ScriptedS3) -> None:
     check_put_new(store)
     scripted_s3.requests.clear()
 
@@ -180,7 +186,7 @@ def test_probes_leave_one_object_and_later_ones_take_two_requests(store: Store, 
     assert (len(scripted_s3.objects), kinds(scripted_s3)) == (1, ["GET", "PUT"])
 
 
-def test_a_node_that_may_only_write_leaves_no_probes(store: Store, scripted_s3: ScriptedS3) -> None:
+def test_a_node_that_may_only_write_leaves_no_probes(store: ObjectStore, scripted_s3: ScriptedS3) -> None:
     scripted_s3.script = lambda request: None if request.kind == "PUT" else error(403, "AccessDenied")
 
     with pytest.raises(StorageError, match="s3:GetObject"):
@@ -189,7 +195,7 @@ def test_a_node_that_may_only_write_leaves_no_probes(store: Store, scripted_s3: 
     assert kinds(scripted_s3) == ["GET"]
 
 
-def test_a_store_that_replaces_objects_is_refused_each_time(store: Store, scripted_s3: ScriptedS3) -> None:
+def test_a_store_that_replaces_objects_is_refused_each_time(store: ObjectStore, scripted_s3: ScriptedS3) -> None:
     check_put_new(store)
     scripted_s3.script = lambda request: Reply(200, headers={"ETag": '"0"'}) if request.kind == "PUT" else None
 

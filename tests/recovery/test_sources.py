@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from raftpay.ledger import CreateAccounts
 from raftpay.ledger.types import COMMAND_VERSION
-from raftpay.raft.members import Member, encode_members, founding_id
+from raftpay.raft.members import Member, bootstrap_id, encode_members
 from raftpay.recovery.restoring import _fill, _write_snapshot
-from raftpay.recovery.survivors import survey, surviving_books
+from raftpay.recovery.survivors import survey_disks, surviving_ledger
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.hard_state import draw_incarnation
 from tests.recovery.test_reconciling import SIZES, raftpay
@@ -32,19 +32,22 @@ def voters(count=1):
 
 def written(source, name, *requests, members=None, **epoch):
     """Write a directory beside `source` with its ledger after these requests. With `epoch` it is a successor's."""
-    found = survey([source])
+    found = survey_disks([source])
     members = members or (voters() if epoch else found.members)
-    own = founding_id(encode_members(members))
-    with surviving_books(found, SIZES) as books, closing(DataDirectory.open_empty(source.with_name(name))) as directory:
-        machine = books.replica.machine
+    own = bootstrap_id(encode_members(members))
+    with (
+        surviving_ledger(found, SIZES) as state,
+        closing(DataDirectory.open_empty(source.with_name(name))) as directory,
+    ):
+        machine = state.replica.machine
         if epoch:
             restored = machine.epoch.restored(
-                found.founding_id, lineage=own, index=books.index, time=books.replica.ledger.time
+                found.founding_id, lineage=own, index=state.index, time=state.replica.ledger.time
             )
             machine.epoch = replace(restored, **epoch)
         if requests:
-            send(books.replica.ledger, *requests)
-        later = dataclasses.replace(books, index=books.index + 1)
+            send(state.replica.ledger, *requests)
+        later = dataclasses.replace(state, index=state.index + 1)
         _fill(directory.disk, members["n0"], own, later, _write_snapshot(later, members))
         directory.assign(CLUSTER, "n0")
     return directory.path
@@ -99,7 +102,7 @@ def test_after_two_losses_each_comparison_names_the_other(tmp_path):
     for given, other in ((first, second), (second, first)):
         assert "has everything" not in compare(given, third).output
         (gap,) = json.loads(compare(given, third, "--json").stdout)["unchecked"]
-        assert f"{survey([other]).founding_id:x}" in gap
+        assert f"{survey_disks([other]).founding_id:x}" in gap
 
 
 def test_a_minority_of_the_disks_does_not_prove_that_nothing_is_lost(tmp_path):

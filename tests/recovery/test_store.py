@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from raftpay.errors import ConfigError, StorageError
-from raftpay.recovery.keys import Keys, make_key_files
-from raftpay.recovery.stores.store import FolderStore, Store, check_put_new, left_over, open_store
+from raftpay.recovery.keys import BackupKeys, make_key_files
+from raftpay.recovery.stores.store import FolderStore, ObjectStore, abandoned_parts, check_put_new, open_store
 
 SERVICE, OTHER, GROUP = 20001, 20002, 20000
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as other users")
@@ -42,11 +42,11 @@ def acting_as(uid: int, *groups: int) -> Iterator[None]:
 
 
 @pytest.fixture(params=["folder", pytest.param("s3", marks=pytest.mark.long)])
-def store(request: pytest.FixtureRequest, tmp_path: Path) -> Store:
+def store(request: pytest.FixtureRequest, tmp_path: Path) -> ObjectStore:
     return open_store(tmp_path.as_uri() if request.param == "folder" else request.getfixturevalue("bucket"))
 
 
-def test_an_object_is_never_replaced(store: Store) -> None:
+def test_an_object_is_never_replaced(store: ObjectStore) -> None:
     assert (store.has("log/1"), store.get("log/1"), store.list("log")) == (False, None, {})
 
     assert (store.put_new("log/1", b"first"), store.put_new("log/1", b"again")) == (True, False)
@@ -60,7 +60,7 @@ def test_an_object_is_never_replaced(store: Store) -> None:
     assert store.list("log") == {"0": 0}
 
 
-def test_a_listing_has_all_depths_in_the_order_of_s3(store: Store) -> None:
+def test_a_listing_has_all_depths_in_the_order_of_s3(store: ObjectStore) -> None:
     names = ["0", "1-a", "1.a", "1/1/a", "1/1/b", "1/2/a", "10/0/a", "1a", "2/1/a"]
     for name in reversed(names):
         store.put_new(f"log/{name}", b"x")
@@ -103,7 +103,7 @@ def test_empty_subfolders_are_removed_and_a_writer_makes_them_again(
 
 
 @pytest.mark.long
-def test_of_many_writers_one_creates_an_object(store: Store) -> None:
+def test_of_many_writers_one_creates_an_object(store: ObjectStore) -> None:
     check_put_new(store)
     # The S3 server lets each writer who meets its lock wait for two seconds.
     with ThreadPoolExecutor(8) as writers:
@@ -164,8 +164,8 @@ def test_what_a_killed_writer_left_is_found_a_day_later(tmp_path: Path) -> None:
     store, now_ns, day_ns = FolderStore(tmp_path), time.time_ns(), 86_400 * 10**9
     store.put_new(f"parts/{now_ns}-1", b"half")
 
-    assert left_over(store, now_ns + day_ns) == []
-    assert left_over(store, now_ns + day_ns + 1) == [f"parts/{now_ns}-1"]
+    assert abandoned_parts(store, now_ns + day_ns) == []
+    assert abandoned_parts(store, now_ns + day_ns + 1) == [f"parts/{now_ns}-1"]
 
 
 def test_a_place_that_cannot_be_used_is_named(tmp_path: Path, bucket: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -205,7 +205,7 @@ def test_foreign_files_block_neither_listings_nor_expiry(tmp_path: Path) -> None
     os.mkfifo(parts / "4-d")
 
     assert list(store.list("parts")) == ["1-a", "1-a~", "Thumbs.db"]
-    assert left_over(store, time.time_ns()) == ["parts/1-a"]
+    assert abandoned_parts(store, time.time_ns()) == ["parts/1-a"]
 
 
 def test_what_only_has_the_name_of_an_object_does_not_count_as_stored(tmp_path: Path) -> None:
@@ -340,7 +340,7 @@ def test_a_key_that_root_makes_in_the_folder_of_the_service_is_its_own(shared: P
     make_key_files("pay", shared / "backup.key", shared / "backup.identity")
 
     with acting_as(SERVICE):
-        assert Keys.load(shared / "backup.key").signer is not None
+        assert BackupKeys.load(shared / "backup.key").signer is not None
     assert {stat.S_IMODE(file.stat().st_mode) for file in shared.iterdir()} == {0o600}
 
 

@@ -2,13 +2,13 @@
 
 import pytest
 
-from raftpay.recovery.live.stretch import Stretch
+from raftpay.recovery.live.stretch import SilenceTimer
 
 
 class Checks:
     def __init__(self):
         self.now_s = self.suspended_s = 0
-        self.stretch = Stretch(lambda: self.now_s, lambda: self.now_s + self.suspended_s)
+        self.stretch = SilenceTimer(lambda: self.now_s, lambda: self.now_s + self.suspended_s)
 
     def run(self, *durations_s):
         """Run successful checks with a rest of a second before each."""

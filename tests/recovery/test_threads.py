@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from raftpay.recovery.threads import one_by_one, side_by_side
+from raftpay.recovery.threads import parallel_map, sequential_mode
 
 
 def test_ctrl_c_ends_the_wait_even_if_it_does_not_wake_the_waiting_thread() -> None:
@@ -22,7 +22,7 @@ def test_ctrl_c_ends_the_wait_even_if_it_does_not_wake_the_waiting_thread() -> N
     before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt):
-            side_by_side(hang, [None])
+            parallel_map(hang, [None])
     finally:
         is_released.set()
         signal.signal(signal.SIGUSR1, before)
@@ -44,12 +44,12 @@ def test_a_store_that_fails_is_not_asked_for_the_remaining_items() -> None:
         failing[0].join()
 
     with pytest.raises(OSError, match="away"):
-        side_by_side(ask, range(1000))
+        parallel_map(ask, range(1000))
 
     assert len(asked) <= 16
 
 
 def test_a_simulation_gets_no_threads() -> None:
-    with one_by_one():
-        assert side_by_side(lambda _: threading.get_ident(), range(2)) == [threading.get_ident()] * 2
-    assert side_by_side(lambda _: threading.get_ident(), [0]) != [threading.get_ident()]
+    with sequential_mode():
+        assert parallel_map(lambda _: threading.get_ident(), range(2)) == [threading.get_ident()] * 2
+    assert parallel_map(lambda _: threading.get_ident(), [0]) != [threading.get_ident()]

@@ -11,8 +11,8 @@ from raftpay.config import render_local
 from raftpay.ledger import Command, CreateAccounts, CreateTransactions, CreateTransfers, Ledger
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
-from raftpay.recovery.reconcile.reconciling import LostFiles, reconcile
-from raftpay.recovery.reconcile.undoing import Undoing
+from raftpay.recovery.reconcile.reconciling import ReportFiles, reconcile
+from raftpay.recovery.reconcile.undoing import MistakeFilter
 from tests.conftest import QUICK
 from tests.recovery.test_reconciling import column, raftpay
 
@@ -74,7 +74,7 @@ def compared(tmp_path, requests, *, since=(), **options):
         ledger.apply(Command(1, [CreateAccounts(ACCOUNTS)]))
     old.apply(Command(100, requests))
     new.apply(Command(200, list(since)))
-    with LostFiles(tmp_path / "lost.csv") as files:
+    with ReportFiles(tmp_path / "lost.csv") as files:
         reconcile(old, new, certain_until=old.time, now_ns=300, files=files, **options)
     lines = files.rest.path.read_text().splitlines() if files.rest.count else []
     decisions = zip(column(files.decisions.path, "id"), column(files.decisions.path, "command"), strict=True)
@@ -94,7 +94,7 @@ def test_a_transaction_is_left_to_a_person_as_a_whole_if_one_leg_may_have_been_p
 def test_no_leg_of_a_mistake_comes_back_nor_what_any_of_them_funded(tmp_path, mistake):
     requests = [CreateTransactions([sale("x", "ab", "cd"), sale("funded", "be"), sale("other", "fa")])]
 
-    again, commands = compared(tmp_path, requests, undoing=Undoing([mistake]))
+    again, commands = compared(tmp_path, requests, mistake_filter=MistakeFilter([mistake]))
 
     assert ("funded/0" in commands, {"x", "funded"} & set(again), any(commands.values())) == (True, set(), False)
 

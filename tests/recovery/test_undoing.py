@@ -20,9 +20,9 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.recovery.reconcile.comparing import Fate
-from raftpay.recovery.reconcile.reconciling import LostFiles, Summary, reconcile
-from raftpay.recovery.reconcile.undoing import Undoing
+from raftpay.recovery.reconcile.comparing import TransferFate
+from raftpay.recovery.reconcile.reconciling import ReconcileSummary, ReportFiles, reconcile
+from raftpay.recovery.reconcile.undoing import MistakeFilter
 from tests.recovery.test_comparing import Told
 from tests.recovery.test_reconciling import column
 
@@ -42,10 +42,12 @@ def ledgers(lost: Sequence[Transfer]) -> tuple[Told, Told]:
     return old, new
 
 
-def compare(old: Told, new: Told, undoing: Undoing, folder: Path) -> tuple[Summary, list[str]]:
+def compare(old: Told, new: Told, mistake_filter: MistakeFilter, folder: Path) -> tuple[ReconcileSummary, list[str]]:
     """Also returns the ids of everything that a file or a command brings back."""
-    with LostFiles(folder / "lost.csv") as files:
-        found = reconcile(old.ledger, new.ledger, certain_until=TIME_MAX, now_ns=1, files=files, undoing=undoing)
+    with ReportFiles(folder / "lost.csv") as files:
+        found = reconcile(
+            old.ledger, new.ledger, certain_until=TIME_MAX, now_ns=1, files=files, mistake_filter=mistake_filter
+        )
     decisions = zip(column(files.decisions.path, "id"), column(files.decisions.path, "command"), strict=True)
     commands = [id_ for id_, command in decisions if command]
     return found, [*column(files.accounts.path, "id"), *column(files.payments.path, "id"), *commands]
@@ -80,10 +82,13 @@ def test_all_comes_back_but_the_mistake_and_what_depended_on_it(
 ) -> None:
     old, new = ledgers([*lost, UNRELATED])
 
-    found, brought_back = compare(old, new, Undoing(["mistake"]), tmp_path)
+    found, brought_back = compare(old, new, MistakeFilter(["mistake"]), tmp_path)
 
     assert brought_back == [one.id for one in (*lost, UNRELATED) if one.id not in ("mistake", *withheld)]
-    assert (found.transfers[Fate.UNDONE].first, found.transfers[Fate.DECIDE].first) == (["mistake"], withheld)
+    assert (found.transfers[TransferFate.UNDONE].first, found.transfers[TransferFate.DECIDE].first) == (
+        ["mistake"],
+        withheld,
+    )
 
 
 def test_the_rest_of_a_linked_chain_stays_undone(tmp_path: Path) -> None:
@@ -91,7 +96,7 @@ def test_the_rest_of_a_linked_chain_stays_undone(tmp_path: Path) -> None:
     chain = [replace(MISTAKE, flags=TransferFlag.LINKED), replace(UNRELATED, id="fee"), UNRELATED]
     old.apply(Command(100, [CreateTransfers(chain)]))
 
-    assert compare(old, new, Undoing(["mistake"]), tmp_path)[1] == ["spent", "unrelated"]
+    assert compare(old, new, MistakeFilter(["mistake"]), tmp_path)[1] == ["spent", "unrelated"]
 
 
 def test_nothing_comes_back_until_the_mistakes_are_named(tmp_path: Path) -> None:
@@ -99,32 +104,32 @@ def test_nothing_comes_back_until_the_mistakes_are_named(tmp_path: Path) -> None
     changes = [Operate(OperatorAction.SET_OVERDRAFT_LIMIT, "prepaid", 99), Operate(OperatorAction.FREEZE, "eve")]
     old.apply(Command(100, [CreateAccounts([Account("new", "EUR")]), *changes]))
 
-    found, brought_back = compare(old, new, Undoing([], known=["mistake"]), tmp_path)
+    found, brought_back = compare(old, new, MistakeFilter([], known=["mistake"]), tmp_path)
 
     assert (found.is_good, brought_back) == (False, [])
     assert column(tmp_path / "lost.decide.csv", "id") == ["eve", "prepaid", "new", "mistake", "unrelated"]
 
 
 @pytest.mark.parametrize(
-    ("undoing", "expected"),
+    ("mistake_filter", "expected"),
     [
-        (Undoing(["mist*"]), ["unrelated"]),
-        (Undoing(["firm"]), ["unrelated"]),
-        (Undoing(["unrelated"], known=["mistake", "mistake-2"]), []),
-        (Undoing(["mist*"], ["ann"]), ["spent", "unrelated"]),
+        (MistakeFilter(["mist*"]), ["unrelated"]),
+        (MistakeFilter(["firm"]), ["unrelated"]),
+        (MistakeFilter(["unrelated"], known=["mistake", "mistake-2"]), []),
+        (MistakeFilter(["mist*"], ["ann"]), ["spent", "unrelated"]),
     ],
 )
-def test_ways_to_name_mistakes(tmp_path: Path, undoing: Undoing, expected: list[str]) -> None:
+def test_ways_to_name_mistakes(tmp_path: Path, mistake_filter: MistakeFilter, expected: list[str]) -> None:
     old, new = ledgers([MISTAKE, replace(MISTAKE, id="mistake-2"), SPENT, UNRELATED])
 
-    assert compare(old, new, undoing, tmp_path)[1] == expected
+    assert compare(old, new, mistake_filter, tmp_path)[1] == expected
 
 
 def test_a_mistyped_id_writes_no_file(tmp_path: Path) -> None:
     old, new = ledgers([MISTAKE, UNRELATED])
 
     with pytest.raises(ConfigError, match="mistaek matches nothing"):
-        compare(old, new, Undoing(["mistaek"]), tmp_path)
+        compare(old, new, MistakeFilter(["mistaek"]), tmp_path)
 
     assert list(tmp_path.iterdir()) == []
 
@@ -134,4 +139,4 @@ def test_all_is_well_only_while_the_mistake_stays_undone(tmp_path: Path, since: 
     old, new = ledgers([MISTAKE, UNRELATED])
     new.apply(Command(100, [CreateTransfers(since)]))
 
-    assert compare(old, new, Undoing(["mistake"]), tmp_path)[0].is_good == is_good
+    assert compare(old, new, MistakeFilter(["mistake"]), tmp_path)[0].is_good == is_good

@@ -14,7 +14,7 @@ from raftpay.errors import ClientError
 from raftpay.ledger import CreateTransferResult, Transfer
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
-from raftpay.ops.check import check_books
+from raftpay.ops.check import check_ledgers
 from raftpay.recovery.keys import make_key_files
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
@@ -73,7 +73,7 @@ def test_what_was_acknowledged_before_a_backup_is_in_the_cluster_restored_from_i
             found = [record for n in range(0, len(ids), 1000) for record in client.lookup_transfers(ids[n : n + 1000])]
             again = client.create_transfers([last, Transfer("new", last.debit_account, last.credit_account, 1)])
         founded_anew = {status.founding_id for status in map(new.probe, new.names) if status}
-        books = check_books({name: new.address(name) for name in new.names}, deadline_s=20)
+        ledger_check = check_ledgers({name: new.address(name) for name in new.names}, deadline_s=20)
         new.kill_all()
     # The old nodes' directories are not where this file says, but they answer.
     assert (refused.exit_code, "still running: n" in refused.stderr) == (ExitCode.USAGE, True), refused.output
@@ -83,7 +83,7 @@ def test_what_was_acknowledged_before_a_backup_is_in_the_cluster_restored_from_i
     assert [outcome.result for outcome in again] == [CreateTransferResult.EXISTS, CreateTransferResult.CREATED]
     # Nodes of another founding turn each other away.
     assert (len(founded), len(founded_anew), founded & founded_anew) == (1, 1, set())
-    assert (books.is_good, books.unreachable) == (True, [])
+    assert (ledger_check.is_good, ledger_check.unreachable) == (True, [])
     assert (opening["due_count"], again_opened.exit_code) == (0, ExitCode.DONE_BEFORE)
 
 

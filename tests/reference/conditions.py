@@ -21,7 +21,7 @@ groups:
 
 def expression(name):
     row = CONDITIONS[name]
-    assert row.alert.expression or row.sign, f"{name} needs a sign or an expression"
+    assert row.alert.expression or row.check, f"{name} needs a sign or an expression"
     holds = f'raftpay_condition{{condition="{name}"}} == 1'
     # By job, so that the wait does not begin anew with each leader.
     return row.alert.expression or (holds if "{node}" in row.title else f"max by (job) ({holds})")

@@ -19,7 +19,7 @@ from raftpay.ledger import (
     OperatorResult,
     TransferFlag,
 )
-from raftpay.operations import OPERATIONS, Kind, Operation, Read
+from raftpay.operations import OPERATIONS, Operation, Read, RetryKind
 from tests.reference.markdown import members, table
 
 WORDS: Final = {
@@ -85,7 +85,7 @@ def _text(default: object) -> str:
 
 
 def _consistency(operation: Operation[Any, Any]) -> str:
-    if operation.kind is not Kind.QUESTION:
+    if operation.kind is not RetryKind.QUESTION:
         return "committed"
     return "as `read` says" if operation.is_about_books else "that node's view"
 

@@ -16,7 +16,7 @@ from standardwebhooks import Webhook
 from raftpay import Transfer
 from raftpay.local.ports import free_ports
 from raftpay.relay import endpoints
-from raftpay.relay.events import Event
+from raftpay.relay.events import RelayEvent
 from raftpay.relay.relay import Relay, sender_of
 
 SECRETS = [f"whsec_{base64.b64encode(bytes([number]) * 32).decode()}" for number in (1, 2)]
@@ -120,7 +120,7 @@ def sender(folder, text, place=0):
 
 def event(number, size_bytes=0):
     fields = {"sequence": number, "cursor": f"ab-{number}-2", "kind": "transaction.made", "more": "x" * size_bytes}
-    return Event(fields["cursor"], fields["kind"], 1, json.dumps(fields).encode())
+    return RelayEvent(fields["cursor"], fields["kind"], 1, json.dumps(fields).encode())
 
 
 async def send_all(to, events):

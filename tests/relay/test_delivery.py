@@ -6,8 +6,8 @@ import contextlib
 import pytest
 
 from raftpay.relay.delivery import Delivery
-from raftpay.relay.events import Event
-from raftpay.relay.position import Position
+from raftpay.relay.events import RelayEvent
+from raftpay.relay.position import EndpointPosition
 from tests.node.cluster import run_scenario
 from tests.relay.neighbours import Receiver, sender, until
 
@@ -15,11 +15,11 @@ from tests.relay.neighbours import Receiver, sender, until
 @pytest.mark.medium
 def test_it_stops_cleanly_while_thousands_of_events_wait_for_each_other(tmp_path):
     async def pages():
-        yield [Event(f"ab-{number}-2", "transfer.made", 1, b"{}", ("a",)) for number in range(30_000)]
+        yield [RelayEvent(f"ab-{number}-2", "transfer.made", 1, b"{}", ("a",)) for number in range(30_000)]
 
     async def scenario():
         async with Receiver(lambda *_: 500) as shop, sender(tmp_path, shop.table("concurrency = 8")) as to:
-            position = Position(tmp_path / "webhook.shop", target="shop", holder="test")
+            position = EndpointPosition(tmp_path / "webhook.shop", target="shop", holder="test")
             position._held_until = float("inf")
             delivery, before = Delivery(to, position), asyncio.all_tasks()
             running = asyncio.create_task(delivery.run(pages()))

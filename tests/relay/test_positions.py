@@ -9,11 +9,11 @@ import pytest
 
 from raftpay import Account, AsyncClient, Transfer
 from raftpay.errors import ConfigError, CursorLost, Rejected
-from raftpay.operations import OfRelay, Operations, RelayAct, Role
+from raftpay.operations import Operations, RelayRequest, Role, SteerRelayRequest
 from raftpay.operations.relays import ClusterLease, RelayProgress, RelayReply, RelayReport
-from raftpay.recovery.backups import Backups
+from raftpay.recovery.backups import BackupRepository
 from raftpay.recovery.stores.store import FolderStore
-from raftpay.relay.position import Position, sending_time_s
+from raftpay.relay.position import EndpointPosition, sending_time_s
 from raftpay.relay.relay import Relay
 from raftpay_cli.root import run
 from tests.node import test_access
@@ -41,10 +41,10 @@ def test_relay_status_shows_the_last_report_though_a_follower_lags(run_cluster, 
             follower, _ = await cluster.followers()
             follower.raft.pause_applying()
             report = RelayReport("webhook.shop", "ab", "host/1", RelayProgress("start", is_stopped=True), 0)
-            await client._ask(Operations.report_relay, OfRelay(report))
+            await client._ask(Operations.report_relay, RelayRequest(report))
 
             # Otherwise the command learns all members, and may not ask this one.
-            monkeypatch.setattr("raftpay_cli.settings.Settings.addresses", lambda _: [follower.node_config.client])
+            monkeypatch.setattr("raftpay_cli.settings.CliSettings.addresses", lambda _: [follower.node_config.client])
             words = ["relay", "status", "--address", follower.node_config.client]
             assert await asyncio.to_thread(run, words) == 1
             assert "may lack" not in capsys.readouterr().err
@@ -122,7 +122,7 @@ def test_one_of_two_relays_sends_and_a_namesake_in_another_file_goes_on(tmp_path
 def test_only_its_own_token_moves_a_position_and_only_with_the_lease(tmp_path, monkeypatch):
     async def report(client, holder, cursor, known=0, name="webhook.shop"):
         asked = RelayReport(name, "ab", holder, RelayProgress(cursor), known)
-        return (await client._ask(Operations.report_relay, OfRelay(asked))).record
+        return (await client._ask(Operations.report_relay, RelayRequest(asked))).record
 
     async def scenario():
         async with with_shop(tmp_path) as ledger:  # noqa: SIM117
@@ -134,9 +134,9 @@ def test_only_its_own_token_moves_a_position_and_only_with_the_lease(tmp_path, m
                 assert [one.owner for one in await listed(ledger, other)] == ["x"]
                 assert await ledger.admin.changes_page("end") == end
                 with pytest.raises(Rejected, match="role admin"):
-                    await own._ask(Operations.steer_relay, RelayAct("forget", "shop"))
+                    await own._ask(Operations.steer_relay, SteerRelayRequest("forget", "shop"))
                 with pytest.raises(Rejected, match=r"one of webhook\.shop@\w+, webhook\.shop@"):
-                    await ledger.admin._ask(Operations.steer_relay, RelayAct("resume", "shop"))
+                    await ledger.admin._ask(Operations.steer_relay, SteerRelayRequest("resume", "shop"))
 
                 monkeypatch.setattr("raftpay.service.relays.LEASE_S", 0)
                 assert (await report(own, "two", end.cursor)).holder == "one"
@@ -203,7 +203,7 @@ def test_below_command_version_5_the_folder_keeps_the_position(tmp_path, monkeyp
 
 
 async def backed_up(cluster, target):
-    index, backups = (await cluster.leader()).raft.applied_index, Backups(FolderStore(target))
+    index, backups = (await cluster.leader()).raft.applied_index, BackupRepository(FolderStore(target))
     await until(lambda: backups.states() and backups.history("test").end >= index)
 
 
@@ -262,7 +262,7 @@ async def stops_until_told(cluster, plain, folder):
         assert plain.taken == before
         await test_access.level(cluster)
         (stopped,) = (one for one in (await client.status()).relays if one.state == "stopped")
-        await client._ask(Operations.steer_relay, RelayAct("skip", stopped.id, stopped.event))
+        await client._ask(Operations.steer_relay, SteerRelayRequest("skip", stopped.id, stopped.event))
         async with relaying(client, folder / "p1", plain.table()):
             await plain.wait("new")
     assert plain.ids[-2:] == ["lost-2", "new"]
@@ -339,7 +339,7 @@ def test_the_lease_of_a_relay_ends_while_its_machine_is_paused(run_cluster, tmp_
     wall_ns, steps_ns = time.time_ns, []
     with monkeypatch.context() as patch:
         patch.setattr(time, "time_ns", lambda: wall_ns() + sum(steps_ns))
-        position = Position(tmp_path / "webhook.shop", target="ab", holder="host/1")
+        position = EndpointPosition(tmp_path / "webhook.shop", target="ab", holder="host/1")
     position.progress.cursor = "start"
 
     async def scenario():

@@ -9,7 +9,7 @@ import pytest
 from aiohttp import web
 
 from raftpay.relay.endpoints import DeliveryError
-from raftpay.relay.webhook import RETRY_AFTER_S_MAX, pause_of
+from raftpay.relay.webhook import RETRY_AFTER_S_MAX, parse_retry_after
 from tests.node.cluster import run_scenario
 from tests.relay.neighbours import Receiver, event, send_all, sender
 
@@ -74,6 +74,8 @@ def test_retry_after_is_a_number_or_a_date():
     later = time.time() + 3600
 
     for date in (formatdate(later, usegmt=True), time.asctime(time.gmtime(later))):
-        assert 3000 < pause_of(date) <= 3600
-    assert pause_of("9" * 500) == RETRY_AFTER_S_MAX
-    assert {pause_of(text) for text in ("", "-1", "nan", "²", "soon", formatdate(0), "1 Jan 99999999999 0:0")} == {0}
+        assert 3000 < parse_retry_after(date) <= 3600
+    assert parse_retry_after("9" * 500) == RETRY_AFTER_S_MAX
+    assert {
+        parse_retry_after(text) for text in ("", "-1", "nan", "²", "soon", formatdate(0), "1 Jan 99999999999 0:0")
+    } == {0}

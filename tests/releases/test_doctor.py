@@ -8,7 +8,7 @@ from raftpay import AsyncClient
 from raftpay.health.doctor import Doctor
 from raftpay.operations import Founded
 from raftpay.ops.doctor import diagnose
-from raftpay.ops.found import try_found
+from raftpay.ops.found import try_bootstrap
 from tests.releases.table import PRESENT, RELEASES
 
 
@@ -17,7 +17,7 @@ def test_nodes_of_the_last_release_are_examined_as_far_as_they_tell(make_nodes, 
     nodes = make_nodes("mixed")
     nodes.run(code_of(RELEASES[1]), "n1", "n2")
     nodes.run(PRESENT, "n3")
-    nodes.wait(lambda: isinstance(try_found(nodes.config, settled_s=0), Founded) or None, 60, "it is not founded")
+    nodes.wait(lambda: isinstance(try_bootstrap(nodes.config, settled_s=0), Founded) or None, 60, "it is not founded")
     nodes.wait_ready()
     addresses = {name: nodes.address(name) for name in nodes.names}
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from raftpay.ledger import Account, AccountFlag, Command, CreateAccounts, CreateTransfers, Transfer
 from raftpay.ops import pay as first_api
-from raftpay.payments.derived import DerivedIds
+from raftpay.payments.derived import LegacyIds
 from raftpay_cli.root import run
 from tests.payments.scripted_node import Fate, ScriptedNode
 from tests.payments.thread_worker import workers_on_threads
@@ -50,7 +50,7 @@ class Office:
 
     def paid_then(self, text: str, *places: int, name: str = "wages.csv") -> None:
         """As if the old release had sent these lines of a file in whole euros, counted from 0; or all."""
-        ids, rows = DerivedIds(name), [line.split(",") for line in text.splitlines()[1:]]
+        ids, rows = LegacyIds(name), [line.split(",") for line in text.splitlines()[1:]]
         lines = [Transfer("", debit, credit, 100 * int(amount), currency="EUR") for debit, credit, amount, _ in rows]
         lines = [replace(line, id=ids.id_of(line)) for line in lines]
         self.apply(CreateTransfers([lines[place] for place in places] or lines))
@@ -244,7 +244,7 @@ def test_a_file_that_shares_lines_with_a_later_one_is_named_in_the_question(offi
 def test_lines_that_are_skipped_now_count_as_a_sign_of_the_old_release(office: Office) -> None:
     """It took any currency. Were they overlooked, they would be paid again once their currency is declared."""
     coin = Transfer("", "mine", "yours", 1, currency="BTC")
-    office.apply(CreateTransfers([replace(coin, id=DerivedIds("wages.csv").id_of(coin))]))
+    office.apply(CreateTransfers([replace(coin, id=LegacyIds("wages.csv").id_of(coin))]))
     text = HEADER + "mine,yours,1,BTC\nfirm,ann,1,EUR\n"
 
     assert (office.pay(text, "--skip-malformed"), office.pay(text, "--own-currency BTC")) == (1, 0)
@@ -298,9 +298,9 @@ def test_its_options_are_checked(office: Office, options: str, complaint: str) -
 @pytest.mark.parametrize("lines", [0, 7, 3000])
 def test_repeated_lines_get_the_same_ids_however_many_lines_were_expected(lines):
     payments = [Transfer("", "firm", "ann", number % 1000 + 1) for number in range(3000)]
-    alone, ids = [], DerivedIds("wages.csv", lines)
+    alone, ids = [], LegacyIds("wages.csv", lines)
     for payment in payments[:1000]:
-        one = DerivedIds("wages.csv")
+        one = LegacyIds("wages.csv")
         alone.append([one.id_of(payment) for _ in range(3)])
 
     found = [*map(ids.id_of, payments)]

@@ -12,7 +12,7 @@ from packaging.version import Version
 import raftpay
 from raftpay import Account, AccountsQuery, Change, Client, Rejected, Transaction, Transfer, TransferQuery
 from raftpay.ledger.types import SETTINGS_VERSION
-from raftpay.sim.mirror import Mirror
+from raftpay.sim.mirror import LedgerMirror
 from raftpay_cli.root import run
 from tests.export.ledgers import balances_of, by_duckdb, by_pyarrow
 from tests.releases.table import DEADLINE_S, PRESENT, RELEASES, Code, Nodes, Release, finish
@@ -349,7 +349,7 @@ def use_new_features(nodes: Nodes, seen: list[Change], prefixes: list[str]) -> N
     """All nodes are upgraded: the old history streams as it did before the switch, and is searched."""
     with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
         assert client.create_transaction(SALE)
-        mirror = Mirror()
+        mirror = LedgerMirror()
         for change in client.changes(follow=False):
             mirror.add(change)
             assert change.sequence > len(seen) or change == seen[change.sequence - 1]

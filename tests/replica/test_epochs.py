@@ -3,8 +3,8 @@
 from msgspec.structs import replace
 
 from raftpay.ledger import Account, Ledger
-from raftpay.replica.epochs import Epoch, Turn, encode_turn
-from raftpay.replica.machine import Machine
+from raftpay.replica.epochs import Epoch, EpochChange, encode_epoch_change
+from raftpay.replica.machine import LedgerStateMachine
 from raftpay.service.requests import build_command, check_create_accounts
 from tests.replica.test_machine import packed
 
@@ -16,7 +16,7 @@ def opening(time: int, account: str) -> bytes:
 
 
 def test_a_command_has_no_effect_in_closed_books() -> None:
-    machine = Machine(ledger := Ledger())
+    machine = LedgerStateMachine(ledger := Ledger())
     machine.epoch = CLOSED
 
     assert machine.prepare(2, opening(5, "a"))
@@ -25,13 +25,13 @@ def test_a_command_has_no_effect_in_closed_books() -> None:
 
 
 def test_an_epoch_follows_only_the_one_that_its_entry_names() -> None:
-    machine = Machine(ledger := Ledger())
+    machine = LedgerStateMachine(ledger := Ledger())
     machine.epoch = CLOSED
     opened = replace(CLOSED, is_open=True)
 
-    of_another = machine.apply(2, encode_turn(Turn(Epoch(), Epoch(5), opening(5, "a"))))
-    first = machine.apply(3, encode_turn(Turn(CLOSED, opened, opening(5, "b"))))
-    again = machine.apply(4, encode_turn(Turn(CLOSED, opened, opening(6, "c"))))
+    of_another = machine.apply(2, encode_epoch_change(EpochChange(Epoch(), Epoch(5), opening(5, "a"))))
+    first = machine.apply(3, encode_epoch_change(EpochChange(CLOSED, opened, opening(5, "b"))))
+    again = machine.apply(4, encode_epoch_change(EpochChange(CLOSED, opened, opening(6, "c"))))
 
     assert (of_another, len(first), again) == ([], 1, [])
     assert (machine.epoch, ledger.account_count) == (opened, 1)
@@ -46,12 +46,12 @@ def test_a_client_learns_the_earliest_loss_since_it_began() -> None:
 
 
 def test_a_snapshot_has_the_epoch_whatever_its_chunks() -> None:
-    machine = Machine(ledger := Ledger())
+    machine = LedgerStateMachine(ledger := Ledger())
     machine.apply(2, opening(5, "a"))
     machine.epoch = CLOSED
-    whole = b"".join(machine.image().chunks())
+    whole = b"".join(machine.snapshot().chunks())
 
     for size in (1, 7, len(whole)):
-        other = Machine(restored := Ledger())
+        other = LedgerStateMachine(restored := Ledger())
         other.load(whole[start : start + size] for start in range(0, len(whole), size))()
         assert (other.epoch, restored.state_digest()) == (CLOSED, ledger.state_digest())

@@ -7,7 +7,7 @@ import pytest
 from raftpay.errors import DiskFullError
 from raftpay.replica.replica import Replica, ReplicaOptions
 from raftpay.storage import spill
-from raftpay.storage.files import finish
+from raftpay.storage.files import run_steps
 from raftpay.storage.sim_disk import PLENTY_BYTES, SimDisk
 from tests.replica.test_replay import OPTIONS, SIZES, node
 
@@ -36,10 +36,10 @@ def test_missing_files_stay_in_memory_until_there_is_room(folder, lost) -> None:
     with closing(Replica.open(disk, ReplicaOptions(OPTIONS, sizes=SIZES))) as replica:
         assert replica.ledger.lookup_transfers(["t0-1"])[0].credit_account == "bob"
         with pytest.raises(DiskFullError):
-            finish(replica.archive.disk.write_back())
+            run_steps(replica.archive.disk.write_back())
 
         disk.capacity_bytes = PLENTY_BYTES
-        finish(replica.archive.disk.write_back())
+        run_steps(replica.archive.disk.write_back())
 
         assert all(map(disk.exists, replica.archive.derived))
         assert replica.ledger.lookup_transfers(["t12-2"])[0].credit_account == "carol"

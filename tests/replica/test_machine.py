@@ -15,12 +15,12 @@ from raftpay.ledger import (
     Results,
     Transfer,
 )
-from raftpay.replica.machine import Machine
+from raftpay.replica.machine import LedgerStateMachine
 from raftpay.service.requests import (
     build_command,
-    check_act,
     check_create_accounts,
     check_create_transfers,
+    check_single_request,
 )
 
 ACCOUNTS = [Account("alice", "EUR"), Account("bob", "EUR")]
@@ -32,13 +32,13 @@ def packed(value: object) -> bytes:
 
 
 def test_apply_gives_the_results_of_each_request_in_order() -> None:
-    machine = Machine(Ledger())
+    machine = LedgerStateMachine(Ledger())
     payload = build_command(
         1000,
         [
             check_create_accounts(packed(ACCOUNTS)),
             check_create_transfers(packed([PAYMENT, PAYMENT, Transfer("t2", "alice", "carol", 1)])),
-            check_act(Operate(OperatorAction.FREEZE, "bob")),
+            check_single_request(Operate(OperatorAction.FREEZE, "bob")),
         ],
     )
 
@@ -66,7 +66,7 @@ def test_apply_on_two_nodes_gives_equal_ledgers() -> None:
     ]
 
     for ledger in ledgers:
-        machine = Machine(ledger)
+        machine = LedgerStateMachine(ledger)
         for index, payload in enumerate(payloads, start=1):
             machine.apply(index, payload)
 
@@ -79,7 +79,7 @@ def test_apply_on_two_nodes_gives_equal_ledgers() -> None:
     [(b"", "no version (it is empty)"), (b"\x07\x92\x01\x90", "version 7"), (b"\x00", "version 0")],
 )
 def test_a_command_of_an_unknown_version_names_the_entry_and_the_version(payload: bytes, found: str) -> None:
-    machine = Machine(Ledger())
+    machine = LedgerStateMachine(Ledger())
 
     with pytest.raises(FormatVersionError) as caught:
         machine.apply(8812, payload)
@@ -96,26 +96,26 @@ def test_a_command_that_cannot_be_decoded_names_the_entry_and_stops(rest: bytes)
     before = ledger.state_digest()
 
     with pytest.raises(CorruptionError, match=r"log entry 5: the command of version 1 \(\d+ bytes\) cannot be decoded"):
-        Machine(ledger).apply(5, b"\x01" + rest)
+        LedgerStateMachine(ledger).apply(5, b"\x01" + rest)
 
     assert ledger.state_digest() == before
 
 
 def test_a_snapshot_carries_the_state_to_another_machine() -> None:
     ledger, other = Ledger(), Ledger()
-    machine = Machine(ledger)
+    machine = LedgerStateMachine(ledger)
     machine.apply(2, build_command(5, [check_create_accounts(packed([Account("a", "EUR"), Account("b", "EUR")]))]))
 
-    Machine(other).load(machine.image().chunks())()
+    LedgerStateMachine(other).load(machine.snapshot().chunks())()
 
     assert other.state_digest() == ledger.state_digest()
 
 
 def test_a_snapshot_that_is_damaged_or_of_another_release_is_refused_and_changes_nothing() -> None:
     ledger = Ledger()
-    machine = Machine(ledger)
+    machine = LedgerStateMachine(ledger)
     machine.apply(2, build_command(5, [check_create_accounts(packed([Account("a", "EUR")]))]))
-    digest, whole = ledger.state_digest(), b"".join(machine.image().chunks())
+    digest, whole = ledger.state_digest(), b"".join(machine.snapshot().chunks())
     newer = whole[:5] + b"\x07" + whole[6:]
 
     with pytest.raises(CorruptionError, match="is truncated"):

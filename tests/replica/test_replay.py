@@ -11,9 +11,15 @@ from click.testing import CliRunner
 
 from raftpay.archive.archive import Archive
 from raftpay.ledger import Account, Transfer
-from raftpay.ledger.snapshot.image_format import AccountsPart, OpeningPart, Part, packed_message, read_image
+from raftpay.ledger.snapshot.image_format import (
+    AccountsPart,
+    LedgerPart,
+    OpeningPart,
+    packed_message,
+    read_ledger_snapshot,
+)
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.ops.deep_check import DeepCheck, SeenBooks, check_deeply
+from raftpay.ops.deep_check import DeepCheck, StateDigests, check_deeply
 from raftpay.raft.entries import NO_OP, REGULAR
 from raftpay.raft.members import encode_members
 from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts
@@ -21,7 +27,7 @@ from raftpay.service.requests import CheckedRequest, build_command, check_create
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.records import cluster_hash
-from raftpay.storage.snapshots import SnapshotHeader, SnapshotStore, Written
+from raftpay.storage.snapshots import SnapshotHeader, SnapshotResult, SnapshotStore
 from raftpay_cli.root import root
 from tests.archive.histories import STORE, run
 
@@ -61,9 +67,9 @@ def node(path: Path, *, sizes: WindowSizes = SIZES, change: Change | None = None
             run(replica.archive.seal(segment.rows()))
             replica.ledger.drop_before(segment.number + 1)
         if index == SNAPSHOT_AT:
-            image = replica.machine.image()
-            write_snapshot(replica.snapshots, index, image.files, image.chunks())
-            image.release()
+            snapshot = replica.machine.snapshot()
+            write_snapshot(replica.snapshots, index, snapshot.files, snapshot.chunks())
+            snapshot.release()
     replica.journal.sync()
     replica.close()
     if change is not None:
@@ -74,7 +80,7 @@ def node(path: Path, *, sizes: WindowSizes = SIZES, change: Change | None = None
 
 def write_snapshot(snapshots: SnapshotStore, index: int, files: Iterable[Any], chunks: Iterable[bytes]) -> None:
     header = SnapshotHeader(cluster_hash(CLUSTER), index, 1, encode_members({}), list(files))
-    run(snapshots.write(header, chunks, Written()))
+    run(snapshots.write(header, chunks, SnapshotResult()))
 
 
 def check(*paths: Path, sizes: WindowSizes = SIZES) -> DeepCheck:
@@ -100,10 +106,10 @@ def test_a_whole_node_is_replayed_and_left_as_it_is(tmp_path: Path) -> None:
     assert content(path) == before
 
 
-def mended(*kinds: type[Part]) -> Change:
+def mended(*kinds: type[LedgerPart]) -> Change:
     """A cent more on both sides of alice, in these parts of the snapshot, whose crcs are right."""
 
-    def changed(part: Part) -> Part:
+    def changed(part: LedgerPart) -> LedgerPart:
         if isinstance(part, AccountsPart | OpeningPart) and isinstance(part, kinds):
             debits, credits = bytearray(part.balances[1]), bytearray(part.balances[3])
             debits[0], credits[0] = debits[0] + 1, credits[0] + 1
@@ -114,7 +120,7 @@ def mended(*kinds: type[Part]) -> Change:
     def change(directory: DataDirectory) -> None:
         snapshots = SnapshotStore.open(directory.disk, CLUSTER)
         assert snapshots.newest is not None
-        head, parts = read_image(list(snapshots.chunks(snapshots.newest)))
+        head, parts = read_ledger_snapshot(list(snapshots.chunks(snapshots.newest)))
         chunks = [packed_message(head), *(packed_message(changed(part)) for part in parts)]
         write_snapshot(snapshots, SNAPSHOT_AT, snapshots.newest.header.files, chunks)
 
@@ -205,7 +211,7 @@ def test_what_a_running_node_has_in_memory_must_be_what_its_disk_gives(tmp_path:
         assert archive.replay.common is not None
         _, digest = archive.replay.common
         same, other = (
-            check_deeply({"n1": path}, told=lambda _: None, running=SeenBooks(LAST, {"n1": one}), sizes=SIZES)
+            check_deeply({"n1": path}, told=lambda _: None, running=StateDigests(LAST, {"n1": one}), sizes=SIZES)
             for one in (digest, "f" * len(digest))
         )
     finally:

@@ -4,17 +4,17 @@ from msgspec.msgpack import encode
 
 from raftpay.ledger import Account, AccountFlag, Transfer, TransferFlag
 from raftpay.operations import Operations
-from raftpay.service.own_accounts import complaint_about
+from raftpay.service.own_accounts import scope_violation
 from raftpay.service.requests import check_create_accounts, check_create_transfers
-from raftpay.service.service import ENTRIES
+from raftpay.service.service import HANDLERS
 
 LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
 
 
 def complaint_about_opening(*accounts: Account) -> str:
-    return complaint_about(
+    return scope_violation(
         Operations.create_accounts,
-        ENTRIES[Operations.create_accounts].uses,
+        HANDLERS[Operations.create_accounts].uses,
         check_create_accounts(encode(accounts)),
         "shop:",
     )
@@ -35,9 +35,9 @@ def test_an_account_that_could_make_money_is_not_opened() -> None:
 def test_no_transfer_closes_or_measures_the_account_of_somebody_else() -> None:
     def complaint_about_paying(flags: int) -> str:
         payment = Transfer("t", "shop:till", "bank:loan", 2**62, flags=flags)
-        return complaint_about(
+        return scope_violation(
             Operations.create_transfers,
-            ENTRIES[Operations.create_transfers].uses,
+            HANDLERS[Operations.create_transfers].uses,
             check_create_transfers(encode([payment])),
             "shop:",
         )

@@ -18,9 +18,9 @@ from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.service.requests import (
     CheckedRequest,
     build_command,
-    check_act,
     check_create_accounts,
     check_create_transfers,
+    check_single_request,
 )
 
 ACCOUNTS = [Account("alice", "EUR"), Account("bob", "EUR")]
@@ -44,7 +44,7 @@ def test_a_spliced_command_is_the_command_that_encoding_would_give() -> None:
     checked = [
         check_create_accounts(packed(ACCOUNTS)),
         check_create_transfers(packed([PAYMENT])),
-        check_act(Operate(OperatorAction.SET_OVERDRAFT_LIMIT, "alice", 500)),
+        check_single_request(Operate(OperatorAction.SET_OVERDRAFT_LIMIT, "alice", 500)),
     ]
 
     payload = build_command(77, checked)

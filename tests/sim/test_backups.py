@@ -8,13 +8,13 @@ import pytest
 
 from raftpay.errors import StorageError
 from raftpay.raft.determinism import clock_replaced
-from raftpay.recovery.stores.bucket import ReplyError
-from raftpay.sim.loop import Schedule
-from raftpay.sim.run import Plan, Simulation, simulate, undisturbed
-from raftpay.sim.story import BLOCKS, FAIR, HISTORY, LEASES, SNAPSHOTS, STATES, Story
-from raftpay.sim.target import OUTAGES, SimRequests, Way, Weather
+from raftpay.recovery.stores.bucket import S3ReplyError
+from raftpay.sim.loop import SimScheduler
+from raftpay.sim.run import SimPlan, Simulation, simulate, without_logs_and_gc
+from raftpay.sim.story import BLOCKS, HEALTHY_WEIGHT, HISTORY, LEASES, SNAPSHOTS, STATES, BackupScenario
+from raftpay.sim.target import OUTAGES, SimRequests, StoreCondition, StoreRoute
 from tests.sim.remedies import backups, standbys
-from tests.sim.remedies.removal import Removal
+from tests.sim.remedies.removal import Mutant
 from tests.sim.remedies.search import search
 
 URL = "s3://sim/backup"
@@ -24,7 +24,9 @@ def test_a_backup_that_loses_every_kind_of_object_in_bad_weather_is_repaired(sim
     losses = tuple((6.0, kind) for kind in (BLOCKS, STATES, SNAPSHOTS, HISTORY, LEASES))
     lines: list[str] = []
 
-    outcome = simulate(Plan(1, requests=150, story=Story(fair=FAIR, losses=losses)), lines.append)
+    outcome = simulate(
+        SimPlan(1, requests=150, scenario=BackupScenario(healthy_weight=HEALTHY_WEIGHT, losses=losses)), lines.append
+    )
 
     assert (outcome.violation, outcome.what) == ("", "")
     assert any("the target loses" in line for line in lines)
@@ -33,7 +35,7 @@ def test_a_backup_that_loses_every_kind_of_object_in_bad_weather_is_repaired(sim
 def test_a_backup_that_is_lost_after_its_cluster_is_no_failure_of_liveness(simulator) -> None:
     lines: list[str] = []
 
-    outcome = simulate(Plan(183473070117, requests=50, only=()), lines.append)
+    outcome = simulate(SimPlan(183473070117, requests=50, only=()), lines.append)
 
     assert (outcome.violation, outcome.what) == ("", "")
     assert any("the operator undeletes" in line for line in lines)
@@ -41,9 +43,9 @@ def test_a_backup_that_is_lost_after_its_cluster_is_no_failure_of_liveness(simul
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "removal", [one for one in (*backups.REMOVALS, *standbys.REMOVALS) if one.violation], ids=lambda one: one.name
+    "removal", [one for one in (*backups.MUTANTS, *standbys.MUTANTS) if one.violation], ids=lambda one: one.name
 )
-def test_a_story_passes_with_its_safeguard_and_fails_without(removal: Removal) -> None:
+def test_a_story_passes_with_its_safeguard_and_fails_without(removal: Mutant) -> None:
     found = search(removal, nodes=3, first=removal.first, seeds=3, requests=20)
 
     assert (found.violation, found.whole_fails) == (removal.violation, 0), found
@@ -53,17 +55,17 @@ def test_after_a_restart_no_lease_is_renewed_over_a_gap_in_the_backup(
     simulator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The journal was compacted before it was shipped, and the nodes restarted before a snapshot closed the gap."""
-    simulation = Simulation(Plan(1, requests=600, kinds=(), story=Story(lease_s=2.0)), links={})
-    objects, put = simulation.vault.objects, SimRequests.put
+    simulation = Simulation(SimPlan(1, requests=600, kinds=(), scenario=BackupScenario(lease_s=2.0)), links={})
+    objects, put = simulation.backup.objects, SimRequests.put
 
     def put_only_the_log(requests: SimRequests, name: str, data: bytes, *, has_checksum: bool) -> None:
         if name.startswith((STATES, SNAPSHOTS)):
-            raise ReplyError(503, "SlowDown")
+            raise S3ReplyError(503, "SlowDown")
         put(requests, name, data, has_checksum=has_checksum)
 
-    with closing(simulation), clock_replaced(simulation.schedule.engine_clock), undisturbed():
+    with closing(simulation), clock_replaced(simulation.schedule.engine_clock), without_logs_and_gc():
         simulation.begin()
-        simulation._pass_time(10.0, lambda: simulation.vault.shipped_index > 0)
+        simulation._pass_time(10.0, lambda: simulation.backup.shipped_index > 0)
         monkeypatch.setattr(SimRequests, "put", put_only_the_log)
         simulation._wait(3.0)
         assert not simulation.workload.is_done
@@ -82,24 +84,24 @@ def test_after_a_restart_no_lease_is_renewed_over_a_gap_in_the_backup(
     assert max(attempt.answered_s for attempt in simulation.history.attempts) > stopped_s
 
 
-@pytest.mark.parametrize("weather", OUTAGES)
-def test_a_node_that_is_cut_off_gets_errors_while_the_others_get_answers(weather: Weather) -> None:
-    way = Way(Schedule(), random.Random(1), defaultdict(dict))
-    way.cuts["n1"] = weather
+@pytest.mark.parametrize("condition", OUTAGES)
+def test_a_node_that_is_cut_off_gets_errors_while_the_others_get_answers(condition: StoreCondition) -> None:
+    route = StoreRoute(SimScheduler(), random.Random(1), defaultdict(dict))
+    route.cuts["n1"] = condition
 
-    for ask in (way.open_store(URL, "n1").get, way.open_store(URL, "n1").list):
+    for ask in (route.open_store(URL, "n1").get, route.open_store(URL, "n1").list):
         with pytest.raises(StorageError):
             ask("end")
-    assert way.open_store(URL, "n2").get("end") is None
+    assert route.open_store(URL, "n2").get("end") is None
 
 
-@pytest.mark.parametrize("weather", [Weather.LOSING_ANSWERS, Weather.STORED_BUT_500])
-def test_a_write_that_fails_may_be_stored(weather: Weather) -> None:
-    way = Way(Schedule(), random.Random(1), defaultdict(dict))
-    way.cuts["n1"] = weather
+@pytest.mark.parametrize("condition", [StoreCondition.LOSING_ANSWERS, StoreCondition.STORED_BUT_500])
+def test_a_write_that_fails_may_be_stored(condition: StoreCondition) -> None:
+    route = StoreRoute(SimScheduler(), random.Random(1), defaultdict(dict))
+    route.cuts["n1"] = condition
 
     with pytest.raises(StorageError):
-        way.open_store(URL, "n1").put_new("log/1", b"entries")
-    way.schedule.run_until(10.0, lambda: False)
+        route.open_store(URL, "n1").put_new("log/1", b"entries")
+    route.schedule.run_until(10.0, lambda: False)
 
-    assert way.buckets[URL] == {"log/1": b"entries"}
+    assert route.buckets[URL] == {"log/1": b"entries"}

@@ -9,39 +9,39 @@ import pytest
 
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import Account
-from raftpay.operations import Lookup, Operations, Read
-from raftpay.raft.books import Books
+from raftpay.operations import LookupRequest, Operations, Read
+from raftpay.raft.books import DivergenceDetector
 from raftpay.raft.determinism import clock_replaced
 from raftpay.raft.elections import Elections
-from raftpay.raft.files import Files
-from raftpay.raft.following import Following
+from raftpay.raft.files import FileTransfers
+from raftpay.raft.following import FollowerLog
 from raftpay.raft.log import RaftLog
 from raftpay.raft.messages import FileFetch, PreVoteReply
-from raftpay.raft.reads import Reads
+from raftpay.raft.reads import PendingReads
 from raftpay.raft.replication import Replication
-from raftpay.raft.stock_engine import LEADER, StockEngine
+from raftpay.raft.stock_engine import LEADER, RaftState
 from raftpay.service.calls import Call
 from raftpay.service.reads import LinearizableReads
 from raftpay.service.requests import build_command, check_create_accounts
-from raftpay.sim.history import History, Question
-from raftpay.sim.invariants import Claims, Committed
+from raftpay.sim.history import RecordedQuery, RequestHistory
+from raftpay.sim.invariants import CommittedEntry, DurabilityClaims
 from raftpay.sim.node import leader_of
-from raftpay.sim.run import Outcome, Plan, Simulation, check_kinds, shrink, simulate
-from raftpay.sim.trace import Trace, ViolationError
+from raftpay.sim.run import SimOutcome, SimPlan, Simulation, check_kinds, shrink, simulate
+from raftpay.sim.trace import SimTrace, ViolationError
 from raftpay.storage.journal import Journal
 from raftpay.storage.sim_disk import SimDisk
 from raftpay.wire.rpc import encode_response
 
 
-def first_failure(seeds: range, like: Plan) -> Outcome:
+def first_failure(seeds: range, like: SimPlan) -> SimOutcome:
     outcomes = (simulate(replace(like, seed=seed)) for seed in seeds)
     return next(outcome for outcome in outcomes if outcome.violation)
 
 
 def test_an_acknowledgement_before_the_fsync_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Following, "durable_index", lambda following: following.index)
+    monkeypatch.setattr(FollowerLog, "durable_index", lambda following: following.index)
 
-    outcome = first_failure(range(3), Plan(0, requests=100))
+    outcome = first_failure(range(3), SimPlan(0, requests=100))
 
     assert outcome.violation == "persist before you send"
 
@@ -53,7 +53,7 @@ def test_a_leader_that_counts_what_it_has_not_synced_is_found(simulator, monkeyp
 
     monkeypatch.setattr(Replication, "quorum_index", quorum_index)
 
-    outcome = first_failure(range(10), Plan(0, requests=300))
+    outcome = first_failure(range(10), SimPlan(0, requests=300))
 
     assert outcome.violation == "commit only what a majority has fsynced"
 
@@ -61,53 +61,53 @@ def test_a_leader_that_counts_what_it_has_not_synced_is_found(simulator, monkeyp
 def test_a_vote_that_is_not_saved_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RaftLog, "setCurrentTerm", lambda log, term, voted_for: None)
 
-    outcome = first_failure(range(3), Plan(0, requests=100))
+    outcome = first_failure(range(3), SimPlan(0, requests=100))
 
     assert outcome.violation == "persist before you send"
 
 
 def test_a_leader_may_lack_only_what_was_committed_after_its_term(simulator) -> None:
     """Seed 120004802: a paused candidate of term 2 read its vote when term 3 had committed more entries of term 1."""
-    simulation = Simulation(Plan(1, kinds=()), links={})
+    simulation = Simulation(SimPlan(1, kinds=()), links={})
     with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
         simulation.begin()
         simulation._pass_time(2.0, lambda: False)
         leader, invariants = leader_of(simulation.members), simulation.invariants
         assert leader is not None
-        assert leader.life is not None
-        term, index = leader.life.raft.term, invariants.commit_max
+        assert leader.process is not None
+        term, index = leader.process.raft.term, invariants.commit_max
 
-        invariants.committed[index] = Committed(term - 1, b"", commit_term=term + 1)
-        invariants._elected(leader.life, term)
+        invariants.committed[index] = CommittedEntry(term - 1, b"", commit_term=term + 1)
+        invariants._elected(leader.process, term)
 
-        invariants.committed[index] = Committed(term - 1, b"", commit_term=term - 1)
+        invariants.committed[index] = CommittedEntry(term - 1, b"", commit_term=term - 1)
         with pytest.raises(ViolationError, match="leader completeness"):
-            invariants._elected(leader.life, term)
+            invariants._elected(leader.process, term)
 
 
 def test_a_node_may_truncate_only_what_was_committed_after_its_term(simulator) -> None:
-    simulation = Simulation(Plan(1, kinds=()), links={})
+    simulation = Simulation(SimPlan(1, kinds=()), links={})
     with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
         simulation.begin()
         simulation._pass_time(2.0, lambda: False)
-        life, invariants = leader_of(simulation.members).life, simulation.invariants
+        process, invariants = leader_of(simulation.members).process, simulation.invariants
         index = invariants.commit_max
 
         with pytest.raises(ViolationError, match="truncates entry"):
-            invariants.cutting(life.journal, index)
+            invariants.cutting(process.journal, index)
 
         invariants.committed[index].commit_term += 1
-        invariants.cutting(life.journal, index)
+        invariants.cutting(process.journal, index)
 
 
 @pytest.mark.long
 def test_a_read_without_a_round_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    confirm = Reads.confirm
+    confirm = PendingReads.confirm
     monkeypatch.setattr(
-        Reads, "confirm", lambda reads, round_, read_index, confirmed: confirm(reads, 0, read_index, confirmed)
+        PendingReads, "confirm", lambda reads, round_, read_index, confirmed: confirm(reads, 0, read_index, confirmed)
     )
 
-    outcome = first_failure(range(17, 60), Plan(0, kinds=("partition", "oneway", "pause")))
+    outcome = first_failure(range(17, 60), SimPlan(0, kinds=("partition", "oneway", "pause")))
 
     assert outcome.violation == "linearizability"
 
@@ -118,7 +118,7 @@ def test_an_answer_that_is_older_than_the_question_allows_is_found(simulator, mo
 
     monkeypatch.setattr(LinearizableReads, "submit_recent", submit_recent)
 
-    outcome = first_failure(range(1, 20), Plan(0))
+    outcome = first_failure(range(1, 20), SimPlan(0))
 
     assert outcome.violation == "linearizability"
 
@@ -126,9 +126,9 @@ def test_an_answer_that_is_older_than_the_question_allows_is_found(simulator, mo
 def test_a_leader_that_is_ready_before_its_own_entry_is_applied_is_found(
     simulator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(StockEngine, "is_ready", property(lambda stock: stock.role == LEADER))
+    monkeypatch.setattr(RaftState, "is_ready", property(lambda state: state.role == LEADER))
 
-    outcome = first_failure(range(20), Plan(0, requests=400))
+    outcome = first_failure(range(20), SimPlan(0, requests=400))
 
     assert outcome.violation in ("linearizability", "the engine keeps running", "no exception")
 
@@ -136,27 +136,27 @@ def test_a_leader_that_is_ready_before_its_own_entry_is_applied_is_found(
 def test_a_name_that_was_not_fsynced_is_found_without_a_power_loss(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SimDisk, "fsync_folder", lambda disk, folder="": None)
 
-    outcome = first_failure(range(1), Plan(0, requests=100, kinds=()))
+    outcome = first_failure(range(1), SimPlan(0, requests=100, kinds=()))
 
     assert outcome.violation == "durability"
 
 
 def test_a_synced_entry_may_be_gone_only_if_the_snapshot_is_of_a_later_term(simulator) -> None:
     """Seed 136008968: a node was killed between fetching a snapshot and dropping the log that contradicts it."""
-    simulation = Simulation(Plan(1, kinds=()), links={})
+    simulation = Simulation(SimPlan(1, kinds=()), links={})
     with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
         simulation.begin()
         simulation._pass_time(2.0, lambda: False)
-        life, invariants = simulation.members[0].life, simulation.faults._churn.invariants
-        simulation._pass_time(12.0, lambda: life.snapshots.newest is not None)
-        lacked, term = life.journal.last_index + 1, life.snapshots.newest.term
+        process, invariants = simulation.members[0].process, simulation.faults._membership_changer.invariants
+        simulation._pass_time(12.0, lambda: process.snapshots.newest is not None)
+        lacked, term = process.journal.last_index + 1, process.snapshots.newest.term
 
-        invariants.claims[life.name] = Claims(lacked, term - 1)
-        invariants.starting(life, is_damaged=True, is_read=False)
+        invariants.claims[process.name] = DurabilityClaims(lacked, term - 1)
+        invariants.starting(process, is_damaged=True, is_read=False)
 
-        invariants.claims[life.name] = Claims(lacked, term)
+        invariants.claims[process.name] = DurabilityClaims(lacked, term)
         with pytest.raises(ViolationError, match=f"had synced entry {lacked}"):
-            invariants.starting(life, is_damaged=True, is_read=False)
+            invariants.starting(process, is_damaged=True, is_read=False)
 
 
 def test_a_pre_vote_against_a_leader_that_is_heard_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -164,7 +164,7 @@ def test_a_pre_vote_against_a_leader_that_is_heard_is_found(simulator, monkeypat
         Elections, "answer_pre_vote", lambda elections, message: PreVoteReply(message.term, granted=True)
     )
 
-    outcome = first_failure(range(20), Plan(0, requests=300))
+    outcome = first_failure(range(20), SimPlan(0, requests=300))
 
     assert outcome.violation == "no vote against a leader that is heard"
 
@@ -177,23 +177,23 @@ def test_an_entry_that_is_mended_with_other_bytes_is_found(simulator, monkeypatc
         lambda journal, index: None if (payload := known(journal, index)) is None else payload[::-1],
     )
 
-    outcome = first_failure(range(40), Plan(0, kinds=("unreadable",)))
+    outcome = first_failure(range(40), SimPlan(0, kinds=("unreadable",)))
 
     assert outcome.violation == "repairs are right"
 
 
 def test_a_peer_that_gives_another_entry_and_is_believed_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
-    right = Files._entry
+    right = FileTransfers._entry
 
-    def entry(files: Files, message: FileFetch, index: int, term: int) -> tuple[bytes, int]:
+    def entry(files: FileTransfers, message: FileFetch, index: int, term: int) -> tuple[bytes, int]:
         data, size = right(files, message, index, term)
         return data[::-1], size
 
-    monkeypatch.setattr(Files, "_entry", entry)
+    monkeypatch.setattr(FileTransfers, "_entry", entry)
     # So that it has to be asked for.
     monkeypatch.setattr(Journal, "payload_in_memory", lambda journal, index: None)
 
-    outcome = first_failure(range(40), Plan(0, kinds=("unreadable",)))
+    outcome = first_failure(range(40), SimPlan(0, kinds=("unreadable",)))
 
     assert outcome.violation == "repairs are right"
 
@@ -201,7 +201,7 @@ def test_a_peer_that_gives_another_entry_and_is_believed_is_found(simulator, mon
 def test_damage_that_is_none_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftpay.storage.scrub._is_zero", lambda file, start, stop: False)
 
-    outcome = first_failure(range(10), Plan(0, kinds=()))
+    outcome = first_failure(range(10), SimPlan(0, kinds=()))
 
     assert outcome.violation == "scrubbing reports only damage"
 
@@ -210,23 +210,23 @@ def test_damage_that_is_none_is_found(simulator, monkeypatch: pytest.MonkeyPatch
 def test_damage_that_is_passed_over_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftpay.replica.scrubbing.items_of", lambda parts: [])
 
-    outcome = first_failure(range(40), Plan(0, kinds=("unreadable",)))
+    outcome = first_failure(range(40), SimPlan(0, kinds=("unreadable",)))
 
     assert outcome.violation == "damage is repaired"
 
 
 def test_a_node_that_goes_on_with_wrong_books_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Books, "_check", lambda books: None)
+    monkeypatch.setattr(DivergenceDetector, "_check", lambda divergence: None)
 
-    violations = (simulate(Plan(seed, kinds=("alter",))).violation for seed in range(10))
+    violations = (simulate(SimPlan(seed, kinds=("alter",))).violation for seed in range(10))
 
     assert "a diverged ledger is noticed" in violations
 
 
 @pytest.mark.long
 def test_a_failing_run_is_shortened_and_still_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(StockEngine, "is_ready", property(lambda stock: stock.role == LEADER))
-    failed = first_failure(range(30), Plan(0, requests=400))
+    monkeypatch.setattr(RaftState, "is_ready", property(lambda state: state.role == LEADER))
+    failed = first_failure(range(30), SimPlan(0, requests=400))
 
     shortest = shrink(failed, runs_max=16)
 
@@ -239,17 +239,17 @@ def test_a_failing_run_is_shortened_and_still_fails(monkeypatch: pytest.MonkeyPa
 # ---- the history
 
 
-def history(now_s: Callable[[], float] = lambda: 0.0) -> History:
-    return History(Trace(now_s), WindowSizes())
+def history(now_s: Callable[[], float] = lambda: 0.0) -> RequestHistory:
+    return RequestHistory(SimTrace(now_s), WindowSizes())
 
 
-def opened(time: int, name: str) -> Committed:
+def opened(time: int, name: str) -> CommittedEntry:
     payload = build_command(time, [check_create_accounts(msgspec.msgpack.encode([Account(name, "EUR")]))])
-    return Committed(1, b"\0" + payload, commit_term=1)
+    return CommittedEntry(1, b"\0" + payload, commit_term=1)
 
 
-def asked(told: History, read: Read = "linearizable") -> Question:
-    return told.question(Operations.lookup_transfers, Lookup(["t"], read=read))
+def asked(told: RequestHistory, read: Read = "linearizable") -> RecordedQuery:
+    return told.question(Operations.lookup_transfers, LookupRequest(["t"], read=read))
 
 
 def test_a_history_that_the_log_gives_passes() -> None:

@@ -10,13 +10,13 @@ import pytest
 from raftpay import CreateTransferResult, NotCommitted, Page, Transaction, TransactionOutcome, Transfer
 from raftpay.client import Outcomes
 from raftpay.client.answers import TRANSFER_RESULTS
-from raftpay.client.doubts import Doubts
+from raftpay.client.doubts import InDoubtIds
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger
 from raftpay.operations import OPERATIONS
-from raftpay.sim.questions import Questions
-from raftpay.sim.run import Plan
-from raftpay.sim.told import Told
-from raftpay.sim.trace import Trace, ViolationError
+from raftpay.sim.questions import QueryGenerator
+from raftpay.sim.run import SimPlan
+from raftpay.sim.told import ClientHistory
+from raftpay.sim.trace import SimTrace, ViolationError
 from tests.sim.test_checks import first_failure
 
 PAYMENT = Transfer("t1", "a", "b", 100)
@@ -28,41 +28,43 @@ def results(*numbers: CreateTransferResult) -> Outcomes[CreateTransferResult]:
 
 def test_a_client_that_forgets_what_may_have_happened_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     """Told "it may have happened", then "it did not"; and paid later."""
-    monkeypatch.setattr(Doubts, "has_any", lambda doubts, ids: False)
+    monkeypatch.setattr(InDoubtIds, "has_any", lambda in_doubt, ids: False)
 
-    outcome = first_failure(range(12), Plan(0, kinds=("partition", "exile")))
+    outcome = first_failure(range(12), SimPlan(0, kinds=("partition", "exile")))
 
     assert outcome.violation == "what the payer was told last is true"
     assert "NotCommitted" in outcome.what
 
 
 def test_a_payment_that_was_acknowledged_and_is_not_in_the_books_is_found() -> None:
-    told = Told(Trace(lambda: 0.0))
-    told.by_results([PAYMENT], results(CreateTransferResult.CREATED))
+    client_history = ClientHistory(SimTrace(lambda: 0.0))
+    client_history.by_results([PAYMENT], results(CreateTransferResult.CREATED))
 
     with pytest.raises(ViolationError, match="what the payer was told last is true"):
-        told.check(Ledger(), lost=())
+        client_history.check(Ledger(), lost=())
 
 
 def test_what_did_not_happen_and_is_in_no_books_is_true() -> None:
-    told = Told(Trace(lambda: 0.0))
-    told.by_error([PAYMENT], NotCommitted("as tried"))
+    client_history = ClientHistory(SimTrace(lambda: 0.0))
+    client_history.by_error([PAYMENT], NotCommitted("as tried"))
 
-    told.check(Ledger(), lost=())
+    client_history.check(Ledger(), lost=())
 
 
-@pytest.mark.parametrize(("is_torn", "is_repeated"), [(False, False), (False, True), (True, False), (True, True)])
+@pytest.mark.parametrize(
+    ("has_lost_writes", "is_repeated"), [(False, False), (False, True), (True, False), (True, True)]
+)
 def test_a_refused_payment_may_be_in_the_books_only_if_it_was_repeated_and_a_successor_lost_something(
-    is_torn: bool, is_repeated: bool
+    has_lost_writes: bool, is_repeated: bool
 ) -> None:
-    ledger, told = Ledger(), Told(Trace(lambda: 0.0))
+    ledger, client_history = Ledger(), ClientHistory(SimTrace(lambda: 0.0))
     ledger.apply(Command(1, [CreateAccounts([Account("a", "EUR"), Account("b", "EUR")]), CreateTransfers([PAYMENT])]))
-    told.by_results([PAYMENT], results(CreateTransferResult.EXCEEDS_CREDITS))
-    told.note_repeat([PAYMENT] * is_repeated)
-    told.is_torn = is_torn
+    client_history.by_results([PAYMENT], results(CreateTransferResult.EXCEEDS_CREDITS))
+    client_history.note_repeat([PAYMENT] * is_repeated)
+    client_history.has_lost_writes = has_lost_writes
 
-    with nullcontext() if is_torn and is_repeated else pytest.raises(ViolationError, match="told last is true"):
-        told.check(ledger, lost=())
+    with nullcontext() if has_lost_writes and is_repeated else pytest.raises(ViolationError, match="told last is true"):
+        client_history.check(ledger, lost=())
 
 
 def test_payers_ask_every_question_about_the_books() -> None:
@@ -77,7 +79,7 @@ def test_payers_ask_every_question_about_the_books() -> None:
 
             return answer
 
-    questions = Questions(random.Random(1), ["a1", "a2"], Told(Trace(lambda: 0.0)))
+    questions = QueryGenerator(random.Random(1), ["a1", "a2"], ClientHistory(SimTrace(lambda: 0.0)))
     for _ in range(300):
         asyncio.run(questions.draw()(Recorder()))
 
@@ -95,22 +97,22 @@ def test_payers_ask_every_question_about_the_books() -> None:
 
 
 def test_an_event_that_a_reader_is_not_given_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftpay.sim.applications.SHARE", 1.0)
+    monkeypatch.setattr("raftpay.sim.applications.APPLICATION_SHARE", 1.0)
     monkeypatch.setattr("raftpay.ledger.query.changes._Page._transaction", lambda *_: None)
 
-    assert first_failure(range(3), Plan(0, kinds=())).violation == "the events are those of the log"
+    assert first_failure(range(3), SimPlan(0, kinds=())).violation == "the events are those of the log"
 
 
 def test_a_hold_that_forgets_its_captures_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftpay.sim.cards.SHARE", 1.0)
+    monkeypatch.setattr("raftpay.sim.cards.CARD_SHARE", 1.0)
     monkeypatch.setattr("raftpay.ledger.query.progress.captured_before", lambda _: 0)
 
-    assert first_failure(range(3), Plan(0, kinds=())).violation == "holds and refunds add up"
+    assert first_failure(range(3), SimPlan(0, kinds=())).violation == "holds and refunds add up"
 
 
 def test_a_retry_that_is_told_other_balances_is_found() -> None:
-    told, sale = Told(Trace(lambda: 0.0)), Transaction("sale", [PAYMENT])
-    told.by_outcome(sale, TransactionOutcome(CreateTransferResult.CREATED, 1))
+    client_history, sale = ClientHistory(SimTrace(lambda: 0.0)), Transaction("sale", [PAYMENT])
+    client_history.by_outcome(sale, TransactionOutcome(CreateTransferResult.CREATED, 1))
 
     with pytest.raises(ViolationError, match="a retry gets the same answer"):
-        told.by_outcome(sale, TransactionOutcome(CreateTransferResult.EXISTS, 1, balances={"a": None}))
+        client_history.by_outcome(sale, TransactionOutcome(CreateTransferResult.EXISTS, 1, balances={"a": None}))

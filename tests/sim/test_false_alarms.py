@@ -12,22 +12,22 @@ import pytest
 from raftpay import Account, CreateTransferResult, Transfer
 from raftpay.ledger import Command, CreateAccounts, CreateTransfers, Ledger
 from raftpay.ledger.packed import PackedPage
-from raftpay.ledger.slices import at_once
-from raftpay.operations import Operations, PackedAfter
+from raftpay.ledger.slices import run_slices
+from raftpay.operations import Operations, PackedChangesRequest
 from raftpay.raft.determinism import clock_replaced
 from raftpay.raft.entries import MEMBERS
 from raftpay.raft.members import encode_members
-from raftpay.raft.messages import Heartbeat, Ping, PreVoteReply, Vitals
+from raftpay.raft.messages import HealthStats, Heartbeat, Ping, PreVoteReply
 from raftpay.replica.epochs import Epoch
 from raftpay.service.tails import changes_after
-from raftpay.sim.applications import Applications
-from raftpay.sim.contacts import STEP_DOWN_SLACK_S, Contacts
-from raftpay.sim.counts import Counts
-from raftpay.sim.history import Question, _meaning
+from raftpay.sim.applications import ApplicationGenerator
+from raftpay.sim.contacts import STEP_DOWN_SLACK_S, TimingChecker
+from raftpay.sim.counts import RunCounts
+from raftpay.sim.history import RecordedQuery, _meaning
 from raftpay.sim.node import leader_of
-from raftpay.sim.run import Plan, Simulation
-from raftpay.sim.sickness import APART_S, Asides
-from raftpay.sim.trace import Trace, ViolationError
+from raftpay.sim.run import SimPlan, Simulation
+from raftpay.sim.sickness import APART_S, StepAsideChecker
+from raftpay.sim.trace import SimTrace, ViolationError
 from raftpay.sim.volumes import NOTICED_S
 from raftpay.storage.sim_disk import PowerLossError
 from tests.sim.test_self_promotion import LONG_S, logged_pause, two_sites
@@ -36,7 +36,7 @@ from tests.sim.test_self_promotion import LONG_S, logged_pause, two_sites
 @pytest.fixture
 def idle(simulator):
     """Three simulated nodes that have elected a leader, without clients or faults."""
-    run = Simulation(Plan(1, kinds=()), links={})
+    run = Simulation(SimPlan(1, kinds=()), links={})
     with closing(run), clock_replaced(run.schedule.engine_clock):
         run.cluster.start()
         run.cluster.found()
@@ -45,9 +45,9 @@ def idle(simulator):
 
 
 def test_a_ping_that_repeats_an_old_figure_is_no_sign_of_flapping():
-    now_s, counts = 0.0, Counts()
-    asides = Asides("n1", Trace(lambda: now_s), counts)
-    just_stepped_aside = Ping(0, Vitals(aside_s=0.0))
+    now_s, counts = 0.0, RunCounts()
+    asides = StepAsideChecker("n1", SimTrace(lambda: now_s), counts)
+    just_stepped_aside = Ping(0, HealthStats(aside_s=0.0))
     asides.received("n2", just_stepped_aside)
     now_s = 0.9
     asides.received("n2", just_stepped_aside)
@@ -66,51 +66,51 @@ def test_a_payer_who_repeats_a_refused_payment_during_a_promotion_may_have_paid(
     successor = Ledger()
     successor.apply(Command(1, [CreateAccounts([Account(id, "EUR") for id in "ab"]), CreateTransfers([payment])]))
     with two_sites() as sites:
-        told = sites.run.workload.told
+        client_history = sites.run.workload.client_history
 
         async def pay(client):
-            told.by_results([payment], await client.create_transfers([payment]))
+            client_history.by_results([payment], await client.create_transfers([payment]))
 
         sites.ask(pay)
-        assert told.last_refused == (payment, CreateTransferResult.CREDIT_ACCOUNT_NOT_FOUND)
-        sites.ask(Applications(0, told)._retry_refused)
+        assert client_history.last_refused == (payment, CreateTransferResult.CREDIT_ACCOUNT_NOT_FOUND)
+        sites.ask(ApplicationGenerator(0, client_history)._retry_refused)
 
     with pytest.raises(ViolationError, match="told last is true"):
-        told.check(successor, lost=())
-    told.is_torn = True
-    told.check(successor, lost=())
+        client_history.check(successor, lost=())
+    client_history.has_lost_writes = True
+    client_history.check(successor, lost=())
 
 
 @pytest.mark.parametrize("is_announced", [False, True])
 def test_a_leader_that_has_announced_long_work_may_wait_longer_for_a_majority(idle, is_announced):
     leader = leader_of(idle.members)
-    life = leader.life
+    process = leader.process
     if is_announced:
-        life.loop.deliver(life.contacts.announce_work, life.raft)
+        process.loop.deliver(process.timing_checker.announce_work, process.raft)
     for other in idle.members:
         if other is not leader:
-            other.life.loop.pause()
+            other.process.loop.pause()
 
-    idle._wait(2 * life.raft.pace.election_timeout_max_s + 3 * STEP_DOWN_SLACK_S)
+    idle._wait(2 * process.raft.timeouts.election_timeout_max_s + 3 * STEP_DOWN_SLACK_S)
 
-    assert (life.raft.role == "leader") == is_announced
+    assert (process.raft.role == "leader") == is_announced
 
 
 def test_a_pre_vote_may_be_granted_exactly_one_timeout_after_the_leader_was_heard(idle):
-    life = idle.members[0].life
-    options = life.contacts._options
-    timeout_s, grant = options.election_timeout_min_s, PreVoteReply(life.raft.term + 1, granted=True)
+    process = idle.members[0].process
+    options = process.timing_checker._options
+    timeout_s, grant = options.election_timeout_min_s, PreVoteReply(process.raft.term + 1, granted=True)
     # A time at which rounding makes one timeout look shorter than it is.
     now_s = heard_s = next(at_s for at_s in range(1, 1000) if at_s + timeout_s - at_s < timeout_s)
-    contacts = Contacts(options, Trace(lambda: now_s), lambda: now_s)
-    contacts.received(life.raft, Heartbeat(life.raft.term, 1, 0, 0))
+    timing_checker = TimingChecker(options, SimTrace(lambda: now_s), lambda: now_s)
+    timing_checker.received(process.raft, Heartbeat(process.raft.term, 1, 0, 0))
 
     now_s = heard_s + timeout_s - 0.001
     with pytest.raises(ViolationError, match="a leader that is heard"):
-        contacts.sending(grant)
+        timing_checker.sending(grant)
 
     now_s = heard_s + timeout_s
-    contacts.sending(grant)
+    timing_checker.sending(grant)
 
 
 def test_a_standby_that_a_logged_pause_holds_back_is_left_to_the_operator(simulator):
@@ -127,48 +127,48 @@ def test_a_standby_that_a_logged_pause_holds_back_is_left_to_the_operator(simula
 
 
 def test_a_page_of_events_means_the_same_however_it_is_packed():
-    ledger, query = Ledger(), PackedAfter("start", 200)
+    ledger, query = Ledger(), PackedChangesRequest("start", 200)
     payments = [Transfer(f"t{number}", "a", "b", 1) for number in range(100)]
     ledger.apply(Command(1, [CreateAccounts([Account(id, "EUR") for id in "ab"]), CreateTransfers(payments)]))
-    packed = msgspec.msgpack.encode(at_once(changes_after(ledger, query, Epoch(), 7)))
+    packed = msgspec.msgpack.encode(run_slices(changes_after(ledger, query, Epoch(), 7)))
     page = Operations.packed_changes.reply_decoder.decode(packed)
     assert page.columns
     plain = PackedPage(**msgspec.structs.asdict(page.unpacked()))
     incomplete = msgspec.structs.replace(plain, items=plain.items[:-1])
-    question = Question(Operations.packed_changes, query, is_local=False, floor=0)
+    question = RecordedQuery(Operations.packed_changes, query, is_local=False, floor=0)
 
     assert _meaning(question, packed) == _meaning(question, msgspec.msgpack.encode(plain))
     assert _meaning(question, packed) != _meaning(question, msgspec.msgpack.encode(incomplete))
 
 
 def test_a_change_of_members_may_follow_in_the_turn_that_commits_the_one_before(idle):
-    life, invariants = leader_of(idle.members).life, idle.invariants
-    raft = life.raft
+    process, invariants = leader_of(idle.members).process, idle.invariants
+    raft = process.raft
     change = raft.last_index + 1, raft.term, (MEMBERS + encode_members(raft.members), raft.term)
 
-    invariants.configurations[life.name] = raft.commit_index + 1, raft.members
+    invariants.configurations[process.name] = raft.commit_index + 1, raft.members
     with pytest.raises(ViolationError, match="one change of members at a time"):
-        invariants.appended(life.journal, *change)
+        invariants.appended(process.journal, *change)
 
     # The node has committed the earlier change, which the checks will only see at the end of this turn.
-    invariants.configurations[life.name] = raft.commit_index, raft.members
+    invariants.configurations[process.name] = raft.commit_index, raft.members
     invariants.commit_max = raft.commit_index - 1
-    invariants.appended(life.journal, *change)
+    invariants.appended(process.journal, *change)
     assert invariants.changes[-1][0] == change[0]
 
 
 def test_a_stalled_process_sends_when_its_stall_is_over(idle):
     leader = leader_of(idle.members)
-    life, stall_s = leader.life, 0.2
-    followers = [member.life.raft for member in idle.members if member is not leader]
-    term = life.raft.term
+    process, stall_s = leader.process, 0.2
+    followers = [member.process.raft for member in idle.members if member is not leader]
+    term = process.raft.term
 
     def stall_then_send():
-        life.loop.spend(stall_s)
+        process.loop.spend(stall_s)
         for link in idle.network._hosts[leader.name].links.values():
             idle.network.send(link, Heartbeat(term + 1, 1, 0, 0))
 
-    life.loop.deliver(stall_then_send)
+    process.loop.deliver(stall_then_send)
 
     idle._wait(stall_s - 0.01)
     assert [raft.term for raft in followers] == [term, term]
@@ -186,18 +186,18 @@ def test_an_older_copy_is_put_back_only_if_the_node_that_knows_can_tell(idle):
     idle._wait(2.0)
     assert volumes._knows(leader, copied, older)
 
-    leader.life.loop.deliver(leader.life.loop.spend, 0.1)
+    leader.process.loop.deliver(leader.process.loop.spend, 0.1)
     idle._wait(0.01)
     assert not volumes._knows(leader, copied, older)
 
     # These faults have not struck yet, and would silence the node that knows.
     idle._wait(0.5)
     knowing = next(member for member in idle.members if volumes._knows(member, copied, older))
-    knowing.life.loop.stall(1, 10.0)
+    knowing.process.loop.stall(1, 10.0)
     knowing.disk.interrupt(0, PowerLossError())
     volumes.put_back()
     idle._wait(NOTICED_S)
 
     assert copied.disk is older.disk
-    assert copied.life.hard_state.incarnation != older.incarnation
-    assert (knowing.starts, knowing.life.loop.busy_s < 1.0) == (1, True)
+    assert copied.process.hard_state.incarnation != older.incarnation
+    assert (knowing.starts, knowing.process.loop.busy_s < 1.0) == (1, True)

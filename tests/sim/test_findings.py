@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftpay.errors import WrongBooksError
-from raftpay.storage.distrust import distrust_if_wrong
+from raftpay.errors import DivergedLedgerError
+from raftpay.storage.distrust import mark_if_diverged
 from raftpay.storage.hard_state import HardStateFile as HardState
 from raftpay.storage.journal import Journal
 from raftpay.storage.sim_disk import PowerLossError, SimDisk
@@ -131,6 +131,6 @@ def test_wrong_books_that_cannot_be_marked_are_reported(caplog: pytest.LogCaptur
     disk = SimDisk()
     disk.capacity_bytes = 0
 
-    distrust_if_wrong(disk, WrongBooksError("they differ"))
+    mark_if_diverged(disk, DivergedLedgerError("they differ"))
 
     assert "raftpay node rebuild" in caplog.text

@@ -13,8 +13,8 @@ from tests.sim.remedies.mutations import (
     Instead,
     Mutation,
     ReadAs,
-    RemedyMovedError,
     Returns,
+    SafeguardMovedError,
     Skipped,
     Unwritten,
     taken_out,
@@ -100,7 +100,7 @@ def test_an_override_that_passes_a_call_on_does_not_hide_the_caller() -> None:
 
 def test_a_function_misbehaves_also_where_it_was_imported_before() -> None:
     with taken_out([Returns(holds_entry, "wrong")]):
-        assert (catch_up.holds_entry(None, 1, 1), following.is_previous(None, 1, 1)) == ("wrong", "wrong")
+        assert (catch_up.holds_entry(None, 1, 1), following.matches_previous_entry(None, 1, 1)) == ("wrong", "wrong")
 
     assert following.holds_entry is holds_entry
 
@@ -112,12 +112,12 @@ def test_a_function_misbehaves_also_where_it_was_imported_before() -> None:
         (Given(Till.add, {"sum": 1}), "Till.add has no parameter sum"),
         (Instead(Till.add, lambda _till: None), "Till.add has other parameters"),
         (Around(Till.add, lambda _add, _till: None), "Till.add has other parameters"),
-        (Instead(following.Following.durable_index, lambda self: self._journal), "following has no _journal"),
+        (Instead(following.FollowerLog.durable_index, lambda self: self._journal), "following has no _journal"),
         (ReadAs(Coin, "worth", lambda _coin: 0), "Coin has no attribute worth"),
         (Unwritten(Till, "_sum"), "Till has no attribute _sum"),
         (Unwritten(Till, "_total", within=Till.add_coins), "Till.add_coins does not use _total"),
     ],
 )
 def test_a_name_that_is_gone_is_an_error(mutation: Mutation, message: str) -> None:
-    with pytest.raises(RemedyMovedError, match=message), taken_out([mutation]):
+    with pytest.raises(SafeguardMovedError, match=message), taken_out([mutation]):
         pass

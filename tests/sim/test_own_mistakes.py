@@ -5,14 +5,14 @@ import random
 import pytest
 
 from raftpay.raft.determinism import clock_replaced
-from raftpay.raft.messages import PROTOCOL_VERSION, Hello, Message, Promise, ReadIndex
+from raftpay.raft.messages import PROTOCOL_VERSION, Hello, Message, ReadIndex, Watermark
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.transport import PeerEvents
-from raftpay.sim.loop import NodeLoop, Schedule
+from raftpay.sim.loop import NodeLoop, SimScheduler
 from raftpay.sim.network import Network, SimLinks
 from raftpay.sim.node import leader_of
-from raftpay.sim.run import Plan, Simulation, undisturbed
-from raftpay.sim.trace import Trace
+from raftpay.sim.run import SimPlan, Simulation, without_logs_and_gc
+from raftpay.sim.trace import SimTrace
 from raftpay.storage.snapshots import FOLDER
 
 PEERS = {"a": "sim:1", "b": "sim:1"}
@@ -22,8 +22,8 @@ PEERS = {"a": "sim:1", "b": "sim:1"}
 def test_the_end_of_an_old_connection_does_not_arrive_on_the_next_one(seed: int) -> None:
     """Seed 918887887086: a partition healed during a handshake. The follower took the old connection's end for that of
     the new one, which the leader kept using."""
-    schedule, heard = Schedule(), list[Message]()
-    network = Network(schedule, random.Random(seed), Trace(lambda: schedule.now_s))
+    schedule, heard = SimScheduler(), list[Message]()
+    network = Network(schedule, random.Random(seed), SimTrace(lambda: schedule.now_s))
 
     def heal(hello: Hello) -> None:
         network.block(hello.sender, hello.receiver)
@@ -31,7 +31,7 @@ def test_the_end_of_an_old_connection_does_not_arrive_on_the_next_one(seed: int)
 
     def attach(name: str) -> SimLinks:
         def hello(peer: str) -> Hello:
-            return Hello(PROTOCOL_VERSION, "sim", name, peer, "sim:1", 1, False, 0, 1, 1, 1, 1, Promise(0, 0, 0))
+            return Hello(PROTOCOL_VERSION, "sim", name, peer, "sim:1", 1, False, 0, 1, 1, 1, 1, Watermark(0, 0, 0))
 
         loop = NodeLoop(schedule, rate=1.0, offset_s=0.0)  # type: ignore[abstract]
         events = PeerEvents(hello, heal, lambda _, message: heard.append(message), *[lambda _peer: None] * 4)
@@ -54,18 +54,18 @@ def test_the_end_of_an_old_connection_does_not_arrive_on_the_next_one(seed: int)
 
 def test_a_copy_taken_while_a_snapshot_is_installed_has_what_the_snapshot_has(simulator) -> None:
     """Seed 136009284: its journal was still empty, so the copy was expected to be noticed as an older one."""
-    simulation = Simulation(Plan(1, requests=150, kinds=()))
+    simulation = Simulation(SimPlan(1, requests=150, kinds=()))
     schedule, volumes = simulation.schedule, simulation.faults._volumes
 
     def look() -> None:
         if any(name.endswith(".snap") for name in follower.disk.list(FOLDER)):
-            journal_ends.append(follower.life.journal.last_index)
+            journal_ends.append(follower.process.journal.last_index)
             volumes.copy(follower, random.Random(0))
         else:
             schedule.after(0.0001, look)
 
     journal_ends: list[int] = []
-    with clock_replaced(schedule.engine_clock), undisturbed():
+    with clock_replaced(schedule.engine_clock), without_logs_and_gc():
         simulation.begin()
         schedule.run_until(10.0, lambda: False)
         follower = next(member for member in simulation.members if member is not leader_of(simulation.members))
@@ -73,7 +73,7 @@ def test_a_copy_taken_while_a_snapshot_is_installed_has_what_the_snapshot_has(si
         follower.start()
         schedule.after(0.001, look)
         schedule.run_until(15.0, lambda: bool(journal_ends))
-        snapshot_index = leader_of(simulation.members).life.raft.snapshot_index
+        snapshot_index = leader_of(simulation.members).process.raft.snapshot_index
         simulation.close()
 
     ((_, copied, _),) = volumes._copies

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.sim.remedies.catalogue import OUT_OF_REACH, REMOVALS
+from tests.sim.remedies.catalogue import MUTANTS, UNDETECTABLE
 from tests.sim.remedies.mutations import taken_out
-from tests.sim.remedies.removal import Removal
+from tests.sim.remedies.removal import Mutant
 from tests.sim.remedies.search import control, search
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -19,8 +19,8 @@ ROOT = Path(__file__).resolve().parents[2]
 DEFECTS = {*(f"S{number}" for number in range(1, 24)), "D1", *(f"D{number}" for number in range(3, 17))}
 
 
-@pytest.mark.parametrize("removal", REMOVALS, ids=lambda removal: removal.name)
-def test_every_remedy_is_where_it_can_be_taken_out(removal: Removal) -> None:
+@pytest.mark.parametrize("removal", MUTANTS, ids=lambda removal: removal.name)
+def test_every_remedy_is_where_it_can_be_taken_out(removal: Mutant) -> None:
     with taken_out(removal.mutations):
         assert removal.mutations
 
@@ -35,7 +35,7 @@ def test_every_remedy_is_where_it_can_be_taken_out(removal: Removal) -> None:
     ],
 )
 def test_without_a_remedy_a_run_soon_fails(name: str, expected: str) -> None:
-    removal = next(removal for removal in REMOVALS if removal.name == name)
+    removal = next(removal for removal in MUTANTS if removal.name == name)
 
     found = search(removal, nodes=3, first=0, seeds=30, requests=500)
 
@@ -47,7 +47,7 @@ def test_without_a_remedy_a_run_soon_fails(name: str, expected: str) -> None:
     "name", ["clocks-of-a-majority", "books-compared", "saved-then-believed", "compact-behind-synced", "announce-cut"]
 )
 def test_without_a_remedy_a_run_with_the_faults_that_it_names_soon_fails(name: str) -> None:
-    removal = next(removal for removal in REMOVALS if removal.name == name)
+    removal = next(removal for removal in MUTANTS if removal.name == name)
 
     found = search(removal, nodes=removal.nodes, first=removal.first, seeds=20)
 
@@ -57,20 +57,20 @@ def test_without_a_remedy_a_run_with_the_faults_that_it_names_soon_fails(name: s
 
 @pytest.mark.long
 def test_with_all_remedies_back_in_place_the_same_runs_pass() -> None:
-    with taken_out(REMOVALS[0].mutations):
+    with taken_out(MUTANTS[0].mutations):
         pass
 
     assert control(3, 0, 3, requests=500).whole_fails == 0
 
 
 def test_every_defect_is_taken_out_or_said_to_be_out_of_reach() -> None:
-    listed = {name for entry in (*REMOVALS, *OUT_OF_REACH) for name in entry.defects.split(", ")}
+    listed = {name for entry in (*MUTANTS, *UNDETECTABLE) for name in entry.defects.split(", ")}
 
     assert DEFECTS - listed == set()
 
 
 def test_what_is_out_of_reach_is_held_by_a_test_that_exists() -> None:
-    held_by = [test.partition("::") for entry in OUT_OF_REACH for test in entry.held_by]
+    held_by = [test.partition("::") for entry in UNDETECTABLE for test in entry.held_by]
 
     assert [(path, name) for path, _, name in held_by if name not in _functions_in(ROOT / path)] == []
 

@@ -12,25 +12,25 @@ from pyrage.x25519 import Identity
 from raftpay.ledger import Account
 from raftpay.operations.recovery import SILENCE_S_MIN
 from raftpay.raft.determinism import clock_replaced
-from raftpay.recovery.arming import Arming
-from raftpay.recovery.backups import Backups
-from raftpay.recovery.keys import Keys
-from raftpay.recovery.live.following import Following
-from raftpay.recovery.live.promoting import Promoting
-from raftpay.recovery.live.stretch import Stretch
-from raftpay.recovery.trust import Trust
+from raftpay.recovery.arming import ArmingState
+from raftpay.recovery.backups import BackupRepository
+from raftpay.recovery.keys import BackupKeys
+from raftpay.recovery.live.following import StandbyFollower
+from raftpay.recovery.live.promoting import AutoPromoter
+from raftpay.recovery.live.stretch import SilenceTimer
+from raftpay.recovery.trust import TrustRecord
 from raftpay.replica.automatic import pause_of, steps_of
 from raftpay.sim.backups import TARGET
 from raftpay.sim.node import leader_of
 from raftpay.sim.restores import program_for
-from raftpay.sim.run import Plan, Simulation, simulate, undisturbed
+from raftpay.sim.run import SimPlan, Simulation, simulate, without_logs_and_gc
 from raftpay.sim.settings import CLUSTER
-from raftpay.sim.story import FAIRER, LEASE_S, Ending, Lull, Story, draw
-from raftpay.sim.target import EVERYONE, Weather
+from raftpay.sim.story import HEALTHIER_WEIGHT, LEASE_S, BackupScenario, QuietPeriod, ScenarioEnding, draw_scenario
+from raftpay.sim.target import EVERYONE, StoreCondition
 from raftpay.storage.journal import Entry
 from tests.sim.remedies.mutations import Instead, ReadAs, Returns, Skipped, taken_out
 
-ARMED = Story(ending=Ending.PROMOTION, lease_s=LEASE_S, is_armed=True)
+ARMED = BackupScenario(ending=ScenarioEnding.PROMOTION, lease_s=LEASE_S, is_armed=True)
 # Shorter than an operator may choose, to save simulated time.
 SILENCE_S, LONG_S, HOUR_NS = 4.0, 8.0, 3600 * 10**9
 
@@ -40,20 +40,20 @@ class Sites:
 
     def __init__(self, run, has_account):
         self.run, self.wait, self.record = run, run._wait, run.standby.unattended.record
-        self.store = run.vault.new_way().open_store(TARGET)
+        self.store = run.backup.new_route().open_store(TARGET)
         run.cluster.start()
         run.cluster.found()
-        run.standby._told = run.workload.told
+        run.standby._client_history = run.workload.client_history
         self.operator = program_for(run.cluster.world, "127.0.0.3:1", run.cluster.world.names, run._rng)
         run.standby._programs.append(self.operator)
         if has_account:
             self.ask(lambda client: client.create_accounts([Account("a", "EUR")]))
         run.schedule.after(0.0, run.standby._fill)
         assert self.until(lambda: run.standby.cluster and leader_of(run.standby.cluster.members))
-        self.standby, life = run.standby.cluster, leader_of(run.standby.cluster.members).life
-        self.cuts, self.origin = self.standby.world.site.way.cuts, life.replica.machine.epoch.origin_id
-        self.change(standby=life.raft.founding_id, origin=self.origin, silence_s=SILENCE_S, by="alice")
-        life.node.promoting._term = 0
+        self.standby, process = run.standby.cluster, leader_of(run.standby.cluster.members).process
+        self.cuts, self.origin = self.standby.world.site.route.cuts, process.replica.machine.epoch.origin_id
+        self.change(standby=process.raft.bootstrap_id, origin=self.origin, silence_s=SILENCE_S, by="alice")
+        process.node.promoting._term = 0
         self.wait(0.2)
         self.lease = f"end-{CLUSTER}-{self.origin:x}/lease-"
 
@@ -79,11 +79,11 @@ class Sites:
         return bool(self.record.read()[1].evidence)
 
     def is_open(self):
-        return self.leader and self.leader.life.replica.machine.epoch.is_open
+        return self.leader and self.leader.process.replica.machine.epoch.is_open
 
     def status(self):
-        found, life = [], self.leader.life
-        life.loop.deliver(lambda: found.append(life.node.service.overview.status()))
+        found, process = [], self.leader.process
+        process.loop.deliver(lambda: found.append(process.node.service.reporter.status()))
         self.wait(0.01)
         return found[0]
 
@@ -93,8 +93,8 @@ class Sites:
 
 @contextmanager
 def two_sites(*, has_account=True):
-    run = Simulation(Plan(3, kinds=(), story=replace(ARMED, lease_s=2.0)), links={})
-    with closing(run), clock_replaced(run.schedule.engine_clock), undisturbed():
+    run = Simulation(SimPlan(3, kinds=(), scenario=replace(ARMED, lease_s=2.0)), links={})
+    with closing(run), clock_replaced(run.schedule.engine_clock), without_logs_and_gc():
         yield Sites(run, has_account)
 
 
@@ -107,7 +107,7 @@ def paying(sites):
 def outage(sites):
     """Too short to count as a hang. Returns for how long afterwards the standby must still wait."""
     sites.wait(1.5)
-    sites.cuts[EVERYONE] = Weather.THROTTLING
+    sites.cuts[EVERYONE] = StoreCondition.THROTTLING
     sites.wait(2.0)
     sites.cuts.clear()
     return SILENCE_S - 0.1
@@ -120,7 +120,7 @@ def armed_again(sites):
 
 
 def gap(sites):
-    Backups(sites.store).put_entries(CLUSTER, sites.origin, [Entry(10**6, 1, b"")])
+    BackupRepository(sites.store).put_entries(CLUSTER, sites.origin, [Entry(10**6, 1, b"")])
 
 
 def voter_down(sites):
@@ -130,7 +130,7 @@ def voter_down(sites):
 
 
 def pause(sites):
-    sites.change(paused_until_ns=sites.run.vault.way.clock_ns() + HOUR_NS)
+    sites.change(paused_until_ns=sites.run.backup.route.clock_ns() + HOUR_NS)
 
 
 def logged_pause(sites):
@@ -139,7 +139,7 @@ def logged_pause(sites):
 
 
 def other_cas(sites):
-    Trust(sites.store, CLUSTER, sites.origin).note("0" * 64)
+    TrustRecord(sites.store, CLUSTER, sites.origin).note("0" * 64)
     # It looks at the CAs every five seconds.
     sites.change(silence_s=6.0)
     return 10.0
@@ -147,39 +147,51 @@ def other_cas(sites):
 
 def forged(sites):
     """The standby has a key, which the writer of the record had not."""
-    sites.leader.life.node.following.backups.objects.keys = Keys(identity=Identity.generate())
+    sites.leader.process.node.following.backups.objects.keys = BackupKeys(identity=Identity.generate())
 
 
 def never(check):
     return Returns(check, "")
 
 
-NO_LARGE_PROBE = Skipped(Promoting._check_room)
+NO_LARGE_PROBE = Skipped(AutoPromoter._check_room)
 # What happens, what the standby then says, and the condition taken out. The first cluster is lost, unless ALIVE has it.
 CONDITIONS = {
-    "armed, and only once": (lambda s: s.change(standby=1), None, Returns(Promoting._is_named, True)),
-    "armed by itself": (forged, "not written by", Instead(Arming.sealed, lambda self, keys: self)),
-    "no restore has begun": (lambda s: s.record.cancel("restore"), "has disarmed", never(Promoting._cancelled)),
-    "every leader has a lease": (lambda s: s.store.put_new(f"{s.lease}0", b""), "lease_s", never(Promoting._no_lease)),
-    "the target shows a lease": (lambda s: s.store.remove(f"{s.lease}2"), "lease_s", never(Promoting._no_lease)),
-    "two leases": (lambda s: s.store.put_new(f"{s.lease}9", b""), "", Returns(Promoting._silence_s, SILENCE_S)),
-    "the silence": (lambda s: s.change(silence_s=SILENCE_S_MIN), "", Returns(Promoting._silence_s, SILENCE_S)),
-    "no new entry": (paying, "", Skipped(Stretch.end, within=(Following._note_silence, Promoting._round))),
-    "an account": (lambda _: None, "without accounts", never(Promoting._no_account)),
-    "writes work": (lambda s: s.cuts.update({EVERYONE: Weather.CONFLICTS}), "cannot use", Skipped(Promoting._write)),
-    "room for a block": (lambda s: s.cuts.update({EVERYONE: Weather.FULL}), "free some space", NO_LARGE_PROBE),
-    "no outage": (outage, "", Skipped(Stretch.end, within=(Following._note_silence, Promoting._round))),
-    "a whole silence after arming": (armed_again, "", Skipped(Stretch.end, within=Promoting._round)),
+    "armed, and only once": (lambda s: s.change(standby=1), None, Returns(AutoPromoter._is_named, True)),
+    "armed by itself": (forged, "not written by", Instead(ArmingState.sealed, lambda self, keys: self)),
+    "no restore has begun": (lambda s: s.record.cancel("restore"), "has disarmed", never(AutoPromoter._cancelled)),
+    "every leader has a lease": (
+        lambda s: s.store.put_new(f"{s.lease}0", b""),
+        "lease_s",
+        never(AutoPromoter._no_lease),
+    ),
+    "the target shows a lease": (lambda s: s.store.remove(f"{s.lease}2"), "lease_s", never(AutoPromoter._no_lease)),
+    "two leases": (lambda s: s.store.put_new(f"{s.lease}9", b""), "", Returns(AutoPromoter._silence_s, SILENCE_S)),
+    "the silence": (lambda s: s.change(silence_s=SILENCE_S_MIN), "", Returns(AutoPromoter._silence_s, SILENCE_S)),
+    "no new entry": (
+        paying,
+        "",
+        Skipped(SilenceTimer.end, within=(StandbyFollower._note_silence, AutoPromoter._round)),
+    ),
+    "an account": (lambda _: None, "without accounts", never(AutoPromoter._no_account)),
+    "writes work": (
+        lambda s: s.cuts.update({EVERYONE: StoreCondition.CONFLICTS}),
+        "cannot use",
+        Skipped(AutoPromoter._write),
+    ),
+    "room for a block": (lambda s: s.cuts.update({EVERYONE: StoreCondition.FULL}), "free some space", NO_LARGE_PROBE),
+    "no outage": (outage, "", Skipped(SilenceTimer.end, within=(StandbyFollower._note_silence, AutoPromoter._round))),
+    "a whole silence after arming": (armed_again, "", Skipped(SilenceTimer.end, within=AutoPromoter._round)),
     "no gap": (
         gap,
         "not in the backup",
-        never(Promoting._problem),
-        ReadAs(Following, "_complete_s", lambda one: one._round_s, within=Following._note_silence),
+        never(AutoPromoter._problem),
+        ReadAs(StandbyFollower, "_complete_s", lambda one: one._round_s, within=StandbyFollower._note_silence),
     ),
-    "the same CAs": (other_cas, "other CAs", never(Promoting._other_cas)),
-    "all voters": (voter_down, "not all its voters", never(Promoting._voter_down)),
-    "no pause in the target": (pause, "paused", never(Promoting._pause)),
-    "no pause in the log": (logged_pause, "paused", Skipped(pause_of, within=Promoting._pause)),
+    "the same CAs": (other_cas, "other CAs", never(AutoPromoter._other_cas)),
+    "all voters": (voter_down, "not all its voters", never(AutoPromoter._voter_down)),
+    "no pause in the target": (pause, "paused", never(AutoPromoter._pause)),
+    "no pause in the log": (logged_pause, "paused", Skipped(pause_of, within=AutoPromoter._pause)),
 }
 ALIVE = ("no new entry", "an account", "no pause in the log")
 
@@ -222,7 +234,7 @@ def test_a_new_leader_finishes_the_promotion_logs_its_evidence_and_admits_only_i
         sites.leader.end(why="killed", is_power_lost=True)
 
         assert sites.until(sites.is_open)
-        steps = {step.step: step.evidence for step in steps_of(sites.leader.life.replica.ledger)}
+        steps = {step.step: step.evidence for step in steps_of(sites.leader.process.replica.ledger)}
         assert sites.status().epoch.is_admitted is admits
         assert steps["take_over"].endswith("s while the backup target worked; lease 2 s; armed by alice")
 
@@ -233,7 +245,7 @@ def test_an_earlier_loss_that_nobody_has_admitted_is_not_admitted_with_it(simula
         sites.lose()
         assert sites.until(sites.has_decided)
         for member in sites.standby.members:
-            machine = member.life.replica.machine
+            machine = member.process.replica.machine
             machine.epoch = structs.replace(machine.epoch, lineage=9)
 
         assert sites.until(sites.is_open)
@@ -255,7 +267,7 @@ def test_a_leader_without_a_lease_that_starts_after_the_decision_keeps_the_stand
         sites.store.put_new(f"{sites.lease}0", b"")
 
         assert not sites.until(sites.is_open, LONG_S)
-        with taken_out([never(Promoting._late_leader)]):
+        with taken_out([never(AutoPromoter._late_leader)]):
             assert sites.until(sites.is_open, 1.0)
 
 
@@ -273,9 +285,9 @@ def test_a_wrong_clock_does_not_end_a_pause(simulator):
 
 def fill_target(sites):
     """Leave the running first cluster with an acknowledged write that does not fit into the target."""
-    sites.cuts[EVERYONE] = sites.run.vault.way.cuts[EVERYONE] = Weather.FULL
+    sites.cuts[EVERYONE] = sites.run.backup.route.cuts[EVERYONE] = StoreCondition.FULL
     sites.ask(lambda client: client.create_accounts([Account(sha256(bytes(n)).hexdigest(), "EUR") for n in range(40)]))
-    assert any("507" in member.life.node.shipping.problem for member in sites.run.members)
+    assert any("507" in member.process.node.shipping.problem for member in sites.run.members)
 
 
 def test_a_target_that_is_full_for_a_log_block_holds_the_standby_back_until_the_log_goes_on(simulator):
@@ -285,10 +297,10 @@ def test_a_target_that_is_full_for_a_log_block_holds_the_standby_back_until_the_
         assert not sites.until(lambda: "free some space" not in sites.status().following.arming.held_back, LONG_S)
 
         sites.cuts.clear()
-        sites.run.vault.way.cuts.clear()
+        sites.run.backup.route.cuts.clear()
 
         assert sites.until(lambda: not sites.status().following.arming.held_back)
-        assert sites.until(lambda: sites.leader.life.replica.ledger.account_count > 40, 2.0)
+        assert sites.until(lambda: sites.leader.process.replica.ledger.account_count > 40, 2.0)
         assert not sites.has_decided()
 
 
@@ -297,13 +309,13 @@ def test_without_the_large_probe_a_full_target_loses_acknowledged_writes(simulat
         fill_target(sites)
 
         assert sites.until(sites.is_open)
-        assert sites.leader.life.replica.ledger.account_count < 40
+        assert sites.leader.process.replica.ledger.account_count < 40
 
 
 def test_a_whole_silence_follows_once_a_full_target_has_room(simulator):
     with two_sites() as sites:
         sites.lose()
-        sites.cuts[EVERYONE] = Weather.FULL
+        sites.cuts[EVERYONE] = StoreCondition.FULL
         assert sites.until(lambda: sites.status().following.arming.held_back)
         sites.wait(SILENCE_S - 1.0)
 
@@ -319,7 +331,7 @@ def test_a_slow_target_does_not_hold_the_standby_back(step_s, monkeypatch):
     monkeypatch.setattr("raftpay.sim.target.SLOW_S", (step_s, step_s))
     with two_sites() as sites:
         sites.lose()
-        sites.cuts[EVERYONE] = Weather.SLOW
+        sites.cuts[EVERYONE] = StoreCondition.SLOW
 
         assert sites.until(sites.has_decided, 90.0)
 
@@ -342,21 +354,23 @@ def test_the_standby_writes_few_probes_while_log_entries_arrive(simulator):
 
     with two_sites() as sites:
         sites.ask(write)
-        (changes := sites.standby.world.site.way.changes).clear()
+        (changes := sites.standby.world.site.route.changes).clear()
         sites.wait(LONG_S)
 
         assert len(set(changes)) <= 2
 
 
 def test_ordinary_seeds_have_armed_standbys():
-    assert {story.lull for story in map(draw, range(1000)) if story and story.is_armed} == {None, *Lull}
+    assert {
+        scenario.quiet_period for scenario in map(draw_scenario, range(1000)) if scenario and scenario.is_armed
+    } == {None, *QuietPeriod}
 
 
 @pytest.mark.long
 def test_payers_go_on_under_all_faults_with_nobody_at_the_standby():
-    run = Simulation(Plan(32, requests=60, story=replace(ARMED, fair=FAIRER)))
+    run = Simulation(SimPlan(32, requests=60, scenario=replace(ARMED, healthy_weight=HEALTHIER_WEIGHT)))
 
-    with closing(run), clock_replaced(run.schedule.engine_clock), undisturbed():
+    with closing(run), clock_replaced(run.schedule.engine_clock), without_logs_and_gc():
         run.run()
 
     assert run.standby.epoch.is_open
@@ -365,7 +379,7 @@ def test_payers_go_on_under_all_faults_with_nobody_at_the_standby():
 
 @pytest.mark.long
 def test_a_run_fails_if_a_pause_is_ignored():
-    with taken_out([never(Promoting._pause)]):
-        found = simulate(Plan(1, requests=20, kinds=(), story=replace(ARMED, lull=Lull.PAUSE)))
+    with taken_out([never(AutoPromoter._pause)]):
+        found = simulate(SimPlan(1, requests=20, kinds=(), scenario=replace(ARMED, quiet_period=QuietPeriod.PAUSE)))
 
     assert found.violation == "no needless promotion"

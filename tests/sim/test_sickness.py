@@ -11,8 +11,8 @@ from raftpay.raft import fitness, handover
 from raftpay.raft.determinism import clock_replaced
 from raftpay.sim import sickness
 from raftpay.sim.node import SimNode, leader_of
-from raftpay.sim.run import Plan, Simulation, undisturbed
-from raftpay.sim.story import Story
+from raftpay.sim.run import SimPlan, Simulation, without_logs_and_gc
+from raftpay.sim.story import BackupScenario
 from raftpay.sim.trace import ViolationError
 
 pytestmark = pytest.mark.usefixtures("simulator")
@@ -21,9 +21,9 @@ pytestmark = pytest.mark.usefixtures("simulator")
 @contextmanager
 def running() -> Iterator[tuple[Simulation, SimNode]]:
     """Three nodes that have been well for a while, and their leader."""
-    simulation = Simulation(Plan(1, requests=60, kinds=(), story=Story()), links={})
+    simulation = Simulation(SimPlan(1, requests=60, kinds=(), scenario=BackupScenario()), links={})
     try:
-        with clock_replaced(simulation.schedule.engine_clock), undisturbed():
+        with clock_replaced(simulation.schedule.engine_clock), without_logs_and_gc():
             for member in simulation.members:
                 member.sync_s = (0.001, 0.002)
             simulation.begin()
@@ -34,7 +34,7 @@ def running() -> Iterator[tuple[Simulation, SimNode]]:
 
 
 def starve(simulation: Simulation, member: SimNode):
-    return sickness.starve(simulation.schedule, member.life.loop, random.Random(0))
+    return sickness.starve(simulation.schedule, member.process.loop, random.Random(0))
 
 
 def slow_links(simulation: Simulation, member: SimNode):
@@ -44,7 +44,7 @@ def slow_links(simulation: Simulation, member: SimNode):
 
 def configure(simulation: Simulation, **options) -> None:
     for member in simulation.members:
-        engine = member.life.raft._engine
+        engine = member.process.raft._engine
         engine.options = engine.membership._options = replace(engine.options, **options)
 
 
@@ -64,14 +64,14 @@ def test_a_sick_leader_steps_aside_once_and_no_request_is_left_in_doubt(sicken) 
 def test_a_leader_that_may_not_step_aside_keeps_more_commands_in_flight_on_links_that_have_become_slow() -> None:
     with running() as (simulation, leader):
         configure(simulation, steps_aside=False)
-        commit = leader.life.node.service.group_commit
+        commit = leader.process.node.service.group_commit
         commit._commit = replace(commit._commit, commands_in_flight_max=0)
         slow_links(simulation, leader)
 
         simulation._wait(8)
 
         assert leader_of(simulation.members) is leader
-        assert leader.life.raft.pace.distance_us > 100_000
+        assert leader.process.raft.timeouts.distance_us > 100_000
         assert commit._has_room()
 
 
@@ -80,7 +80,7 @@ def test_a_leader_that_sends_bulk_steps_aside_only_if_its_empty_links_are_slow_t
     monkeypatch.setattr(handover, "BULK_BYTES_S", 0)
     with running() as (simulation, leader):
         cure = slow_links(simulation, leader)
-        measure = leader.life.raft._handover._quiet_round_trip_s
+        measure = leader.process.raft._handover._quiet_round_trip_s
 
         async def drain_and_measure() -> float:
             cure()
@@ -88,10 +88,10 @@ def test_a_leader_that_sends_bulk_steps_aside_only_if_its_empty_links_are_slow_t
             return await measure()
 
         if is_queue:
-            leader.life.raft._handover._quiet_round_trip_s = drain_and_measure
+            leader.process.raft._handover._quiet_round_trip_s = drain_and_measure
         simulation._wait(8)
 
-        assert leader.life.raft._handover._moving.done()
+        assert leader.process.raft._handover._moving.done()
         assert (leader_of(simulation.members) is leader) == is_queue
 
 
@@ -111,7 +111,7 @@ def test_leadership_returns_to_a_preferred_node_only_once_that_is_well(monkeypat
 
 def test_flapping_is_found(monkeypatch) -> None:
     monkeypatch.setattr(fitness, "GAP", 0)
-    monkeypatch.setattr(fitness, "PATIENCE", 0)
+    monkeypatch.setattr(fitness, "SICK_BACKOFF_FACTOR", 0)
     with running() as (simulation, leader):
         cure = starve(simulation, leader)
         simulation._pass_time(20, lambda: leader_of(simulation.members) not in (leader, None))

@@ -8,36 +8,36 @@ import pytest
 
 from raftpay.raft import members
 from raftpay.raft.determinism import clock_replaced
-from raftpay.raft.spares import Spares
-from raftpay.replica.automatic import pause_of, pausing, steps_of
+from raftpay.raft.spares import SparePolicy
+from raftpay.replica.automatic import pause_event, pause_of, steps_of
 from raftpay.sim import spares
 from raftpay.sim.node import leader_of
-from raftpay.sim.run import Plan, Simulation, undisturbed
-from raftpay.sim.settings import Layout
+from raftpay.sim.run import SimPlan, Simulation, without_logs_and_gc
+from raftpay.sim.settings import SpareLayout
 from raftpay.sim.trace import ViolationError
 from tests.sim.remedies.mutations import Instead, ReadAs, Returns, taken_out
 from tests.sim.test_runs import FIRST_SEED, explain
 
 pytestmark = pytest.mark.usefixtures("simulator")
 
-SEEDS = list(islice((seed for seed in count(FIRST_SEED) if spares.draw(seed, 3).spares), 2))
+SEEDS = list(islice((seed for seed in count(FIRST_SEED) if spares.draw_layout(seed, 3).spares), 2))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_cluster_with_a_spare_keeps_its_promises_under_all_faults(seed):
-    assert explain(Plan(seed, requests=100, spares=True)) == ""
+    assert explain(SimPlan(seed, requests=100, spares=True)) == ""
 
 
 @contextmanager
 def running(zones=""):
-    layout = Layout(("n4",), 1.0, dict(zip(["n1", "n2", "n3", "n4"], zones, strict=False)))
-    with patch.object(spares, "draw", return_value=layout):
-        run = Simulation(Plan(1, requests=10, kinds=(), spares=True), links={})
+    layout = SpareLayout(("n4",), 1.0, dict(zip(["n1", "n2", "n3", "n4"], zones, strict=False)))
+    with patch.object(spares, "draw_layout", return_value=layout):
+        run = Simulation(SimPlan(1, requests=10, kinds=(), spares=True), links={})
     try:
-        with clock_replaced(run.schedule.engine_clock), undisturbed():
+        with clock_replaced(run.schedule.engine_clock), without_logs_and_gc():
             run.begin()
             run._wait(1.5)
-            assert run.members[3].life.raft.is_spare
+            assert run.members[3].process.raft.is_spare
             yield run
     finally:
         run.close()
@@ -55,8 +55,10 @@ def reboot(run, number, seconds):
 
 
 def pause(run, seconds):
-    life = leader_of(run.members).life
-    life.loop.deliver(lambda: life.node.service.group_commit.record(pausing(life.replica, seconds, by="a", reason="")))
+    process = leader_of(run.members).process
+    process.loop.deliver(
+        lambda: process.node.service.group_commit.record(pause_event(process.replica, seconds, by="a", reason=""))
+    )
     run._wait(0.2)
 
 
@@ -79,22 +81,22 @@ def test_a_pause_outlasts_wrong_clocks_and_then_expires():
         assert reboot(run, other, 2.0) == 0
 
         assert reboot(run, other, 5.0) == 1
-        steps = [one.step for one in steps_of(leader.life.replica.ledger)]
+        steps = [one.step for one in steps_of(leader.process.replica.ledger)]
         assert steps == ["promote_spare n4", f"demote n{other}"]
 
 
 def test_a_pause_counts_from_now_also_before_a_heartbeat_has_compared_the_clocks():
     with running() as run:
         run._wait(3.0)
-        life, pauses = leader_of(run.members).life, []
+        process, pauses = leader_of(run.members).process, []
 
         def pause_as_a_new_leader():
-            life.raft.notes._compared = life.raft.notes.clocks._agreed = None
-            life.node.service.group_commit.record(pausing(life.replica, 1.0, by="a", reason=""))
+            process.raft.cross_checks._compared = process.raft.cross_checks.clocks._agreed = None
+            process.node.service.group_commit.record(pause_event(process.replica, 1.0, by="a", reason=""))
 
-        life.loop.deliver(pause_as_a_new_leader)
+        process.loop.deliver(pause_as_a_new_leader)
         run._wait(0.2)
-        life.loop.deliver(lambda: pauses.append(pause_of(life.replica)))
+        process.loop.deliver(lambda: pauses.append(pause_of(process.replica)))
         run._wait(0.01)
 
         assert 0.7 < pauses[0].left_s < 0.9
@@ -105,10 +107,16 @@ def _demoted_first(listed, *, old, new, why=None):
 
 
 WITHOUT = {
-    "a reboot changes nothing": (Returns(Spares._is_gone, True), test_a_rolling_reboot_changes_nothing),
-    "no zone gains": (Returns(Spares._gives_majority, False), test_a_spare_in_the_wrong_zone_stays_a_spare),
-    "a pause holds": (ReadAs(Spares, "is_paused", lambda _: bool), test_a_pause_outlasts_wrong_clocks_and_then_expires),
-    "never fewer": (Instead(members.swapped, _demoted_first), test_a_pause_outlasts_wrong_clocks_and_then_expires),
+    "a reboot changes nothing": (Returns(SparePolicy._is_gone, True), test_a_rolling_reboot_changes_nothing),
+    "no zone gains": (Returns(SparePolicy._gives_majority, False), test_a_spare_in_the_wrong_zone_stays_a_spare),
+    "a pause holds": (
+        ReadAs(SparePolicy, "is_paused", lambda _: bool),
+        test_a_pause_outlasts_wrong_clocks_and_then_expires,
+    ),
+    "never fewer": (
+        Instead(members.with_replacement_begun, _demoted_first),
+        test_a_pause_outlasts_wrong_clocks_and_then_expires,
+    ),
 }
 
 

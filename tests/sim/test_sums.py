@@ -5,11 +5,11 @@ from itertools import count
 import pytest
 
 from raftpay.ledger.query import sums
-from raftpay.ledger.tables.totals import Sums
-from raftpay.sim.cards import Cards
-from raftpay.sim.run import Plan, simulate
+from raftpay.ledger.tables.totals import GroupSums
+from raftpay.sim.cards import CardGenerator
+from raftpay.sim.run import SimPlan, simulate
 
-PLAN = Plan(next(seed for seed in count() if Cards(seed).are_used), requests=150, kinds=("kill", "transfer"))
+PLAN = SimPlan(next(seed for seed in count() if CardGenerator(seed).are_used), requests=150, kinds=("kill", "transfer"))
 
 
 @pytest.mark.long
@@ -18,6 +18,6 @@ def test_sums_are_exact_only_because_later_payments_are_subtracted(monkeypatch):
     assert outcome.violation == "", outcome.what
     assert any((fault.kind, fault.whom) == ("kill", "leader") for fault in outcome.faults)
 
-    monkeypatch.setattr(sums, "new_sums", Sums)
-    monkeypatch.setattr(Sums, "subtract", lambda *_: None)
+    monkeypatch.setattr(sums, "new_sums", GroupSums)
+    monkeypatch.setattr(GroupSums, "subtract", lambda *_: None)
     assert simulate(PLAN).violation == "sums are exact"

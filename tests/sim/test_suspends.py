@@ -7,23 +7,23 @@ import pytest
 from raftpay.errors import ClientError
 from raftpay.lease_clock import LeaseClock
 from raftpay.ledger import Account
-from raftpay.sim.loop import NodeLoop, Schedule
+from raftpay.sim.loop import NodeLoop, SimScheduler
 from raftpay.sim.node import leader_of
 from raftpay.sim.restores import program_for
-from raftpay.sim.story import Suspend, draw
-from raftpay.sim.target import EVERYONE, Weather
+from raftpay.sim.story import SuspendKind, draw_scenario
+from raftpay.sim.target import EVERYONE, StoreCondition
 from raftpay.sim.trace import ViolationError
 from tests.sim.remedies.mutations import Instead, taken_out
 from tests.sim.test_self_promotion import SILENCE_S, two_sites
 
 MONOTONIC_ONLY = Instead(NodeLoop.boot_clock_ns, lambda self: int(self.time() * 1e9))
 NO_WALL_CLOCK = Instead(LeaseClock.now_s, lambda self: self._boot_ns() / 1e9)
-WITHOUT_SAFEGUARD = {Suspend.SLEEP: [MONOTONIC_ONLY, NO_WALL_CLOCK], Suspend.VM_PAUSE: [NO_WALL_CLOCK]}
+WITHOUT_SAFEGUARD = {SuspendKind.SLEEP: [MONOTONIC_ONLY, NO_WALL_CLOCK], SuspendKind.VM_PAUSE: [NO_WALL_CLOCK]}
 
 
 @pytest.mark.parametrize(("stops_boot_clock", "boot_s"), [(False, 30), (True, 20)])
 def test_a_suspend_stops_the_monotonic_clock_and_delays_timers(stops_boot_clock, boot_s):
-    schedule, fired = Schedule(), []
+    schedule, fired = SimScheduler(), []
     loop = NodeLoop(schedule, rate=1.0, offset_s=0.0)
     for delay_s in (2, 15):
         loop.call_later(delay_s, lambda: fired.append((loop.time(), schedule.now_s)))
@@ -37,7 +37,7 @@ def test_a_suspend_stops_the_monotonic_clock_and_delays_timers(stops_boot_clock,
 
 
 def test_ordinary_seeds_have_suspends():
-    assert {story.suspend for story in map(draw, range(300)) if story} == {None, *Suspend}
+    assert {scenario.suspend for scenario in map(draw_scenario, range(300)) if scenario} == {None, *SuspendKind}
 
 
 def write_to_a_replaced_site(kind):
@@ -52,14 +52,14 @@ def write_to_a_replaced_site(kind):
 
     with two_sites() as sites:
         sites.run.cluster.suspend(kind)
-        sites.run.vault.way.cuts[EVERYONE] = Weather.THROTTLING
+        sites.run.backup.route.cuts[EVERYONE] = StoreCondition.THROTTLING
         assert sites.until(sites.is_open)
         sites.run.cluster.switch_on()
         sites.ask(write)
     return errors[0]
 
 
-@pytest.mark.parametrize("kind", Suspend)
+@pytest.mark.parametrize("kind", SuspendKind)
 def test_a_lease_ends_during_a_suspend(simulator, kind):
     assert "its lease has ended" in write_to_a_replaced_site(kind)
     with taken_out(WITHOUT_SAFEGUARD[kind]), pytest.raises(ViolationError, match="never two ledgers"):
@@ -81,7 +81,7 @@ def read_from_a_resumed_follower():
         run.standby._programs.append(reader)
         reader.begin(read)
         sites.wait(0.1)
-        resume = follower.life.loop.suspend(stops_boot_clock=True)
+        resume = follower.process.loop.suspend(stops_boot_clock=True)
         run.network.block(leader_of(run.members).name, follower.name)
         sites.ask(lambda client: client.create_accounts([Account("b", "EUR")]))
         resume()
@@ -102,7 +102,7 @@ def test_a_standby_counts_the_silence_again_after_a_suspend(simulator):
         assert sites.until(lambda: sites.status().following.arming.silent_s > SILENCE_S / 2)
         leader = sites.leader
 
-        sites.standby.suspend(Suspend.SLEEP)
+        sites.standby.suspend(SuspendKind.SLEEP)
         sites.wait(6.0)
         sites.standby.switch_on()
 
@@ -113,7 +113,7 @@ def test_a_standby_counts_the_silence_again_after_a_suspend(simulator):
 def test_a_step_of_the_wall_clocks_does_not_shorten_the_wait_for_the_lease(simulator):
     with two_sites() as sites:
         sites.lose()
-        assert sites.until(lambda: sites.leader.life.node.following._claimed_s)
+        assert sites.until(lambda: sites.leader.process.node.following._claimed_s)
 
         for member in sites.standby.members:
             member.wall_offset_ns += 4 * 10**9

@@ -9,20 +9,20 @@ from raftpay.raft.determinism import clock_replaced
 from raftpay.raft.elections import Elections
 from raftpay.raft.messages import FileChunk, Message
 from raftpay.sim import network, wires
-from raftpay.sim.run import Plan, Simulation
+from raftpay.sim.run import SimPlan, Simulation
 from raftpay.sim.trace import ViolationError
-from raftpay.wire.frames import Lane
+from raftpay.wire.frames import FramePriority
 
 pytestmark = pytest.mark.usefixtures("simulator")
 
 # Of those whose lines are long, some keep what waits in the network, the others in the sender.
-SEEDS = [seed for seed in range(60) if wires.draw(seed, ["n1", "n2"])]
-DEEP = [seed for seed in SEEDS if wires.draw(seed, ["n1", "n2"])["n1", "n2"].is_deep]
+SEEDS = [seed for seed in range(60) if wires.draw_link_profiles(seed, ["n1", "n2"])]
+DEEP = [seed for seed in SEEDS if wires.draw_link_profiles(seed, ["n1", "n2"])["n1", "n2"].is_deep]
 
 
 def is_deposed(seed: int) -> bool:
     """Whether a leader is, before the first fault of that run."""
-    simulation = Simulation(Plan(seed))
+    simulation = Simulation(SimPlan(seed))
     try:
         with clock_replaced(simulation.schedule.engine_clock):
             simulation.begin()
@@ -46,11 +46,11 @@ def test_a_leader_whose_heartbeats_wait_in_the_network_needs_another_sign_of_lif
 
 
 def test_heartbeats_that_do_not_overtake_entries_are_missed(monkeypatch: pytest.MonkeyPatch) -> None:
-    def one_lane(message: Message) -> Lane:
-        return Lane.ENTRIES
+    def one_lane(message: Message) -> FramePriority:
+        return FramePriority.ENTRIES
 
     monkeypatch.setattr(Elections, "receiving", lambda elections, peer: [])
-    monkeypatch.setattr(network, "lane_of", one_lane)
+    monkeypatch.setattr(network, "priority_of", one_lane)
 
     assert any(is_deposed(seed) for seed in SEEDS if seed not in DEEP)
 
@@ -58,7 +58,7 @@ def test_heartbeats_that_do_not_overtake_entries_are_missed(monkeypatch: pytest.
 def test_what_is_sent_after_a_stall_does_not_arrive_before_its_end() -> None:
     """Seed 135004663: a heartbeat was answered before it was sent, and made a read look newer than it was."""
     lines: list[str] = []
-    simulation = Simulation(Plan(DEEP[0], kinds=()), on_line=lines.append)
+    simulation = Simulation(SimPlan(DEEP[0], kinds=()), on_line=lines.append)
     with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
         simulation.begin()
         simulation._pass_time(simulation.schedule.now_s + 1.0, lambda: False)
@@ -77,25 +77,27 @@ def test_what_is_sent_after_a_stall_does_not_arrive_before_its_end() -> None:
 
 def seconds_to_fill_an_empty_node(monkeypatch: pytest.MonkeyPatch) -> tuple[float, float]:
     """How long it takes over a round trip of 100 ms, and how long the line takes for the bytes alone."""
-    line = wires.Wire(round_trip_s=0.1, bytes_s=100_000.0, narrow_bytes_s=100_000.0, is_deep=False)
+    line = wires.LinkProfile(round_trip_s=0.1, bytes_s=100_000.0, narrow_bytes_s=100_000.0, is_deep=False)
     names = ["n1", "n2", "n3", "n4"]
-    monkeypatch.setattr(wires, "draw", lambda seed, _: {(a, b): line for a in names for b in names if a != b})
-    simulation = Simulation(Plan(1, requests=1000, kinds=()))
+    monkeypatch.setattr(
+        wires, "draw_link_profiles", lambda seed, _: {(a, b): line for a in names for b in names if a != b}
+    )
+    simulation = Simulation(SimPlan(1, requests=1000, kinds=()))
     try:
         with clock_replaced(simulation.schedule.engine_clock):
             simulation.run()
             follower = next(member for member in simulation.members if member.role == "follower")
             begun_s = simulation.schedule.now_s
             follower.wipe()
-            simulation._pass_time(begun_s + 60, simulation.cluster.is_level)
-            assert simulation.cluster.is_level()
+            simulation._pass_time(begun_s + 60, simulation.cluster.is_caught_up)
+            assert simulation.cluster.is_caught_up()
     finally:
         simulation.close()
     disk = follower.disk
     size_bytes = sum(disk.open(f"archive/{name}").size() for name in disk.list("archive"))
-    assert follower.life is not None
-    assert follower.life.snapshots.newest is not None
-    size_bytes += follower.life.snapshots.newest.size_bytes
+    assert follower.process is not None
+    assert follower.process.snapshots.newest is not None
+    size_bytes += follower.process.snapshots.newest.size_bytes
     return simulation.schedule.now_s - begun_s, size_bytes / line.bytes_s
 
 

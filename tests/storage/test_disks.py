@@ -336,7 +336,7 @@ def test_a_disk_knows_what_it_has_damaged_until_that_is_written_again_and_synced
     found = [disk.is_damaged_within("a", start, stop) for start, stop in ((0, 3), (3, 4), (4, 512), (512, 513))]
 
     assert (disk.damaged(), disk.strikes, found) == ({"a"}, 2, [False, True, False, True])
-    assert disk.right_bytes("a") == b"whole" * 200
+    assert disk.undamaged_bytes("a") == b"whole" * 200
 
     file.pwrite(b"whole" * 200, 0)
 
@@ -356,8 +356,8 @@ def test_a_write_gone_astray_damages_where_it_was_to_go_and_where_it_went() -> N
     disk.open("a").pwrite(b"new", 50)
 
     assert disk.damaged() == {"a", "b"}
-    assert disk.right_bytes("a") == b"a" * 50 + b"new" + b"a" * 47
-    assert disk.right_bytes("b") == b"b" * 100
+    assert disk.undamaged_bytes("a") == b"a" * 50 + b"new" + b"a" * 47
+    assert disk.undamaged_bytes("b") == b"b" * 100
 
     disk.remove("b")
 
@@ -395,7 +395,7 @@ def test_what_power_was_lost_with_is_never_taken_for_whole() -> None:
 
         disk.crash()
 
-        assert (disk.damaged(), disk.right_bytes("a")) == ({"a"}, None)
+        assert (disk.damaged(), disk.undamaged_bytes("a")) == ({"a"}, None)
 
 
 def test_sectors_beyond_the_end_of_a_file_do_not_damage_it() -> None:

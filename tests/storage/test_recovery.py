@@ -13,10 +13,10 @@ from raftpay.errors import CorruptionError, DamagedFileError, DataDirectoryError
 from raftpay.storage.journal import Entry, Journal
 from raftpay.storage.records import (
     FORMAT_VERSION,
-    MARKS_SLOT_BYTES,
+    SUPERBLOCK_SLOT_BYTES,
     SegmentHeader,
     cluster_hash,
-    decode_marks_slot,
+    decode_superblock_slot,
     encode_record,
     find_headers,
 )
@@ -44,7 +44,7 @@ def overwrite(disk: SimDisk, name: str, offset: int, data: bytes) -> None:
 
 def forget_hint(disk: SimDisk) -> None:
     """The marks do not know what was synced, as after a power loss before the kernel wrote them back."""
-    overwrite(disk, "journal/marks", 2 * MARKS_SLOT_BYTES, bytes(MARKS_SLOT_BYTES))
+    overwrite(disk, "journal/marks", 2 * SUPERBLOCK_SLOT_BYTES, bytes(SUPERBLOCK_SLOT_BYTES))
 
 
 def segments_of(disk: SimDisk) -> list[str]:
@@ -136,7 +136,7 @@ def test_marks_that_were_only_begun_are_made_anew() -> None:
     begun = disk.open("journal/marks").pread(16, 0)
     for name in ("marks", "00000001.seg"):
         disk.remove(f"journal/{name}")
-    disk.create("journal/marks").preallocate(3 * MARKS_SLOT_BYTES)
+    disk.create("journal/marks").preallocate(3 * SUPERBLOCK_SLOT_BYTES)
     overwrite(disk, "journal/marks", 0, begun)
 
     assert Journal.open(disk, TINY).last_index == 0
@@ -283,11 +283,13 @@ def test_a_hint_is_older_than_what_an_earlier_release_has_promised_since() -> No
         journal.append(index, 1, bytes(100))
         journal.sync()
     journal.close()
-    promised = [decode_marks_slot(disk.open("journal/marks").pread(MARKS_SLOT_BYTES, place)) for place in (0, 4096)]
+    promised = [
+        decode_superblock_slot(disk.open("journal/marks").pread(SUPERBLOCK_SLOT_BYTES, place)) for place in (0, 4096)
+    ]
     _, newest = max((slot for slot in promised if slot is not None), key=lambda slot: slot[1].sequence)
     for number in (1, 2):
         slot = structs.replace(newest, sequence=newest.sequence + number, first_segment=2, synced_index=29)
-        overwrite(disk, "journal/marks", slot.sequence % 2 * MARKS_SLOT_BYTES, slot.encode())
+        overwrite(disk, "journal/marks", slot.sequence % 2 * SUPERBLOCK_SLOT_BYTES, slot.encode())
     disk.remove("journal/00000001.seg")
 
     assert Journal.open(disk, TINY).last_index == 29

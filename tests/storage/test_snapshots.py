@@ -22,8 +22,8 @@ from raftpay.storage.snapshots import (
     FOLDER,
     SnapshotHeader,
     SnapshotInfo,
+    SnapshotResult,
     SnapshotStore,
-    Written,
     part_name,
     snapshot_name,
 )
@@ -39,7 +39,7 @@ def content(index: int) -> list[bytes]:
 
 def make(store: SnapshotStore, index: int) -> SnapshotInfo:
     header = SnapshotHeader(store.cluster, index, 2, MEMBERS, [StateFile("archive/1.parquet", 10, b"d" * 32)])
-    written = Written()
+    written = SnapshotResult()
     for _ in store.write(header, iter(content(index)), written):
         continue
     assert written.info is not None
@@ -70,7 +70,7 @@ def test_a_header_may_list_the_files_of_a_long_history() -> None:
     # As much as the names of 300,000 segments.
     header = SnapshotHeader(store.cluster, 7, 2, bytes(65 << 20), [])
 
-    for _ in store.write(header, iter([b"books"]), Written()):
+    for _ in store.write(header, iter([b"books"]), SnapshotResult()):
         continue
 
     newest = reopened(disk).newest
@@ -223,7 +223,7 @@ def finish(steps: Iterator[None]) -> None:
 
 def test_what_was_fetched_counts_once_it_is_verified() -> None:
     source, store = reopened(SimDisk(1)), reopened(SimDisk(2))
-    info, written = make(source, 9), Written()
+    info, written = make(source, 9), SnapshotResult()
 
     finish(store.receive(fetched(store, source, info), 9, 2, written))
 
@@ -241,7 +241,7 @@ def test_what_was_fetched_wrong_is_removed(index: int) -> None:
         store.disk.flip_bit(name, 5000)
 
     with pytest.raises(CorruptionError):
-        finish(store.receive(name, index, 2, Written()))
+        finish(store.receive(name, index, 2, SnapshotResult()))
 
     assert store.disk.list(FOLDER) == []
 
@@ -275,7 +275,7 @@ def test_a_fetched_file_that_cannot_be_read_back_is_removed_and_so_fetched_anew(
 
 def receiving(store: SnapshotStore, info: SnapshotInfo, kind: str) -> Iterator[None]:
     if kind == "snapshot":
-        return store.receive(part_name(info.digest), info.index, info.term, Written())
+        return store.receive(part_name(info.digest), info.index, info.term, SnapshotResult())
     return store.receive_file(part_name(info.digest), StateFile("archive/1.parquet", info.size_bytes, info.digest))
 
 
@@ -310,7 +310,7 @@ def test_lists_are_fetched_first_and_then_all_files_in_their_order() -> None:
     old, new = ([StateFile(f"archive/{n}.parquet", 1, bytes([n]) * 32) for n in ns] for ns in ((1, 2), (3, 4)))
     data = encode_list(old)
     listed = StateFile("archive/2.list", len(data), hashlib.sha256(data).digest())
-    store, written = reopened(disk), Written()
+    store, written = reopened(disk), SnapshotResult()
     finish(store.write(SnapshotHeader(store.cluster, 7, 2, MEMBERS, [listed, *new]), iter([b"books"]), written))
     disk.rename(written.info.name, part)
     disk.make_folder("archive")

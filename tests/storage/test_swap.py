@@ -3,7 +3,7 @@
 import pytest
 
 from raftpay.storage.disk import RealDisk
-from raftpay.storage.swap import Swap
+from raftpay.storage.swap import DirectorySwap
 
 NAMES = ("identity", "journal/1", "snapshots/1")
 # One for each name on its way out and in, and four of whole folders.
@@ -21,7 +21,7 @@ def read(folder):
 
 
 def rejoin(path):
-    swap = Swap(path)
+    swap = DirectorySwap(path)
     write(swap.begin(), "new")
     swap.complete(7)
     swap.decide()
@@ -39,9 +39,9 @@ def test_a_crash_after_any_step_leaves_the_old_data_or_the_new_and_loses_neither
         rejoin(tmp_path)
     if (tmp_path / "identity").exists():
         assert len(read(tmp_path)) == 1
-    Swap(tmp_path).finish()
+    DirectorySwap(tmp_path).finish()
     if read(tmp_path) == {"old"}:
-        assert Swap(tmp_path).ready == 7
+        assert DirectorySwap(tmp_path).ready == 7
         rejoin(tmp_path)
 
     assert [read(one) for one in (*sorted(tmp_path.glob("aside-*")), tmp_path)] == [{"older"}, {"old"}, {"new"}]

@@ -67,7 +67,7 @@ def test_usual_jobs_need_no_python_and_those_of_a_new_segment_do(journal, run, i
                 assert await reports.get() == (job, None)
                 assert job.took_s > 0
                 assert journal.complete_sync(job) == journal.last_index
-                assert (job in in_python) == (job.is_linking or len(job.segments) > 1 or not IS_COMPILED)
+                assert (job in in_python) == (job.syncs_folder or len(job.segments) > 1 or not IS_COMPILED)
         assert reports.empty()
 
     run(scenario())

@@ -5,7 +5,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftpay.errors import FrameError
-from raftpay.wire.frames import HEADER_BYTES, PIECE_BYTES, FrameDecoder, Lane, Outbox, encode_frame, encode_frames
+from raftpay.wire.frames import (
+    HEADER_BYTES,
+    PIECE_BYTES,
+    FrameDecoder,
+    FramePriority,
+    Outbox,
+    encode_frame,
+    encode_frames,
+)
 
 
 @given(payloads=st.lists(st.binary(max_size=300), max_size=8), sizes=st.lists(st.integers(1, 64), min_size=1))
@@ -50,11 +58,11 @@ def test_a_frame_of_exactly_the_limit_is_accepted() -> None:
 
 def test_what_is_urgent_is_sent_between_the_pieces_of_a_long_payload() -> None:
     entries, file, outbox, decoder = b"e" * 5 * PIECE_BYTES, b"f" * 3 * PIECE_BYTES, Outbox(), FrameDecoder(1 << 20)
-    outbox.put(Lane.FILES, encode_frames(file, Lane.FILES))
+    outbox.put(FramePriority.FILES, encode_frames(file, FramePriority.FILES))
     sent = [outbox.take()]
-    outbox.put(Lane.ENTRIES, encode_frames(entries, Lane.ENTRIES))
+    outbox.put(FramePriority.ENTRIES, encode_frames(entries, FramePriority.ENTRIES))
     sent += [outbox.take(), outbox.take()]
-    outbox.put(Lane.URGENT, encode_frames(b"alive", Lane.URGENT))
+    outbox.put(FramePriority.URGENT, encode_frames(b"alive", FramePriority.URGENT))
     while frame := outbox.take():
         sent.append(frame)
 
@@ -62,15 +70,15 @@ def test_what_is_urgent_is_sent_between_the_pieces_of_a_long_payload() -> None:
 
     assert received == [b"alive", entries, file]
     assert outbox.size_bytes == 0
-    assert not decoder.is_amid
+    assert not decoder.has_partial_payload
 
 
 def test_a_payload_over_the_limit_is_refused_whichever_piece_brings_it_there() -> None:
-    frames = encode_frames(b"x" * (2 * PIECE_BYTES + 1), Lane.ENTRIES)
+    frames = encode_frames(b"x" * (2 * PIECE_BYTES + 1), FramePriority.ENTRIES)
     decoder = FrameDecoder(2 * PIECE_BYTES)
 
     assert decoder.feed(frames[0] + frames[1]) == []
-    assert decoder.is_amid
+    assert decoder.has_partial_payload
     with pytest.raises(FrameError, match=f"claims {2 * PIECE_BYTES + 1} bytes"):
         decoder.feed(frames[2][:HEADER_BYTES])
 

@@ -24,7 +24,7 @@ from raftpay.ops import certificates
 from raftpay.wire import tls_transport
 from raftpay.wire.rpc import RpcDecoder, encode_request
 from raftpay.wire.sockets import dial, listen
-from raftpay.wire.tls import ANY_NODE, Call, Context, NodeTls, call_any_node, client_in, node_name
+from raftpay.wire.tls import ANY_NODE, NodeTls, OutgoingTls, TlsContext, client_in, client_tls, node_name
 from raftpay.wire.tls_transport import Handshakes
 
 DEADLINE_S = 20.0
@@ -101,7 +101,7 @@ def with_port(made: Path, test: Callable[[str, NodeTls], Awaitable[None]]) -> No
 
 def test_what_is_written_arrives_whole_both_ways(made: Path) -> None:
     async def test(address: str, _: NodeTls) -> None:
-        caller = await dial(Caller, address, tls=call_any_node(made / "client-alice.crt"))
+        caller = await dial(Caller, address, tls=client_tls(made / "client-alice.crt"))
 
         assert await caller.ask(b"x") == b"x"
         long = bytes(range(256)) * 40_000
@@ -113,20 +113,20 @@ def test_what_is_written_arrives_whole_both_ways(made: Path) -> None:
     with_port(made, test)
 
 
-def no_certificate(folder: Path) -> Call:
-    context = Context(ssl.PROTOCOL_TLS_CLIENT)
+def no_certificate(folder: Path) -> OutgoingTls:
+    context = TlsContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(folder / "nodes-ca.crt")
-    return Call(context, "node.raftpay")
+    return OutgoingTls(context, "node.raftpay")
 
 
-def of_another_cluster(folder: Path) -> Call:
-    call = call_any_node(folder / "client-alice.crt")
+def of_another_cluster(folder: Path) -> OutgoingTls:
+    call = client_tls(folder / "client-alice.crt")
     call.context.load_cert_chain(folder / "other" / "client-alice.crt", folder / "other" / "client-alice.key")
     return call
 
 
-def older_tls(folder: Path) -> Call:
-    call = call_any_node(folder / "client-alice.crt")
+def older_tls(folder: Path) -> OutgoingTls:
+    call = client_tls(folder / "client-alice.crt")
     call.context.minimum_version = ssl.TLSVersion.TLSv1_2
     call.context.maximum_version = ssl.TLSVersion.TLSv1_2
     return call
@@ -137,16 +137,16 @@ def older_tls(folder: Path) -> Call:
     [
         (no_certificate, "wants a certificate", "it showed no certificate"),
         (of_another_cluster, "does not know the CA", "self-signed|unable to get local issuer"),
-        (lambda folder: call_any_node(folder / "client-late.crt"), "our certificate has expired", "has expired"),
+        (lambda folder: client_tls(folder / "client-late.crt"), "our certificate has expired", "has expired"),
         (older_tls, "another version of TLS", "an older TLS"),
-        (lambda folder: Call(call_any_node(folder / "client-alice.crt").context, "n2.pay.raftpay"), "mismatch", ""),
-        (lambda folder: call_any_node(folder / "other" / "client-alice.crt"), "certificate is refused", ""),
+        (lambda folder: OutgoingTls(client_tls(folder / "client-alice.crt").context, "n2.pay.raftpay"), "mismatch", ""),
+        (lambda folder: client_tls(folder / "other" / "client-alice.crt"), "certificate is refused", ""),
     ],
     ids=["no certificate", "another cluster", "expired", "TLS 1.2", "wrong name", "wrong CA of the node"],
 )
 def test_a_stranger_is_refused_and_told_once(
     made: Path,
-    make_call: Callable[[Path], Call],
+    make_call: Callable[[Path], OutgoingTls],
     told_the_caller: str,
     told_the_log: str,
     caplog: pytest.LogCaptureFixture,
@@ -156,7 +156,7 @@ def test_a_stranger_is_refused_and_told_once(
             with pytest.raises(TlsError, match=told_the_caller):
                 await dial(Caller, address, tls=make_call(made))
         # One who is welcome comes behind them, so their refusals have been told by then.
-        (await dial(Caller, address, tls=call_any_node(made / "client-alice.crt"))).transport.close()
+        (await dial(Caller, address, tls=client_tls(made / "client-alice.crt"))).transport.close()
 
     with caplog.at_level(logging.WARNING):
         with_port(made, test)
@@ -191,7 +191,7 @@ def test_half_a_handshake_ends_in_time_and_holds_up_nobody(
         for caller in hanging:
             caller.transport.write(b"\x16\x03\x01")
 
-        welcome = await dial(Caller, address, tls=call_any_node(made / "client-alice.crt"))
+        welcome = await dial(Caller, address, tls=client_tls(made / "client-alice.crt"))
         assert await welcome.ask(b"x") == b"x"
 
         await asyncio.gather(*(caller.lost for caller in hanging))
@@ -208,7 +208,7 @@ def test_handshakes_take_turns_and_a_small_share_of_the_time(made: Path, monkeyp
     monkeypatch.setattr(tls_transport, "UNUSED_S_MAX", 0.0)
 
     async def test(address: str, _: NodeTls) -> None:
-        call = call_any_node(made / "client-alice.crt")
+        call = client_tls(made / "client-alice.crt")
         known, *others = await asyncio.gather(*(dial(Caller, address, tls=call) for _ in range(5)))
 
         # Each step is said to take a second.
@@ -313,7 +313,7 @@ def test_a_stolen_key_opens_nothing_any_more_once_its_ca_is_dropped(made: Path, 
     shutil.copytree(made, folder)
 
     async def test(address: str, node: NodeTls) -> None:
-        thief = await dial(Caller, address, tls=call_any_node(folder / "node-n2.crt"))
+        thief = await dial(Caller, address, tls=client_tls(folder / "node-n2.crt"))
         host, port = address.split(":")
         hanging = await asyncio.open_connection(host, int(port))
 
@@ -330,7 +330,7 @@ def test_a_stolen_key_opens_nothing_any_more_once_its_ca_is_dropped(made: Path, 
         # Nor is a handshake finished that began before.
         assert not await hanging[0].read()
         hanging[1].close()
-        alice = await dial(Caller, address, tls=call_any_node(folder / "client-alice.crt"))
+        alice = await dial(Caller, address, tls=client_tls(folder / "client-alice.crt"))
         assert node.reload() == 0
         assert await alice.ask(b"x") == b"x"
         alice.transport.close()
@@ -399,7 +399,7 @@ def sealed_record(secrets: Path, number: int, content: bytes) -> bytes:
 
 def test_half_a_change_of_keys_ends_its_connection_and_nothing_else(made: Path, tmp_path: Path) -> None:
     """In the middle of one, OpenSSL neither writes nor shows the certificate. An unhandled error stops a node."""
-    call, errors = call_any_node(made / "client-alice.crt"), []
+    call, errors = client_tls(made / "client-alice.crt"), []
     call.context.keylog_filename = secrets = tmp_path / "secrets"
 
     async def test(address: str, _: NodeTls) -> None:
@@ -427,7 +427,7 @@ def test_half_a_change_of_keys_ends_its_connection_and_nothing_else(made: Path, 
 
 
 def test_a_session_is_not_resumed_once_its_certificate_has_expired(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    call, sessions = call_any_node(made / "client-alice.crt"), [None]
+    call, sessions = client_tls(made / "client-alice.crt"), [None]
 
     def is_served(address: str) -> bool:
         with (

@@ -13,32 +13,34 @@ from typing import Final
 import numpy as np
 
 from raftpay.archive.columns import Numbers
-from raftpay.archive.index.catalog import Sealed
-from raftpay.archive.index.keys import Entries
+from raftpay.archive.index.catalog import SealedSegments
+from raftpay.archive.index.keys import IndexEntries
 from raftpay.archive.index.pages import PageDamagedError
-from raftpay.archive.index.reading import Reading
+from raftpay.archive.index.reading import ReadCache
 from raftpay.archive.index.run_set import Content, RunSet
 from raftpay.archive.index.run_writing import publish_run
-from raftpay.archive.index.runs import Head, Run
+from raftpay.archive.index.runs import IndexRun, RunHeader
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
 
 _SEGMENT_BITS: Final = 32
 
 
-class AccountRuns(RunSet):
+class AccountSegmentIndex(RunSet):
     """moved: reads the accounts that have rows in a segment; raises CorruptionError."""
 
     prefix = "accounts"
     # At most 32. Wider groups make the index smaller, and leave more segments without it.
     width = 16
 
-    def __init__(self, disk: Disk, reading: Reading, sealed: Sealed, moved: Callable[[int], Numbers]) -> None:
-        super().__init__(disk, reading)
+    def __init__(
+        self, disk: Disk, read_cache: ReadCache, sealed: SealedSegments, moved: Callable[[int], Numbers]
+    ) -> None:
+        super().__init__(disk, read_cache)
         self._sealed, self._moved = sealed, moved
 
     def segments_with(self, account: int, numbers: range) -> Iterator[int]:
-        """Those of these segments, ascending or descending, that may have its rows. Within a piece of `Reading`."""
+        """Those of these segments, ascending or descending, that may have its rows. Within a piece of `ReadCache`."""
         for run in self.runs[:: numbers.step]:
             span = run.segments[:: numbers.step]
             start, stop = (max(0, (end - numbers.start) * numbers.step) for end in (span.start, span.stop))
@@ -48,7 +50,7 @@ class AccountRuns(RunSet):
             numbers = numbers[stop:]
         yield from numbers
 
-    def _in_run(self, run: Run, account: int, numbers: range) -> Iterator[int]:
+    def _in_run(self, run: IndexRun, account: int, numbers: range) -> Iterator[int]:
         (low, high), step, base = sorted((numbers[0], numbers[-1])), numbers.step, account << _SEGMENT_BITS
         try:
             for key, bits in run.entries(range(base + low - low % self.width, base + high + 1)[::step]):
@@ -62,7 +64,7 @@ class AccountRuns(RunSet):
             self._met.add(run.name)
             yield from numbers
 
-    def _accepts(self, head: Head) -> bool:
+    def _accepts(self, head: RunHeader) -> bool:
         return head.seed == self.width
 
     def _content(self, span: range) -> Content:
@@ -73,12 +75,14 @@ class AccountRuns(RunSet):
         accounts, digest = np.flatnonzero(bits), self._sealed.headers[span[-1]].manifest.digest
         keys = accounts.astype(np.uint64) << np.uint64(_SEGMENT_BITS) | np.uint64(span[0])
         # Nothing is hashed, so the seed says the width. With no ordinals, a merge leaves the bits as they are.
-        return Head(self.width, span[0], span[-1], digest, 0, 0, len(keys), 0, 0, {}), [Entries(keys, bits[accounts])]
+        return RunHeader(self.width, span[0], span[-1], digest, 0, 0, len(keys), 0, 0, {}), [
+            IndexEntries(keys, bits[accounts])
+        ]
 
     def _next_task(self, fan_in: int) -> tuple[range, Steps] | None:
         """Merges come first, so that few files are open while a long history is indexed."""
         task, span = super()._next_task(fan_in), range(self.segments, self.segments + self.width)
-        if task or self._tasks or span.stop > len(self._sealed) or span in self._put_off:
+        if task or self._tasks or span.stop > len(self._sealed) or span in self._deferred:
             return task
         return span, self._add(span)
 

@@ -14,7 +14,7 @@ import msgspec
 from raftpay.archive.chain import Manifest
 from raftpay.archive.files import try_open_derived
 from raftpay.archive.index.lookup import LookupHeader
-from raftpay.archive.index.pages import CONTENT_BYTES, PAGE_BYTES, Paged, PagedFile
+from raftpay.archive.index.pages import CONTENT_BYTES, PAGE_BYTES, PagedContent, PagedFile
 from raftpay.errors import CorruptionError
 from raftpay.storage.disk import Disk
 from raftpay.storage.state_files import StateFile
@@ -23,17 +23,17 @@ _START: Final = b"raftpayC\1\0\0\0"
 _LENGTH_BYTES: Final = 4
 
 
-class Summary(msgspec.Struct, frozen=True, array_like=True):
+class SegmentSummary(msgspec.Struct, frozen=True, array_like=True):
     """A segment, and its files as they are on this disk."""
 
     manifest: Manifest
     files: list[StateFile]
 
 
-_decode: Final = msgspec.msgpack.Decoder(Summary).decode
+_decode: Final = msgspec.msgpack.Decoder(SegmentSummary).decode
 
 
-class Summaries(Sequence[Summary]):
+class SegmentSummaries(Sequence[SegmentSummary]):
     """Kept encoded, which takes a fifth of the memory."""
 
     def __init__(self) -> None:
@@ -43,23 +43,23 @@ class Summaries(Sequence[Summary]):
         return len(self.encoded)
 
     @overload
-    def __getitem__(self, number: int) -> Summary: ...
+    def __getitem__(self, number: int) -> SegmentSummary: ...
     @overload
-    def __getitem__(self, number: slice) -> list[Summary]: ...
-    def __getitem__(self, number: int | slice) -> Summary | list[Summary]:
+    def __getitem__(self, number: slice) -> list[SegmentSummary]: ...
+    def __getitem__(self, number: int | slice) -> SegmentSummary | list[SegmentSummary]:
         return [*map(_decode, self.encoded[number])] if isinstance(number, slice) else _decode(self.encoded[number])
 
 
 class Catalog(msgspec.Struct, frozen=True, array_like=True):
-    """A part of `Sealed`. listed: the list of the files of these segments."""
+    """A part of `SealedSegments`. listed: the list of the files of these segments."""
 
     listed: StateFile
     summaries: list[bytes]
     columns: list[bytes]
 
-    def encode(self) -> Paged:
+    def encode(self) -> PagedContent:
         body = msgspec.msgpack.encode(self)
-        return Paged(_START + len(body).to_bytes(_LENGTH_BYTES, "little") + body)
+        return PagedContent(_START + len(body).to_bytes(_LENGTH_BYTES, "little") + body)
 
     def manifest(self, place: int) -> Manifest:
         return _decode(self.summaries[place]).manifest
@@ -81,7 +81,7 @@ def read_catalog(disk: Disk, name: str) -> Catalog | None:
     return msgspec.msgpack.decode(data[start:end], type=Catalog) if is_whole else None
 
 
-class Sealed:
+class SealedSegments:
     """All sealed segments, by number. One thread appends while others read: a segment counts once it is in `headers`.
 
     firsts, ends: its rows are [first, end). bases: its first ordinal (runs.py). account_ends: how many accounts were
@@ -89,7 +89,7 @@ class Sealed:
     """
 
     def __init__(self) -> None:
-        self.headers = Summaries()
+        self.headers = SegmentSummaries()
         self._columns = tuple(array("q") for _ in range(6))
         self.firsts, self.ends, self.bases, self.account_ends, self.time_mins, self.time_ends = self._columns
 
@@ -149,4 +149,4 @@ class Sealed:
 
 def _encoded(manifest: Manifest, files: list[StateFile]) -> bytes:
     # A copy, because the encoder's result may keep the room that it has reserved.
-    return bytes(memoryview(msgspec.msgpack.encode(Summary(manifest, files))))
+    return bytes(memoryview(msgspec.msgpack.encode(SegmentSummary(manifest, files))))

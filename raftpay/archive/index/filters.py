@@ -35,7 +35,7 @@ _FACTORS: Final = np.array([pow(_ODD, power + 2, 2**64) for power in range(WORDS
 Blocks = NDArray[np.uint32]
 
 
-class Shape(NamedTuple):
+class FilterShape(NamedTuple):
     """first_page: of the filter in its file. salt: differs from file to file."""
 
     id_blocks: int
@@ -61,11 +61,11 @@ def _bits_of(fingerprint: int) -> int:
     return bits
 
 
-def fill(blocks: Blocks, first: int, prints: Fingerprints, shape: tuple[int, int, int, int]) -> None:
+def fill(blocks: Blocks, first: int, hashes: Fingerprints, shape: tuple[int, int, int, int]) -> None:
     """Sets the bits of these fingerprints. first: the number of the first of the blocks."""
     id_blocks, other_blocks = np.uint64(shape[0]), np.uint64(shape[1])
-    shares, state = prints >> 31 & 0xFFFFFFFF, prints.copy()
-    numbers = np.where(prints >> 63, id_blocks + (shares * other_blocks >> 32), shares * id_blocks >> 32)
+    shares, state = hashes >> 31 & 0xFFFFFFFF, hashes.copy()
+    numbers = np.where(hashes >> 63, id_blocks + (shares * other_blocks >> 32), shares * id_blocks >> 32)
     starts = (numbers.view(np.int64) - first) * 8 * BLOCK_BYTES
     bits = np.zeros(len(blocks) * 8 * BLOCK_BYTES, np.bool_)
     for _ in range(_BITS_PER_KEY):
@@ -81,7 +81,7 @@ def checksums(blocks: Blocks, numbers: NDArray[np.uint64], salt: int) -> NDArray
 
 
 def sift(
-    prints: "array[int]",
+    hashes: "array[int]",
     places: "array[int]",
     described: tuple[int, int, int, int],
     memory: mmap | None,
@@ -91,8 +91,8 @@ def sift(
 
     memory: keeps the first blocks, as many as fit. read: returns the blocks at these offsets of the file.
     """
-    shape, held = Shape(*described), bytearray() if memory is None else memory
-    numbers = [shape.block_of(prints[place]) for place in places]
+    shape, held = FilterShape(*described), bytearray() if memory is None else memory
+    numbers = [shape.block_of(hashes[place]) for place in places]
     blocks = {number: held[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES] for number in numbers}
     if unknown := [number for number, block in blocks.items() if not any(block[4 * WORDS :])]:
         spots = (divmod(number, BLOCKS_PER_PAGE) for number in unknown)
@@ -105,4 +105,4 @@ def sift(
             if number * BLOCK_BYTES < len(held):
                 held[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES] = blocks[number]
     asked = zip(places, numbers, strict=True)
-    return array("q", (at for at, of in asked if not _bits_of(prints[at]) & ~int.from_bytes(blocks[of], "little")))
+    return array("q", (at for at, of in asked if not _bits_of(hashes[at]) & ~int.from_bytes(blocks[of], "little")))

@@ -22,23 +22,23 @@ import numpy as np
 
 from raftpay.archive.chain import Manifest
 from raftpay.archive.columns import SegmentColumns
-from raftpay.archive.index.keys import Bounds, Hasher, Kind, Packed, places_within, widest
+from raftpay.archive.index.keys import Bounds, KeyHasher, KeyKind, PackedKeys, places_within, widest
 from raftpay.archive.index.pages import PageDamagedError
-from raftpay.archive.index.reading import Reading
+from raftpay.archive.index.reading import ReadCache
 from raftpay.archive.index.run_set import PIECE_STEPS, Content, RunSet
-from raftpay.archive.index.run_writing import STEP_PAGES, of_segment, publish_run, write_run
+from raftpay.archive.index.run_writing import STEP_PAGES, publish_run, segment_run, write_run
 from raftpay.archive.index.runs import (
     IDS,
     PAGE_ENTRIES,
-    Head,
-    Run,
+    IndexRun,
+    RunHeader,
     run_name,
 )
 from raftpay.errors import CorruptionError, DiskFullError
-from raftpay.ledger.slices import Slices, waited
+from raftpay.ledger.slices import Slices, as_disk_job
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
-from raftpay.storage.files import finish
+from raftpay.storage.files import run_steps
 from raftpay.storage.overlay import file_in_memory
 
 # The work of a slice, a few milliseconds: keys asked of the filters, and keys looked up in the trees.
@@ -51,10 +51,10 @@ _LEVELS: Final = 8
 
 Found = TypeVar("Found")
 # Reads a segment by its number. Raises CorruptionError.
-Source = Callable[[int], tuple[SegmentColumns, Manifest]]
+ReadSegment = Callable[[int], tuple[SegmentColumns, Manifest]]
 
 
-class Index(RunSet):
+class KeyIndex(RunSet):
     """The runs of keys. They cover every segment that counts."""
 
     prefix = IDS
@@ -62,31 +62,31 @@ class Index(RunSet):
     # cannot skip.
     unmerged = 4
 
-    def __init__(self, disk: Disk, reading: Reading, source: Source) -> None:
-        super().__init__(disk, reading)
+    def __init__(self, disk: Disk, read_cache: ReadCache, source: ReadSegment) -> None:
+        super().__init__(disk, read_cache)
         self._source = source
-        self.hasher = Hasher(disk.random_u32() << 32 | disk.random_u32())
+        self.hasher = KeyHasher(disk.random_u32() << 32 | disk.random_u32())
         self._bounds: Bounds = {}
 
     # ---- reading
 
     def suspects(self, ids: Sequence[str], *, segments: int) -> Slices[list[str]]:
         """The ids that may be in the first so many segments."""
-        packed = Packed.of(ids)
+        packed = PackedKeys.of(ids)
         places = places_within(packed, None, self._bounds)
         if not places:
             return []
-        prints = self.hasher.of(Kind.ID, packed)
+        hashes = self.hasher.of(KeyKind.ID, packed)
         if len(places) >= _SORTED_MIN:
             # In the order of the filters, so that neighbours share a read.
             unsorted = np.asarray(places)
-            places = array("q", unsorted[np.asarray(prints)[unsorted].argsort()].tobytes())
+            places = array("q", unsorted[np.asarray(hashes)[unsorted].argsort()].tobytes())
 
-        def sift(some: "array[int]", run: Run) -> "array[int]":
+        def sift(some: "array[int]", run: IndexRun) -> "array[int]":
             # Bounds rule out no random ids. If a few are all within them, they are not worth asking for the others.
             if len(some) > _SAMPLED and len(places_within(packed, some[:_SAMPLED], run.head.bounds)) == _SAMPLED:
-                return run.sift(prints, some)
-            return run.sift(prints, places_within(packed, some, run.head.bounds))
+                return run.sift(hashes, some)
+            return run.sift(hashes, places_within(packed, some, run.head.bounds))
 
         found: set[int] = set()
         for first in range(0, len(places), _SIFTED_PER_SLICE):
@@ -95,63 +95,65 @@ class Index(RunSet):
             found.update((yield from self._ask(partial(sift, places[first : first + _SIFTED_PER_SLICE]), segments)))
         return [ids[place] for place in sorted(found)]
 
-    def find(self, kind: Kind, keys: Packed, among: range, count: int | None = None) -> Slices[list[tuple[int, int]]]:
+    def find(
+        self, kind: KeyKind, keys: PackedKeys, among: range, count: int | None = None
+    ) -> Slices[list[tuple[int, int]]]:
         """The place of each key with each of these ordinals that its fingerprint leads to.
 
         count: only the first so many of each key in each run.
         """
-        prints = self.hasher.of(kind, keys)
+        hashes = self.hasher.of(kind, keys)
 
-        def find(places: "array[int]", run: Run) -> list[tuple[int, int]]:
+        def find(places: "array[int]", run: IndexRun) -> list[tuple[int, int]]:
             if run.head.end <= among.start or run.head.base >= among.stop:
                 return []
-            passed = run.sift(prints, places_within(keys, places, run.head.bounds) if kind == Kind.ID else places)
+            passed = run.sift(hashes, places_within(keys, places, run.head.bounds) if kind == KeyKind.ID else places)
             if len(passed) > 1:
-                run.read_ahead(prints[place] for place in passed)
-            return [(place, one) for place in passed for one in islice(run.ordinals(prints[place], among), count)]
+                run.read_ahead(hashes[place] for place in passed)
+            return [(place, one) for place in passed for one in islice(run.ordinals(hashes[place], among), count)]
 
         found: list[tuple[int, int]] = []
-        for first in range(0, len(prints), _FOUND_PER_SLICE):
+        for first in range(0, len(hashes), _FOUND_PER_SLICE):
             if first:
                 yield
-            places = array("q", range(first, min(len(prints), first + _FOUND_PER_SLICE)))
+            places = array("q", range(first, min(len(hashes), first + _FOUND_PER_SLICE)))
             found += yield from self._ask(partial(find, places), self.segments)
         return found
 
-    def walk(self, kind: Kind, key: str | Packed, among: range, count: int) -> Slices[list[int]]:
+    def walk(self, kind: KeyKind, key: str | PackedKeys, among: range, count: int) -> Slices[list[int]]:
         """The first so many of these ordinals, ascending or descending, that the key's fingerprint leads to."""
-        prints = self.hasher.of(kind, Packed.of((key,)) if isinstance(key, str) else key)
+        hashes = self.hasher.of(kind, PackedKeys.of((key,)) if isinstance(key, str) else key)
         (low, high), only = sorted((among[0], among[-1])), array("q", (0,))
 
-        def walk(run: Run) -> list[int]:
-            if run.head.end <= low or run.head.base > high or not run.sift(prints, only):
+        def walk(run: IndexRun) -> list[int]:
+            if run.head.end <= low or run.head.base > high or not run.sift(hashes, only):
                 return []
-            return list(islice(run.ordinals(prints[0], among), count))
+            return list(islice(run.ordinals(hashes[0], among), count))
 
         return sorted((yield from self._ask(walk, self.segments)), reverse=among.step < 0)[:count]
 
-    def try_few(self, kind: Kind, keys: Packed, first: int, count_max: int) -> list[int] | None:
-        """What a few keys lead to, at least from the ordinal `first` on, within one piece of work of `Reading`. None if
+    def try_few(self, kind: KeyKind, keys: PackedKeys, first: int, count_max: int) -> list[int] | None:
+        """What a few keys lead to, at least from the ordinal `first` on, within one piece of work of `ReadCache`. None if
         that is more than so many, or a filter is corrupt. Raises PageDamagedError. Damage is left to `find` and `walk`.
         """
-        prints, found, is_whole = self.hasher.of(kind, keys), list[int](), True
+        hashes, found, is_whole = self.hasher.of(kind, keys), list[int](), True
         for run in self.runs:
             if run.head.end > first:
                 # Most of what is searched for is in the oldest run, and a block of its filter costs as much as a leaf.
-                ordinals = run.few(prints, count_max, is_sifted=kind == Kind.TARGET or run.head.first > 0)
+                ordinals = run.few(hashes, count_max, is_sifted=kind == KeyKind.TARGET or run.head.first > 0)
                 is_whole &= ordinals is not None
                 found += ordinals or ()
                 if len(found) > count_max or run.has_bad_filter:
                     return None
         if not is_whole:
-            self._reading.before_waiting()
+            self._read_cache.before_waiting()
         return found
 
-    def _ask(self, ask: Callable[[Run], Iterable[Found]], segments: int) -> Slices[list[Found]]:
+    def _ask(self, ask: Callable[[IndexRun], Iterable[Found]], segments: int) -> Slices[list[Found]]:
         """What the runs say that begin within the first so many segments, in any order."""
 
-        def ask_all() -> tuple[list[Found], list[Run], list[Run]]:
-            found, unread = list[Found](), list[Run]()
+        def ask_all() -> tuple[list[Found], list[IndexRun], list[IndexRun]]:
+            found, unread = list[Found](), list[IndexRun]()
             for run in self.runs:
                 try:
                     found += ask(run) if run.head.first < segments else ()
@@ -163,37 +165,37 @@ class Index(RunSet):
                 self._met.add(run.name)
             return found, unread, met
 
-        found, unread, met = yield from self._reading.do(ask_all)
+        found, unread, met = yield from self._read_cache.do(ask_all)
         if met or unread:
             self.on_damaged(sum(len(run.segments) for run in unread))
         for run in unread:
             for number in run.segments:
-                found += yield from waited(partial(self._ask_segment, ask, number))
+                found += yield from as_disk_job(partial(self._ask_segment, ask, number))
         return found
 
-    def _ask_segment(self, ask: Callable[[Run], Iterable[Found]], number: int) -> Iterable[Found]:
+    def _ask_segment(self, ask: Callable[[IndexRun], Iterable[Found]], number: int) -> Iterable[Found]:
         """Asks a run that is made for the purpose, in memory."""
-        head, entries = of_segment(self.hasher, *self._source(number))
+        head, entries = segment_run(self.hasher, *self._source(number))
         file = file_in_memory(f"segment {number}", ())
-        finish(write_run(file, head, entries))
-        return ask(Run(head, Reading(), lambda _: file))
+        run_steps(write_run(file, head, entries))
+        return ask(IndexRun(head, ReadCache(), lambda _: file))
 
     # ---- adding
 
-    def _accepts(self, head: Head) -> bool:
+    def _accepts(self, head: RunHeader) -> bool:
         """The first run decides the seed."""
         if not self._waiting:
-            self.hasher = Hasher(head.seed)
+            self.hasher = KeyHasher(head.seed)
         return head.seed == self.hasher.seed
 
     def _content(self, span: range) -> Content:
         yield from ()
-        return of_segment(self.hasher, *self._source(span[0]))
+        return segment_run(self.hasher, *self._source(span[0]))
 
     def add(self, segment: SegmentColumns, manifest: Manifest) -> Steps:
         """Add the next segment, and do its share of `work`. Raises DiskFullError, after which it can be tried again."""
         assert manifest.number == self.segments
-        head, entries = of_segment(self.hasher, segment, manifest)
+        head, entries = segment_run(self.hasher, segment, manifest)
         yield
         yield from publish_run(self._disk, run_name(range(head.first, head.last + 1)), head, entries)
         del entries
@@ -211,16 +213,16 @@ class Index(RunSet):
         yield from self._added(head, self.fan_in**2)
         return True
 
-    def _added(self, head: Head, fan_in: int) -> Steps:
+    def _added(self, head: RunHeader, fan_in: int) -> Steps:
         self._waiting[head.first] = head
         self._append()
-        self.try_again()
+        self.retry_deferred()
         with suppress(DiskFullError, CorruptionError):
             yield from self.work(PIECE_STEPS + 2 * _LEVELS * head.count // (STEP_PAGES * PAGE_ENTRIES), fan_in=fan_in)
 
-    def _use(self, runs: Sequence[Run]) -> None:
+    def _use(self, runs: Sequence[IndexRun]) -> None:
         self._bounds = widest(run.head.bounds for run in runs)
-        room = self._reading.filter_bytes_max
+        room = self._read_cache.filter_bytes_max
         for run in reversed(runs):
             if run.filter_bytes > room:
                 run.memory = None

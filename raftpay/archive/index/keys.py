@@ -46,7 +46,7 @@ Fingerprints = NDArray[np.uint64]
 Bounds = dict[int, tuple[bytes, bytes]]
 
 
-class Kind(IntEnum):
+class KeyKind(IntEnum):
     ID = 0
     REFERENCE = 1
     PAIR = 2
@@ -54,7 +54,7 @@ class Kind(IntEnum):
     VALUE = 4
 
 
-class Packed(Struct, frozen=True, gc=False):
+class PackedKeys(Struct, frozen=True, gc=False):
     """Texts as UTF-8. starts: None if each starts where the one before it ends."""
 
     data: bytes
@@ -79,18 +79,18 @@ class Packed(Struct, frozen=True, gc=False):
         return np.diff(np.frombuffer(self.ends, np.int64), prepend=0) > 0
 
 
-class Hasher:
+class KeyHasher:
     """Makes fingerprints. seed: 64 bits unknown to clients."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
-        digests = [sha256(b"%d %d" % (seed, kind)).digest() for kind in Kind]
+        digests = [sha256(b"%d %d" % (seed, kind)).digest() for kind in KeyKind]
         self._keys = [
             (int.from_bytes(digest[:8]), int.from_bytes(digest[8:16]) | 1, OTHER_KEYS if kind else 0)
             for kind, digest in enumerate(digests)
         ]
 
-    def of(self, kind: Kind, texts: Packed) -> "array[int]":
+    def of(self, kind: KeyKind, texts: PackedKeys) -> "array[int]":
         made = native.sealing.fingerprints if native.IS_COMPILED else fingerprints
         return made(texts.data, texts.starts, texts.ends, self._keys[kind])
 
@@ -154,7 +154,7 @@ def within(data: bytes, ends: "array[int]", places: "array[int] | None", bounds:
     return found
 
 
-def places_within(ids: Packed, places: "array[int] | None", bounds: Bounds) -> "array[int]":
+def places_within(ids: PackedKeys, places: "array[int] | None", bounds: Bounds) -> "array[int]":
     return (native.sealing.within if native.IS_COMPILED else within)(ids.data, ids.ends, places, bounds)
 
 
@@ -162,76 +162,76 @@ def places_within(ids: Packed, places: "array[int] | None", bounds: Bounds) -> "
 
 
 @dataclass(frozen=True, slots=True)
-class Entries:
+class IndexEntries:
     """Fingerprints and what they lead to, ascending by both."""
 
-    prints: Fingerprints
+    hashes: Fingerprints
     offsets: NDArray[np.uint32]
 
     def __len__(self) -> int:
-        return len(self.prints)
+        return len(self.hashes)
 
-    def __getitem__(self, part: slice) -> "Entries":
-        return Entries(self.prints[part], self.offsets[part])
+    def __getitem__(self, part: slice) -> "IndexEntries":
+        return IndexEntries(self.hashes[part], self.offsets[part])
 
 
-def entries_of(hasher: Hasher, segment: SegmentColumns) -> tuple[Entries, Bounds]:
+def entries_of(hasher: KeyHasher, segment: SegmentColumns) -> tuple[IndexEntries, Bounds]:
     """All keys of the segment. Their offsets count its rows, then its failed ids."""
-    ids = Packed.of(segment.ids)
+    ids = PackedKeys.of(segment.ids)
     named = np.flatnonzero(ids.are_filled)
-    parts = [(_array(hasher.of(Kind.ID, ids))[named], named), *_other_keys(hasher, segment)]
-    prints = np.concatenate([part[0] for part in parts])
+    parts = [(_array(hasher.of(KeyKind.ID, ids))[named], named), *_other_keys(hasher, segment)]
+    hashes = np.concatenate([part[0] for part in parts])
     offsets = np.concatenate([part[1] for part in parts]).astype(np.uint32)
-    return _sorted(prints, offsets), (native.sealing.bounds_of if native.IS_COMPILED else bounds_of)(ids.data, ids.ends)
+    return _sorted(hashes, offsets), (native.sealing.bounds_of if native.IS_COMPILED else bounds_of)(ids.data, ids.ends)
 
 
-def _other_keys(hasher: Hasher, segment: SegmentColumns) -> Iterable[tuple[Fingerprints, Ints]]:
+def _other_keys(hasher: KeyHasher, segment: SegmentColumns) -> Iterable[tuple[Fingerprints, Ints]]:
     texts, numbers = segment.transfers.texts, segment.transfers.numbers
     is_transfer = (numbers["flags"] & NOTE) == 0
-    if (references := Packed.of(texts["reference"])).data:
+    if (references := PackedKeys.of(texts["reference"])).data:
         places = np.flatnonzero(references.are_filled & is_transfer)
-        yield _array(hasher.of(Kind.REFERENCE, references))[places], places
-    if (cells := Packed.of(texts.get("metadata", ()))).data:
+        yield _array(hasher.of(KeyKind.REFERENCE, references))[places], places
+    if (cells := PackedKeys.of(texts.get("metadata", ()))).data:
         starts, ends, owners = (native.sealing.pairs if native.IS_COMPILED else pairs)(cells.data, cells.ends)
-        prints, places = _array(hasher.of(Kind.PAIR, Packed(cells.data, ends, starts))), np.asarray(owners)
-        yield prints[is_transfer[places]], places[is_transfer[places]]
+        hashes, places = _array(hasher.of(KeyKind.PAIR, PackedKeys(cells.data, ends, starts))), np.asarray(owners)
+        yield hashes[is_transfer[places]], places[is_transfer[places]]
     if len(places := np.flatnonzero(numbers["flags"] & TARGETED)):
-        yield _array(hasher.of(Kind.TARGET, Packed.of_rows(numbers["link"][places]))), places
+        yield _array(hasher.of(KeyKind.TARGET, PackedKeys.of_rows(numbers["link"][places]))), places
     if "value_date" in numbers:
         places = np.flatnonzero((numbers["value_date"] != 0) & ((numbers["flags"] & MOVES_NOTHING) == 0))
         debits, credits_, days = (numbers[name][places].astype(np.int64) for name in ("debit", "credit", "value_date"))
         keys = [_value_keys(accounts, days, 1) for accounts in (debits, credits_)]
         keys += [_value_keys(ANY_ACCOUNT, days - days % span, span) for span in (1, *DAY_SPANS)]
-        yield from ((_array(hasher.of(Kind.VALUE, some)), places) for some in keys if len(places))
+        yield from ((_array(hasher.of(KeyKind.VALUE, some)), places) for some in keys if len(places))
 
 
-def _value_keys(accounts: "Ints | int", first_days: Ints, days: int) -> Packed:
-    return Packed.of_rows(first_days | (accounts << 28 | days << 16))
+def _value_keys(accounts: "Ints | int", first_days: Ints, days: int) -> PackedKeys:
+    return PackedKeys.of_rows(first_days | (accounts << 28 | days << 16))
 
 
-def key_of(query: RowQuery) -> tuple[Kind, Packed]:
+def key_of(query: RowQuery) -> tuple[KeyKind, PackedKeys]:
     """What leads to the rows of a keyed query."""
     if (key := query.value_key) is not None:
-        return Kind.VALUE, _value_keys(key.account, np.array([key.first_day], np.int64), key.days)
+        return KeyKind.VALUE, _value_keys(key.account, np.array([key.first_day], np.int64), key.days)
     if query.target is not None:
-        return Kind.TARGET, Packed.of_rows((query.target,))
-    return Kind.REFERENCE if query.reference else Kind.PAIR, Packed.of((query.reference or query.pair_text,))
+        return KeyKind.TARGET, PackedKeys.of_rows((query.target,))
+    return KeyKind.REFERENCE if query.reference else KeyKind.PAIR, PackedKeys.of((query.reference or query.pair_text,))
 
 
-def _array(prints: "array[int]") -> Fingerprints:
-    return np.frombuffer(prints, np.uint64)
+def _array(hashes: "array[int]") -> Fingerprints:
+    return np.frombuffer(hashes, np.uint64)
 
 
-def _sorted(prints: Fingerprints, offsets: NDArray[np.uint32]) -> Entries:
+def _sorted(hashes: Fingerprints, offsets: NDArray[np.uint32]) -> IndexEntries:
     """Sorts the fingerprints with their places in the lowest bits, which is faster than argsort and seldom wrong."""
-    low = np.uint64((1 << len(prints).bit_length()) - 1)
-    keys = prints & ~low
+    low = np.uint64((1 << len(hashes).bit_length()) - 1)
+    keys = hashes & ~low
     keys |= np.arange(len(keys), dtype=np.uint64)
     keys.sort()
     order = (keys & low).view(np.int64)
-    found = Entries(prints[order], offsets[order])
+    found = IndexEntries(hashes[order], offsets[order])
     before, after = found[:-1], found[1:]
-    if ((before.prints > after.prints) | ((before.prints == after.prints) & (before.offsets > after.offsets))).any():
-        order = np.lexsort((offsets, prints))
-        return Entries(prints[order], offsets[order])
+    if ((before.hashes > after.hashes) | ((before.hashes == after.hashes) & (before.offsets > after.offsets))).any():
+        order = np.lexsort((offsets, hashes))
+        return IndexEntries(hashes[order], offsets[order])
     return found

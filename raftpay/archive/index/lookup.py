@@ -18,8 +18,8 @@ from msgspec.structs import astuple
 
 from raftpay import native
 from raftpay.archive.chain import Manifest
-from raftpay.archive.columns import CALLERS_VERSION, Columns, Moves, Numbers, SegmentColumns, sealed_columns
-from raftpay.archive.index.pages import Paged, PagedFile, page_multiple
+from raftpay.archive.columns import CALLERS_VERSION, AccountMoves, Numbers, SegmentColumns, TableColumns, sealed_columns
+from raftpay.archive.index.pages import PagedContent, PagedFile, page_multiple
 from raftpay.archive.texts import ends_of, extremes_of, lengths_of, pieces_of, utf8_of
 from raftpay.errors import CorruptionError
 from raftpay.ledger.row import FIRST_VERSION, TEXT, VERSIONS
@@ -40,14 +40,14 @@ _UUID_CHARACTERS: Final = 36
 _DASHES: Final = [8, 13, 18, 23]
 
 
-class Section(msgspec.Struct, frozen=True, array_like=True):
+class LookupSection(msgspec.Struct, frozen=True, array_like=True):
     """A range of bytes. start: counted from the end of the header."""
 
     start: int
     size: int
 
 
-class Field(msgspec.Struct, frozen=True, array_like=True):
+class LookupField(msgspec.Struct, frozen=True, array_like=True):
     """Where a number is in a row: the value less `least`, little-endian, in `width` bytes (0 if all values are
     equal).
     """
@@ -75,15 +75,15 @@ class LookupHeader(msgspec.Struct, frozen=True, array_like=True):
     is_ascending: bool
     has_uuids: bool
     row_bytes: int
-    fields: list[Field]
-    sections: dict[str, Section]
+    fields: list[LookupField]
+    sections: dict[str, LookupSection]
     marks: dict[str, bytes] = {}
 
 
 _decode_header: Final = msgspec.msgpack.Decoder(LookupHeader).decode
 
 
-def encode_lookup(segment: SegmentColumns, manifest: Manifest, files: list[StateFile]) -> Paged:
+def encode_lookup(segment: SegmentColumns, manifest: Manifest, files: list[StateFile]) -> PagedContent:
     """The lookup file in parts: the header, then the sections, each starting on a new page."""
     transfers = segment.transfers
     timestamps = transfers.numbers["timestamp"]
@@ -109,10 +109,10 @@ def encode_lookup(segment: SegmentColumns, manifest: Manifest, files: list[State
     parts |= _pack_moves(without_notes(segment.moves, transfers.numbers["flags"]))
     if segment.version >= CALLERS_VERSION and len(transfers) < _SHORT_ENTRIES_ROWS:
         parts["short_entries"] = np.frombuffer(parts.pop("entries"), np.uint8).reshape(-1, 4)[:, :3].tobytes()
-    sections: dict[str, Section] = {}
+    sections: dict[str, LookupSection] = {}
     start = 0
     for name, data in parts.items():
-        sections[name] = Section(start, len(data))
+        sections[name] = LookupSection(start, len(data))
         start += page_multiple(len(data))
     header = LookupHeader(
         manifest=manifest,
@@ -130,7 +130,7 @@ def encode_lookup(segment: SegmentColumns, manifest: Manifest, files: list[State
     said = astuple(manifest)[:-1] if manifest.version == FIRST_VERSION else manifest
     body = msgspec.msgpack.encode((said, *astuple(header)[1 : None if segment.version >= CALLERS_VERSION else -1]))
     head = _HEAD.pack(_MAGIC, manifest.version, len(body)) + body
-    return Paged(head, *parts.values())
+    return PagedContent(head, *parts.values())
 
 
 def read_header(file: DiskFile, pages: PagedFile | None = None) -> tuple[LookupHeader, int]:
@@ -148,8 +148,8 @@ def read_header(file: DiskFile, pages: PagedFile | None = None) -> tuple[LookupH
     return header, page_multiple(_HEAD.size + length)
 
 
-def _pack_rows(columns: Columns) -> tuple[list[Field], memoryview]:
-    fields: list[Field] = []
+def _pack_rows(columns: TableColumns) -> tuple[list[LookupField], memoryview]:
+    fields: list[LookupField] = []
     offset = 0
     for name in columns.table.numbers if len(columns) else ():
         values = columns.numbers[name]
@@ -157,7 +157,7 @@ def _pack_rows(columns: Columns) -> tuple[list[Field], memoryview]:
         width = ((int(values.max()) - least).bit_length() + 7) // 8
         if not fields:
             width = max(1, width)  # Rows must not be empty.
-        fields.append(Field(offset, width, least))
+        fields.append(LookupField(offset, width, least))
         offset += width
     rows = np.empty((len(columns), offset), np.uint8)
     for field, name in zip(fields, columns.table.numbers, strict=False):
@@ -166,7 +166,7 @@ def _pack_rows(columns: Columns) -> tuple[list[Field], memoryview]:
         # The difference of two signed 64-bit numbers fits into an unsigned one.
         differences = np.subtract(columns.numbers[name], field.least, dtype=np.int64).astype("<i8", copy=False)
         (native.sealing.put_cells if native.IS_COMPILED else put_cells)(differences, rows, field.offset, field.width)
-    return fields or [Field(0, 0, 0) for _ in columns.table.numbers], memoryview(rows.reshape(-1).data)
+    return fields or [LookupField(0, 0, 0) for _ in columns.table.numbers], memoryview(rows.reshape(-1).data)
 
 
 def put_cells(cells: Numbers, rows: Numbers, offset: int, width: int) -> None:
@@ -193,13 +193,13 @@ def _numbered(texts: Sequence[str]) -> tuple[list[str], bytes]:
     return list(known), np.array(numbers, np.min_scalar_type(len(known) - 1).newbyteorder("<")).tobytes()
 
 
-def without_notes(moves: Moves, flags: Numbers) -> Moves:
+def without_notes(moves: AccountMoves, flags: Numbers) -> AccountMoves:
     """Notes are in no account's history."""
     is_note = flags == NOTE
     if not is_note.any():
         return moves
     is_kept = ~is_note[moves.entries >> 1]
-    return Moves(moves.accounts, moves.entries[is_kept], np.append(0, np.cumsum(is_kept))[moves.starts])
+    return AccountMoves(moves.accounts, moves.entries[is_kept], np.append(0, np.cumsum(is_kept))[moves.starts])
 
 
 def _pack_uuids(ids: Sequence[str], numbers: dict[str, Numbers]) -> bytes | None:
@@ -226,7 +226,7 @@ def unhex_uuids(data: bytes, is_named: Numbers) -> bytes | None:
     return packed.tobytes()
 
 
-def _pack_moves(moves: Moves) -> dict[str, bytes]:
+def _pack_moves(moves: AccountMoves) -> dict[str, bytes]:
     """The directory of accounts, and for each the rows that moved it: 2 * row, plus 1 if the row credits the
     account.
     """

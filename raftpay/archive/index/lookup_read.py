@@ -16,9 +16,9 @@ from numpy.typing import NDArray
 
 from raftpay import native
 from raftpay.archive.columns import BALANCES, CALLERS_VERSION, TRANSFERS, Ints, Numbers, tables_of
-from raftpay.archive.index.lookup import HEAD_STRIDE, UUID_BYTES, Field, read_header
+from raftpay.archive.index.lookup import HEAD_STRIDE, UUID_BYTES, LookupField, read_header
 from raftpay.archive.index.pages import PagedFile
-from raftpay.archive.index.reading import Reading
+from raftpay.archive.index.reading import ReadCache
 from raftpay.ledger.receipts import NO_REFUSAL, Refusal
 from raftpay.ledger.row import COLUMNS, TEXT, Column
 from raftpay.ledger.transfers import EXPIRY, NO_LINK, NOTE
@@ -41,7 +41,7 @@ _NO_UUID: Final = "0" * 2 * UUID_BYTES
 _UUID_LINE: Final = np.frombuffer(b"00000000-0000-0000-0000-000000000000 ", np.uint8)
 _UUID_DIGITS: Final = np.flatnonzero(ord("0") == _UUID_LINE)
 _NO_TEXTS: Final[dict[str, Any]] = dict.fromkeys(TRANSFERS.texts, "")
-_NO_FIELDS: Final = dict.fromkeys(TRANSFERS.numbers, Field(0, 0, 0))
+_NO_FIELDS: Final = dict.fromkeys(TRANSFERS.numbers, LookupField(0, 0, 0))
 # The columns that have a text for each row, with the sections of the texts and of their ends.
 _TEXTS: Final = [
     (one.name, one.plural, f"{one.name}_ends")
@@ -52,11 +52,11 @@ _TWO_ENDS: Final = struct.Struct("<II")
 _REFUSAL: Final = struct.Struct("<HH")
 
 
-class Lookup:
+class LookupFile:
     """The lookup file of one segment. Every method raises CorruptionError if the file differs from what was written."""
 
-    def __init__(self, file: DiskFile, reading: Reading) -> None:
-        self._pages = PagedFile(file, reading)
+    def __init__(self, file: DiskFile, read_cache: ReadCache) -> None:
+        self._pages = PagedFile(file, read_cache)
         self.header, self._start = read_header(file, self._pages)
         self._heads: list[int] | None = None
         # The columns of texts that are not all empty: their sections, and where the ends start.
@@ -169,7 +169,7 @@ class Lookup:
         return found
 
     def number(self, name: str, place: int) -> int:
-        field: Field = self._fields[name]
+        field: LookupField = self._fields[name]
         data = self._read("rows", place * self.header.row_bytes + field.offset, field.width)
         return int.from_bytes(data, "little") + field.least
 
@@ -183,7 +183,7 @@ class Lookup:
             np.frombuffer(self._span(run[0], run[-1]), np.uint8).reshape(-1, width)[
                 np.asarray(run) - min(run[0], run[-1])
             ]
-            for run in _runs(places)
+            for run in _clusters(places)
         ]
         return np.concatenate(parts) if parts else np.empty((0, width), np.uint8)
 
@@ -204,7 +204,7 @@ class Lookup:
         if not self.header.has_uuids:
             return self._texts("ids", "id_ends", places)
         found: list[str] = []
-        for run in _runs(places):
+        for run in _clusters(places):
             first, last = min(run[0], run[-1]), max(run[0], run[-1])
             digits = self._read("ids", first * UUID_BYTES, (last + 1 - first) * UUID_BYTES).hex()
             if len(run) > _FEW and _NO_UUID not in digits:
@@ -234,7 +234,7 @@ class Lookup:
         numbers: list[int] = [0] * len(places)
         if width := self.header.sections["caller_numbers"].size // len(self):
             numbers = []
-            for run in _runs(places):
+            for run in _clusters(places):
                 first, last = min(run[0], run[-1]), max(run[0], run[-1])
                 cells = self._read("caller_numbers", first * width, (last + 1 - first) * width)
                 numbers += np.frombuffer(cells, f"<u{width}")[np.asarray(run) - first].tolist()
@@ -271,7 +271,7 @@ class Lookup:
             start, end = _TWO_ENDS.unpack(self._read(ends, 4 * places[0] - 4, 8))
             return [self._read(section, start, end - start).decode()]
         found: list[str] = []
-        for run in _runs(places):
+        for run in _clusters(places):
             first, last = min(run[0], run[-1]), max(run[0], run[-1])
             # A text starts where the one before it ends; the very first has none before it.
             data = self._read(ends, 4 * max(0, first - 1), 4 * (last + 1 - max(0, first - 1)))
@@ -353,7 +353,7 @@ def _uuids_of(digits: str, places: Ints) -> list[str]:
     return lines.tobytes().decode().split()
 
 
-def _runs(places: Sequence[int]) -> Iterator[Sequence[int]]:
+def _clusters(places: Sequence[int]) -> Iterator[Sequence[int]]:
     """Splits the places into parts whose rows are close together."""
     if isinstance(places, range) and places and abs(places.step) == 1:
         yield places

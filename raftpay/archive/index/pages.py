@@ -15,7 +15,7 @@ from crc32c import crc32c
 from numpy.typing import NDArray
 
 from raftpay import native
-from raftpay.archive.index.reading import Reading
+from raftpay.archive.index.reading import ReadCache
 from raftpay.errors import CorruptionError
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import DiskFile, RealFile
@@ -27,7 +27,7 @@ _PART_PAGES: Final = 256
 _STEP_PAGES: Final = 64
 
 
-class Paged:
+class PagedContent:
     """The sections as pages. Each section starts on a new page, and its last page is padded with zeros.
 
     Iterating yields parts of about a megabyte, computed anew each time.
@@ -67,7 +67,7 @@ def _first_crc_of(start: bytes) -> int:
     return crc32c(start[:CONTENT_BYTES].ljust(CONTENT_BYTES, b"\0"))
 
 
-def checked(contents: NDArray[np.uint8], first: int, start: bytes) -> bytes:
+def with_checksums(contents: NDArray[np.uint8], first: int, start: bytes) -> bytes:
     """A page for each row. first: the number of the first page, above 0. start: the file's first section."""
     view = memoryview(contents.reshape(-1).data)
     return _paged(view, first, _first_crc_of(start))
@@ -99,14 +99,14 @@ def check_pages(file: DiskFile, step_pages: int = _STEP_PAGES) -> Steps:
 
 
 class PagedFile:
-    """Reads what `Paged` wrote; raises PageDamagedError. Single pages go through the cache of `reading`.
+    """Reads what `PagedContent` wrote; raises PageDamagedError. Single pages go through the cache of `reading`.
 
     start: the file's first section, if it is known. The pages of any other file are then corrupt.
     first_crc: the crc of the first page, once known. descriptor: if compiled code can read the file.
     """
 
-    def __init__(self, file: DiskFile, reading: Reading | None = None, *, start: bytes | None = None) -> None:
-        self._file, self._reading, self._owner = file, reading or Reading(0), object()
+    def __init__(self, file: DiskFile, read_cache: ReadCache | None = None, *, start: bytes | None = None) -> None:
+        self._file, self._read_cache, self._owner = file, read_cache or ReadCache(0), object()
         self.descriptor = file.fileno() if native.IS_COMPILED and isinstance(file, RealFile) else None
         self.first_crc = None if start is None else _first_crc_of(start)
 
@@ -115,7 +115,7 @@ class PagedFile:
             return b""
         first, start = divmod(offset, CONTENT_BYTES)
         if start + size <= CONTENT_BYTES:
-            return self._reading.page(self._owner, first, self.pages)[start : start + size]
+            return self._read_cache.page(self._owner, first, self.pages)[start : start + size]
         count = -(-(start + size) // CONTENT_BYTES)
         return self.pages(first, count)[start : start + size]
 
@@ -124,10 +124,10 @@ class PagedFile:
         if self.first_crc is None:
             self.pages(0)
         if self.descriptor is not None:
-            found = native.sealing.pieces(self.descriptor, self.first_crc or 0, spans, self._reading.may_wait)
+            found = native.sealing.pieces(self.descriptor, self.first_crc or 0, spans, self._read_cache.may_wait)
             if found is not None:
                 return found
-            self._reading.before_waiting()
+            self._read_cache.before_waiting()
         numbers: list[int] = []
         cuts: list[slice] = []
         for size, offset in spans:
@@ -136,7 +136,7 @@ class PagedFile:
             if size:
                 numbers += range(offset // CONTENT_BYTES, (offset + size - 1) // CONTENT_BYTES + 1)
         offsets = array("q", [number * PAGE_BYTES for number in numbers])
-        data = memoryview(self._reading.gather(self._file, offsets, PAGE_BYTES))
+        data = memoryview(self._read_cache.gather(self._file, offsets, PAGE_BYTES))
         content = b"".join([self._content(data, place, number) for place, number in enumerate(numbers)])
         return [content[cut] for cut in cuts]
 
@@ -149,14 +149,14 @@ class PagedFile:
         return content
 
     def read_ahead(self, offsets: Iterable[int]) -> None:
-        self._reading.read_ahead(self._file, (offset // CONTENT_BYTES * PAGE_BYTES for offset in offsets))
+        self._read_cache.read_ahead(self._file, (offset // CONTENT_BYTES * PAGE_BYTES for offset in offsets))
 
     def pages(self, first: int, count: int = 1) -> bytes:
         """Their content, past the cache."""
         if self.first_crc is None and first > 0:
             self.pages(0, 1)
         try:
-            data = self._reading.pread(self._file, count * PAGE_BYTES, first * PAGE_BYTES)
+            data = self._read_cache.pread(self._file, count * PAGE_BYTES, first * PAGE_BYTES)
         except CorruptionError as error:
             raise PageDamagedError(self._file.name, first) from error
         if native.IS_COMPILED and first and len(data) == count * PAGE_BYTES:

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 
 from raftpay import native
 from raftpay.archive.files import try_open_derived
-from raftpay.ledger.slices import Answer, Slices, waited
+from raftpay.ledger.slices import Answer, Slices, as_disk_job
 from raftpay.storage.disk import PAGE_BYTES, Disk, DiskFile, RealFile
 
 CACHE_BYTES: Final = 32 << 20
@@ -27,7 +27,7 @@ class _WouldWaitError(Exception):
     """The data is in no cache."""
 
 
-class Reading:
+class ReadCache:
     """cache_bytes: for pages and filters together. filter_bytes_max: the part of the filters.
 
     lock: hold it, off the event loop, to close a file that work may use. may_wait: the running work is a job.
@@ -56,7 +56,7 @@ class Reading:
             with self.lock:
                 return work()
 
-        return (yield from waited(in_turn))
+        return (yield from as_disk_job(in_turn))
 
     # ---- for the work
 

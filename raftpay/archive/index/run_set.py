@@ -1,6 +1,6 @@
 """The runs of one index: loads them, merges those of equal width a piece at a time, and rebuilds corrupt ones.
 
-What their entries mean is left to a subclass. One thread works; any other may read `runs` within `Reading.do`.
+What their entries mean is left to a subclass. One thread works; any other may read `runs` within `ReadCache.do`.
 """
 
 from abc import ABC, abstractmethod
@@ -9,11 +9,19 @@ from functools import partial
 from typing import Final
 
 from raftpay.archive.files import try_open_derived
-from raftpay.archive.index.keys import Entries
+from raftpay.archive.index.keys import IndexEntries
 from raftpay.archive.index.pages import PAGE_BYTES, PageDamagedError
-from raftpay.archive.index.reading import Reading
-from raftpay.archive.index.run_writing import merged, merged_head, publish_run
-from raftpay.archive.index.runs import ORDINALS_MAX, Head, Layout, Run, read_head, run_name, segments_of
+from raftpay.archive.index.reading import ReadCache
+from raftpay.archive.index.run_writing import merged_entries, merged_header, publish_run
+from raftpay.archive.index.runs import (
+    ORDINALS_MAX,
+    IndexRun,
+    RunHeader,
+    RunLayout,
+    read_run_header,
+    run_name,
+    segments_of,
+)
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
@@ -23,7 +31,7 @@ PIECE_STEPS: Final = 8
 _END: Final = object()
 
 # Steps that return what a run has.
-Content = Generator[None, None, tuple[Head, list[Entries]]]
+Content = Generator[None, None, tuple[RunHeader, list[IndexEntries]]]
 
 
 class RunSet(ABC):
@@ -40,17 +48,17 @@ class RunSet(ABC):
     fan_in = 4
     unmerged = 0
 
-    def __init__(self, disk: Disk, reading: Reading) -> None:
-        self._disk, self._reading = disk, reading
-        self.runs: tuple[Run, ...] = ()
+    def __init__(self, disk: Disk, read_cache: ReadCache) -> None:
+        self._disk, self._read_cache = disk, read_cache
+        self.runs: tuple[IndexRun, ...] = ()
         self.damaged: set[str] = set()
         self.on_damaged: Callable[[int], None] = lambda segments: None
         self.on_repaired: Callable[[str], None] = lambda name: None
         # Runs that were loaded and come after a gap, by their first segment.
-        self._waiting: dict[int, Head] = {}
+        self._waiting: dict[int, RunHeader] = {}
         # Unfinished work with the segments that it is about, the most urgent last; and work that failed.
         self._tasks: list[tuple[range, Steps]] = []
-        self._put_off: set[range] = set()
+        self._deferred: set[range] = set()
         # The damaged runs that no scrub has reported.
         self._met: set[str] = set()
 
@@ -67,7 +75,7 @@ class RunSet(ABC):
             run.close()
 
     @abstractmethod
-    def _accepts(self, head: Head) -> bool:
+    def _accepts(self, head: RunHeader) -> bool:
         """Whether a run that was found on disk fits those before it."""
 
     @abstractmethod
@@ -93,12 +101,12 @@ class RunSet(ABC):
             self._waiting[span.start], end = head, span.stop
         self._append()
 
-    def _head(self, span: range) -> Head | None:
+    def _head(self, span: range) -> RunHeader | None:
         if not span or (file := try_open_derived(self._disk, self._name(span))) is None:
             return None
         try:
-            head = read_head(file)
-            is_whole = (head.first, head.last, file.size()) == (span[0], span[-1], Layout(head).pages * PAGE_BYTES)
+            head = read_run_header(file)
+            is_whole = (head.first, head.last, file.size()) == (span[0], span[-1], RunLayout(head).pages * PAGE_BYTES)
         except CorruptionError:
             return None
         finally:
@@ -113,12 +121,12 @@ class RunSet(ABC):
             end = head.last + 1
         self._use(runs)
 
-    def _run(self, head: Head) -> Run:
-        return Run(head, self._reading, partial(self._reading.open, self._disk), self.prefix)
+    def _run(self, head: RunHeader) -> IndexRun:
+        return IndexRun(head, self._read_cache, partial(self._read_cache.open, self._disk), self.prefix)
 
-    def _use(self, runs: Sequence[Run]) -> None:
+    def _use(self, runs: Sequence[IndexRun]) -> None:
         """Read these runs from now on. No read uses the others after it."""
-        with self._reading.lock:
+        with self._read_cache.lock:
             self.runs = tuple(runs)
             self.damaged &= {run.name for run in runs}
 
@@ -130,13 +138,13 @@ class RunSet(ABC):
 
     def distrust(self, name: str) -> None:
         """Have `work` rebuild the run with this name, if there is one."""
-        with self._reading.lock:
+        with self._read_cache.lock:
             self.damaged.update(run.name for run in self.runs if run.name == name)
-        self.try_again()
+        self.retry_deferred()
 
-    def try_again(self) -> None:
+    def retry_deferred(self) -> None:
         """Have `work` take up the tasks that failed."""
-        self._put_off.clear()
+        self._deferred.clear()
 
     def work(self, steps: int = PIECE_STEPS, *, fan_in: int = 0) -> Steps:
         """Merge and rebuild runs for so many steps. Narrower runs go first, so that they do not pile up.
@@ -153,7 +161,7 @@ class RunSet(ABC):
                 if next(rest, _END) is not _END:
                     self._tasks.append((span, rest))
             except StorageError:
-                self._put_off.add(span)
+                self._deferred.add(span)
                 raise
             yield
 
@@ -161,7 +169,7 @@ class RunSet(ABC):
         runs, tasks = self.runs, self._tasks[:]
         free = [run for run in runs if not any(run.head.first in span for span, _ in tasks)]
         for run in free:
-            if run.name in self.damaged and run.segments not in self._put_off:
+            if run.name in self.damaged and run.segments not in self._deferred:
                 return run.segments, self._rebuild(run)
         groups = [group for first in range(len(free)) if self._is_due(group := free[first : first + fan_in], fan_in)]
         group = min(groups, key=lambda runs: len(runs[0].segments), default=[])
@@ -169,7 +177,7 @@ class RunSet(ABC):
             return None
         return _span(group), self._merge(group)
 
-    def _is_due(self, group: Sequence[Run], fan_in: int) -> bool:
+    def _is_due(self, group: Sequence[IndexRun], fan_in: int) -> bool:
         """Whether to merge these runs. A run of width w starts at a multiple of w, so all nodes have the same ones."""
         width, span = len(group[0].segments), _span(group)
         return (
@@ -179,16 +187,16 @@ class RunSet(ABC):
             and all(len(run.segments) == width and run.name not in self.damaged for run in group)
             and span.stop + self.unmerged <= self.segments
             and group[-1].head.end - group[0].head.base <= ORDINALS_MAX
-            and span not in self._put_off
+            and span not in self._deferred
         )
 
-    def _merge(self, group: Sequence[Run]) -> Steps:
+    def _merge(self, group: Sequence[IndexRun]) -> Steps:
         """Whatever happens, the runs on disk cover all segments."""
         heads = {run.name: run.head for run in group}
-        head = merged_head(list(heads.values()))
+        head = merged_header(list(heads.values()))
         self._check_room(head)
         try:
-            yield from publish_run(self._disk, self._name(_span(group)), head, merged(self._disk, heads))
+            yield from publish_run(self._disk, self._name(_span(group)), head, merged_entries(self._disk, heads))
         except PageDamagedError as error:
             if error.name not in heads:
                 raise
@@ -198,33 +206,33 @@ class RunSet(ABC):
         self._replace(group, head)
         self._remove(heads)
 
-    def _check_room(self, head: Head) -> None:
+    def _check_room(self, head: RunHeader) -> None:
         """The journal needs the last room more than the index does."""
-        size_bytes = Layout(head).pages * PAGE_BYTES
+        size_bytes = RunLayout(head).pages * PAGE_BYTES
         if self._disk.free_bytes() < 2 * size_bytes:
             raise DiskFullError(f"no room to write {size_bytes} bytes of the index. Free some space")
 
-    def _replace(self, old: Sequence[Run], head: Head) -> None:
+    def _replace(self, old: Sequence[IndexRun], head: RunHeader) -> None:
         self._use(
             sorted([*(run for run in self.runs if run not in old), self._run(head)], key=lambda it: it.head.first)
         )
         for run in old:
             run.close()
 
-    def _rebuild(self, run: Run) -> Steps:
+    def _rebuild(self, run: IndexRun) -> Steps:
         self._check_room(run.head)
-        heads: dict[str, Head] = {}
+        heads: dict[str, RunHeader] = {}
         yield from self._build(run.segments, run.name, heads)
         self._replace((run,), heads[run.name])
-        with self._reading.lock:
+        with self._read_cache.lock:
             self.damaged.discard(run.name)
         if run.name in self._met:
             self._met.discard(run.name)
             self.on_repaired(run.name)
 
-    def _build(self, span: range, name: str, heads: dict[str, Head]) -> Steps:
+    def _build(self, span: range, name: str, heads: dict[str, RunHeader]) -> Steps:
         """Write the run of these segments from the segments themselves, and add its head to `heads`."""
-        parts: dict[str, Head] = {}
+        parts: dict[str, RunHeader] = {}
         try:
             if len(span) <= self.width:
                 head, entries = yield from self._content(span)
@@ -233,8 +241,8 @@ class RunSet(ABC):
                 width = -(-len(span) // (self.fan_in * self.width)) * self.width
                 for part in (span[first : first + width] for first in range(0, len(span), width)):
                     yield from self._build(part, temporary_name(f"{self._name(part)}.part"), parts)
-                head = merged_head(list(parts.values()))
-                yield from publish_run(self._disk, name, head, merged(self._disk, parts))
+                head = merged_header(list(parts.values()))
+                yield from publish_run(self._disk, name, head, merged_entries(self._disk, parts))
         except StorageError:
             self._remove(parts)
             raise
@@ -246,5 +254,5 @@ class RunSet(ABC):
             self._disk.remove(name)
 
 
-def _span(group: Sequence[Run]) -> range:
+def _span(group: Sequence[IndexRun]) -> range:
     return range(group[0].segments.start, group[-1].segments.stop)

@@ -14,18 +14,18 @@ from raftpay import native
 from raftpay.archive.chain import Manifest
 from raftpay.archive.columns import SegmentColumns
 from raftpay.archive.index import filters
-from raftpay.archive.index.filters import BLOCK_BYTES, BLOCKS_PER_PAGE, WORDS, Shape
-from raftpay.archive.index.keys import OTHER_KEYS, Entries, Fingerprints, Hasher, entries_of, widest
+from raftpay.archive.index.filters import BLOCK_BYTES, BLOCKS_PER_PAGE, WORDS, FilterShape
+from raftpay.archive.index.keys import OTHER_KEYS, Fingerprints, IndexEntries, KeyHasher, entries_of, widest
 from raftpay.archive.index.pages import (
     CONTENT_BYTES,
     PAGE_BYTES,
-    Paged,
     PageDamagedError,
+    PagedContent,
     PagedFile,
     check_pages,
-    checked,
+    with_checksums,
 )
-from raftpay.archive.index.runs import OFFSETS_START, PAGE_ENTRIES, Head, Layout
+from raftpay.archive.index.runs import OFFSETS_START, PAGE_ENTRIES, RunHeader, RunLayout
 from raftpay.errors import StorageError
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk, DiskFile
@@ -34,36 +34,36 @@ from raftpay.storage.files import put_in_place, temporary_name
 # A step reads, merges or verifies about so many pages.
 STEP_PAGES: Final = 512
 _FLUSHED_PAGES_MIN: Final = 32
-_NO_ENTRIES: Final = Entries(np.empty(0, np.uint64), np.empty(0, np.uint32))
+_NO_ENTRIES: Final = IndexEntries(np.empty(0, np.uint64), np.empty(0, np.uint32))
 
 # Writes pages with these contents, from this number on.
 _Write = Callable[[int, NDArray[np.uint8]], None]
 
 
-def of_segment(hasher: Hasher, segment: SegmentColumns, manifest: Manifest) -> tuple[Head, list[Entries]]:
+def segment_run(hasher: KeyHasher, segment: SegmentColumns, manifest: Manifest) -> tuple[RunHeader, list[IndexEntries]]:
     """The content of the segment's run."""
     entries, bounds = entries_of(hasher, segment)
-    prints, number = entries.prints, manifest.number
-    id_keys = int(np.searchsorted(prints, np.uint64(OTHER_KEYS)))
-    others = prints[id_keys:]
+    hashes, number = entries.hashes, manifest.number
+    id_keys = int(np.searchsorted(hashes, np.uint64(OTHER_KEYS)))
+    others = hashes[id_keys:]
     other_keys = int(np.count_nonzero(others[1:] != others[:-1])) + bool(len(others))
     base, end = manifest.rows.first + manifest.failed.first, manifest.rows.last + manifest.failed.last
-    return Head(hasher.seed, number, number, manifest.digest, base, end, len(entries), id_keys, other_keys, bounds), [
-        entries
-    ]
+    return RunHeader(
+        hasher.seed, number, number, manifest.digest, base, end, len(entries), id_keys, other_keys, bounds
+    ), [entries]
 
 
-def merged_head(heads: Sequence[Head]) -> Head:
+def merged_header(heads: Sequence[RunHeader]) -> RunHeader:
     """heads: of consecutive segments, oldest first."""
     first, last = heads[0], heads[-1]
     count, id_keys, other_keys = map(sum, zip(*((it.count, it.id_keys, it.other_keys) for it in heads), strict=True))
     bounds = widest(head.bounds for head in heads)
-    return Head(
+    return RunHeader(
         first.seed, first.first, last.last, last.digest, first.base, last.end, count, id_keys, other_keys, bounds
     )
 
 
-def merged(disk: Disk, runs: dict[str, Head]) -> Iterator[Entries]:
+def merged_entries(disk: Disk, runs: dict[str, RunHeader]) -> Iterator[IndexEntries]:
     """The entries of the runs in these files, which are in order. Raises PageDamagedError."""
     base = next(iter(runs.values())).base
     with ExitStack() as opened:
@@ -71,25 +71,27 @@ def merged(disk: Disk, runs: dict[str, Head]) -> Iterator[Entries]:
         for name, head in runs.items():
             if not disk.exists(name):
                 raise PageDamagedError(name, 0)
-            sources.append(_Source(opened.enter_context(closing(disk.open(name))), head, base))
+            sources.append(_MergeInput(opened.enter_context(closing(disk.open(name))), head, base))
         while sources := [source for source in sources if source.refill(STEP_PAGES // len(runs))]:
             # All entries up to the least of the last ones have been read. Of equal ones, older runs come first.
-            limit, owner = min((source.held.prints[-1], place) for place, source in enumerate(sources))
+            limit, owner = min((source.held.hashes[-1], place) for place, source in enumerate(sources))
             entries = _joined([source.take(limit, is_included=at <= owner) for at, source in enumerate(sources)])
-            order = np.argsort(entries.prints, kind="stable")
-            yield Entries(entries.prints[order], entries.offsets[order])
+            order = np.argsort(entries.hashes, kind="stable")
+            yield IndexEntries(entries.hashes[order], entries.offsets[order])
 
 
-def _joined(parts: Sequence[Entries]) -> Entries:
-    return Entries(np.concatenate([part.prints for part in parts]), np.concatenate([part.offsets for part in parts]))
+def _joined(parts: Sequence[IndexEntries]) -> IndexEntries:
+    return IndexEntries(
+        np.concatenate([part.hashes for part in parts]), np.concatenate([part.offsets for part in parts])
+    )
 
 
-class _Source:
+class _MergeInput:
     """A run that is being merged. held: entries that were read and not taken, with offsets from the new base."""
 
-    def __init__(self, file: DiskFile, head: Head, base: int) -> None:
+    def __init__(self, file: DiskFile, head: RunHeader, base: int) -> None:
         self._pages, self._shift = PagedFile(file, start=head.encode()), np.uint32(head.base - base)
-        self._page, self._left = (Layout(head).levels or [(0, 0)])[0]
+        self._page, self._left = (RunLayout(head).levels or [(0, 0)])[0]
         self.held = _NO_ENTRIES
 
     def refill(self, pages: int) -> bool:
@@ -99,19 +101,19 @@ class _Source:
             pages = -(-count // PAGE_ENTRIES)
             data = self._pages.read(pages * CONTENT_BYTES, self._page * CONTENT_BYTES)
             rows = np.frombuffer(data, np.uint8).reshape(pages, CONTENT_BYTES)
-            prints = rows[:, :OFFSETS_START].copy().view(np.uint64).reshape(-1)
+            hashes = rows[:, :OFFSETS_START].copy().view(np.uint64).reshape(-1)
             offsets = rows[:, OFFSETS_START:].copy().view(np.uint32).reshape(-1)
-            self.held = _joined((self.held, Entries(prints[:count], offsets[:count] + self._shift)))
+            self.held = _joined((self.held, IndexEntries(hashes[:count], offsets[:count] + self._shift)))
             self._page, self._left = self._page + pages, self._left - count
         return len(self.held) > 0
 
-    def take(self, limit: np.uint64, *, is_included: bool) -> Entries:
-        count = int(np.searchsorted(self.held.prints, limit, "right" if is_included else "left"))
+    def take(self, limit: np.uint64, *, is_included: bool) -> IndexEntries:
+        count = int(np.searchsorted(self.held.hashes, limit, "right" if is_included else "left"))
         taken, self.held = self.held[:count], self.held[count:]
         return taken
 
 
-def publish_run(disk: Disk, name: str, head: Head, parts: Iterable[Entries]) -> Steps:
+def publish_run(disk: Disk, name: str, head: RunHeader, parts: Iterable[IndexEntries]) -> Steps:
     """Write the run, read it back, and only then give it this name. Raises as `write_file`, and CorruptionError."""
     temporary = temporary_name(name)
     if disk.exists(temporary):
@@ -121,7 +123,7 @@ def publish_run(disk: Disk, name: str, head: Head, parts: Iterable[Entries]) -> 
         yield from write_run(file, head, parts)
         file.fdatasync()
         yield from check_pages(file, STEP_PAGES)
-        if file.size() != Layout(head).pages * PAGE_BYTES:
+        if file.size() != RunLayout(head).pages * PAGE_BYTES:
             raise PageDamagedError(temporary, file.size() // PAGE_BYTES)
     except StorageError:
         with suppress(StorageError):
@@ -132,20 +134,20 @@ def publish_run(disk: Disk, name: str, head: Head, parts: Iterable[Entries]) -> 
     put_in_place(disk, temporary, name)
 
 
-def write_run(file: DiskFile, head: Head, parts: Iterable[Entries]) -> Steps:
+def write_run(file: DiskFile, head: RunHeader, parts: Iterable[IndexEntries]) -> Steps:
     """Write the run into an empty file, a step for each part of its entries."""
-    layout, start = Layout(head), head.encode()
-    file.pwrite(b"".join(Paged(start)), 0)
+    layout, start = RunLayout(head), head.encode()
+    file.pwrite(b"".join(PagedContent(start)), 0)
 
     def write(number: int, pages: NDArray[np.uint8]) -> None:
         if len(pages):
-            file.pwrite(checked(pages, number, start), number * PAGE_BYTES)
+            file.pwrite(with_checksums(pages, number, start), number * PAGE_BYTES)
         if len(pages) >= _FLUSHED_PAGES_MIN:
             file.begin_flush(len(pages) * PAGE_BYTES, number * PAGE_BYTES)
 
     bloom, levels = _FilterWriter(layout.filter, write), [_LevelWriter(*level, write) for level in layout.levels]
     for entries in parts:
-        bloom.add(entries.prints)
+        bloom.add(entries.hashes)
         rising = entries
         for level in levels:
             rising = level.add(rising)
@@ -161,13 +163,13 @@ class _LevelWriter:
         self._page, self.left, self._write = page, count, write
         self._held = _NO_ENTRIES
 
-    def add(self, entries: Entries) -> Entries:
+    def add(self, entries: IndexEntries) -> IndexEntries:
         """Returns the first entry of each page that is complete now."""
         held = _joined((self._held, entries)) if len(self._held) else entries
         assert len(held) <= self.left, "the run has more entries than its head says"
         count = len(held) if len(held) == self.left else len(held) - len(held) % PAGE_ENTRIES
         pages = np.zeros((-(-count // PAGE_ENTRIES), CONTENT_BYTES), np.uint8)
-        for column, start in ((held.prints, 0), (held.offsets, OFFSETS_START)):
+        for column, start in ((held.hashes, 0), (held.offsets, OFFSETS_START)):
             cells = np.zeros((len(pages), PAGE_ENTRIES), column.dtype)
             cells.reshape(-1)[:count] = column[:count]
             pages[:, start : start + PAGE_ENTRIES * column.itemsize] = cells.view(np.uint8)
@@ -179,7 +181,7 @@ class _LevelWriter:
 class _FilterWriter:
     """Fills the filter a window of pages at a time. first: the number of the window's first block."""
 
-    def __init__(self, shape: Shape, write: _Write) -> None:
+    def __init__(self, shape: FilterShape, write: _Write) -> None:
         self._shape, self._write = shape, write
         self._first = 0
         self._blocks = self._window()
@@ -188,14 +190,14 @@ class _FilterWriter:
         left = self._shape.id_blocks + self._shape.other_blocks - self._first
         return np.zeros((max(0, min(STEP_PAGES, -(-left // BLOCKS_PER_PAGE))) * BLOCKS_PER_PAGE, WORDS + 1), np.uint32)
 
-    def add(self, prints: Fingerprints) -> None:
+    def add(self, hashes: Fingerprints) -> None:
         fill = native.sealing.fill if native.IS_COMPILED else filters.fill
-        while len(prints):
+        while len(hashes):
             end = self._first + len(self._blocks)
-            count = bisect_left(prints, end, key=lambda fingerprint: self._shape.block_of(int(fingerprint)))
-            fill(self._blocks, self._first, prints[:count], (*self._shape,))
-            prints = prints[count:]
-            if len(prints):
+            count = bisect_left(hashes, end, key=lambda fingerprint: self._shape.block_of(int(fingerprint)))
+            fill(self._blocks, self._first, hashes[:count], (*self._shape,))
+            hashes = hashes[count:]
+            if len(hashes):
                 self._flush()
 
     def finish(self) -> None:

@@ -6,7 +6,7 @@ whole history; a run stores them less its base. The file is made of checked page
 
 | part | has |
 | --- | --- |
-| head | what `Head` says, from which the size of each other part follows |
+| head | what `RunHeader` says, from which the size of each other part follows |
 | filter | see filters.py |
 | levels | a B-tree: all entries in order; then the first entry of each of those pages; and so on, up to one page |
 
@@ -28,10 +28,10 @@ from crc32c import crc32c
 from raftpay import native
 from raftpay.archive.chain import DERIVED_FOLDER
 from raftpay.archive.index import filters
-from raftpay.archive.index.filters import BLOCK_BYTES, BLOCKS_PER_PAGE, Shape
+from raftpay.archive.index.filters import BLOCK_BYTES, BLOCKS_PER_PAGE, FilterShape
 from raftpay.archive.index.keys import Bounds
 from raftpay.archive.index.pages import CONTENT_BYTES, PageDamagedError, PagedFile
-from raftpay.archive.index.reading import Reading
+from raftpay.archive.index.reading import ReadCache
 from raftpay.errors import CorruptionError
 from raftpay.storage.disk import DiskFile
 
@@ -60,7 +60,7 @@ def segments_of(name: str, prefix: str = IDS) -> range | None:
     return None if match is None or match[1] != prefix else range(int(match[2]), int(match[3]) + 1)
 
 
-class Head(msgspec.Struct, frozen=True, array_like=True):
+class RunHeader(msgspec.Struct, frozen=True, array_like=True):
     """seed: of the fingerprints. first, last: its segments. digest: the last one's, which reveals another history.
 
     base, end: its ordinals are in [base, end). count: of its entries.
@@ -83,23 +83,23 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
         return _START.pack(_MAGIC, FORMAT_VERSION, len(body)) + body
 
 
-def read_head(file: DiskFile) -> Head:
+def read_run_header(file: DiskFile) -> RunHeader:
     """Raises CorruptionError, also for another version: such a file is rebuilt like a corrupt one."""
     pages = PagedFile(file)
     magic, version, length = _START.unpack(pages.read(_START.size, 0))
     if magic != _MAGIC or version != FORMAT_VERSION:
         raise CorruptionError(f"{file.name}: not a run of the index, or one of another version")
-    return msgspec.msgpack.decode(pages.read(length, _START.size), type=Head)
+    return msgspec.msgpack.decode(pages.read(length, _START.size), type=RunHeader)
 
 
-class Layout:
+class RunLayout:
     """Where the parts of a run are. levels: the first page and the number of entries of each, from the leaves up."""
 
-    def __init__(self, head: Head) -> None:
+    def __init__(self, head: RunHeader) -> None:
         encoded = head.encode()
         page = -(-len(encoded) // CONTENT_BYTES)
         id_blocks, other_blocks = filters.blocks_for(head.id_keys, head.other_keys)
-        self.filter = Shape(id_blocks, other_blocks, page, crc32c(encoded))
+        self.filter = FilterShape(id_blocks, other_blocks, page, crc32c(encoded))
         page += -(-(id_blocks + other_blocks) // BLOCKS_PER_PAGE)
         self.levels: list[tuple[int, int]] = []
         count = head.count
@@ -110,8 +110,8 @@ class Layout:
         self.pages = page
 
 
-class Run:
-    """Reads a run, within `Reading.do`. Raises PageDamagedError if the file is missing or differs from what was
+class IndexRun:
+    """Reads a run, within `ReadCache.do`. Raises PageDamagedError if the file is missing or differs from what was
     written. open_file: returns it, or None.
 
     memory: for the blocks of the filter that have been read, if the cache has room for them.
@@ -119,15 +119,15 @@ class Run:
     """
 
     def __init__(
-        self, head: Head, reading: Reading, open_file: Callable[[str], DiskFile | None], prefix: str = IDS
+        self, head: RunHeader, read_cache: ReadCache, open_file: Callable[[str], DiskFile | None], prefix: str = IDS
     ) -> None:
-        self.head, self.layout = head, Layout(head)
+        self.head, self.layout = head, RunLayout(head)
         self.segments = range(head.first, head.last + 1)
         self.name = run_name(self.segments, prefix)
         self.memory: mmap | None = None
         self._loaded_pages = 0
         self.has_bad_filter = False
-        self._reading, self._open_file = reading, open_file
+        self._read_cache, self._open_file = read_cache, open_file
         self._opened: tuple[DiskFile, PagedFile] | None = None
         # Stands for it in the cache, without keeping its filter in memory.
         self._owner = object()
@@ -149,15 +149,15 @@ class Run:
             file = self._open_file(self.name)
             if file is None:
                 raise PageDamagedError(self.name, 0)
-            self._opened = file, PagedFile(file, self._reading, start=self.head.encode())
+            self._opened = file, PagedFile(file, self._read_cache, start=self.head.encode())
         return self._opened
 
-    def sift(self, prints: "array[int]", places: "array[int]") -> "array[int]":
+    def sift(self, hashes: "array[int]", places: "array[int]") -> "array[int]":
         """Those of the places whose fingerprints may be in the run, in any order."""
         if len(places) >= _MANY_KEYS and not self.has_bad_filter:
             self._load_more()
         sift = native.sealing.sift if native.IS_COMPILED else filters.sift
-        found = sift(prints, places, self._shape, self.memory, self._blocks)
+        found = sift(hashes, places, self._shape, self.memory, self._blocks)
         self.has_bad_filter |= found is None
         return places if found is None else found
 
@@ -178,7 +178,7 @@ class Run:
 
     def _blocks(self, offsets: "array[int]") -> bytes:
         try:
-            data = self._reading.gather(self._open()[0], offsets, BLOCK_BYTES)
+            data = self._read_cache.gather(self._open()[0], offsets, BLOCK_BYTES)
         except CorruptionError:
             data = b""
         # Zeros are no block.
@@ -186,27 +186,27 @@ class Run:
 
     def read_ahead(self, fingerprints: Iterable[int]) -> None:
         """Prepares `ordinals` of these."""
-        if self._reading.may_wait and len(self.layout.levels) > 1:
+        if self._read_cache.may_wait and len(self.layout.levels) > 1:
             leaves = (self.layout.levels[0][0] + self._place_of(one, 0, lowest=1) for one in fingerprints)
             self._open()[1].read_ahead([leaf * CONTENT_BYTES for leaf in leaves])
 
-    def few(self, prints: "array[int]", count_max: int, *, is_sifted: bool) -> list[int] | None:
+    def few(self, hashes: "array[int]", count_max: int, *, is_sifted: bool) -> list[int] | None:
         """All ordinals that these fingerprints lead to, or else one more than so many. None if this work may not wait,
         and a page is corrupt or still being read. is_sifted: ask the filter first.
         """
         pages, base = self._open()[1], self.head.base
         if pages.descriptor is not None:
-            shape, may_wait = self._shape if is_sifted else None, self._reading.may_wait
+            shape, may_wait = self._shape if is_sifted else None, self._read_cache.may_wait
             offsets = native.sealing.probe(
-                pages.descriptor, pages.first_crc or 0, shape, self.layout.levels, prints, count_max, may_wait
+                pages.descriptor, pages.first_crc or 0, shape, self.layout.levels, hashes, count_max, may_wait
             )
             if offsets is not None:
                 return [base + offset for offset in offsets]
             if not may_wait:
                 return None
-        places, among = array("q", range(len(prints))), range(base, self.head.end)
-        passed = sorted(self.sift(prints, places)) if is_sifted else places
-        return [*islice(chain.from_iterable(self.ordinals(prints[at], among) for at in passed), count_max + 1)]
+        places, among = array("q", range(len(hashes))), range(base, self.head.end)
+        passed = sorted(self.sift(hashes, places)) if is_sifted else places
+        return [*islice(chain.from_iterable(self.ordinals(hashes[at], among) for at in passed), count_max + 1)]
 
     def ordinals(self, fingerprint: int, among: range) -> Iterator[int]:
         """The ordinals among these that the fingerprint leads to, in their order: ascending or descending."""
@@ -216,9 +216,9 @@ class Run:
         place = self._place_of(fingerprint, among.start + (among.step < 0) - head.base) - (among.step < 0)
         while 0 <= place < head.count:
             number, at = divmod(place, PAGE_ENTRIES)
-            prints, offsets = self._page(0, number)
-            while 0 <= at < len(prints):
-                if prints[at] != fingerprint or head.base + offsets[at] not in among:
+            hashes, offsets = self._page(0, number)
+            while 0 <= at < len(hashes):
+                if hashes[at] != fingerprint or head.base + offsets[at] not in among:
                     return
                 yield head.base + offsets[at]
                 at += among.step
@@ -229,26 +229,26 @@ class Run:
         place = self._place_of(keys.start + (keys.step < 0), 0) - (keys.step < 0)
         while 0 <= place < self.head.count:
             number, at = divmod(place, PAGE_ENTRIES)
-            prints, offsets = self._page(0, number)
-            if prints[at] not in keys:
+            hashes, offsets = self._page(0, number)
+            if hashes[at] not in keys:
                 return
-            yield prints[at], offsets[at]
+            yield hashes[at], offsets[at]
             place += keys.step
 
     def _place_of(self, fingerprint: int, offset: int, *, lowest: int = 0) -> int:
         """How many entries are less than this one. lowest: 1 for the number of the page where it would be."""
         place = 0
         for level in range(len(self.layout.levels) - 1, lowest - 1, -1):
-            prints, offsets = self._page(level, place)
-            at = bisect_left(prints, fingerprint)
-            if at < len(prints) and prints[at] == fingerprint:
-                at = bisect_left(offsets, offset, at, bisect_right(prints, fingerprint, at))
+            hashes, offsets = self._page(level, place)
+            at = bisect_left(hashes, fingerprint)
+            if at < len(hashes) and hashes[at] == fingerprint:
+                at = bisect_left(offsets, offset, at, bisect_right(hashes, fingerprint, at))
             place = place * PAGE_ENTRIES + (max(0, at - 1) if level else at)
         return place
 
     def _page(self, level: int, number: int) -> tuple[memoryview, memoryview]:
         """Its fingerprints and its offsets."""
-        return self._reading.page(self._owner, (level, number), self._read_page)
+        return self._read_cache.page(self._owner, (level, number), self._read_page)
 
     def _read_page(self, place: tuple[int, int]) -> tuple[memoryview, memoryview]:
         first, count = self.layout.levels[place[0]]

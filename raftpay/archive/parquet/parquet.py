@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from raftpay.archive.columns import Columns, Numbers, Table
+from raftpay.archive.columns import Numbers, TableColumns, TableSchema
 from raftpay.archive.parquet import parquet_read
 from raftpay.archive.parquet.parquet_file import ROW_GROUP_ROWS, parquet_file
 from raftpay.archive.texts import PIECE_ROWS
@@ -37,35 +37,35 @@ SQL_TYPES: Final = {"<i8": "BIGINT", "<i4": "INTEGER", "<u4": "UINTEGER", "<u2":
 
 
 @dataclass(frozen=True, slots=True)
-class Rows:
+class ExpectedRows:
     """Which rows a file has."""
 
-    table: Table
+    table: TableSchema
     first: int
     count: int
 
 
-class Store(Protocol):
-    """Makes files from columns and reads them: ColumnStore, or a simpler one in the simulator.
+class TableStore(Protocol):
+    """Makes files from columns and reads them: ParquetStore, or a simpler one in the simulator.
 
     data: the bytes of a file. name: the file's, for messages. Reading raises CorruptionError for any other kind of
         file.
     """
 
-    def encode(self, columns: Columns, about: dict[str, str]) -> bytes:
+    def encode(self, columns: TableColumns, about: dict[str, str]) -> bytes:
         """Returns a file. columns: at least one row. about: the metadata to put into it."""
 
     def about(self, name: str, data: bytes) -> dict[str, str]:
         """The metadata of the file."""
 
-    def decode(self, name: str, data: bytes, rows: Rows) -> Columns:
+    def decode(self, name: str, data: bytes, rows: ExpectedRows) -> TableColumns:
         """The rows of the file, which must be `rows`, in order."""
 
     def rest(self) -> None:
         """Free resources; the store will not be used for a while."""
 
 
-class ColumnStore:
+class ParquetStore:
     """DuckDB, in memory and on one thread. Calls from several threads wait for each other."""
 
     def __init__(self) -> None:
@@ -88,23 +88,23 @@ class ColumnStore:
         assert self._opened is not None
         return self._opened
 
-    def encode(self, columns: Columns, about: dict[str, str]) -> bytes:
+    def encode(self, columns: TableColumns, about: dict[str, str]) -> bytes:
         return parquet_file(columns, about)
 
     def about(self, name: str, data: bytes) -> dict[str, str]:
         if (footer := parquet_read.own_footer(data)) is not None:
-            with suppress(*parquet_read.ERRORS):
-                return parquet_read.about_of(footer)
+            with suppress(*parquet_read.DECODE_ERRORS):
+                return parquet_read.metadata_of(footer)
         with self._reading(name, data) as (connection, path):
             query = f"SELECT decode(key), decode(value) FROM parquet_kv_metadata({quoted(path)})"
             return dict(connection.execute(query).fetchall())
 
-    def decode(self, name: str, data: bytes, rows: Rows) -> Columns:
+    def decode(self, name: str, data: bytes, rows: ExpectedRows) -> TableColumns:
         table, end = rows.table, rows.first + rows.count
         if (footer := parquet_read.own_footer(data)) is not None:
             try:
                 return parquet_read.columns_of(data, footer, table, range(rows.first, end))
-            except parquet_read.ERRORS as error:
+            except parquet_read.DECODE_ERRORS as error:
                 raise CorruptionError(f"{name}: not readable as part of a segment: {error!r}") from error
         texts: dict[str, list[str]] = {text: new_texts() for text in table.texts}
         with self._reading(name, data) as (connection, path):
@@ -121,7 +121,7 @@ class ColumnStore:
                 for text in table.texts:
                     texts[text].extend(some[text].tolist())
         numbers = {number: np.asarray(found[number], dtype) for number, dtype in table.numbers.items()}
-        return Columns(table, rows.first, texts, numbers)
+        return TableColumns(table, rows.first, texts, numbers)
 
     def rest(self) -> None:
         """Close the connection: after reading a segment it holds 50 MB, and opening another takes 12 ms."""
@@ -181,7 +181,7 @@ def _checked(name: str, found: dict[str, Numbers], span: range) -> dict[str, Num
     return found
 
 
-def rows_of(columns: Columns) -> dict[str, Numbers]:
+def rows_of(columns: TableColumns) -> dict[str, Numbers]:
     """The columns as DuckDB reads them, preceded by the row numbers."""
     return {
         "row": np.arange(columns.first, columns.last, dtype=np.int64),
@@ -190,7 +190,7 @@ def rows_of(columns: Columns) -> dict[str, Numbers]:
     }
 
 
-def column_types(table: Table) -> dict[str, str]:
+def column_types(table: TableSchema) -> dict[str, str]:
     """The types of the columns in SQL and in the files, in order."""
     return dict.fromkeys(table.texts, "VARCHAR") | {name: SQL_TYPES[dtype] for name, dtype in table.numbers.items()}
 

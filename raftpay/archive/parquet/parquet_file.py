@@ -16,8 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raftpay import native, zstd
-from raftpay.archive.columns import Columns, Ints, Numbers
-from raftpay.archive.parquet.thrift import FALSE, Value, array, binary, int8, int32, int64, struct, varint, zigzag
+from raftpay.archive.columns import Ints, Numbers, TableColumns
+from raftpay.archive.parquet.thrift import FALSE, Value, binary, int8, int32, int64, list_of, struct, varint, zigzag
 from raftpay.archive.texts import ends_of, extremes_of, utf8_of
 
 # About 4 groups per segment that can be read separately.
@@ -147,7 +147,7 @@ def _page_head(encoding: Value, count: int, size_unpacked: int, size: int) -> by
     return struct({1: _DATA_PAGE, 2: int32(size_unpacked), 3: int32(size), 5: cells})[1]
 
 
-def parquet_file(columns: Columns, about: Mapping[str, str]) -> bytes:
+def parquet_file(columns: TableColumns, about: Mapping[str, str]) -> bytes:
     """The file. columns: at least one row. about: goes into its metadata."""
     stored: dict[str, _NumberColumn | _TextColumn] = {
         "row": _NumberColumn(np.arange(columns.first, columns.last), "<i8"),
@@ -165,7 +165,7 @@ def parquet_file(columns: Columns, about: Mapping[str, str]) -> bytes:
             chunks.append(_chunk(name, column, page, size))
             size += len(page.data)
             size_unpacked += page.size_unpacked
-        groups.append(struct({1: array(chunks), 2: int64(size_unpacked), 3: int64(rows.stop - start)}))
+        groups.append(struct({1: list_of(chunks), 2: int64(size_unpacked), 3: int64(rows.stop - start)}))
     schema = [struct({4: binary(b"rows"), 5: int32(len(stored))})]
     schema += [
         struct({**column.type, 3: _REQUIRED, 4: binary(name.encode()), **column.meaning})
@@ -175,13 +175,13 @@ def parquet_file(columns: Columns, about: Mapping[str, str]) -> bytes:
         {
             # Always 1, says parquet.thrift, whatever encodings are used.
             1: int32(1),
-            2: array(schema),
+            2: list_of(schema),
             3: int64(len(columns)),
-            4: array(groups),
-            5: array([struct({1: binary(key.encode()), 2: binary(value.encode())}) for key, value in about.items()]),
+            4: list_of(groups),
+            5: list_of([struct({1: binary(key.encode()), 2: binary(value.encode())}) for key, value in about.items()]),
             6: binary(AUTHOR),
             # Least and greatest follow the order of the type.
-            7: array([struct({1: struct({})})] * len(stored)),
+            7: list_of([struct({1: struct({})})] * len(stored)),
         }
     )
     return b"".join([*parts, foot, len(foot).to_bytes(4, "little"), MAGIC])
@@ -191,8 +191,8 @@ def _chunk(name: str, column: _NumberColumn | _TextColumn, page: _Page, place: i
     """What the metadata say of a page. place: where it is in the file."""
     described = {
         **column.type,
-        2: array([column.encoding]),
-        3: array([binary(name.encode())]),
+        2: list_of([column.encoding]),
+        3: list_of([binary(name.encode())]),
         4: column.codec,
         5: int64(page.count),
         6: int64(page.size_unpacked),

@@ -10,13 +10,21 @@ from typing import Final
 import numpy as np
 
 from raftpay import native, zstd
-from raftpay.archive.columns import Columns, Ints, Table
+from raftpay.archive.columns import Ints, TableColumns, TableSchema
 from raftpay.archive.parquet.parquet_file import AUTHOR, MAGIC
-from raftpay.archive.parquet.thrift import Fields, Reader
+from raftpay.archive.parquet.thrift import Fields, ThriftReader
 from raftpay.ledger.row import new_texts
 
 # What arbitrary bytes can make the code here raise.
-ERRORS: Final = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError, zstd.ZstdError)
+DECODE_ERRORS: Final = (
+    ValueError,
+    LookupError,
+    TypeError,
+    AttributeError,
+    OverflowError,
+    RecursionError,
+    zstd.ZstdError,
+)
 _LENGTH_BYTES: Final = 4
 
 
@@ -26,17 +34,17 @@ def own_footer(data: bytes) -> Fields | None:
     if not (native.IS_COMPILED and data.startswith(MAGIC) and data.endswith(MAGIC)):
         return None
     try:
-        footer = Reader(data, end - int.from_bytes(data[end : end + _LENGTH_BYTES], "little")).struct()
-    except ERRORS:
+        footer = ThriftReader(data, end - int.from_bytes(data[end : end + _LENGTH_BYTES], "little")).struct()
+    except DECODE_ERRORS:
         return None
     return footer if footer.get(6) == AUTHOR else None
 
 
-def about_of(footer: Fields) -> dict[str, str]:
+def metadata_of(footer: Fields) -> dict[str, str]:
     return {pair[1].decode(): pair[2].decode() for pair in footer[5]}
 
 
-def columns_of(data: bytes, footer: Fields, table: Table, rows: range) -> Columns:
+def columns_of(data: bytes, footer: Fields, table: TableSchema, rows: range) -> TableColumns:
     """Raises one of ERRORS unless the file has these rows."""
     if [column[4].decode() for column in footer[2][1:]] != ["row", *table.texts, *table.numbers]:
         raise ValueError("it has other columns")
@@ -48,7 +56,7 @@ def columns_of(data: bytes, footer: Fields, table: Table, rows: range) -> Column
         if not 0 < count <= len(rows) - done:
             raise ValueError("it has more rows")
         for name, chunk in zip(("row", *texts, *table.numbers), group[1], strict=True):
-            reader = Reader(data, chunk[3][9])
+            reader = ThriftReader(data, chunk[3][9])
             size = reader.struct()[3]
             page = data[reader.at : reader.at + size]
             if name in texts:
@@ -61,12 +69,12 @@ def columns_of(data: bytes, footer: Fields, table: Table, rows: range) -> Column
         done += count
     if done != len(rows) or not np.array_equal(numbers.pop("row"), np.arange(rows.start, rows.stop)):
         raise ValueError(f"it does not have the rows {rows.start} to {rows.stop - 1} in order")
-    return Columns(table, rows.start, texts, numbers)
+    return TableColumns(table, rows.start, texts, numbers)
 
 
 def _unpack(page: bytes, cells: Ints) -> int:
     """Fills the cells with the numbers at the start of the page. Returns where they end."""
-    reader = Reader(page, 0)
+    reader = ThriftReader(page, 0)
     if (reader.varint(), reader.varint(), reader.varint()) != (128, 4, len(cells)):
         raise ValueError("a page has other blocks than expected")
     cells[0] = reader.zigzag()

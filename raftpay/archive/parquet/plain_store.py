@@ -6,8 +6,8 @@ import msgspec
 import numpy as np
 from crc32c import crc32c
 
-from raftpay.archive.columns import Columns
-from raftpay.archive.parquet.parquet import Rows
+from raftpay.archive.columns import TableColumns
+from raftpay.archive.parquet.parquet import ExpectedRows
 from raftpay.errors import CorruptionError
 
 
@@ -21,7 +21,7 @@ class _File(msgspec.Struct, frozen=True, array_like=True):
 class PlainStore:
     """A `raftpay.archive.parquet.parquet.Store`."""
 
-    def encode(self, columns: Columns, about: dict[str, str]) -> bytes:
+    def encode(self, columns: TableColumns, about: dict[str, str]) -> bytes:
         numbers = {name: column.tobytes() for name, column in columns.numbers.items()}
         texts = {name: list(column) for name, column in columns.texts.items()}
         body = msgspec.msgpack.encode(_File(about, columns.first, texts, numbers))
@@ -30,10 +30,10 @@ class PlainStore:
     def about(self, name: str, data: bytes) -> dict[str, str]:
         return _read(name, data).about
 
-    def decode(self, name: str, data: bytes, rows: Rows) -> Columns:
+    def decode(self, name: str, data: bytes, rows: ExpectedRows) -> TableColumns:
         file, table = _read(name, data), rows.table
         numbers = {number: np.frombuffer(file.numbers[number], dtype) for number, dtype in table.numbers.items()}
-        found = Columns(table, file.first, file.texts, numbers)
+        found = TableColumns(table, file.first, file.texts, numbers)
         if (found.first, len(found)) != (rows.first, rows.count):
             raise CorruptionError(f"{name}: has {len(found)} rows from {found.first} on, expected {rows}")
         return found

@@ -42,7 +42,7 @@ def binary(data: bytes) -> Value:
     return 8, varint(len(data)) + data
 
 
-def array(items: Sequence[Value]) -> Value:
+def list_of(items: Sequence[Value]) -> Value:
     """At least one item; all of one type."""
     kind, count = items[0][0], len(items)
     head = bytes([count << 4 | kind]) if count < 15 else bytes([0xF0 | kind]) + varint(count)
@@ -58,7 +58,7 @@ def struct(fields: dict[int, Value]) -> Value:
     return 12, b"".join(parts) + b"\0"
 
 
-class Reader:
+class ThriftReader:
     """Reads what the functions above write. Raises IndexError or ValueError for anything else. at: the next byte."""
 
     def __init__(self, data: bytes, at: int) -> None:

@@ -19,13 +19,13 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import numpy as np
 
-from raftpay.archive.columns import ACCOUNTS, BALANCES, Columns, Numbers, SegmentColumns
+from raftpay.archive.columns import ACCOUNTS, BALANCES, Numbers, SegmentColumns, TableColumns
 from raftpay.archive.parquet.parquet import memory_file, quoted
-from raftpay.archive.sql.sql import keep_answers_right, load_recent
-from raftpay.archive.sql.sql_views import CARD_COLUMNS, MARKED, views
+from raftpay.archive.sql.sql import configure_connection, load_recent
+from raftpay.archive.sql.sql_views import CARD_COLUMNS, MARKED_ACCOUNTS, views
 from raftpay.errors import StorageError
-from raftpay.ledger.internal import OWN
-from raftpay.ledger.notes import Details
+from raftpay.ledger.internal import SYSTEM_PREFIX
+from raftpay.ledger.notes import NoteDetails
 from raftpay.ledger.transfers import NOTE
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ _QUERIES: Final = {
         "SELECT row AS number, id, currency, code::INTEGER AS code, reference, flags::INTEGER AS flags, "
         f"overdraft_limit, {_TIME}, coalesce(caller, '') AS caller, {_METADATA}, is_internal "
         "FROM (SELECT * REPLACE (coalesce(nullif(metadata, ''), '{{}}')::JSON AS metadata), created_at AS timestamp "
-        f"FROM {MARKED}) WHERE row >= {{accounts.start}} AND row < {{accounts.stop}}"
+        f"FROM {MARKED_ACCOUNTS}) WHERE row >= {{accounts.start}} AND row < {{accounts.stop}}"
     ),
     "transfers": (
         f"SELECT row, id, kind, debit_account, credit_account, amount, moved, {_HELD} AS held, currency, "
@@ -68,12 +68,12 @@ EXPORTED_TABLES: Final = tuple(_QUERIES)
 _REAL_TIMES: Final = (
     "UPDATE recent_transfers SET timestamp = split_part(id, ' ', 2)::BIGINT WHERE starts_with(id, 'act ')",
     "UPDATE recent_accounts SET created_at = (SELECT min(timestamp) FROM recent_transfers "
-    f"WHERE starts_with(id, 'act ')) WHERE starts_with(id, {quoted(OWN)})",
+    f"WHERE starts_with(id, 'act ')) WHERE starts_with(id, {quoted(SYSTEM_PREFIX)})",
 )
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class ExportLayout:
     """What all files of one export have in common.
 
     version: 1 lacks the columns from `is_internal` on, and dates acts as the ledger does.
@@ -100,12 +100,12 @@ def ends_before(segment: SegmentColumns, time: int) -> tuple[int, int]:
     times = transfers.numbers["timestamp"].copy()
     for place in np.flatnonzero(transfers.numbers["flags"] == NOTE).tolist():
         # A change to an account has its real time in its details.
-        details = msgspec.json.decode(transfers.texts["reference"][place] or "{}", type=Details)
+        details = msgspec.json.decode(transfers.texts["reference"][place] or "{}", type=NoteDetails)
         times[place] = max(times[place], details.time)
     return _end(transfers, times, time), _end(accounts, accounts.numbers["created_at"], time)
 
 
-def _end(columns: Columns, times: Numbers, time: int) -> int:
+def _end(columns: TableColumns, times: Numbers, time: int) -> int:
     late = np.flatnonzero(times > time - 1)
     return columns.first + int(late[0]) if len(late) else columns.last
 
@@ -134,7 +134,7 @@ def day_files(
     *,
     rows: range,
     accounts: range,
-    layout: Layout,
+    layout: ExportLayout,
 ) -> Iterator[DayFile]:
     """The files for these rows and accounts of the segment. ids, currencies: of all accounts. Raises StorageError."""
     if rows or accounts:
@@ -147,7 +147,7 @@ def day_files(
                 yield from _by_day(connection, table)
 
 
-def empty_files(tables: Sequence[str], layout: Layout) -> Iterator[bytes]:
+def empty_files(tables: Sequence[str], layout: ExportLayout) -> Iterator[bytes]:
     """For each of these tables a file with its columns and no rows. Raises StorageError."""
     with _loaded([]) as connection:
         for table in tables:
@@ -155,7 +155,9 @@ def empty_files(tables: Sequence[str], layout: Layout) -> Iterator[bytes]:
             yield _parquet(connection, "FROM exported")
 
 
-def _select(connection: "DuckDBPyConnection", table: str, layout: Layout, *, rows: range, accounts: range) -> None:
+def _select(
+    connection: "DuckDBPyConnection", table: str, layout: ExportLayout, *, rows: range, accounts: range
+) -> None:
     later = ("is_internal", *(CARD_COLUMNS if table == "transfers" else ()))
     columns = "*" if layout.version > 1 else f"* EXCLUDE ({', '.join(later)})"
     query, kept = _QUERIES[table].format(rows=rows, accounts=accounts), "true" if layout.internal else "NOT is_internal"
@@ -171,7 +173,7 @@ def _loaded(segments: Sequence[SegmentColumns]) -> Iterator["DuckDBPyConnection"
     try:
         with closing(duckdb.connect(":memory:", config=config)) as connection:
             # With statistics, DuckDB 2 marks a column as REQUIRED in those files in which it has no NULL.
-            keep_answers_right(connection, "statistics_propagation")
+            configure_connection(connection, "statistics_propagation")
             load_recent(connection, segments)
             for view in views(Path(), ()):
                 connection.execute(view)

@@ -45,14 +45,14 @@ Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class SqlResult:
     """columns: their names. rows: in the order of the answer, fetched on demand."""
 
     columns: list[str]
     rows: Iterator[tuple[Value, ...]]
 
 
-def ask(root: Path, manifests: Sequence[Manifest], query: str, recent: Sequence[SegmentColumns] = ()) -> Answer:
+def run_sql(root: Path, manifests: Sequence[Manifest], query: str, recent: Sequence[SegmentColumns] = ()) -> SqlResult:
     """Answers an SQL query about these segments, which are in the data directory `root`, and about `recent` ones, which
     follow them and are in memory.
 
@@ -65,7 +65,7 @@ def ask(root: Path, manifests: Sequence[Manifest], query: str, recent: Sequence[
     )
     files = [str(root / name) for manifest in manifests for name in manifest.file_names]
     try:
-        keep_answers_right(connection)
+        configure_connection(connection)
         # From here on DuckDB can open no other file, and none of these settings can be changed. That comes before the
         # query is parsed: DuckDB 1.4.0 reads files while it parses IMPORT DATABASE.
         connection.execute(f"SET allowed_paths = [{', '.join(map(quoted, files))}]")
@@ -96,12 +96,12 @@ def _parsed(connection: "DuckDBPyConnection", query: str) -> dict[str, Value]:
     return tree
 
 
-def _answer(connection: "DuckDBPyConnection", query: str, files: Sequence[str]) -> Answer:
+def _answer(connection: "DuckDBPyConnection", query: str, files: Sequence[str]) -> SqlResult:
     error, relation = import_module("duckdb").Error, connection.sql(query)
     zoned = [str(kind) == "TIMESTAMP WITH TIME ZONE" for kind in relation.types]
     if not any(zoned):
         cursor = connection.execute(query)
-        return Answer(_distinct([column[0] for column in cursor.description]), _rows(cursor, error, files))
+        return SqlResult(_distinct([column[0] for column in cursor.description]), _rows(cursor, error, files))
     # DuckDB 1.4 needs the package pytz to return a time with a zone, so the zone is added here.
     columns = (f"#{place}::TIMESTAMP" if is_zoned else f"#{place}" for place, is_zoned in enumerate(zoned, 1))
     cursor = connection.execute(relation.project(", ".join(columns)).sql_query())
@@ -109,14 +109,14 @@ def _answer(connection: "DuckDBPyConnection", query: str, files: Sequence[str]) 
         tuple(_as_utc(cell) if is_zoned else cell for cell, is_zoned in zip(row, zoned, strict=True))
         for row in _rows(cursor, error, files)
     )
-    return Answer(_distinct(relation.columns), rows)
+    return SqlResult(_distinct(relation.columns), rows)
 
 
 def _as_utc(cell: Value) -> Value:
     return cell.replace(tzinfo=UTC) if isinstance(cell, datetime) else cell
 
 
-def keep_answers_right(connection: "DuckDBPyConnection", *also_off: str) -> None:
+def configure_connection(connection: "DuckDBPyConnection", *also_off: str) -> None:
     """Make answers independent of this machine's time zone, and turn off the optimizer that merges equal parts of a
     query: with it, DuckDB 2.0.1 sums the postings of all accounts under one of them.
     """

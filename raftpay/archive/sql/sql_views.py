@@ -13,12 +13,12 @@ from typing import Final
 from raftpay.archive.chain import Manifest, file_name
 from raftpay.archive.columns import ACCOUNTS, BALANCES, FAILED, TABLES, TRANSFERS
 from raftpay.archive.parquet.parquet import quoted
-from raftpay.ledger.internal import MARK, PREFIXES
+from raftpay.ledger.internal import MARK_PREFIX, PREFIXES
 from raftpay.ledger.notes import NoteKind
 from raftpay.ledger.results import CreateTransferResult
 from raftpay.ledger.row import LATER_COLUMNS
 from raftpay.ledger.transfers import ADJUST, EXPIRY, FORCED, KEEP_REST, NOTE, PENDING, POST, REVERSAL, TARGETED, VOID
-from raftpay.ledger.types import ACTS, CARDS_VERSION, TIME_MAX
+from raftpay.ledger.types import AUDIT_ACCOUNT, CARDS_VERSION, TIME_MAX
 
 VIEWS: Final = (
     "transfers",
@@ -62,7 +62,7 @@ _IS_INTERNAL: Final = " OR ".join(
     for currency, prefixes in PREFIXES.items()
     for prefix in prefixes
 )
-MARKED: Final = f"(SELECT *, {_IS_INTERNAL} AS is_internal FROM all_accounts)"
+MARKED_ACCOUNTS: Final = f"(SELECT *, {_IS_INTERNAL} AS is_internal FROM all_accounts)"
 
 
 def views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
@@ -87,7 +87,7 @@ def views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
         f"{''.join(f', {_later(column.name, column.default)} AS {column.name}' for column in _LATER)}, "
         "d.is_internal AND c.is_internal AS is_internal, "
         f"{', '.join(f'{value} AS {name}' for name, value in CARD_COLUMNS.items())} "
-        f"FROM all_transfers t JOIN {MARKED} d ON d.row = t.debit JOIN {MARKED} c ON c.row = t.credit "
+        f"FROM all_transfers t JOIN {MARKED_ACCOUNTS} d ON d.row = t.debit JOIN {MARKED_ACCOUNTS} c ON c.row = t.credit "
         f"WHERE t.flags != {NOTE}"
     )
     yield f"CREATE OR REPLACE VIEW postings AS {_side('debit', 'credit')} UNION ALL {_side('credit', 'debit')}"
@@ -99,12 +99,12 @@ def views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
     yield (
         "CREATE OR REPLACE VIEW units AS SELECT split_part(reference, ' ', 3) AS currency, "
         "try_cast(split_part(reference, ' ', 4) AS INTEGER) AS decimals FROM transfers "
-        f"WHERE debit_account = '{ACTS}' AND split_part(reference, ' ', 2) = 'set_unit'"
+        f"WHERE debit_account = '{AUDIT_ACCOUNT}' AND split_part(reference, ' ', 2) = 'set_unit'"
     )
     yield (
         "CREATE OR REPLACE VIEW failed AS SELECT row AS number, id, "
         f"{_named('result', CreateTransferResult)} AS reason, coalesce(caller, '') AS caller, "
-        f"starts_with(id, {quoted(MARK)}) AS is_internal FROM all_failed"
+        f"starts_with(id, {quoted(MARK_PREFIX)}) AS is_internal FROM all_failed"
     )
 
 
@@ -115,7 +115,7 @@ def _period() -> str:
         "max(try_cast(argument AS DATE)) FILTER (act = 'close_period') AS closed_through, "
         "coalesce(arg_max(try_cast(argument AS INTEGER), row) FILTER (act = 'set_day_offset'), 0) AS offset_minutes "
         "FROM (SELECT row, split_part(reference, ' ', 2) AS act, split_part(reference, ' ', 3) AS argument "
-        f"FROM transfers WHERE debit_account = '{ACTS}')"
+        f"FROM transfers WHERE debit_account = '{AUDIT_ACCOUNT}')"
     )
 
 
@@ -152,7 +152,7 @@ def _notes() -> Iterator[str]:
         f"CASE WHEN t.code = {NoteKind.OVERDRAFT_LIMIT} THEN {limit} END AS overdraft_limit, "
         f"CASE WHEN t.code = {NoteKind.METADATA} THEN {_json('t.metadata')} END AS metadata, "
         f"t.caller, {time} AS timestamp, make_timestamp_ns({time}) AS time, a.is_internal "
-        f"FROM all_transfers t JOIN {MARKED} a ON a.row = t.debit "
+        f"FROM all_transfers t JOIN {MARKED_ACCOUNTS} a ON a.row = t.debit "
         f"WHERE {notes} AND t.code != {NoteKind.TRANSACTION}"
     )
 
@@ -191,7 +191,7 @@ def _accounts() -> str:
         "CREATE OR REPLACE VIEW accounts AS SELECT a.row AS number, a.id, a.currency, a.code, a.reference, a.flags, "
         "a.overdraft_limit, a.created_at, make_timestamp_ns(a.created_at) AS created, "
         f"coalesce(p.entries, 0) AS entries, {balances}, coalesce(a.caller, '') AS caller, "
-        f"{_json('coalesce(m.metadata, a.metadata)')} AS metadata, a.is_internal FROM {MARKED} a "
+        f"{_json('coalesce(m.metadata, a.metadata)')} AS metadata, a.is_internal FROM {MARKED_ACCOUNTS} a "
         f"LEFT JOIN ({changed}) m ON m.number = a.row "
         f"LEFT JOIN (SELECT number, count(*) AS entries, {last} FROM ({sides}) GROUP BY number) p ON p.number = a.row"
     )

@@ -9,12 +9,12 @@ from typing import Final
 
 from raftpay.client import AsyncClient, NodeStatus
 from raftpay.drills.bench.books import SHAPE_ACCOUNTS, are_settled, open_accounts, open_missing, settle
-from raftpay.drills.bench.loads import Load, Measured, Payers
-from raftpay.drills.bench.record import Record
-from raftpay.drills.bench.result import NodeUse, Result, Run
-from raftpay.drills.bench.wallet import Customers
-from raftpay.drills.load import Place
-from raftpay.drills.picture.timeline import Mark, MarkKind
+from raftpay.drills.bench.loads import BenchPayers, Load, MeasuredLoad
+from raftpay.drills.bench.record import CallRecorder
+from raftpay.drills.bench.result import BenchResult, LoadResult, NodeUse
+from raftpay.drills.bench.wallet import WalletCustomers
+from raftpay.drills.load import LoadTarget
+from raftpay.drills.picture.timeline import ChartMark, MarkKind
 from raftpay.errors import ClientError, Rejected
 
 _STATUS_TIMEOUT_S: Final = 1.0
@@ -31,7 +31,7 @@ class Bench:
 
     def __init__(
         self,
-        place: Place,
+        place: LoadTarget,
         loads: Sequence[Load],
         *,
         accounts: int,
@@ -42,7 +42,7 @@ class Bench:
     ) -> None:
         self._place, self._loads, self._on_load, self._on_rejected = place, loads, on_load, on_rejected
         self._accounts, self._seconds, self._per_s = accounts, seconds, per_s
-        self._payers: Measured | None = None
+        self._payers: MeasuredLoad | None = None
         self._is_stopped = False
 
     def stop(self) -> None:
@@ -51,12 +51,12 @@ class Bench:
         if self._payers is not None:
             self._payers.stop()
 
-    async def run(self) -> Result:
+    async def run(self) -> BenchResult:
         """Raises ClientError if the cluster takes no transfers at all."""
         async with self._place.client() as client:
             status, members = await client.status(), (await client.members()).members
             await open_accounts(client, self._accounts)
-            runs: list[Run] = []
+            runs: list[LoadResult] = []
             made = 0
             for load in self._loads:
                 if self._is_stopped:
@@ -75,7 +75,7 @@ class Bench:
                 is_settled = await are_settled(client)
             except ClientError:
                 is_settled = False  # What was measured is worth more; the next bench settles it.
-        return Result(
+        return BenchResult(
             cluster_id=status.cluster_id,
             version=status.version,
             members=len(members),
@@ -89,13 +89,13 @@ class Bench:
     def _made(self) -> int:
         return 0 if self._payers is None else self._payers.made
 
-    async def _run(self, load: Load, client: AsyncClient, addresses: Sequence[str]) -> Run:
+    async def _run(self, load: Load, client: AsyncClient, addresses: Sequence[str]) -> LoadResult:
         if load.has_merchants:
             await open_missing(client, SHAPE_ACCOUNTS)
         calls_per_s = None if self._per_s is None else self._per_s / load.batch
         began_at = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
         before = await _ask(client, addresses)
-        payers = self._payers = (Customers if load.is_wallet else Payers)(
+        payers = self._payers = (WalletCustomers if load.is_wallet else BenchPayers)(
             self._place, load, self._accounts, seconds=self._seconds, calls_per_s=calls_per_s
         )
         if self._is_stopped:
@@ -113,7 +113,7 @@ class Bench:
         after = await _ask(client, addresses)
         for status in after.values():
             leaders.see(status)
-        return Run(
+        return LoadResult(
             load=load.name,
             title=str(load),
             payers=load.payers,
@@ -164,9 +164,9 @@ def _used(before: Mapping[str, NodeStatus], after: Mapping[str, NodeStatus]) -> 
 class _Leaders:
     """Notes each new leader."""
 
-    def __init__(self, record: Record) -> None:
+    def __init__(self, record: CallRecorder) -> None:
         self._record, self._term = record, 0
-        self.marks: list[Mark] = []
+        self.marks: list[ChartMark] = []
 
     async def watch(self, client: AsyncClient) -> None:
         """Until cancelled."""
@@ -178,5 +178,5 @@ class _Leaders:
     def see(self, status: NodeStatus) -> None:
         if status.leader is not None and status.term > self._term:
             if self._term:
-                self.marks.append(Mark(MarkKind.ELECTED, self._record.now_s, f"{status.leader} elected"))
+                self.marks.append(ChartMark(MarkKind.ELECTED, self._record.now_s, f"{status.leader} elected"))
             self._term = status.term

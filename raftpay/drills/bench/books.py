@@ -9,10 +9,10 @@ from typing import Final
 from raftpay.client import AsyncClient
 from raftpay.errors import Rejected
 from raftpay.ledger import Account, AccountFlag, AccountRecord, AccountsQuery, Transfer
-from raftpay.ledger.internal import BENCH, TEST_CURRENCY
+from raftpay.ledger.internal import BENCH_PREFIX, TEST_CURRENCY
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 
-PREFIX: Final = BENCH
+PREFIX: Final = BENCH_PREFIX
 # ISO 4217 reserves it for tests: in a trial balance it is a line of its own.
 CURRENCY: Final = TEST_CURRENCY
 # The hot accounts of shapes.py, and one that can never pay.

@@ -11,8 +11,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from raftpay.drills.bench.record import Slice
-from raftpay.drills.bench.result import Result, Run
+from raftpay.drills.bench.record import TimeSlice
+from raftpay.drills.bench.result import BenchResult, LoadResult
 from raftpay.drills.picture.latencies import merged, percentile_ms
 
 _PERIODS: Final = 10
@@ -22,7 +22,7 @@ _PERIODS_MIN: Final = 4
 _ERRORS: Final = 2.6
 
 
-class Difference(Struct, frozen=True):
+class RunDifference(Struct, frozen=True):
     """One figure of two runs. change, noise: shares of the first: 0.1 is a tenth more. noise: what chance may make;
     None if the runs are too short to tell.
     """
@@ -39,7 +39,7 @@ class Difference(Struct, frozen=True):
         return self.noise is not None and abs(self.change) > self.noise
 
 
-def differences(before: Result, after: Result) -> Iterator[Difference]:
+def differences(before: BenchResult, after: BenchResult) -> Iterator[RunDifference]:
     """Of each load that both have, in the order of the first."""
     for old in before.runs:
         new = next((run for run in after.runs if run.load == old.load), None)
@@ -50,7 +50,7 @@ def differences(before: Result, after: Result) -> Iterator[Difference]:
                     yield found
 
 
-def other_settings(before: Result, after: Result) -> Iterator[str]:
+def other_settings(before: BenchResult, after: BenchResult) -> Iterator[str]:
     """What was not the same in the two benches, so that their figures may differ for that reason."""
     for what in ("cluster_id", "version", "members", "accounts"):
         found = getattr(before, what), getattr(after, what)
@@ -67,28 +67,28 @@ def other_settings(before: Result, after: Result) -> Iterator[str]:
                 yield f"{old.load}, {field.replace('_', ' ')}: {found[0]} and {found[1]}"
 
 
-def _per_s(slices: Sequence[Slice], slice_s: float) -> float | None:
+def _per_s(slices: Sequence[TimeSlice], slice_s: float) -> float | None:
     return sum(part.done for part in slices) / (len(slices) * slice_s) if slices else None
 
 
-def _percentile(share: float) -> Callable[[Sequence[Slice], float], float | None]:
+def _percentile(share: float) -> Callable[[Sequence[TimeSlice], float], float | None]:
     return lambda slices, _: percentile_ms(merged(part.latencies for part in slices), share)
 
 
-_Figure = Callable[[Sequence[Slice], float], float | None]
+_Figure = Callable[[Sequence[TimeSlice], float], float | None]
 _FIGURES: Final[dict[str, _Figure]] = {"per second": _per_s, "p50 ms": _percentile(0.5), "p99 ms": _percentile(0.99)}
 
 
-def _difference(old: Run, new: Run, name: str, figure: _Figure) -> Difference | None:
+def _difference(old: LoadResult, new: LoadResult, name: str, figure: _Figure) -> RunDifference | None:
     before, after = figure(old.slices, old.slice_s), figure(new.slices, new.slice_s)
     if not before or after is None:
         return None
     errors = [_error(run, figure) for run in (old, new)]
     noise = None if None in errors else _ERRORS * math.hypot(*filter(None, errors)) / before
-    return Difference(old.load, name, before, after, after / before - 1, noise)
+    return RunDifference(old.load, name, before, after, after / before - 1, noise)
 
 
-def _error(run: Run, figure: _Figure) -> float | None:
+def _error(run: LoadResult, figure: _Figure) -> float | None:
     """The standard error of the figure of a whole run; None if it was too short."""
     size = len(run.slices) // _PERIODS
     if not size:

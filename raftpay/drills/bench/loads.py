@@ -12,10 +12,20 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftpay.client import AsyncClient, NotCommitted, OutcomeUnknown
-from raftpay.drills.bench.record import Record
-from raftpay.drills.bench.shapes import CARDS, DRAWN_MIN, MARKETPLACE, MIXED, Batch, Orders, Shape, batches, drawn_sides
+from raftpay.drills.bench.record import CallRecorder
+from raftpay.drills.bench.shapes import (
+    CARDS,
+    DRAWN_MIN,
+    MARKETPLACE,
+    MIXED,
+    OrderSource,
+    Shape,
+    ShapedBatch,
+    batches,
+    drawn_sides,
+)
 from raftpay.drills.judge import wrong_results
-from raftpay.drills.load import Generator, Place, Schedule
+from raftpay.drills.load import CallSchedule, LoadGenerator, LoadTarget
 from raftpay.ledger import CreateTransferResult, Transfer
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 
@@ -72,7 +82,7 @@ LOADS: Final = {
 WALLET: Final = Load("wallet", "wallet requests, {payers} at a time", payers=PAYERS, is_wallet=True)
 
 
-class Transfers:
+class TransferSource:
     """Makes transfers between random ones of so many accounts, with ids of its own."""
 
     def __init__(self, accounts: int) -> None:
@@ -87,10 +97,10 @@ class Transfers:
 class _Supply:
     """The batches of one payer with a shape, in their order. ready: how many are made at once."""
 
-    def __init__(self, source: Iterator[Batch], ready: int) -> None:
+    def __init__(self, source: Iterator[ShapedBatch], ready: int) -> None:
         self._source, self._ready = source, deque(itertools.islice(source, ready))
 
-    def take(self) -> Batch:
+    def take(self) -> ShapedBatch:
         """Once the stock is used up, the next batch is made while the cluster works on this one."""
         self._fill()
         if len(self._ready) == 1:
@@ -102,19 +112,19 @@ class _Supply:
             self._ready.append(next(self._source))
 
 
-class Measured(Generator):
+class MeasuredLoad(LoadGenerator):
     """Payers whose calls go into a record."""
 
-    def __init__(self, place: Place, schedule: Schedule, payers: int, *, is_apart: bool = False) -> None:
+    def __init__(self, place: LoadTarget, schedule: CallSchedule, payers: int, *, is_apart: bool = False) -> None:
         super().__init__(place, schedule, payers, is_apart=is_apart)
-        self.record = Record(schedule)
+        self.record = CallRecorder(schedule)
 
     @property
     @abstractmethod
     def made(self) -> int:
         """How many transfers they have added to the ledger."""
 
-    async def run(self) -> Record:
+    async def run(self) -> CallRecorder:
         """Call until the time is over and everything is answered. Raises Rejected if the nodes will never take it."""
         await self._generate()
         for planned_s in self._schedule.missed():
@@ -131,7 +141,7 @@ class Measured(Generator):
         return is_over
 
 
-class Payers(Measured):
+class BenchPayers(MeasuredLoad):
     """Those of one load. calls_per_s: of all together; None if each calls again as soon as it has its answer.
 
     made_before: batches are made before the load begins, up to so many transfers of some 200 bytes each. Later ones
@@ -140,7 +150,7 @@ class Payers(Measured):
 
     def __init__(
         self,
-        place: Place,
+        place: LoadTarget,
         load: Load,
         accounts: int,
         *,
@@ -151,12 +161,12 @@ class Payers(Measured):
         self._load = load
         ready = made_before // load.batch if load.batch > 1 else 0
         if load.shape is None:
-            self._made = Transfers(accounts)
+            self._made = TransferSource(accounts)
             self._ready = [self._made.take(load.batch) for _ in range(ready)][::-1]
         else:
-            orders, each = Orders(accounts), min(ready, _READY_MAX) // load.payers
+            orders, each = OrderSource(accounts), min(ready, _READY_MAX) // load.payers
             self._supplies = [_Supply(batches(load.shape, load.batch, orders), each) for _ in range(load.payers)]
-        super().__init__(place, Schedule(seconds, calls_per_s), load.payers, is_apart=load.is_apart)
+        super().__init__(place, CallSchedule(seconds, calls_per_s), load.payers, is_apart=load.is_apart)
 
     @property
     def made(self) -> int:
@@ -177,14 +187,14 @@ class Payers(Measured):
             except (NotCommitted, OutcomeUnknown) as error:
                 if not await self._tries_again(began_s, error):
                     return None
-                if not await self._see_through(call, client, transfers, began_s):
+                if not await self._run_to_completion(call, client, transfers, began_s):
                     return None
 
     async def _pay_shape(self, client: AsyncClient) -> None:
         supply, last = self._supplies.pop(), None
         while (began_s := await self._schedule.turn()) is not None:
             last = supply.take()
-            if not await self._see_through(self._create_checked, client, last, began_s):
+            if not await self._run_to_completion(self._create_checked, client, last, began_s):
                 return
         if last is not None:
             # Holds that stay open expire.
@@ -192,7 +202,7 @@ class Payers(Measured):
                 voided = await self._create_checked(client, last.closing())
                 self.record.done_in_all += voided
 
-    async def _create_checked(self, client: AsyncClient, batch: Batch) -> int:
+    async def _create_checked(self, client: AsyncClient, batch: ShapedBatch) -> int:
         """Returns how many transfers it has added to the ledger: intended refusals and repeats do not count."""
         numbers = (await client.create_transfers(batch.transfers)).numbers
         wrong = wrong_results(numbers, batch.expected)

@@ -5,7 +5,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from raftpay.drills.load import Schedule
+from raftpay.drills.load import CallSchedule
 from raftpay.drills.picture.latencies import Latencies, merged, percentile_ms, step_of
 from raftpay.drills.picture.timeline import bucket_for
 
@@ -13,7 +13,7 @@ from raftpay.drills.picture.timeline import bucket_for
 _SLICES_MAX: Final = 240
 
 
-class Slice(Struct):
+class TimeSlice(Struct):
     """What was answered within a slice of time. done: transfers made, or accounts read."""
 
     done: int = 0
@@ -35,7 +35,7 @@ class Percentiles(Struct, frozen=True):
     max: float | None
 
 
-class Record:
+class CallRecorder:
     """What became of the calls that a schedule let begin after the warm-up.
 
     slices: the first begins with the measurement. errors: answers other than yes, by name.
@@ -44,11 +44,11 @@ class Record:
     done_in_all: with those of the warm-up.
     """
 
-    def __init__(self, schedule: Schedule) -> None:
+    def __init__(self, schedule: CallSchedule) -> None:
         self._clock = schedule.clock
         self._begin_s = self._last_s = schedule.begin_s
         self.slice_s = bucket_for(schedule.end_s - schedule.begin_s, buckets_max=_SLICES_MAX)
-        self.slices: list[Slice] = []
+        self.slices: list[TimeSlice] = []
         self.errors: Counter[str] = Counter()
         self.wrong_results: Counter[str] = Counter()
         self.unanswered = 0
@@ -61,7 +61,7 @@ class Record:
             self._last_s = self._clock()
             number = int((self._last_s - self._begin_s) / self.slice_s)
             while len(self.slices) <= number:
-                self.slices.append(Slice(0, {}))
+                self.slices.append(TimeSlice(0, {}))
             self.slices[number].note(self._last_s - began_s, done)
 
     def give_up(self, began_s: float) -> None:

@@ -4,8 +4,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from raftpay.drills.bench.record import Percentiles, Slice
-from raftpay.drills.picture.timeline import Mark
+from raftpay.drills.bench.record import Percentiles, TimeSlice
+from raftpay.drills.picture.timeline import ChartMark
 
 FORMAT_VERSION: Final = 1
 
@@ -20,7 +20,7 @@ class NodeUse(Struct, frozen=True):
     written_bytes: int
 
 
-class Run(Struct, frozen=True, kw_only=True):
+class LoadResult(Struct, frozen=True, kw_only=True):
     """One load. done: transfers made, accounts read or wallet requests; done_in_all: with the warm-up, as `nodes`.
 
     load, title, payers, batch: as in Load. wanted_per_s: the rate that was asked for, or None.
@@ -45,13 +45,13 @@ class Run(Struct, frozen=True, kw_only=True):
     unanswered: int
     nodes: list[NodeUse]
     client_processor_s: float
-    leaders: list[Mark]
+    leaders: list[ChartMark]
     slice_s: float
-    slices: list[Slice]
+    slices: list[TimeSlice]
     wrong_results: dict[str, int] = {}
 
 
-class Result(Struct, frozen=True, kw_only=True):
+class BenchResult(Struct, frozen=True, kw_only=True):
     """A whole bench. members: how many nodes the cluster has. left: transfers that it has added to the books.
 
     is_settled: the balances are back at zero; if not, the next bench does that. is_stopped: it was interrupted.
@@ -61,7 +61,7 @@ class Result(Struct, frozen=True, kw_only=True):
     version: str
     members: int
     accounts: int
-    runs: list[Run]
+    runs: list[LoadResult]
     left: int
     is_settled: bool
     is_stopped: bool

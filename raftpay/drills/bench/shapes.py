@@ -40,37 +40,37 @@ def random_uuids(count: int) -> list[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Batch:
+class ShapedBatch:
     """Transfers for one call. expected: their result numbers. holds: those that the next batch posts or voids."""
 
     transfers: list[Transfer]
     expected: bytes
     holds: Sequence[Transfer] = ()
 
-    def closing(self) -> "Batch":
+    def closing(self) -> "ShapedBatch":
         """The batch that ends a load after this one: it voids the holds."""
         voids = _settle(self.holds, _F.VOID_PENDING)
-        return Batch(voids, bytes(len(voids)))
+        return ShapedBatch(voids, bytes(len(voids)))
 
 
-def drawn_sides(dice: random.Random, accounts: int, count: int) -> tuple[Iterator[str], Iterator[str]]:
+def drawn_sides(rng: random.Random, accounts: int, count: int) -> tuple[Iterator[str], Iterator[str]]:
     """Debit and credit accounts that differ. They repeat after `count` pairs: drawing takes longer than applying."""
     names = [account_id(number) for number in range(accounts)]
-    debits, distances = dice.choices(range(accounts), k=count), dice.choices(range(1, accounts), k=count)
+    debits, distances = rng.choices(range(accounts), k=count), rng.choices(range(1, accounts), k=count)
     credits = [names[debit - distance] for debit, distance in zip(debits, distances, strict=True)]
     return itertools.cycle([names[debit] for debit in debits]), itertools.cycle(credits)
 
 
-class Orders:
+class OrderSource:
     """An endless supply of random orders: a customer, another customer, a merchant, an amount and a reference."""
 
     def __init__(self, accounts: int) -> None:
-        dice, count = random.Random(1), max(min(DRAWN_MIN, 100 * accounts + 1), 2 * accounts)
+        rng, count = random.Random(1), max(min(DRAWN_MIN, 100 * accounts + 1), 2 * accounts)
         self._columns = (
-            *drawn_sides(dice, accounts, count),
-            itertools.cycle(dice.choices(MERCHANTS, [1 / rank for rank in range(1, len(MERCHANTS) + 1)], k=count)),
-            itertools.cycle(dice.choices(range(100, 10_000), k=count)),
-            itertools.cycle([f"order {number}" for number in dice.choices(range(10**9, 10**10), k=count)]),
+            *drawn_sides(rng, accounts, count),
+            itertools.cycle(rng.choices(MERCHANTS, [1 / rank for rank in range(1, len(MERCHANTS) + 1)], k=count)),
+            itertools.cycle(rng.choices(range(100, 10_000), k=count)),
+            itertools.cycle([f"order {number}" for number in rng.choices(range(10**9, 10**10), k=count)]),
         )
 
     def take(self, count: int) -> Iterator[tuple[str, str, str, str, int, str]]:
@@ -86,11 +86,11 @@ def _settle(holds: Sequence[Transfer], flag: TransferFlag) -> list[Transfer]:
     ]
 
 
-def _payments(orders: Orders, count: int) -> list[Transfer]:
+def _payments(orders: OrderSource, count: int) -> list[Transfer]:
     return [Transfer(id_, dr, cr, amount, 0, 0, text) for id_, dr, cr, _, amount, text in orders.take(count)]
 
 
-def _holds(timeout_s: int, payer: str = "") -> Callable[[Orders, int], list[Transfer]]:
+def _holds(timeout_s: int, payer: str = "") -> Callable[[OrderSource, int], list[Transfer]]:
     flag = _F.PENDING
     return lambda orders, count: [
         Transfer(id_, payer or dr, merchant, amount, 0, flag, text, "", "", timeout_s)
@@ -98,11 +98,11 @@ def _holds(timeout_s: int, payer: str = "") -> Callable[[Orders, int], list[Tran
     ]
 
 
-def _sales(fee_payer: str) -> Callable[[Orders, int], list[Transfer]]:
+def _sales(fee_payer: str) -> Callable[[OrderSource, int], list[Transfer]]:
     """Chains of three: the buyer pays the platform, which pays the seller and its fee."""
     flag = _F.LINKED
 
-    def make(orders: Orders, count: int) -> list[Transfer]:
+    def make(orders: OrderSource, count: int) -> list[Transfer]:
         made: list[Transfer] = []
         legs = zip(orders.take(count), random_uuids(count), random_uuids(count), strict=True)
         for (first, buyer, seller, _, amount, text), second, third in legs:
@@ -116,7 +116,7 @@ def _sales(fee_payer: str) -> Callable[[Orders, int], list[Transfer]]:
     return make
 
 
-def _payouts(orders: Orders, count: int) -> list[Transfer]:
+def _payouts(orders: OrderSource, count: int) -> list[Transfer]:
     flag = _F.BALANCING_DEBIT
     return [
         Transfer(id_, merchant, cr, amount, 0, flag, text) for id_, _, cr, merchant, amount, text in orders.take(count)
@@ -132,13 +132,13 @@ def _reversals(payments: Sequence[Transfer]) -> list[Transfer]:
 
 
 @dataclass(frozen=True, slots=True)
-class Case:
+class PaymentCase:
     """Something that happens in a business. results: of its transfers, which stay together.
 
     make: returns the transfers of so many cases. then: makes, one batch later, a transfer for each of those.
     """
 
-    make: Callable[[Orders, int], list[Transfer]]
+    make: Callable[[OrderSource, int], list[Transfer]]
     results: tuple[CreateTransferResult, ...] = (_R.CREATED,)
     then: Callable[[Sequence[Transfer]], list[Transfer]] | None = None
     then_result: CreateTransferResult = _R.CREATED
@@ -149,21 +149,21 @@ class Case:
         return len(self.results) + (self.then is not None)
 
 
-PAYMENT: Final = Case(_payments)
-RETRIED: Final = Case(_payments, then=list, then_result=_R.EXISTS)
-REVERSED: Final = Case(_payments, then=_reversals)
-PAYOUT: Final = Case(_payouts)
-POSTED: Final = Case(_holds(HOLD_TIMEOUT_S), then=lambda holds: _settle(holds, _F.POST_PENDING))
-VOIDED: Final = Case(_holds(HOLD_TIMEOUT_S), then=lambda holds: _settle(holds, _F.VOID_PENDING))
-EXPIRED: Final = Case(_holds(EXPIRY_S))
-LEFT_OPEN: Final = Case(_holds(7 * 86_400))
-DECLINED: Final = Case(_holds(HOLD_TIMEOUT_S, EMPTY), (_R.EXCEEDS_CREDITS,))
-SALE: Final = Case(_sales(PLATFORM), (_R.CREATED,) * 3)
+PAYMENT: Final = PaymentCase(_payments)
+RETRIED: Final = PaymentCase(_payments, then=list, then_result=_R.EXISTS)
+REVERSED: Final = PaymentCase(_payments, then=_reversals)
+PAYOUT: Final = PaymentCase(_payouts)
+POSTED: Final = PaymentCase(_holds(HOLD_TIMEOUT_S), then=lambda holds: _settle(holds, _F.POST_PENDING))
+VOIDED: Final = PaymentCase(_holds(HOLD_TIMEOUT_S), then=lambda holds: _settle(holds, _F.VOID_PENDING))
+EXPIRED: Final = PaymentCase(_holds(EXPIRY_S))
+LEFT_OPEN: Final = PaymentCase(_holds(7 * 86_400))
+DECLINED: Final = PaymentCase(_holds(HOLD_TIMEOUT_S, EMPTY), (_R.EXCEEDS_CREDITS,))
+SALE: Final = PaymentCase(_sales(PLATFORM), (_R.CREATED,) * 3)
 # Its last transfer fails, so the two before it are rolled back.
-FAILED_SALE: Final = Case(_sales(EMPTY), (_R.LINKED_EVENT_FAILED, _R.LINKED_EVENT_FAILED, _R.EXCEEDS_CREDITS))
+FAILED_SALE: Final = PaymentCase(_sales(EMPTY), (_R.LINKED_EVENT_FAILED, _R.LINKED_EVENT_FAILED, _R.EXCEEDS_CREDITS))
 
 # The percentage of a batch's transfers that belong to each case. Ordinary payments fill the rest.
-Shape = Mapping[Case, int]
+Shape = Mapping[PaymentCase, int]
 CARDS: Final[Shape] = {POSTED: 92, VOIDED: 6, DECLINED: 2}
 MARKETPLACE: Final[Shape] = {SALE: 98, FAILED_SALE: 2}
 MIXED: Final[Shape] = {
@@ -172,7 +172,7 @@ MIXED: Final[Shape] = {
 }
 
 
-def batches(shape: Shape, size: int, orders: Orders) -> Iterator[Batch]:
+def batches(shape: Shape, size: int, orders: OrderSource) -> Iterator[ShapedBatch]:
     """Batches of `size` transfers, cases in random order, without end. Send each after the one before has its results.
 
     The first is shorter if the shape has transfers that follow up on an earlier batch.
@@ -183,12 +183,12 @@ def batches(shape: Shape, size: int, orders: Orders) -> Iterator[Batch]:
     order, expected = _shuffled(runs)
     runs += [bytes([case.then_result]) for case, count in counts.items() if case.then for _ in range(count)]
     later = _shuffled(runs)
-    before: dict[Case, list[Transfer]] = {}
+    before: dict[PaymentCase, list[Transfer]] = {}
     while True:
         made = {case: case.make(orders, count) for case, count in counts.items()}
         following = (case.then(earlier) for case, earlier in before.items() if case.then)
         transfers = list(itertools.chain(*made.values(), *following))
-        yield Batch([transfers[place] for place in order], expected, made.get(POSTED, []) + made.get(VOIDED, []))
+        yield ShapedBatch([transfers[place] for place in order], expected, made.get(POSTED, []) + made.get(VOIDED, []))
         before, (order, expected) = made, later
 
 

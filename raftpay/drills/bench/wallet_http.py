@@ -7,13 +7,13 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from raftpay.drills.load import Place
+from raftpay.drills.load import LoadTarget
 from raftpay.errors import OutcomeUnknown, Rejected
 from raftpay.ledger import Transaction, Transfer
-from raftpay.wire.tls import call_any_node
+from raftpay.wire.tls import client_tls
 
 
-class Http:
+class HttpBackend:
     def __init__(self, session: aiohttp.ClientSession, url: str) -> None:
         self._session, self._url = session, url.rstrip("/")
 
@@ -48,15 +48,15 @@ class Http:
 
 
 @asynccontextmanager
-async def gateway_at(url: str, place: Place) -> AsyncIterator[Http]:
+async def gateway_at(url: str, place: LoadTarget) -> AsyncIterator[HttpBackend]:
     """Raises Rejected if it does not answer."""
-    token = "" if place.certificate is None else call_any_node(place.certificate).token
+    token = "" if place.certificate is None else client_tls(place.certificate).token
     async with aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(limit=0),
         headers={"Authorization": f"Bearer {token}"} if token else None,
         timeout=aiohttp.ClientTimeout(place.deadline_s),
     ) as session:
-        gateway = Http(session, url)
+        gateway = HttpBackend(session, url)
         try:
             await gateway._send("GET", "units")
         except OutcomeUnknown as error:

@@ -1,6 +1,6 @@
 """The proof: has the judge compare what the nodes have with the file of payments and nothing else.
 
-`read_sheet` reads the file independently (with the csv module, not the reader of `raftpay pay`) and separates the lines
+`read_payment_file` reads the file independently (with the csv module, not the reader of `raftpay pay`) and separates the lines
 that must be paid from those that must be refused. `observe` asks single nodes what they have, without the client
 library. `prove` compares the two, and is pure. Nothing relies on what the paying side reported. Called by the drill.
 """
@@ -12,14 +12,24 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from raftpay import money
-from raftpay.drills.judge import Finding, Line, Tally, Witness, finding, ledger_size, same_ledger, some, too_many
+from raftpay.drills.judge import (
+    DrillFinding,
+    NodeReader,
+    PaymentTally,
+    SentPayment,
+    abbreviate,
+    finding,
+    ledger_size,
+    same_ledger,
+    too_many,
+)
 from raftpay.ledger import AccountRecord, TransferRecord
-from raftpay.ops.check import Check, check_books
+from raftpay.ops.check import ClusterCheck, check_ledgers
 from raftpay.payments.register import FILES
 
 
 @dataclass(frozen=True, slots=True)
-class Observed:
+class ObservedLedger:
     """What the nodes have.
 
     looked_up: one node's answer for each line's id, in the order of the lines.
@@ -33,7 +43,7 @@ class Observed:
     walked: Sequence[str]
     accounts: Sequence[AccountRecord]
     counts: Mapping[str, int]
-    books: Check
+    ledger_check: ClusterCheck
     notes: int = 0
 
 
@@ -44,17 +54,17 @@ class Proof:
     lost: int
     altered: int
     doubled: int
-    findings: list[Finding] = field(default_factory=list)
+    findings: list[DrillFinding] = field(default_factory=list)
 
 
 # --- the file
 
 
 @dataclass(frozen=True, slots=True)
-class Sheet:
+class PaymentFile:
     """The file as read by an auditor. lines: must be paid. flawed: id -> flaw, for lines that must be refused."""
 
-    lines: list[Line]
+    lines: list[SentPayment]
     flawed: dict[str, str]
 
     @property
@@ -62,16 +72,16 @@ class Sheet:
         return [*(line.id for line in self.lines), *self.flawed]
 
 
-def read_sheet(accounts: Path, payments: Path) -> Sheet:
+def read_payment_file(accounts: Path, payments: Path) -> PaymentFile:
     """Read both files of a sample in which every payment has an id."""
     with accounts.open(encoding="utf-8", newline="") as file:
         known = {row["id"] for row in csv.DictReader(file, strict=True)}
-    sheet = Sheet([], {})
+    sheet = PaymentFile([], {})
     with payments.open(encoding="utf-8", newline="") as file:
         for row in csv.DictReader(file, strict=True):
             debit, credit, currency = row["debit_account"], row["credit_account"], row["currency"]
             try:
-                line = Line(row["id"], debit, credit, money.parse(row["amount"], currency), currency)
+                line = SentPayment(row["id"], debit, credit, money.parse(row["amount"], currency), currency)
             except money.AmountError:
                 sheet.flawed[row["id"]] = "amount"
                 continue
@@ -93,24 +103,26 @@ def read_refused(report: Path | None) -> dict[str, str]:
 # --- the nodes
 
 
-def observe(addresses: Mapping[str, str], ids: Sequence[str], *, asked: str, deadline_s: float) -> Observed:
+def observe(addresses: Mapping[str, str], ids: Sequence[str], *, asked: str, deadline_s: float) -> ObservedLedger:
     """Ask the nodes what they have. addresses: client addresses by name. asked: the node whose ledger is walked.
 
     Raises NotCommitted if a node does not answer.
     """
-    node = Witness(addresses[asked])
+    node = NodeReader(addresses[asked])
     walked, notes = list[str](), list[str]()
     for transfer in node.walk():
         (notes if transfer.debit_account == FILES else walked).append(transfer.id)
     counts = {name: ledger_size(address).transfers for name, address in addresses.items()}
-    books = check_books(addresses, deadline_s=deadline_s)
-    return Observed(list(node.transfers(ids)), walked, list(node.all_accounts()), counts, books, len(notes))
+    ledger_check = check_ledgers(addresses, deadline_s=deadline_s)
+    return ObservedLedger(
+        list(node.transfers(ids)), walked, list(node.all_accounts()), counts, ledger_check, len(notes)
+    )
 
 
 # --- the comparison
 
 
-def prove(sheet: Sheet, refused: Mapping[str, str], observed: Observed, *, flawed: int) -> Proof:
+def prove(sheet: PaymentFile, refused: Mapping[str, str], observed: ObservedLedger, *, flawed: int) -> Proof:
     """Compare what the nodes have with the file.
 
     refused: payment id -> result, for the lines reported as refused.
@@ -118,7 +130,7 @@ def prove(sheet: Sheet, refused: Mapping[str, str], observed: Observed, *, flawe
     """
     lines = sheet.lines
     held = dict(zip(sheet.ids, observed.looked_up, strict=True))
-    tally, known = Tally(), {line.id for line in lines}
+    tally, known = PaymentTally(), {line.id for line in lines}
     for line in lines:
         tally.enter(line, held[line.id])
         tally.count(line)
@@ -134,21 +146,23 @@ def prove(sheet: Sheet, refused: Mapping[str, str], observed: Observed, *, flawe
         _counts({name: count - observed.notes for name, count in observed.counts.items()}, len(known)),
         _refusals(sheet.flawed, refused, held, flawed=flawed),
         finding("balances = sums of the file", unequal, f"{len(names):,} accounts recomputed, all equal", "differ"),
-        _trial_balances(lines, observed.books),
-        same_ledger("digests equal on every node", observed.books, "{} at index {:,}"),
+        _trial_balances(lines, observed.ledger_check),
+        same_ledger("digests equal on every node", observed.ledger_check, "{} at index {:,}"),
     ]
     return Proof(len(lost), len(altered), len(doubled), findings)
 
 
-def _counts(counts: Mapping[str, int], distinct: int) -> Finding:
+def _counts(counts: Mapping[str, int], distinct: int) -> DrillFinding:
     wrong = [f"{name} has {count:,}" for name, count in counts.items() if count != distinct]
-    said = f"{distinct:,} on each of {len(counts)} nodes" if not wrong else f"{some(wrong)}; expected {distinct:,}"
-    return Finding("transfers = distinct payment ids", not wrong, said)
+    said = (
+        f"{distinct:,} on each of {len(counts)} nodes" if not wrong else f"{abbreviate(wrong)}; expected {distinct:,}"
+    )
+    return DrillFinding("transfers = distinct payment ids", not wrong, said)
 
 
 def _refusals(
     expected: Mapping[str, str], refused: Mapping[str, str], held: Mapping[str, TransferRecord | None], *, flawed: int
-) -> Finding:
+) -> DrillFinding:
     faults = {
         "not refused": [name for name in expected if name not in refused],
         "wrongly refused": [name for name in refused if name not in expected],
@@ -156,20 +170,20 @@ def _refusals(
     }
     reasons = ", ".join(f"{count} {result}" for result, count in sorted(Counter(refused.values()).items()))
     said = f"{len(refused):,} of {flawed:,} expected" + (f": {reasons}" if reasons else "")
-    said += "".join(f"; {fault}: {some(names)}" for fault, names in faults.items() if names)
+    said += "".join(f"; {fault}: {abbreviate(names)}" for fault, names in faults.items() if names)
     is_good = len(refused) == flawed and not any(faults.values())
-    return Finding("flawed lines are refused, no others", is_good, said)
+    return DrillFinding("flawed lines are refused, no others", is_good, said)
 
 
-def _trial_balances(paid: Sequence[Line], books: Check) -> Finding:
+def _trial_balances(paid: Sequence[SentPayment], ledger_check: ClusterCheck) -> DrillFinding:
     """The trial balance on every node, compared with the file."""
     sums: Counter[str] = Counter()
     for line in paid:
         sums[line.currency] += line.amount
-    wrong = [f"{name} (no answer)" for name in books.unreachable]
-    for node in books.nodes:
+    wrong = [f"{name} (no answer)" for name in ledger_check.unreachable]
+    for node in ledger_check.nodes:
         posted = Counter({line.currency: line.debits_posted for line in node.totals.totals} if node.totals else {})
         unequal = {*(posted - sums), *(sums - posted), *(line.currency for line in node.unbalanced)}
         wrong += [f"{node.name} {currency}" for currency in sorted(unequal)]
-    said = f"{len(books.nodes)} nodes, {len(sums)} currencies"
+    said = f"{len(ledger_check.nodes)} nodes, {len(sums)} currencies"
     return finding("ledger balanced on every node", wrong, said, "unbalanced")

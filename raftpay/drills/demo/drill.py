@@ -16,17 +16,17 @@ from typing import Final
 
 import msgspec
 
-from raftpay.drills.demo.books import observe, prove, read_refused, read_sheet
-from raftpay.drills.demo.failover import Failover, Moments
-from raftpay.drills.demo.folder import CLUSTER_NAME, PICTURE_NAME, REFUSED_NAME, RESULT_NAME, taken
-from raftpay.drills.demo.result import Result, Setting, Story, conclude
+from raftpay.drills.demo.books import observe, prove, read_payment_file, read_refused
+from raftpay.drills.demo.failover import FailoverMoments, LeaderKiller
+from raftpay.drills.demo.folder import CLUSTER_NAME, PICTURE_NAME, REFUSED_NAME, RESULT_NAME, locked_folder
+from raftpay.drills.demo.result import DemoObservations, DemoResult, DemoSetting, conclude
 from raftpay.drills.picture.svg import render
 from raftpay.drills.picture.timeline import Ack
 from raftpay.errors import LocalClusterError, NotCommitted, RaftpayError
 from raftpay.local.cluster import LocalCluster
 from raftpay.payments import Acknowledgement, Noun, PayOptions, Summary, pay_file
-from raftpay.payments.crew import BATCHES_A_WORKER
-from raftpay.payments.sample import Sample, SampleOptions, write_sample
+from raftpay.payments.crew import BATCHES_PER_WORKER
+from raftpay.payments.sample import SampleOptions, SamplePaths, write_sample
 
 PAYMENTS_MIN: Final = 300
 PAYMENTS_MAX: Final = 5_000_000
@@ -63,11 +63,11 @@ class DemoOptions:
     @property
     def batch(self) -> int:
         """Payments per request: so few that each third of the file has more requests than the workers hold at once."""
-        return max(1, min(_BATCH_MAX, self.payments // 3 // (self.workers * BATCHES_A_WORKER + 1)))
+        return max(1, min(_BATCH_MAX, self.payments // 3 // (self.workers * BATCHES_PER_WORKER + 1)))
 
 
 @dataclass(frozen=True, slots=True)
-class Audience:
+class DemoListener:
     """Receives progress. say: a message. paid: how many payments are answered, and how many there are."""
 
     say: Callable[[str], None]
@@ -75,12 +75,12 @@ class Audience:
 
 
 @dataclass(slots=True)
-class _Paying:
+class _AckCollector:
     """Collects the answers as they come. seen: monotonic time, payments and latency of each batch."""
 
     total: int
-    failover: Failover
-    audience: Audience
+    failover: LeaderKiller
+    audience: DemoListener
     answered: int = 0
     seen: list[Ack] = field(default_factory=list)
 
@@ -91,29 +91,29 @@ class _Paying:
         self.audience.paid(self.answered, self.total)
 
 
-def run_demo(options: DemoOptions, audience: Audience) -> Result:
+def run_demo(options: DemoOptions, audience: DemoListener) -> DemoResult:
     """Run the whole demo and return its result, which is also written to the folder, with the picture.
 
     Raises ConfigError (nothing was started) or another RaftpayError; then the audience is told where the logs are.
     """
-    with taken(options.out) as folder:
+    with locked_folder(options.out) as folder:
         audience.say(f"making {options.accounts:,} accounts and {options.payments:,} payments (seed {options.seed})")
         size = SampleOptions(options.accounts, options.payments, options.seed, options.flawed)
         sample = write_sample(folder, size)
         try:
-            result = _play(options, audience, sample, folder / CLUSTER_NAME)
+            result = _run_on_cluster(options, audience, sample, folder / CLUSTER_NAME)
         except RaftpayError:
             logs = ", ".join(str(log) for log in sorted((folder / CLUSTER_NAME).glob("*.log")))
             audience.say(f"the nodes' logs: {logs or 'none'}")
             raise
         (folder / RESULT_NAME).write_bytes(msgspec.json.format(msgspec.json.encode(result), indent=2) + b"\n")
-        (folder / PICTURE_NAME).write_text(picture(result), encoding="utf-8")
+        (folder / PICTURE_NAME).write_text(render_chart(result), encoding="utf-8")
         if result.is_good and not options.is_kept:
             _remove_data(folder / CLUSTER_NAME)
         return result
 
 
-def picture(result: Result) -> str:
+def render_chart(result: DemoResult) -> str:
     """The SVG of a result."""
     count, gap = result.setting.payments, result.longest_gap_ms
     overall = result.payments_per_s.overall or 0.0
@@ -128,7 +128,7 @@ def picture(result: Result) -> str:
     )
 
 
-def _play(options: DemoOptions, audience: Audience, sample: Sample, directory: Path) -> Result:
+def _run_on_cluster(options: DemoOptions, audience: DemoListener, sample: SamplePaths, directory: Path) -> DemoResult:
     began_at = datetime.datetime.now(tz=datetime.UTC).isoformat(timespec="seconds")
     audience.say(f"starting {options.nodes} nodes in {directory}")
     with LocalCluster(directory, nodes=options.nodes) as cluster:
@@ -138,14 +138,14 @@ def _play(options: DemoOptions, audience: Audience, sample: Sample, directory: P
         audience.say(f"paying {sample.payments} with {options.workers} workers, {options.batch} payments a request")
         paying, moments, summary = _pay(options, audience, cluster, sample)
         audience.say("all answered; checking the ledger against the file")
-        sheet = read_sheet(sample.accounts, sample.payments)
+        sheet = read_payment_file(sample.accounts, sample.payments)
         addresses = {name: cluster.address(name) for name in cluster.names}
         # Walk the ledger of the node that was killed: it is the most likely to be wrong.
         observed = observe(addresses, sheet.ids, asked=moments.killed, deadline_s=_BOOKS_DEADLINE_S)
         proof = prove(sheet, read_refused(summary.report), observed, flawed=options.flawed)
         audience.say("stopping the nodes")
     processors = os.cpu_count() or 1
-    setting = Setting(
+    setting = DemoSetting(
         nodes=options.nodes,
         payments=options.payments,
         accounts=options.accounts,
@@ -154,11 +154,11 @@ def _play(options: DemoOptions, audience: Audience, sample: Sample, directory: P
         batch=options.batch,
         processors=processors,
     )
-    story = Story(setting, began_at, paying.seen, moments, summary.rejected, options.flawed)
-    return conclude(story, proof, observed.books)
+    story = DemoObservations(setting, began_at, paying.seen, moments, summary.rejected, options.flawed)
+    return conclude(story, proof, observed.ledger_check)
 
 
-def _open_accounts(options: DemoOptions, cluster: LocalCluster, sample: Sample) -> None:
+def _open_accounts(options: DemoOptions, cluster: LocalCluster, sample: SamplePaths) -> None:
     report = sample.accounts.with_name(f"accounts-{REFUSED_NAME}")
     opening = PayOptions(sample.accounts, cluster.addresses, Noun.ACCOUNTS, batch=_ACCOUNTS_BATCH, report=report)
     opened = pay_file(opening)
@@ -169,11 +169,11 @@ def _open_accounts(options: DemoOptions, cluster: LocalCluster, sample: Sample) 
 
 
 def _pay(
-    options: DemoOptions, audience: Audience, cluster: LocalCluster, sample: Sample
-) -> tuple[_Paying, Moments, Summary]:
+    options: DemoOptions, audience: DemoListener, cluster: LocalCluster, sample: SamplePaths
+) -> tuple[_AckCollector, FailoverMoments, Summary]:
     """Pay the file while the leader dies and returns. Ends when everything is answered and the node has caught up."""
-    failover = Failover(cluster, kill_at=options.payments // 3, start_at=options.payments * 2 // 3)
-    paying = _Paying(options.payments, failover, audience)
+    failover = LeaderKiller(cluster, kill_at=options.payments // 3, start_at=options.payments * 2 // 3)
+    paying = _AckCollector(options.payments, failover, audience)
     orders = PayOptions(
         sample.payments,
         cluster.addresses,

@@ -22,7 +22,7 @@ _ELECTION_POLL_S: Final = 0.005
 
 
 @dataclass(slots=True)
-class Moments:
+class FailoverMoments:
     """What happened to whom, and when.
 
     killed, term_before: the leader that was killed, and its term. elected, term: its successor.
@@ -38,7 +38,7 @@ class Moments:
     caught_up_at: float = 0.0
 
 
-class Failover:
+class LeaderKiller:
     """kill_at, start_at: after how many acknowledged payments the leader is killed and restarted."""
 
     def __init__(self, cluster: LocalCluster, *, kill_at: int, start_at: int) -> None:
@@ -67,7 +67,7 @@ class Failover:
         self._is_time_to_kill.set()
         self._is_time_to_start.set()
 
-    def run(self) -> Moments:
+    def run(self) -> FailoverMoments:
         """Wait for the moments, act, and return what happened once the killed node has caught up.
 
         Raises LocalClusterError if no leader is elected, the node does not come back, or `abandon` was called.
@@ -84,20 +84,20 @@ class Failover:
         self._await_catching_up(moments)
         return moments
 
-    def _kill(self) -> Moments:
-        def kill() -> Moments | None:
+    def _kill(self) -> FailoverMoments:
+        def kill() -> FailoverMoments | None:
             self._check_abandoned()
             leader = self._cluster.leader()
             status = None if leader is None else self._cluster.probe(leader, timeout_s=_PROBE_TIMEOUT_S)
             if status is None or status.role != "leader":
                 return None
-            moments = Moments(killed=status.name, term_before=status.term, killed_at=time.monotonic())
+            moments = FailoverMoments(killed=status.name, term_before=status.term, killed_at=time.monotonic())
             self._cluster.kill(status.name)
             return moments
 
         return self._cluster.wait(kill, ELECTION_TIMEOUT_S, "no node leads", pause_s=_ELECTION_POLL_S)
 
-    def _await_election(self, moments: Moments) -> None:
+    def _await_election(self, moments: FailoverMoments) -> None:
         def elected() -> NodeStatus | None:
             leading = (status for status in self._survivors(moments) if status.role == "leader")
             return next((status for status in leading if status.term > moments.term_before), None)
@@ -106,7 +106,7 @@ class Failover:
         status = self._cluster.wait(elected, ELECTION_TIMEOUT_S, complaint, pause_s=_ELECTION_POLL_S)
         moments.elected, moments.term, moments.elected_at = status.name, status.term, time.monotonic()
 
-    def _await_catching_up(self, moments: Moments) -> None:
+    def _await_catching_up(self, moments: FailoverMoments) -> None:
         """Wait until the node has applied everything that was committed a moment before, like any healthy node."""
 
         def has_caught_up() -> bool | None:
@@ -117,7 +117,7 @@ class Failover:
         self._cluster.wait(has_caught_up, CATCH_UP_TIMEOUT_S, f"{moments.killed} has not caught up")
         moments.caught_up_at = time.monotonic()
 
-    def _survivors(self, moments: Moments) -> Iterator[NodeStatus]:
+    def _survivors(self, moments: FailoverMoments) -> Iterator[NodeStatus]:
         """The status of each node but the killed one, asked one after the other."""
         self._check_abandoned()
         for name in self._cluster.names:

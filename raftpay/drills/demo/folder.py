@@ -28,7 +28,7 @@ MADE: Final = (
 
 
 @contextlib.contextmanager
-def taken(folder: Path) -> Iterator[Path]:
+def locked_folder(folder: Path) -> Iterator[Path]:
     """Create the folder or take over an earlier demo's, clear it, and hold it within the context.
 
     Raises ConfigError if another demo is running there, or if no demo created the folder.

@@ -10,14 +10,14 @@ from typing import Final
 from msgspec import Struct
 
 from raftpay.drills.demo.books import Proof
-from raftpay.drills.demo.failover import Moments
-from raftpay.drills.judge import Finding
+from raftpay.drills.demo.failover import FailoverMoments
+from raftpay.drills.judge import DrillFinding
 from raftpay.drills.picture.timeline import (
     Ack,
-    Mark,
+    ChartMark,
     MarkKind,
     Series,
-    Span,
+    TimeSpan,
     bucket_for,
     failover_gap,
     longest_gap,
@@ -26,14 +26,14 @@ from raftpay.drills.picture.timeline import (
     throughput,
 )
 from raftpay.ledger import CurrencyTotals
-from raftpay.ops.check import Check
+from raftpay.ops.check import ClusterCheck
 
 FORMAT_VERSION: Final = 1
 # About as many steps as the SVG can show.
 _BUCKETS_MAX: Final = 120
 
 
-class Setting(Struct, frozen=True):
+class DemoSetting(Struct, frozen=True):
     """The options. batch: payments per request. workers: processes that paid."""
 
     nodes: int
@@ -45,7 +45,7 @@ class Setting(Struct, frozen=True):
     processors: int
 
 
-class Failure(Struct, frozen=True):
+class FailoverTimes(Struct, frozen=True):
     """The failover. Times are seconds since the first acknowledgement; None if it did not happen.
 
     silence: the longest gap around the kill and the election.
@@ -60,7 +60,7 @@ class Failure(Struct, frozen=True):
     started_s: float
     caught_up_s: float
     paid_s: float
-    silence: Span | None
+    silence: TimeSpan | None
 
 
 class Rates(Struct, frozen=True):
@@ -80,14 +80,14 @@ class Latency(Struct, frozen=True):
     max_ms: float | None
 
 
-class Result(Struct, frozen=True):
+class DemoResult(Struct, frozen=True):
     """Everything. longest_gap: between any two successive acknowledgements of the whole run."""
 
     is_good: bool
-    setting: Setting
+    setting: DemoSetting
     began_at: str
-    failover: Failure
-    longest_gap: Span | None
+    failover: FailoverTimes
+    longest_gap: TimeSpan | None
     longest_gap_ms: float | None
     payments_per_s: Rates
     batch_latency: Latency
@@ -97,28 +97,28 @@ class Result(Struct, frozen=True):
     lost: int
     altered: int
     doubled: int
-    findings: list[Finding]
+    findings: list[DrillFinding]
     books: list[CurrencyTotals]
     digests: dict[str, str]
     applied_index: int
-    marks: list[Mark]
+    marks: list[ChartMark]
     throughput: Series
     format_version: int = FORMAT_VERSION
 
 
 @dataclass(frozen=True, slots=True)
-class Story:
+class DemoObservations:
     """What was observed. acks, moments: by the monotonic clock. began_at: the wall clock at the start, ISO 8601."""
 
-    setting: Setting
+    setting: DemoSetting
     began_at: str
     acks: Sequence[Ack]
-    moments: Moments
+    moments: FailoverMoments
     refused: int
     refused_expected: int
 
 
-def conclude(story: Story, proof: Proof, books: Check) -> Result:
+def conclude(story: DemoObservations, proof: Proof, ledger_check: ClusterCheck) -> DemoResult:
     """Compute the figures. Time begins with the first acknowledgement; before that, workers were starting."""
     start_at = min(ack.at_s for ack in story.acks)
     acks = [Ack(ack.at_s - start_at, ack.payments, ack.latency_s) for ack in story.acks]
@@ -127,7 +127,7 @@ def conclude(story: Story, proof: Proof, books: Check) -> Result:
     end_s = max(mark.at_s for mark in marks)
     gap = longest_gap(acks)
     findings = [_took_over(failover), *proof.findings]
-    return Result(
+    return DemoResult(
         is_good=all(finding.is_good for finding in findings),
         setting=story.setting,
         began_at=story.began_at,
@@ -143,17 +143,17 @@ def conclude(story: Story, proof: Proof, books: Check) -> Result:
         altered=proof.altered,
         doubled=proof.doubled,
         findings=findings,
-        books=next((node.totals.totals for node in books.nodes if node.totals is not None), []),
-        digests=books.digests,
-        applied_index=books.index,
+        books=next((node.totals.totals for node in ledger_check.nodes if node.totals is not None), []),
+        digests=ledger_check.digests,
+        applied_index=ledger_check.index,
         marks=marks,
         throughput=throughput(acks, bucket_s=bucket_for(end_s, buckets_max=_BUCKETS_MAX), end_s=end_s),
     )
 
 
-def _failover(moments: Moments, acks: Sequence[Ack], start_at: float) -> Failure:
+def _failover(moments: FailoverMoments, acks: Sequence[Ack], start_at: float) -> FailoverTimes:
     killed_s, elected_s = moments.killed_at - start_at, moments.elected_at - start_at
-    return Failure(
+    return FailoverTimes(
         killed=moments.killed,
         killed_term=moments.term_before,
         killed_s=killed_s,
@@ -167,29 +167,29 @@ def _failover(moments: Moments, acks: Sequence[Ack], start_at: float) -> Failure
     )
 
 
-def _marks(failover: Failure) -> list[Mark]:
+def _marks(failover: FailoverTimes) -> list[ChartMark]:
     return [
-        Mark(MarkKind.KILLED, failover.killed_s, f"{failover.killed} killed"),
-        Mark(MarkKind.ELECTED, failover.elected_s, f"{failover.elected} elected"),
-        Mark(MarkKind.STARTED, failover.started_s, f"{failover.killed} started"),
-        Mark(MarkKind.CAUGHT_UP, failover.caught_up_s, f"{failover.killed} caught up"),
-        Mark(MarkKind.PAID, failover.paid_s, "all paid"),
+        ChartMark(MarkKind.KILLED, failover.killed_s, f"{failover.killed} killed"),
+        ChartMark(MarkKind.ELECTED, failover.elected_s, f"{failover.elected} elected"),
+        ChartMark(MarkKind.STARTED, failover.started_s, f"{failover.killed} started"),
+        ChartMark(MarkKind.CAUGHT_UP, failover.caught_up_s, f"{failover.killed} caught up"),
+        ChartMark(MarkKind.PAID, failover.paid_s, "all paid"),
     ]
 
 
-def _took_over(failover: Failure) -> Finding:
+def _took_over(failover: FailoverTimes) -> DrillFinding:
     is_good = failover.elected != failover.killed and failover.elected_term > failover.killed_term
     found = f"{failover.killed} led in term {failover.killed_term}, {failover.elected} in term {failover.elected_term}"
-    return Finding("another node took over", is_good, found)
+    return DrillFinding("another node took over", is_good, found)
 
 
-def _rates(acks: Sequence[Ack], failover: Failure) -> Rates:
+def _rates(acks: Sequence[Ack], failover: FailoverTimes) -> Rates:
     back_s = min(failover.caught_up_s, failover.paid_s)
     return Rates(
-        overall=rate(acks, Span(0.0, failover.paid_s)),
-        before=rate(acks, Span(0.0, failover.killed_s)),
-        during=rate(acks, Span(failover.killed_s, back_s)),
-        after=rate(acks, Span(back_s, failover.paid_s)),
+        overall=rate(acks, TimeSpan(0.0, failover.paid_s)),
+        before=rate(acks, TimeSpan(0.0, failover.killed_s)),
+        during=rate(acks, TimeSpan(failover.killed_s, back_s)),
+        after=rate(acks, TimeSpan(back_s, failover.paid_s)),
     )
 
 

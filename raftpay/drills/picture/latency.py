@@ -11,7 +11,7 @@ from typing import Final
 from raftpay.drills.picture.axes import seconds_label, ticks_within
 from raftpay.drills.picture.latencies import Latencies, merged, milliseconds, percentile_ms
 from raftpay.drills.picture.page import head, text_at
-from raftpay.drills.picture.timeline import Mark, Span
+from raftpay.drills.picture.timeline import ChartMark, TimeSpan
 
 _TOP: Final = 92
 _ROW: Final = 250
@@ -30,28 +30,28 @@ _SUBTITLE: Final = "How long calls took: lines for half of them and for 99 of 10
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class LatencyRow:
     """One load. slices: the latencies of the calls answered in each slice of `slice_s` seconds."""
 
     title: str
     slice_s: float
     slices: Sequence[Latencies]
-    marks: Sequence[Mark]
+    marks: Sequence[ChartMark]
 
     @property
     def end_s(self) -> float:
         return self.slice_s * max(1, len(self.slices))
 
     @property
-    def silences(self) -> list[Span]:
+    def silences(self) -> list[TimeSpan]:
         """When nothing was answered for twice as long as nine of ten calls take: no ordinary pause between answers."""
-        found: list[Span] = []
+        found: list[TimeSpan] = []
         for number, latencies in enumerate(self.slices):
             if not latencies:
                 begin_s = number * self.slice_s
                 if found and found[-1].end_s == begin_s:
                     begin_s = found.pop().start_s
-                found.append(Span(begin_s, (number + 1) * self.slice_s))
+                found.append(TimeSpan(begin_s, (number + 1) * self.slice_s))
         usual_ms = percentile_ms(merged(self.slices), 0.9) or 0.0
         return [silence for silence in found if silence.length_s * 1000 > 2 * usual_ms]
 
@@ -59,7 +59,7 @@ class Row:
 class _Frame:
     """Converts seconds and milliseconds to pixels. top, bottom: of the plot."""
 
-    def __init__(self, row: Row, top: float, low_ms: float, high_ms: float) -> None:
+    def __init__(self, row: LatencyRow, top: float, low_ms: float, high_ms: float) -> None:
         self.top, self.bottom, self._end_s = top, top + _PLOT, row.end_s
         self._low, self._high = math.log10(low_ms), math.log10(high_ms)
 
@@ -71,7 +71,7 @@ class _Frame:
         return self.bottom - min(max(share, 0.0), 1.0) * _PLOT
 
 
-def render_latencies(rows: Sequence[Row], *, title: str) -> str:
+def render_latencies(rows: Sequence[LatencyRow], *, title: str) -> str:
     """The whole file."""
     parts = [head(title, _SUBTITLE, height=_TOP + _ROW * len(rows))]
     for number, row in enumerate(rows):
@@ -79,7 +79,7 @@ def render_latencies(rows: Sequence[Row], *, title: str) -> str:
     return "\n".join([*parts, "</svg>"]) + "\n"
 
 
-def _row(row: Row, top: float) -> list[str]:
+def _row(row: LatencyRow, top: float) -> list[str]:
     total = merged(row.slices)
     parts = [text_at(_LEFT, top, row.title, "label ink", "start")]
     if not total:
@@ -98,7 +98,7 @@ def _scale(low_ms: float, high_ms: float) -> list[float]:
     return steps[first : max(last, first + 1) + 1]
 
 
-def _axes(frame: _Frame, row: Row, scale: Sequence[float]) -> list[str]:
+def _axes(frame: _Frame, row: LatencyRow, scale: Sequence[float]) -> list[str]:
     parts = []
     for latency_ms in scale:
         y, kind = frame.y(latency_ms), "axis" if latency_ms == scale[0] else "grid"
@@ -113,7 +113,7 @@ def _axes(frame: _Frame, row: Row, scale: Sequence[float]) -> list[str]:
     return parts
 
 
-def _over_time(frame: _Frame, row: Row) -> list[str]:
+def _over_time(frame: _Frame, row: LatencyRow) -> list[str]:
     """Steps, with a hole where nothing was answered."""
     parts = []
     for silence in row.silences:
@@ -138,7 +138,7 @@ def _over_time(frame: _Frame, row: Row) -> list[str]:
     return parts
 
 
-def _marks(frame: _Frame, row: Row) -> list[str]:
+def _marks(frame: _Frame, row: LatencyRow) -> list[str]:
     parts = []
     for mark in row.marks:
         x = frame.x(mark.at_s)

@@ -10,7 +10,7 @@ from itertools import groupby
 from typing import Final, NamedTuple
 
 from raftpay.drills.picture.axes import rate_label, seconds_label, ticks, ticks_within
-from raftpay.drills.picture.timeline import Mark, MarkKind, Series
+from raftpay.drills.picture.timeline import ChartMark, MarkKind, Series
 
 
 class Ink(StrEnum):
@@ -43,7 +43,7 @@ _ASCII: Final = str.maketrans("▁▂▃▄▅▆▇█✗★▲●■│└┤�
 WIDTH_MIN: Final = 40
 _LABEL_COLUMNS: Final = 7
 
-Line = list[Inked]
+InkedLine = list[Inked]
 
 
 def columns_of(width: int) -> int:
@@ -51,7 +51,9 @@ def columns_of(width: int) -> int:
     return max(width, WIDTH_MIN) - _LABEL_COLUMNS - 1
 
 
-def draw(series: Series, marks: Sequence[Mark], *, width: int, height: int = 10, is_unicode: bool) -> list[Line]:
+def draw(
+    series: Series, marks: Sequence[ChartMark], *, width: int, height: int = 10, is_unicode: bool
+) -> list[InkedLine]:
     """The lines of a plot at most `width` columns wide: `height` rows of bars, an axis, and a legend of the marks.
 
     series: of at most `columns_of(width)` buckets, one per column.
@@ -70,10 +72,10 @@ def draw(series: Series, marks: Sequence[Mark], *, width: int, height: int = 10,
     return [[Inked(piece.text.translate(_ASCII), piece.ink) for piece in line] for line in lines]
 
 
-def _columns_of_marks(series: Series, marks: Sequence[Mark]) -> dict[int, Mark]:
+def _columns_of_marks(series: Series, marks: Sequence[ChartMark]) -> dict[int, ChartMark]:
     """Each mark's column. Two marks in one bucket are placed side by side, the later one to the right if possible."""
     last = len(series.counts) - 1
-    placed: dict[int, Mark] = {}
+    placed: dict[int, ChartMark] = {}
     for mark in sorted(marks, key=lambda mark: mark.at_s):
         wanted = min(max(0, int(mark.at_s / series.bucket_s)), last)
         free = [column for column in range(last + 1) if column not in placed]
@@ -83,14 +85,16 @@ def _columns_of_marks(series: Series, marks: Sequence[Mark]) -> dict[int, Mark]:
     return placed
 
 
-def _mark_row(marked: dict[int, Mark], columns: int) -> Line:
+def _mark_row(marked: dict[int, ChartMark], columns: int) -> InkedLine:
     cells = [Inked(" ", Ink.PLAIN)] * columns
     for column, mark in marked.items():
         cells[column] = Inked(_MARKS[mark.kind], Ink(mark.kind))
     return [Inked(" " * (_LABEL_COLUMNS + 1), Ink.PLAIN), *_joined(cells)]
 
 
-def _bar_row(series: Series, marked: dict[int, Mark], top: float, rate_ticks: list[float], *, height: int) -> Line:
+def _bar_row(
+    series: Series, marked: dict[int, ChartMark], top: float, rate_ticks: list[float], *, height: int
+) -> InkedLine:
     """One row of cells, whose upper edge is at the rate `top`."""
     row_rate = rate_ticks[-1] / height
     # A label goes to the row whose upper edge is nearest to it.
@@ -116,7 +120,7 @@ def _cell(rate: float, bottom: float, row_rate: float) -> str:
     return _BARS[min(level, len(_BARS)) - 1]
 
 
-def _time_axis(series: Series) -> list[Line]:
+def _time_axis(series: Series) -> list[InkedLine]:
     columns = len(series.counts)
     floor = ["─"] * columns
     labels = [" "] * (columns + _LABEL_COLUMNS + 1)
@@ -133,9 +137,9 @@ def _time_axis(series: Series) -> list[Line]:
     return [[Inked(zero + "".join(floor), Ink.AXIS)], [Inked("".join(labels), Ink.AXIS)]]
 
 
-def _legend(marks: Sequence[Mark], width: int) -> list[Line]:
+def _legend(marks: Sequence[ChartMark], width: int) -> list[InkedLine]:
     """The name and time of each mark, as many per line as fit."""
-    lines: list[Line] = []
+    lines: list[InkedLine] = []
     between, used = " · ", width
     for mark in sorted(marks, key=lambda mark: mark.at_s):
         text = f" {mark.label} {mark.at_s:.2f} s"
@@ -150,6 +154,6 @@ def _legend(marks: Sequence[Mark], width: int) -> list[Line]:
     return lines
 
 
-def _joined(cells: Sequence[Inked]) -> Line:
+def _joined(cells: Sequence[Inked]) -> InkedLine:
     """Joins neighbours with the same ink."""
     return [Inked("".join(cell.text for cell in run), ink) for ink, run in groupby(cells, key=lambda cell: cell.ink)]

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from raftpay.drills.picture.axes import rate_label, seconds_label, ticks, ticks_within
 from raftpay.drills.picture.page import WIDTH, head, text_at
-from raftpay.drills.picture.timeline import Band, Mark, Series, Span
+from raftpay.drills.picture.timeline import Band, ChartMark, Series, TimeSpan
 
 HEIGHT: Final = 460
 _LEFT: Final = 78
@@ -24,17 +24,17 @@ _CHARACTER: Final = 6.7
 _LABEL_GAP: Final = 5
 
 
-class Placed(NamedTuple):
+class PlacedLabel(NamedTuple):
     """A label and its place. lane: 0 is next to the plot. is_left: it is to the left of its line."""
 
-    mark: Mark
+    mark: ChartMark
     x: float
     text: str
     lane: int
     is_left: bool
 
 
-class Frame(NamedTuple):
+class PlotFrame(NamedTuple):
     """Converts seconds and payments per second to pixels."""
 
     top: float
@@ -50,8 +50,8 @@ class Frame(NamedTuple):
 
 def render(
     series: Series,
-    marks: Sequence[Mark],
-    silence: Span | None,
+    marks: Sequence[ChartMark],
+    silence: TimeSpan | None,
     *,
     title: str,
     subtitle: str,
@@ -64,9 +64,9 @@ def render(
     since: what happened at 0 s. unit: of the series' rates.
     """
     rate_ticks = ticks(max(series.rates), count_max=5)
-    labels = place_labels(marks, lambda at_s: Frame(0, series.end_s, 1).x(at_s))
+    labels = place_labels(marks, lambda at_s: PlotFrame(0, series.end_s, 1).x(at_s))
     lanes = 1 + max((label.lane for label in labels), default=0)
-    frame = Frame(_HEAD + lanes * _LANE + 8, series.end_s, rate_ticks[-1])
+    frame = PlotFrame(_HEAD + lanes * _LANE + 8, series.end_s, rate_ticks[-1])
     parts = [
         head(title, subtitle, height=HEIGHT + len(bands) * _BAND),
         _axes(frame, series, rate_ticks, since, unit),
@@ -80,7 +80,7 @@ def render(
     return "\n".join(part for part in parts if part) + "\n"
 
 
-def place_labels(marks: Sequence[Mark], x_of: Callable[[float], float]) -> list[Placed]:
+def place_labels(marks: Sequence[ChartMark], x_of: Callable[[float], float]) -> list[PlacedLabel]:
     """Give each mark's label a side and a lane, so that no label covers another label or its line.
 
     A line runs from its label down to the plot, through all lower lanes. So a label must be above the lanes of all
@@ -103,12 +103,12 @@ def place_labels(marks: Sequence[Mark], x_of: Callable[[float], float]) -> list[
         below = [lanes[other] for other in lanes if spans[other][0] <= span[1] and span[0] <= spans[other][1]]
         lanes[number], spans[number] = max(below, default=-1) + 1, span
     return [
-        Placed(mark, xs[number], texts[number], lanes[number], number >= turns_at)
+        PlacedLabel(mark, xs[number], texts[number], lanes[number], number >= turns_at)
         for number, mark in enumerate(ordered)
     ]
 
 
-def _axes(frame: Frame, series: Series, rate_ticks: Sequence[float], since: str, unit: str) -> str:
+def _axes(frame: PlotFrame, series: Series, rate_ticks: Sequence[float], since: str, unit: str) -> str:
     parts = []
     for rate in rate_ticks:
         y, kind = frame.y(rate), "axis" if rate == 0 else "grid"
@@ -128,7 +128,7 @@ def _axes(frame: Frame, series: Series, rate_ticks: Sequence[float], since: str,
     return "\n".join(parts)
 
 
-def _bars(frame: Frame, series: Series) -> str:
+def _bars(frame: PlotFrame, series: Series) -> str:
     """Steps rather than a smooth curve: nothing is invented between two measurements."""
     points = []
     for number, rate in enumerate(series.rates):
@@ -140,7 +140,7 @@ def _bars(frame: Frame, series: Series) -> str:
     return f'<polygon class="area" points="{corners}"/>\n<polyline class="outline" points="{line}"/>'
 
 
-def _shade(frame: Frame, silence: Span) -> str:
+def _shade(frame: PlotFrame, silence: TimeSpan) -> str:
     left, right = frame.x(silence.start_s), frame.x(silence.end_s)
     return (
         f'<rect class="silence" x="{left:.1f}" y="{frame.top:.1f}" width="{max(1.0, right - left):.1f}" '
@@ -148,7 +148,7 @@ def _shade(frame: Frame, silence: Span) -> str:
     )
 
 
-def _gap_name(frame: Frame, silence: Span) -> str:
+def _gap_name(frame: PlotFrame, silence: TimeSpan) -> str:
     left, right = frame.x(silence.start_s), frame.x(silence.end_s)
     name = f"{silence.length_s * 1000:.0f} ms"
     if len(name) * _CHARACTER + 4 <= right - left:
@@ -157,7 +157,7 @@ def _gap_name(frame: Frame, silence: Span) -> str:
     return text_at(right + 5, frame.top + 18, f"← {name}", "gap-name", "start")
 
 
-def _label(frame: Frame, label: Placed) -> str:
+def _label(frame: PlotFrame, label: PlacedLabel) -> str:
     kind, y = str(label.mark.kind), frame.top - 8 - label.lane * _LANE
     x = label.x - _LABEL_GAP if label.is_left else label.x + _LABEL_GAP
     return (
@@ -166,7 +166,7 @@ def _label(frame: Frame, label: Placed) -> str:
     )
 
 
-def _band(frame: Frame, top: float, band: Band) -> str:
+def _band(frame: PlotFrame, top: float, band: Band) -> str:
     parts = [
         text_at(_LEFT - 10, top + 12, band.name, "tick quiet", "end"),
         f'<line class="grid" x1="{_LEFT}" y1="{top + 8}" x2="{_RIGHT}" y2="{top + 8}"/>',

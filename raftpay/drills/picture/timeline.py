@@ -28,7 +28,7 @@ class Ack:
     latency_s: float
 
 
-class Span(Struct, frozen=True):
+class TimeSpan(Struct, frozen=True):
     """A period of time; its length may be 0."""
 
     start_s: float
@@ -39,7 +39,7 @@ class Span(Struct, frozen=True):
         return self.end_s - self.start_s
 
 
-class Pace(Struct, frozen=True):
+class PaymentPace(Struct, frozen=True):
     """How many payments were answered a second, and how long they took; None if there were none."""
 
     per_s: float
@@ -55,7 +55,7 @@ class MarkKind(StrEnum):
     PAID = "paid"
 
 
-class Mark(Struct, frozen=True):
+class ChartMark(Struct, frozen=True):
     """An event at one moment, with its label in the pictures: "n1 killed"."""
 
     kind: MarkKind
@@ -67,7 +67,7 @@ class Band(Struct, frozen=True):
     """Periods of one kind, such as a fault while it lasts."""
 
     name: str
-    spans: list[Span]
+    spans: list[TimeSpan]
 
 
 class Series(Struct, frozen=True):
@@ -86,25 +86,25 @@ class Series(Struct, frozen=True):
         return self.bucket_s * len(self.counts)
 
 
-def gaps(acks: Sequence[Ack]) -> list[Span]:
+def gaps(acks: Sequence[Ack]) -> list[TimeSpan]:
     """The periods between successive acknowledgements, in order; none for fewer than two."""
     times = sorted(ack.at_s for ack in acks)
-    return [Span(before, after) for before, after in pairwise(times)]
+    return [TimeSpan(before, after) for before, after in pairwise(times)]
 
 
-def longest_gap(acks: Sequence[Ack]) -> Span | None:
+def longest_gap(acks: Sequence[Ack]) -> TimeSpan | None:
     """The longest time without an acknowledgement, the first one if there are several; None for fewer than two."""
     return max(gaps(acks), key=lambda gap: gap.length_s, default=None)
 
 
-def gap_around(acks: Sequence[Ack], span: Span) -> Span | None:
+def gap_around(acks: Sequence[Ack], span: TimeSpan) -> TimeSpan | None:
     """The longest time without an acknowledgement that overlaps the span. acks: in order; the span may be long past."""
     first = bisect_right(acks, span.start_s, key=lambda ack: ack.at_s)
     end = bisect_left(acks, span.end_s, key=lambda ack: ack.at_s)
     return longest_gap(acks[max(0, first - 1) : end + 1])
 
 
-def failover_gap(acks: Sequence[Ack], *, killed_s: float, elected_s: float) -> Span | None:
+def failover_gap(acks: Sequence[Ack], *, killed_s: float, elected_s: float) -> TimeSpan | None:
     """The silence caused by the kill: the longest gap that overlaps the time from the kill to the election.
 
     Answers of the killed leader may still be in flight when it dies, so the gap need not start before the kill. Without
@@ -119,7 +119,7 @@ def failover_gap(acks: Sequence[Ack], *, killed_s: float, elected_s: float) -> S
     return longest
 
 
-def rate(acks: Sequence[Ack], span: Span) -> float | None:
+def rate(acks: Sequence[Ack], span: TimeSpan) -> float | None:
     """Payments acknowledged per second after the start of the span up to its end; None for an empty span."""
     if span.length_s <= 0:
         return None
@@ -134,10 +134,10 @@ def percentile(values: Sequence[float], share: float) -> float | None:
     return sorted(values)[math.ceil(share * len(values)) - 1]
 
 
-def pace(acks: Sequence[Ack], span: Span) -> Pace:
+def pace(acks: Sequence[Ack], span: TimeSpan) -> PaymentPace:
     """Of the batches that were answered within the span."""
     latencies_ms = [ack.latency_s * 1000 for ack in acks if span.start_s < ack.at_s <= span.end_s]
-    return Pace(rate(acks, span) or 0.0, percentile(latencies_ms, 0.5), percentile(latencies_ms, 0.99))
+    return PaymentPace(rate(acks, span) or 0.0, percentile(latencies_ms, 0.5), percentile(latencies_ms, 0.99))
 
 
 def p50_by_second(acks: Sequence[Ack]) -> list[float | None]:

@@ -13,21 +13,26 @@ from typing import Final
 
 from raftpay.drills.judge import finding
 from raftpay.drills.payers import Payers
-from raftpay.drills.report import Course
+from raftpay.drills.report import DrillLog
 from raftpay.drills.system import CUTOFF, DISASTERS
 from raftpay.drills.system.orders import InterruptedHolds, interrupted_holds
-from raftpay.drills.system.rehearsal import Rehearsal, built
-from raftpay.drills.system.sites import PATIENCE_S, Automation, wait_until
+from raftpay.drills.system.rehearsal import Rehearsal, running_system
+from raftpay.drills.system.sites import SITE_TIMEOUT_S, AutomationTimes, wait_until
 from raftpay.drills.system.verdict import listed_outcomes, no_split_brain
 from raftpay.errors import LocalClusterError
 
-_STEP: Final = 22
+_CUTOFF_STEP: Final = 22
 _DIRECT_PER_S: Final = 10
 
 
-def drill_cutoff(times: Automation, seed: int, folder: Path, course: Course, say: Callable[[str], None]) -> None:
+def drill_cutoff(
+    times: AutomationTimes, seed: int, folder: Path, drill_log: DrillLog, say: Callable[[str], None]
+) -> None:
     holds = interrupted_holds()
-    with built(folder, course, times) as system, system.rehearsal(f"1. {CUTOFF}", random.Random(seed), _STEP) as now:
+    with (
+        running_system(folder, drill_log, times) as system,
+        system.rehearsal(f"1. {CUTOFF}", random.Random(seed), _CUTOFF_STEP) as now,
+    ):
         say(f"1. {CUTOFF}: {DISASTERS[CUTOFF]}")
         now.pay()
         now.shop.finish()
@@ -35,10 +40,10 @@ def drill_cutoff(times: Automation, seed: int, folder: Path, course: Course, say
         with now.strike(CUTOFF, now.sites.live.name):
             direct = _fail_over(now, holds, times)
             _reconcile(now, holds, direct)
-            now.judge()
+            now.verify()
 
 
-def _fail_over(now: Rehearsal, holds: InterruptedHolds, times: Automation) -> Payers:
+def _fail_over(now: Rehearsal, holds: InterruptedHolds, times: AutomationTimes) -> Payers:
     """Cut the primary off, and go on at the standby. Returns a client that has kept trying to pay at the primary."""
     old, new = now.sites.live, now.sites.other
     certificate = old.cluster.config.certificate
@@ -49,7 +54,9 @@ def _fail_over(now: Rehearsal, holds: InterruptedHolds, times: Automation) -> Pa
         old.unmount()
         cut_at = time.monotonic()
         now.shop.send(holds.lost)
-        if not wait_until(lambda: new.leader().epoch.is_open, timeout_s=times.silence_s + times.lease_s + PATIENCE_S):
+        if not wait_until(
+            lambda: new.leader().epoch.is_open, timeout_s=times.silence_s + times.lease_s + SITE_TIMEOUT_S
+        ):
             raise LocalClusterError(f"{new.name} has not promoted itself: {new.leader().following}")
         opened_at = time.monotonic()
         now.sites.swap()
@@ -76,7 +83,7 @@ def _reconcile(now: Rehearsal, holds: InterruptedHolds, direct: Payers) -> None:
     live.run("reconcile", *options, *(f"--skip={one['id']}" for one in json.loads(done.stdout)["left"]))
     now.shop.forget({id_ for id_, outcome in holds.outcomes.items() if outcome != "brought_back"})
     ids = [direct.transfer(number).id for number in direct.acknowledged()]
-    missing = [id_ for id_, found in zip(ids, live.witness().transfers(ids), strict=True) if found is None]
+    missing = [id_ for id_, found in zip(ids, live.node_reader().transfers(ids), strict=True) if found is None]
     now.findings.append(
         finding("what was paid at the old primary is back", missing, f"{len(ids):,} transfers", "missing")
     )

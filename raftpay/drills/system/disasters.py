@@ -12,11 +12,11 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from raftpay.drills.report import Course
+from raftpay.drills.report import DrillLog
 from raftpay.drills.system import DISASTERS
 from raftpay.drills.system.orders import FLOAT, SUPPLIER
-from raftpay.drills.system.rehearsal import Rehearsal, built
-from raftpay.drills.system.sites import PATIENCE_S
+from raftpay.drills.system.rehearsal import Rehearsal, running_system
+from raftpay.drills.system.sites import SITE_TIMEOUT_S
 from raftpay.drills.system.verdict import copy_refused, few_commands, left_out, taken_over
 from raftpay.ops.new_cluster import IDENTITY_NAME
 
@@ -24,17 +24,19 @@ from raftpay.ops.new_cluster import IDENTITY_NAME
 _STEP: Final = (22, 44)
 
 
-def drill_system(kinds: Sequence[str], seed: int, folder: Path, course: Course, say: Callable[[str], None]) -> None:
+def drill_system(
+    kinds: Sequence[str], seed: int, folder: Path, drill_log: DrillLog, say: Callable[[str], None]
+) -> None:
     """Build a system in this folder, and let these disasters strike it. It stops after the first that ends wrong."""
-    dice = random.Random(seed)
-    with built(folder, course) as system:
+    rng = random.Random(seed)
+    with running_system(folder, drill_log) as system:
         for number, kind in enumerate(kinds, start=1):
             say(f"{number}. {kind}: {DISASTERS[kind]}")
-            with system.rehearsal(f"{number}. {kind}", dice, dice.randint(*_STEP)) as now:
+            with system.rehearsal(f"{number}. {kind}", rng, rng.randint(*_STEP)) as now:
                 now.pay()
                 now.export()
                 with now.strike(kind, now.sites.live.name):
-                    _STORIES[kind](now, dice)
+                    _SCENARIOS[kind](now, rng)
                     now.check_calm()
             if not all(one.is_good for one in now.findings):
                 break
@@ -50,20 +52,20 @@ def _switch_and_back(now: Rehearsal, _: random.Random) -> None:
         now.notice(sites.other, "ledger_closed")
         now.pay()
         if is_back:
-            now.judge()
+            now.verify()
         sites.rejoin()
     now.findings.append(few_commands(typed))
 
 
-def _lose_site(now: Rehearsal, dice: random.Random) -> None:
-    _promote(now, dice)
-    now.judge()
+def _lose_site(now: Rehearsal, rng: random.Random) -> None:
+    _promote(now, rng)
+    now.verify()
     now.findings.append(few_commands(now.sites.live.commands))
     now.sites.rejoin()
 
 
-def _old_site_returns(now: Rehearsal, dice: random.Random) -> None:
-    _promote(now, dice)
+def _old_site_returns(now: Rehearsal, rng: random.Random) -> None:
+    _promote(now, rng)
     old = now.sites.other
     # Without the backup target it cannot know that it was replaced.
     old.start_nodes()
@@ -73,14 +75,14 @@ def _old_site_returns(now: Rehearsal, dice: random.Random) -> None:
     old.mount()
     now.notice(old, "ledger_closed")
     now.pay()
-    now.judge()
+    now.verify()
     now.sites.rejoin()
 
 
-def _promote(now: Rehearsal, dice: random.Random) -> None:
+def _promote(now: Rehearsal, rng: random.Random) -> None:
     old, new = now.sites.live, now.sites.other
     old.unmount()
-    _pay_in_vain(now, dice)
+    _pay_in_vain(now, rng)
     old.lose()
     now.notice(old, "no_quorum")
     now.sites.swap()
@@ -90,10 +92,10 @@ def _promote(now: Rehearsal, dice: random.Random) -> None:
     now.pay()
 
 
-def _undo_mistake(now: Rehearsal, dice: random.Random) -> None:
-    live, mistake = now.sites.live, f"mistake-{dice.getrandbits(32):08x}"
+def _undo_mistake(now: Rehearsal, rng: random.Random) -> None:
+    live, mistake = now.sites.live, f"mistake-{rng.getrandbits(32):08x}"
     live.run("transfer", FLOAT, SUPPLIER, "1000000.00", "--id", mistake)
-    _pay_in_vain(now, dice)
+    _pay_in_vain(now, rng)
     live.wait_backed_up()
     live.cluster.stop()
     disks, file = live.move_disks_aside(), live.cluster.config_path
@@ -105,15 +107,15 @@ def _undo_mistake(now: Rehearsal, dice: random.Random) -> None:
     _replace_orphan(now)
 
 
-def _lose_quorum(now: Rehearsal, dice: random.Random) -> None:
+def _lose_quorum(now: Rehearsal, rng: random.Random) -> None:
     """The worst case: the backup has stalled, and the disk that is left was behind."""
     live = now.sites.live
     live.unmount()
     now.pay()
-    survivor = dice.choice(sorted(set(live.cluster.names) - {live.leader().name}))
+    survivor = rng.choice(sorted(set(live.cluster.names) - {live.leader().name}))
     live.wait_applied(survivor)
     live.cluster.kill(survivor)
-    _pay_in_vain(now, dice)
+    _pay_in_vain(now, rng)
     live.cluster.kill_all()
     for name in set(live.cluster.names) - {survivor}:
         shutil.rmtree(live.cluster.config.node(name).data)
@@ -129,12 +131,12 @@ def _lose_quorum(now: Rehearsal, dice: random.Random) -> None:
     _replace_orphan(now)
 
 
-def _pay_in_vain(now: Rehearsal, dice: random.Random) -> None:
+def _pay_in_vain(now: Rehearsal, rng: random.Random) -> None:
     """These payments are about to be lost. The receiver has the first ones by then, and the export may."""
     now.pay()
-    if dice.random() < 0.5:
+    if rng.random() < 0.5:
         now.export()
-    now.shop.rush(dice.randint(*_STEP))
+    now.shop.rush(rng.randint(*_STEP))
 
 
 def _open(now: Rehearsal) -> None:
@@ -145,7 +147,7 @@ def _open(now: Rehearsal) -> None:
 def _replace_orphan(now: Rehearsal) -> None:
     """The standby still follows the cluster that was replaced."""
     now.pay()
-    now.judge()
+    now.verify()
     now.notice(now.sites.other, "standby_orphaned")
     now.sites.rejoin()
 
@@ -162,7 +164,7 @@ def _test_copy(now: Rehearsal, _: random.Random) -> None:
     ]
     now.findings.append(copy_refused(tried))
     now.pay()
-    now.judge()
+    now.verify()
     lab.lose()
 
 
@@ -175,16 +177,16 @@ def _lose_relay_hosts(now: Rehearsal, _: random.Random) -> None:
         shutil.rmtree(sites.relay_host(site))
         now.shop.rush(_STEP[0])
         if "relay" in (*sites.live.programs, *sites.other.programs):
-            now.system.receiver.wait_for(now.last_paid(), PATIENCE_S)
+            now.system.receiver.wait_for(now.last_paid(), SITE_TIMEOUT_S)
             now.findings.append(taken_over(time.monotonic() - lost_at))
     now.shop.finish()
     now.notice(sites.live, "relay_absent")
     for site in (sites.live, sites.other):
         sites.start_programs(site)
-    now.judge()
+    now.verify()
 
 
-_STORIES: Final[dict[str, Callable[[Rehearsal, random.Random], None]]] = {
+_SCENARIOS: Final[dict[str, Callable[[Rehearsal, random.Random], None]]] = {
     "switch": _switch_and_back,
     "site": _lose_site,
     "mistake": _undo_mistake,

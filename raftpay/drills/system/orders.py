@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from raftpay import money
-from raftpay.drills.judge import Line
+from raftpay.drills.judge import SentPayment
 from raftpay.payments.iso20022 import sample
 
 CURRENCY: Final = "EUR"
@@ -27,7 +27,7 @@ _DAY: Final = "2024-02-29"
 
 
 @dataclass(frozen=True, slots=True)
-class Write:
+class ShopRequest:
     """One HTTP request. lines: the transfers that it makes; an ISO payment goes by its end-to-end id.
 
     moves: they move money, unlike a hold or a void. is_refused: the ledger must refuse it, now and for ever.
@@ -38,19 +38,19 @@ class Write:
     method: str
     path: str
     body: str
-    lines: tuple[Line, ...] = ()
+    lines: tuple[SentPayment, ...] = ()
     moves: bool = True
     is_refused: bool = False
     by: str = SHOP
     value_date: str = ""
 
 
-def order(name: str, price: int) -> Iterator[Write]:
+def order(name: str, price: int) -> Iterator[ShopRequest]:
     """All writes of an order. The last one ends its hold, and may be sent much later. price: in minor units."""
     wallet, seller = f"{SHOP}:{name}:wallet", f"{SHOP}:{name}:seller"
 
-    def line(part: str, debit: str, credit: str, amount: int = price) -> Line:
-        return Line(f"{name}-{part}", debit, credit, amount, CURRENCY)
+    def line(part: str, debit: str, credit: str, amount: int = price) -> SentPayment:
+        return SentPayment(f"{name}-{part}", debit, credit, amount, CURRENCY)
 
     for account in (wallet, seller):
         yield _put("accounts", account, {"currency": CURRENCY, "overdraft_limit": "0"})
@@ -87,11 +87,11 @@ def order(name: str, price: int) -> Iterator[Write]:
 class InterruptedHolds:
     """The writes for holds that are changed at a primary which is cut off, and then ended at its standby."""
 
-    before: list[Write]
-    lost: list[Write]
-    after: list[Write]
+    before: list[ShopRequest]
+    lost: list[ShopRequest]
+    after: list[ShopRequest]
     # These return what the captures at the standby took beyond what the lost writes allow.
-    refunds: list[Write]
+    refunds: list[ShopRequest]
     # By the id of each lost write, the list of `reconcile --apply --json` that must have it.
     outcomes: dict[str, str]
 
@@ -101,15 +101,15 @@ def interrupted_holds() -> InterruptedHolds:
     # The lost capture comes back without a question only if nothing new is paid between its two accounts.
     payees = {"flight": FEES, "hotel": FEES, "car": SUPPLIER, "deposit": FEES}
 
-    def change(hold: str, action: str, id_: str, amount: int = total, /, **body: object) -> Write:
-        write = _post(f"holds/{hold}/{action}", body, Line(id_, guest, payees[hold], amount, CURRENCY))
+    def change(hold: str, action: str, id_: str, amount: int = total, /, **body: object) -> ShopRequest:
+        write = _post(f"holds/{hold}/{action}", body, SentPayment(id_, guest, payees[hold], amount, CURRENCY))
         return replace(write, moves=action == "post")
 
-    def refund(capture: str, amount: int) -> Write:
-        line = Line(f"{capture}-refund", FEES, guest, amount, CURRENCY)
+    def refund(capture: str, amount: int) -> ShopRequest:
+        line = SentPayment(f"{capture}-refund", FEES, guest, amount, CURRENCY)
         return _post(f"transfers/{capture}/reverse", {"amount": str(amount)}, line)
 
-    holds = [Line(name, guest, payee, total, CURRENCY) for name, payee in payees.items()]
+    holds = [SentPayment(name, guest, payee, total, CURRENCY) for name, payee in payees.items()]
     lost = {
         change("flight", "void", "flight-cancelled"): "left",
         change("hotel", "adjust", "hotel-lowered", total=str(lowered)): "left",
@@ -119,7 +119,7 @@ def interrupted_holds() -> InterruptedHolds:
     return InterruptedHolds(
         before=[
             _put("accounts", guest, {"currency": CURRENCY, "overdraft_limit": "0"}),
-            _transfer(Line("guest-top-up", FLOAT, guest, len(holds) * total, CURRENCY)),
+            _transfer(SentPayment("guest-top-up", FLOAT, guest, len(holds) * total, CURRENCY)),
             *(replace(_put("holds", hold.id, _leg(hold), hold), moves=False) for hold in holds),
         ],
         lost=[*lost],
@@ -132,23 +132,23 @@ def interrupted_holds() -> InterruptedHolds:
     )
 
 
-def _post(path: str, body: dict[str, object], *lines: Line) -> Write:
+def _post(path: str, body: dict[str, object], *lines: SentPayment) -> ShopRequest:
     """Its key is the id of its transfer, or of the transaction whose legs these are."""
-    return Write(lines[0].id.partition("/")[0], "POST", f"/v1/{path}", json.dumps(body), lines)
+    return ShopRequest(lines[0].id.partition("/")[0], "POST", f"/v1/{path}", json.dumps(body), lines)
 
 
-def _leg(line: Line) -> dict[str, object]:
+def _leg(line: SentPayment) -> dict[str, object]:
     return {"debit_account": line.debit_account, "credit_account": line.credit_account, "amount": str(line.amount)}
 
 
-def _put(kind: str, name: str, body: dict[str, object], *lines: Line) -> Write:
-    return Write(name, "PUT", f"/v1/{kind}/{name}", json.dumps(body), lines)
+def _put(kind: str, name: str, body: dict[str, object], *lines: SentPayment) -> ShopRequest:
+    return ShopRequest(name, "PUT", f"/v1/{kind}/{name}", json.dumps(body), lines)
 
 
-def _transfer(line: Line) -> Write:
+def _transfer(line: SentPayment) -> ShopRequest:
     return _put("transfers", line.id, _leg(line), line)
 
 
-def _message(line: Line) -> Write:
+def _message(line: SentPayment) -> ShopRequest:
     row = line.id, line.debit_account, line.credit_account, money.format(line.amount, CURRENCY), CURRENCY, "", "payout"
-    return Write(line.id, "POST", ISO_PATH, "".join(sample.order(line.id, lambda: iter([row]))), (line,))
+    return ShopRequest(line.id, "POST", ISO_PATH, "".join(sample.pain001_pieces(line.id, lambda: iter([row]))), (line,))

@@ -11,21 +11,21 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 from raftpay.drills.system.orders import CURRENCY
-from raftpay.drills.system.verdict import Booking
+from raftpay.drills.system.verdict import BookedTransfer
 from raftpay.local.ports import LOOPBACK
 
 
-class Receiver:
+class WebhookReceiver:
     """_handled: by cursor, the sequence of each event and what was booked for it."""
 
     def __init__(self) -> None:
         self._key = secrets.token_bytes(32)
         self.secret = f"whsec_{base64.b64encode(self._key).decode()}"
-        self._handled: dict[str, tuple[int, Booking | None]] = {}
+        self._handled: dict[str, tuple[int, BookedTransfer | None]] = {}
         self._changed = threading.Condition()
 
     @property
-    def bookings(self) -> list[Booking]:
+    def bookings(self) -> list[BookedTransfer]:
         with self._changed:
             return [booking for _, booking in self._handled.values() if booking is not None]
 
@@ -43,14 +43,14 @@ class Receiver:
             self._handled[event["cursor"]] = event["sequence"], self._booking(event["kind"], event.get("transfer"))
             self._changed.notify_all()
 
-    def _booking(self, kind: str, transfer: Mapping[str, str] | None) -> Booking | None:
+    def _booking(self, kind: str, transfer: Mapping[str, str] | None) -> BookedTransfer | None:
         if transfer is None or transfer["currency"] != CURRENCY:
             return None
         amount = int(transfer["amount"])
         moved, held = (0, amount) if kind == "hold.placed" else (0 if kind == "hold.voided" else amount, 0)
         if kind in ("hold.posted", "hold.voided"):
             held = -sum(one.held for one in self.bookings if one.id == transfer["target_id"])
-        return Booking(transfer["id"], transfer["debit_account"], transfer["credit_account"], moved, held)
+        return BookedTransfer(transfer["id"], transfer["debit_account"], transfer["credit_account"], moved, held)
 
     def take(self, headers: Mapping[str, str], body: bytes) -> int:
         """Handle a webhook if it is signed. Returns the status of the reply."""
@@ -63,7 +63,7 @@ class Receiver:
 
 
 @contextmanager
-def serving(receiver: Receiver) -> Iterator[str]:
+def serving(receiver: WebhookReceiver) -> Iterator[str]:
     """Gives its URL."""
 
     class Handler(BaseHTTPRequestHandler):

@@ -12,20 +12,20 @@ from typing import Final
 import duckdb
 from msgspec.structs import replace
 
-from raftpay.drills.judge import Finding, Line, finding, ledger_size, same_ledger
-from raftpay.drills.load import Place
-from raftpay.drills.picture.timeline import Span, longest_gap
+from raftpay.drills.judge import DrillFinding, SentPayment, finding, ledger_size, same_ledger
+from raftpay.drills.load import LoadTarget
+from raftpay.drills.picture.timeline import TimeSpan, longest_gap
 from raftpay.drills.recovering import nodes_of
-from raftpay.drills.report import Course, Payments, Strike
-from raftpay.drills.system.orders import CURRENCY, DISPUTES, FEES, ISO_PATH, Write
-from raftpay.drills.system.receiver import Receiver, serving
-from raftpay.drills.system.shop import Answer, Shop, understand
-from raftpay.drills.system.sites import CLUSTER_ID, PATIENCE_S, Automation, Site, Sites, wait_until
-from raftpay.drills.system.verdict import Booking, Evidence, agreement, all_listed, lacking, reconciled
+from raftpay.drills.report import DrillLog, InjectedFault, PaymentSums
+from raftpay.drills.system.orders import CURRENCY, DISPUTES, FEES, ISO_PATH, ShopRequest
+from raftpay.drills.system.receiver import WebhookReceiver, serving
+from raftpay.drills.system.shop import GatewayAnswer, Shop, classify_reply
+from raftpay.drills.system.sites import CLUSTER_ID, SITE_TIMEOUT_S, AutomationTimes, DrillSite, DrillSites, wait_until
+from raftpay.drills.system.verdict import BookedTransfer, SystemEvidence, agreement, all_listed, lacking, reconciled
 from raftpay.drills.system.web import fetch
 from raftpay.errors import LocalClusterError
 from raftpay.ledger import TransferRecord
-from raftpay.ops.check import check_books
+from raftpay.ops.check import check_ledgers
 
 # Each look starts a process.
 _STATUS_EVERY_S: Final = 4.0
@@ -33,13 +33,13 @@ _ROWS: Final = "SELECT id, debit_account, credit_account, moved, held FROM read_
 
 
 @dataclass(slots=True)
-class System:
+class PaymentSystem:
     """What lasts from disaster to disaster. told: the writes of earlier ones. exports: how many targets were begun."""
 
-    sites: Sites
-    receiver: Receiver
-    course: Course
-    told: list[Write] = field(default_factory=list)
+    sites: DrillSites
+    receiver: WebhookReceiver
+    drill_log: DrillLog
+    told: list[ShopRequest] = field(default_factory=list)
     exports: int = 1
     tokens: tuple[str, str] = ("", "")
 
@@ -48,50 +48,52 @@ class System:
         return self.sites.root / f"export-{self.exports}"
 
     @contextmanager
-    def rehearsal(self, title: str, dice: random.Random, step: int, at: Sequence[Site] = ()) -> "Iterator[Rehearsal]":
+    def rehearsal(
+        self, title: str, rng: random.Random, step: int, at: Sequence[DrillSite] = ()
+    ) -> "Iterator[Rehearsal]":
         """With a new shop, which uses the gateways of those sites, or both. title: begins its findings."""
         gateways = [site.gateway_port for site in at or (self.sites.live, self.sites.other)]
-        with Shop(f"{dice.getrandbits(32):08x}", Place(self.sites.addresses), gateways, *self.tokens) as shop:
+        with Shop(f"{rng.getrandbits(32):08x}", LoadTarget(self.sites.addresses), gateways, *self.tokens) as shop:
             now, lead = Rehearsal(self, shop, step), title and f"{title}: "
             try:
                 yield now
             finally:
-                self.course.acks += shop.acks
-                self.course.findings += [replace(one, claim=lead + one.claim) for one in now.findings]
+                self.drill_log.acks += shop.acks
+                self.drill_log.findings += [replace(one, claim=lead + one.claim) for one in now.findings]
 
 
 @contextmanager
-def built(folder: Path, course: Course, times: Automation | None = None) -> Iterator[System]:
+def running_system(folder: Path, drill_log: DrillLog, times: AutomationTimes | None = None) -> Iterator[PaymentSystem]:
     """A running system in this folder. times: None for one without a spare, a lease or arming."""
-    receiver = Receiver()
-    with serving(receiver) as url, closing(Sites(folder, webhook_url=url, secret=receiver.secret)) as sites:
-        course.cluster_id, course.target = CLUSTER_ID, (folder / "backup").as_uri()
+    receiver = WebhookReceiver()
+    with serving(receiver) as url, closing(DrillSites(folder, webhook_url=url, secret=receiver.secret)) as sites:
+        drill_log.cluster_id, drill_log.target = CLUSTER_ID, (folder / "backup").as_uri()
         tokens = sites.build(times), sites.grant(DISPUTES, "--role=payer", "--with=force")
-        yield System(sites, receiver, course, tokens=tokens)
+        yield PaymentSystem(sites, receiver, drill_log, tokens=tokens)
 
 
 class Rehearsal:
     """step: payments between two events. findings: of this disaster. _noticed: the conditions that it was to cause."""
 
-    def __init__(self, system: System, shop: Shop, step: int) -> None:
+    def __init__(self, system: PaymentSystem, shop: Shop, step: int) -> None:
         self.system, self.sites, self.shop, self._step = system, system.sites, shop, step
-        self.findings: list[Finding] = []
+        self.findings: list[DrillFinding] = []
         self._noticed: set[str] = set()
         self._has_lost = False
 
     def pay(self) -> None:
         """Let the shop pay for a while, and the receiver hear of it. Raises LocalClusterError."""
         self.shop.rush(self._step)
-        if not self.system.receiver.wait_for(self.last_paid(), PATIENCE_S):
-            raise LocalClusterError(f"no webhook told of a payment within {PATIENCE_S:g} s")
+        if not self.system.receiver.wait_for(self.last_paid(), SITE_TIMEOUT_S):
+            raise LocalClusterError(f"no webhook told of a payment within {SITE_TIMEOUT_S:g} s")
 
     @contextmanager
     def strike(self, kind: str, whom: str) -> Iterator[None]:
         """Enter what happens within the context in the report."""
         began_at, first = time.monotonic(), max(0, len(self.shop.acks) - 1)
         yield
-        silence, lasted = longest_gap(self.shop.acks[first:]), Span(began_at, time.monotonic())
-        self.system.course.strikes.append(Strike(kind, whom, lasted, silence.length_s if silence else 0.0))
+        silence, lasted = longest_gap(self.shop.acks[first:]), TimeSpan(began_at, time.monotonic())
+        self.system.drill_log.strikes.append(InjectedFault(kind, whom, lasted, silence.length_s if silence else 0.0))
 
     def last_paid(self) -> str:
         return next((one.lines[0].id for one, _ in reversed(self.shop.told) if one.lines and one.path != ISO_PATH), "")
@@ -112,7 +114,7 @@ class Rehearsal:
         self._admit(self.told())
         return omitted
 
-    def bring_back(self, lost: Sequence[Line], disks: Iterable[Path], *options: str) -> list[str]:
+    def bring_back(self, lost: Sequence[SentPayment], disks: Iterable[Path], *options: str) -> list[str]:
         live = self.sites.live
         done = live.run("reconcile", *(f"--old={disk}" for disk in disks), *options, "--apply", "--yes", "--json")
         listed = json.loads(done.stdout)
@@ -127,37 +129,37 @@ class Rehearsal:
         self.findings.append(all_listed(lost, names, "came after the time that recover names"))
         self._admit(later)
 
-    def _notice_loss(self) -> list[Line]:
+    def _notice_loss(self) -> list[SentPayment]:
         if not self.shop.wait_turned_away():
             raise LocalClusterError("the gateways did not refuse writes as `restored` before they were admitted")
         self.notice(self.sites.live, "writes_not_admitted")
         return self.count_loss()
 
-    def count_loss(self) -> list[Line]:
+    def count_loss(self) -> list[SentPayment]:
         """The shop's payments that the live ledger lacks. They are entered in the report."""
         self._has_lost = True
-        lost, course = lacking(self.told(), self._transfers()), self.system.course
+        lost, drill_log = lacking(self.told(), self._transfers()), self.system.drill_log
         moving = {line for write in self.told() if write.moves for line in write.lines}
-        total = course.lost.sums.get(CURRENCY, 0) + sum(line.amount for line in lost if line in moving)
-        course.at_risk = course.lost = Payments(course.lost.count + len(lost), {CURRENCY: total})
+        total = drill_log.lost.sums.get(CURRENCY, 0) + sum(line.amount for line in lost if line in moving)
+        drill_log.at_risk = drill_log.lost = PaymentSums(drill_log.lost.count + len(lost), {CURRENCY: total})
         last_ns = self.shop.told[-1][1]
         oldest_ns = next((at_ns for write, at_ns in self.shop.told if {*write.lines} & {*lost}), last_ns)
-        course.lost_age_s = max(course.lost_age_s, (last_ns - oldest_ns) / 1e9)
+        drill_log.lost_age_s = max(drill_log.lost_age_s, (last_ns - oldest_ns) / 1e9)
         return lost
 
-    def _admit(self, repeated: Sequence[Write]) -> None:
+    def _admit(self, repeated: Sequence[ShopRequest]) -> None:
         self.sites.live.run("admit", "--yes")
         self.shop.go_on(repeated)
 
     # --- checks
 
-    def notice(self, site: Site, condition: str) -> None:
+    def notice(self, site: DrillSite, condition: str) -> None:
         """Check that `raftpay status` reports this condition there."""
         self._noticed.add(condition)
         began_at = time.monotonic()
         is_found = wait_until(lambda: condition in _conditions(site), pause_s=_STATUS_EVERY_S)
         found = f"at {site.name}, {'' if is_found else 'not '}within {time.monotonic() - began_at:.0f} s"
-        self.findings.append(Finding(f"status reports {condition}", is_found, found))
+        self.findings.append(DrillFinding(f"status reports {condition}", is_found, found))
 
     def check_calm(self) -> None:
         """Other conditions do not count: a crowded machine does starve its nodes."""
@@ -174,7 +176,7 @@ class Rehearsal:
         wrong = [site.name for site in (self.sites.live, self.sites.other) if not is_accepted(site.gateway_port, token)]
         self.findings.append(finding("a new token works beside the old cluster", wrong, "at both gateways"))
 
-    def judge(self) -> None:
+    def verify(self) -> None:
         """End the shop's orders, and compare all four parties."""
         system, live = self.system, self.sites.live
         self.shop.finish()
@@ -183,35 +185,35 @@ class Rehearsal:
         nodes = {
             name: at for name, at in nodes_of(live.cluster).items() if live.cluster.config.node(name).data.exists()
         }
-        books = check_books(nodes, deadline_s=PATIENCE_S, certificate=certificate)
+        ledger_check = check_ledgers(nodes, deadline_s=SITE_TIMEOUT_S, certificate=certificate)
         transfers = self._transfers()
         self.export()
         for last in transfers[-1:]:
-            system.receiver.wait_for(last.id, PATIENCE_S)
-        evidence = Evidence(
+            system.receiver.wait_for(last.id, SITE_TIMEOUT_S)
+        evidence = SystemEvidence(
             told=system.told,
             surprises=self.shop.surprises,
             transfers=transfers,
-            accounts=[one for one in live.witness().all_accounts() if one.currency == CURRENCY],
+            accounts=[one for one in live.node_reader().all_accounts() if one.currency == CURRENCY],
             received=system.receiver.bookings,
             exported=_exported(system.export_target),
         )
         self.findings += [
             *agreement(evidence),
-            same_ledger("the ledger is the same on every node", books, "digest {} at log entry {:,}"),
+            same_ledger("the ledger is the same on every node", ledger_check, "digest {} at log entry {:,}"),
             finding("no gateway or relay needed a restart", self.sites.died(), "none has ended by itself"),
         ]
-        system.course.ledger = ledger_size(live.witness().address, certificate)
+        system.drill_log.ledger = ledger_size(live.node_reader().address, certificate)
 
-    def told(self) -> list[Write]:
+    def told(self) -> list[ShopRequest]:
         return [write for write, _ in self.shop.told]
 
     def _transfers(self) -> list[TransferRecord]:
         """ISO messages are recorded in another currency."""
-        return [one for one in self.sites.live.witness().walk() if one.currency == CURRENCY]
+        return [one for one in self.sites.live.node_reader().walk() if one.currency == CURRENCY]
 
 
-def _conditions(site: Site) -> Collection[str]:
+def _conditions(site: DrillSite) -> Collection[str]:
     done = site.run("status", "--json", codes=(0, 1, 3), is_step=False)
     if not done.stdout:
         raise LocalClusterError(f"`raftpay status` at {site.name} failed: {done.stderr.strip()}")
@@ -226,14 +228,14 @@ def is_accepted(port: int, token: str) -> bool:
     answers = []
 
     def is_final() -> bool:
-        answers.append(understand(*fetch(port, f"/v1/accounts/{FEES}", {"Authorization": f"Bearer {token}"})))
-        return answers[-1] is not Answer.AGAIN
+        answers.append(classify_reply(*fetch(port, f"/v1/accounts/{FEES}", {"Authorization": f"Bearer {token}"})))
+        return answers[-1] is not GatewayAnswer.AGAIN
 
-    return wait_until(is_final) and answers[-1] is Answer.MADE
+    return wait_until(is_final) and answers[-1] is GatewayAnswer.MADE
 
 
-def _exported(target: Path) -> list[Booking]:
+def _exported(target: Path) -> list[BookedTransfer]:
     """As a user of the export reads it."""
     files = [str(path) for path in target.glob("transfers/*/*.parquet")]
     with duckdb.connect() as database:
-        return [Booking(*row) for row in database.execute(_ROWS, [files, CURRENCY]).fetchall()] if files else []
+        return [BookedTransfer(*row) for row in database.execute(_ROWS, [files, CURRENCY]).fetchall()] if files else []

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from raftpay.drills.judge import Witness
+from raftpay.drills.judge import NodeReader
 from raftpay.drills.recovering import wait_backed_up
 from raftpay.drills.system.orders import CURRENCY, FEES, FLOAT, SHOP, SUPPLIER
 from raftpay.drills.system.web import fetch
@@ -30,7 +30,7 @@ from raftpay.recovery.backups import open_backups
 
 CLUSTER_ID: Final = "drill"
 # Generous, for a crowded machine. Only a drill that fails waits so long.
-PATIENCE_S: Final = 120.0
+SITE_TIMEOUT_S: Final = 120.0
 # Beside the report, where it outlasts the clusters.
 _TRANSCRIPT_NAME: Final = "commands.log"
 _NODES: Final = ("n1", "n2", "n3")
@@ -43,7 +43,7 @@ Done = subprocess.CompletedProcess[str]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Automation:
+class AutomationTimes:
     """The times of a system with a spare and an armed standby."""
 
     silence_s: float
@@ -54,7 +54,7 @@ class Automation:
         return f"silence {self.silence_s:g} s, lease {self.lease_s:g} s, replacement after {self.replace_after_s:g} s"
 
 
-def wait_until(is_so: Callable[[], object], *, pause_s: float = 0.25, timeout_s: float = PATIENCE_S) -> bool:
+def wait_until(is_so: Callable[[], object], *, pause_s: float = 0.25, timeout_s: float = SITE_TIMEOUT_S) -> bool:
     """False if it is not so in time."""
     give_up_at = time.monotonic() + timeout_s
     while not is_so():
@@ -80,7 +80,7 @@ def _spawn(words: Sequence[object], folder: Path, output: int) -> subprocess.Pop
     )
 
 
-class Site:
+class DrillSite:
     """It keeps its addresses, whichever cluster runs there. commands: the steps taken here, without options."""
 
     def __init__(self, root: Path, name: str, ports: Sequence[int]) -> None:
@@ -101,11 +101,11 @@ class Site:
         """
         words = [*command.split(), *map(str, options)]
         self.commands += [command] * is_step
-        with _spawn(["--deadline", PATIENCE_S / 2, *words], self.cluster.directory, subprocess.PIPE) as process:
+        with _spawn(["--deadline", SITE_TIMEOUT_S / 2, *words], self.cluster.directory, subprocess.PIPE) as process:
             try:
-                out, err = process.communicate(timeout=PATIENCE_S)
+                out, err = process.communicate(timeout=SITE_TIMEOUT_S)
             except subprocess.TimeoutExpired:
-                out, err = "", f"it had not ended after {PATIENCE_S:g} s\n"
+                out, err = "", f"it had not ended after {SITE_TIMEOUT_S:g} s\n"
             finally:
                 process.kill()
         with open(self.root.parent / _TRANSCRIPT_NAME, "a", encoding="utf-8") as transcript:
@@ -149,24 +149,24 @@ class Site:
             answers = filter(None, (self.cluster.probe(name, timeout_s=5) for name in self.cluster.names))
             return next((one for one in answers if one.role == "leader" and one.is_ready), None)
 
-        return self.cluster.wait(look, PATIENCE_S, f"no node of {self.name} leads", pause_s=0.25)
+        return self.cluster.wait(look, SITE_TIMEOUT_S, f"no node of {self.name} leads", pause_s=0.25)
 
     def voters(self) -> set[str]:
         leader = self.leader()
         return {leader.name, *(peer.name for peer in leader.peers if peer.is_voter)}
 
-    def witness(self, node: str = "") -> Witness:
+    def node_reader(self, node: str = "") -> NodeReader:
         """That node, or the leader."""
-        return Witness(self.cluster.address(node or self.leader().name), self.cluster.config.certificate)
+        return NodeReader(self.cluster.address(node or self.leader().name), self.cluster.config.certificate)
 
     def wait_applied(self, node: str) -> None:
         """Wait until it has all that was acknowledged so far."""
-        index, witness = self.leader().applied_index, self.witness(node)
-        wait_until(lambda: witness.ask(Operations.status, Request()).applied_index >= index)
+        index, node_reader = self.leader().applied_index, self.node_reader(node)
+        wait_until(lambda: node_reader.ask(Operations.status, Request()).applied_index >= index)
 
     def wait_backed_up(self) -> None:
         leader, backups = self.leader(), open_backups(self.target, None)
-        wait_until(lambda: any(one.founding_id == leader.founding_id for one in backups.histories(is_whole=False)))
+        wait_until(lambda: any(one.bootstrap_id == leader.founding_id for one in backups.histories(is_whole=False)))
         wait_backed_up(backups, CLUSTER_ID, leader.founding_id, index=leader.applied_index)
 
     def mount(self) -> None:
@@ -207,14 +207,14 @@ class Site:
         return bool(re.search(r"^raftpay_relay_sending\{.*\} 1", fetch(self.relay_port, "/metrics")[1], re.MULTILINE))
 
 
-class Sites:
+class DrillSites:
     """live, other: the site that takes payments, and that of its standby. lab: for a test copy."""
 
     def __init__(self, root: Path, *, webhook_url: str, secret: str) -> None:
         self.root, self._webhook_url, self._secret = root, webhook_url, secret
         ports = free_ports(3 * _PORTS)
         self.live, self.other, self.lab = (
-            Site(root, name, ports[number::3]) for number, name in enumerate(("east", "west", "lab"))
+            DrillSite(root, name, ports[number::3]) for number, name in enumerate(("east", "west", "lab"))
         )
         self.addresses = [*self.live.addresses, *self.other.addresses]
         self._tls = root / "east-1" / "tls"
@@ -223,7 +223,7 @@ class Sites:
         for site in (self.live, self.other, self.lab):
             site.lose()
 
-    def build(self, times: Automation | None = None) -> str:
+    def build(self, times: AutomationTimes | None = None) -> str:
         """Set everything up as the guides say. Returns the shop's token."""
         (self.root / "backup" / "ledger").mkdir(parents=True)
         first = self.live
@@ -235,7 +235,7 @@ class Sites:
             first.init("--cluster", CLUSTER_ID, f"--spare={SPARE}={LOOPBACK}", settings=settings, keys=keys)
         first.run("backup key")
         first.cluster.start()
-        first.cluster.wait_ready(timeout_s=PATIENCE_S)
+        first.cluster.wait_ready(timeout_s=SITE_TIMEOUT_S)
         accounts = self.root / "accounts.csv"
         accounts.write_text("id,currency\n" + "".join(f"{name},{CURRENCY}\n" for name in (FLOAT, FEES, SUPPLIER)))
         first.run("account load", accounts)
@@ -263,7 +263,7 @@ class Sites:
 
     def wait_sending(self) -> None:
         if not wait_until(lambda: self.live.is_sending() or self.other.is_sending()):
-            raise LocalClusterError(f"no relay sends after {PATIENCE_S:g} s: see the logs in {self.root}")
+            raise LocalClusterError(f"no relay sends after {SITE_TIMEOUT_S:g} s: see the logs in {self.root}")
 
     def grant(self, name: str, *options: str) -> str:
         """Returns the new token."""
@@ -274,7 +274,7 @@ class Sites:
     def swap(self) -> None:
         self.live, self.other = self.other, self.live
 
-    def clone(self, site: Site, *options: str) -> None:
+    def clone(self, site: DrillSite, *options: str) -> None:
         """Start a cluster there from the backup, with the live one's CAs and settings. options: of `restore`."""
         self.live.wait_backed_up()
         first = self.live.cluster
@@ -288,7 +288,7 @@ class Sites:
         self.other.run("standby rejoin", "--identity", IDENTITY_NAME)
         self.start_programs(self.other)
 
-    def start_programs(self, site: Site) -> None:
+    def start_programs(self, site: DrillSite) -> None:
         addresses = [f"--address={address}" for address in self.addresses]
         listen = f"--listen={LOOPBACK}:{site.gateway_port}"
         site.start("serve", listen, "--certificate", self._tls / "nodes-ca.crt", *addresses)
@@ -299,10 +299,10 @@ class Sites:
                     f"{', '.join(self.died()) or site.name} does not run: see the logs in {self.root}"
                 )
 
-    def relay_host(self, site: Site) -> Path:
+    def relay_host(self, site: DrillSite) -> Path:
         return self.root / f"{site.name}-relay"
 
-    def relay_options(self, site: Site) -> list[object]:
+    def relay_options(self, site: DrillSite) -> list[object]:
         """Put production's file on that site's relay host."""
         host = self.relay_host(site)
         host.mkdir(exist_ok=True)

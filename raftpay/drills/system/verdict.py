@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from subprocess import CompletedProcess
 from typing import Any, Final, NamedTuple
 
-from raftpay.drills.judge import ALL_THERE, Finding, Line, Tally, finding, too_many
-from raftpay.drills.system.orders import CURRENCY, Write
+from raftpay.drills.judge import ALL_THERE, DrillFinding, PaymentTally, SentPayment, finding, too_many
+from raftpay.drills.system.orders import CURRENCY, ShopRequest
 from raftpay.ledger import AccountRecord, TransferRecord
 from raftpay.payments.iso20022.values import END_TO_END_ID
 
@@ -15,7 +15,7 @@ COMMANDS_MAX: Final = 4
 TAKEOVER_S_MAX: Final = 30.0
 
 
-class Booking(NamedTuple):
+class BookedTransfer(NamedTuple):
     """A transfer in the books of the receiver, or in the export. held: the change of the pending balances."""
 
     id: str
@@ -26,15 +26,15 @@ class Booking(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Evidence:
+class SystemEvidence:
     """All four parties in the shop's currency, once it has ended its holds. told, surprises: see `Shop`."""
 
-    told: Sequence[Write]
+    told: Sequence[ShopRequest]
     surprises: Sequence[str]
     transfers: Sequence[TransferRecord]
     accounts: Sequence[AccountRecord]
-    received: Sequence[Booking]
-    exported: Sequence[Booking]
+    received: Sequence[BookedTransfer]
+    exported: Sequence[BookedTransfer]
 
 
 def name_of(record: TransferRecord) -> str:
@@ -42,15 +42,15 @@ def name_of(record: TransferRecord) -> str:
     return record.metadata.get(END_TO_END_ID, record.id)
 
 
-def lacking(told: Iterable[Write], transfers: Iterable[TransferRecord]) -> list[Line]:
+def lacking(told: Iterable[ShopRequest], transfers: Iterable[TransferRecord]) -> list[SentPayment]:
     """The acknowledged payments that a ledger with these transfers does not have."""
     there = set(map(name_of, transfers))
     return [line for write in told for line in write.lines if line.id not in there]
 
 
-def agreement(seen: Evidence) -> list[Finding]:
+def agreement(seen: SystemEvidence) -> list[DrillFinding]:
     asked = [one for one in seen.transfers if not one.is_successor]
-    records, tally = {name_of(one): one for one in asked}, Tally()
+    records, tally = {name_of(one): one for one in asked}, PaymentTally()
     for write in seen.told:
         for line in write.lines:
             found = records.get(line.id)
@@ -76,14 +76,16 @@ def agreement(seen: Evidence) -> list[Finding]:
     ]
 
 
-def _differs(record: TransferRecord, write: Write) -> bool:
+def _differs(record: TransferRecord, write: ShopRequest) -> bool:
     return record.by != write.by or write.value_date not in ("", str(record.value_date))
 
 
-def _agrees(party: str, bookings: Sequence[Booking], accounts: Sequence[str], seen: Evidence) -> Finding:
-    tally, held = Tally(), Counter[str]()
+def _agrees(
+    party: str, bookings: Sequence[BookedTransfer], accounts: Sequence[str], seen: SystemEvidence
+) -> DrillFinding:
+    tally, held = PaymentTally(), Counter[str]()
     for one in bookings:
-        tally.count(Line(one.id, one.debit_account, one.credit_account, one.moved, CURRENCY))
+        tally.count(SentPayment(one.id, one.debit_account, one.credit_account, one.moved, CURRENCY))
         held[one.debit_account] += one.held
     booked, due = [one.id for one in bookings], {one.id for one in seen.transfers}
     wrong = [
@@ -95,13 +97,15 @@ def _agrees(party: str, bookings: Sequence[Booking], accounts: Sequence[str], se
     return finding(f"{party} and ledger agree to the cent", wrong, f"{len(booked):,} transfers, each once")
 
 
-def all_listed(lost: Sequence[Line], listed: Collection[str], where: str) -> Finding:
+def all_listed(lost: Sequence[SentPayment], listed: Collection[str], where: str) -> DrillFinding:
     """A disaster that was meant to lose payments, and did not, has shown nothing."""
     unlisted = [line.id for line in lost if line.id not in listed] if lost else ["nothing was lost"]
     return finding("every loss is listed", unlisted, f"all {len(lost):,} {where}")
 
 
-def reconciled(lost: Sequence[Line], listed: Collection[str], transfers: Sequence[TransferRecord]) -> list[Finding]:
+def reconciled(
+    lost: Sequence[SentPayment], listed: Collection[str], transfers: Sequence[TransferRecord]
+) -> list[DrillFinding]:
     """listed: the ids that reconcile printed. transfers: the ledger after it, before the shop has repeated anything."""
     names = {name_of(one) for one in transfers if one.id in listed or one.transaction_id in listed}
     missing = sorted({line.id for line in lost}.difference(map(name_of, transfers)))
@@ -113,7 +117,7 @@ def reconciled(lost: Sequence[Line], listed: Collection[str], transfers: Sequenc
 
 def listed_outcomes(
     expected: Mapping[str, str], printed: Mapping[str, Any], exit_code: int
-) -> list[Finding]:  # Any: JSON
+) -> list[DrillFinding]:  # Any: JSON
     """Check the output of a `reconcile --apply` that has to leave something to the operator.
 
     `expected` names the list that must have each id. Any other id must have been brought back.
@@ -127,32 +131,34 @@ def listed_outcomes(
     ]
     return [
         finding("each lost request has the right outcome", wrong, f"{len(found):,} listed by reconcile"),
-        Finding("reconcile asks for a decision", exit_code == 1 and not printed["is_good"], f"exit code {exit_code}"),
+        DrillFinding(
+            "reconcile asks for a decision", exit_code == 1 and not printed["is_good"], f"exit code {exit_code}"
+        ),
     ]
 
 
-def no_split_brain(acknowledged_at: Sequence[float], *, cut_at: float, opened_at: float) -> Finding:
+def no_split_brain(acknowledged_at: Sequence[float], *, cut_at: float, opened_at: float) -> DrillFinding:
     """A primary that acknowledged nothing after it was cut off has shown nothing."""
     last = max(acknowledged_at, default=cut_at)
     found = f"it paid for {last - cut_at:.1f} s, and the standby opened after {opened_at - cut_at:.1f} s"
-    return Finding("the primary stops before the standby opens", cut_at < last < opened_at, found)
+    return DrillFinding("the primary stops before the standby opens", cut_at < last < opened_at, found)
 
 
-def left_out(mistake: str, omitted: Collection[str]) -> Finding:
+def left_out(mistake: str, omitted: Collection[str]) -> DrillFinding:
     return finding("the mistake, and nothing else, is listed as left out", sorted({mistake} ^ {*omitted}), mistake)
 
 
-def copy_refused(tried: Iterable[CompletedProcess[str]]) -> Finding:
+def copy_refused(tried: Iterable[CompletedProcess[str]]) -> DrillFinding:
     """A command that failed for another reason has shown nothing."""
     wrong = [done.args[0] for done in tried if not done.returncode or "test copy" not in done.stderr]
     return finding("the copy sends and exports nothing", wrong, "relay and export refuse it")
 
 
-def few_commands(commands: Sequence[str]) -> Finding:
+def few_commands(commands: Sequence[str]) -> DrillFinding:
     claim = f"at most {COMMANDS_MAX} commands lead to agreement"
-    return Finding(claim, len(commands) <= COMMANDS_MAX, f"{len(commands)}: {', '.join(commands)}")
+    return DrillFinding(claim, len(commands) <= COMMANDS_MAX, f"{len(commands)}: {', '.join(commands)}")
 
 
-def taken_over(after_s: float) -> Finding:
+def taken_over(after_s: float) -> DrillFinding:
     claim = f"the other relay sends within {TAKEOVER_S_MAX:g} s"
-    return Finding(claim, after_s <= TAKEOVER_S_MAX, f"the receiver waited {after_s:.0f} s")
+    return DrillFinding(claim, after_s <= TAKEOVER_S_MAX, f"the receiver waited {after_s:.0f} s")

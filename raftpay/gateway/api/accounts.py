@@ -9,7 +9,7 @@ from raftpay.app.requests import account_of
 from raftpay.app.units import units_for, views_of
 from raftpay.app.views import AccountView, BalanceView, PageOf
 from raftpay.errors import OutcomeUnknown
-from raftpay.gateway.asked import Asked, Search, found, in_zone, judge, read_back, shown
+from raftpay.gateway.asked import ApiInput, SearchParams, check_outcome, in_zone, read_back, record_view, require_record
 from raftpay.gateway.fields import (
     AccountFlagName,
     Amount,
@@ -24,13 +24,13 @@ from raftpay.gateway.fields import (
     Zone,
 )
 from raftpay.gateway.problems import ProblemError, problem, problem_of, refusal
-from raftpay.gateway.routes import Call, route
+from raftpay.gateway.routes import ApiCall, route
 from raftpay.ledger import TIME_MAX, AccountsQuery, OperatorAction
 from raftpay.ledger.types import METADATA_PAIRS_MAX
-from raftpay.operations import AccountAct, AccountUpdate
+from raftpay.operations import AccountUpdate, OperateRequest
 
 
-class NewAccount(Asked, frozen=True):
+class NewAccount(ApiInput, frozen=True):
     currency: Currency
     flags: Annotated[
         tuple[AccountFlagName, ...],
@@ -42,7 +42,7 @@ class NewAccount(Asked, frozen=True):
     metadata: Metadata = {}
 
 
-class AccountChange(Asked, frozen=True):
+class AccountChange(ApiInput, frozen=True):
     """Exactly one of the first three, because each is a change of its own."""
 
     frozen: bool | UnsetType = UNSET
@@ -56,34 +56,36 @@ class AccountChange(Asked, frozen=True):
     force: Annotated[bool, Meta(description="Set `overdraft_limit` even below what is drawn.")] | UnsetType = UNSET
 
 
-class AccountSearch(Search, frozen=True):
+class AccountSearch(SearchParams, frozen=True):
     prefix: Annotated[str, Meta(max_length=64, description="Of the id.")] = ""
     currency: CurrencyFilter = ""
     status: Literal["", "open", "frozen", "closed"] = ""
     reference: Reference = ""
 
 
-class At(Asked, frozen=True):
+class BalanceParams(ApiInput, frozen=True):
     at: When = ""
     zone: Zone = "utc"
 
 
 @route("PUT", "/v1/accounts/{id}", creates=True)
-async def put_account(call: Call, body: NewAccount) -> AccountView:
+async def put_account(call: ApiCall, body: NewAccount) -> AccountView:
     """Open an account."""
-    outcome, heard = await call.client.make_account(account_of(body.fields(id=call.id)))
-    judge(call, outcome)
-    return AccountView.of(*heard or await read_back(call, call.client.lookup_accounts, call.id))
+    outcome, returned = await call.client.make_account(account_of(body.fields(id=call.id)))
+    check_outcome(call, outcome)
+    return AccountView.of(*returned or await read_back(call, call.client.lookup_accounts, call.id))
 
 
 @route("GET", "/v1/accounts/{id}")
-async def get_account(call: Call) -> AccountView:
+async def get_account(call: ApiCall) -> AccountView:
     """Get an account with its balances."""
-    return await shown(call, AccountView.of, found(await call.client.lookup_accounts([call.id]), "account", call.id))
+    return await record_view(
+        call, AccountView.of, require_record(await call.client.lookup_accounts([call.id]), "account", call.id)
+    )
 
 
 @route("PATCH", "/v1/accounts/{id}", roles=("payer", "controller"))
-async def change_account(call: Call, body: AccountChange) -> AccountView:
+async def change_account(call: ApiCall, body: AccountChange) -> AccountView:
     """Freeze an account, or change its limit or metadata.
 
     Metadata needs the role `payer`, the others `controller`.
@@ -92,29 +94,29 @@ async def change_account(call: Call, body: AccountChange) -> AccountView:
         raise problem("field", "expected exactly one of frozen, overdraft_limit and metadata: send one at a time")
     if body.force and body.overdraft_limit is UNSET:
         raise problem("field", "force: found it without overdraft_limit, to which alone it applies", field="force")
-    change: AccountUpdate | AccountAct
+    change: AccountUpdate | OperateRequest
     if body.metadata is not UNSET:
         change = AccountUpdate(call.id, body.metadata)
     elif body.overdraft_limit is not UNSET:
         action = OperatorAction.FORCE_OVERDRAFT_LIMIT if body.force else OperatorAction.SET_OVERDRAFT_LIMIT
-        change = AccountAct(action, call.id, int(body.overdraft_limit))
+        change = OperateRequest(action, call.id, int(body.overdraft_limit))
     else:
-        change = AccountAct(OperatorAction.FREEZE if body.frozen else OperatorAction.UNFREEZE, call.id)
+        change = OperateRequest(OperatorAction.FREEZE if body.frozen else OperatorAction.UNFREEZE, call.id)
     try:
-        outcome, heard = await call.client.change_account(change)
+        outcome, returned = await call.client.change_account(change)
     except OutcomeUnknown as error:
         unknown = problem_of(error)
         unknown.problem.retry = "look_first"
         raise unknown from error
     if outcome.result.wire_name == "account_not_found":
-        found([None], "account", call.id)
+        require_record([None], "account", call.id)
     if not outcome.is_ok:
         raise ProblemError(refusal(outcome.result, spends_id=False))
-    return AccountView.of(*heard or await read_back(call, call.client.lookup_accounts, call.id))
+    return AccountView.of(*returned or await read_back(call, call.client.lookup_accounts, call.id))
 
 
 @route("GET", "/v1/accounts")
-async def list_accounts(call: Call, query: AccountSearch) -> PageOf[AccountView]:
+async def list_accounts(call: ApiCall, query: AccountSearch) -> PageOf[AccountView]:
     """List or search accounts.
 
     In order of creation. A token that is limited to some accounts must give their `prefix`.
@@ -138,13 +140,13 @@ async def list_accounts(call: Call, query: AccountSearch) -> PageOf[AccountView]
 
 
 @route("GET", "/v1/accounts/{id}/balance")
-async def get_balance(call: Call, query: At) -> BalanceView:
+async def get_balance(call: ApiCall, query: BalanceParams) -> BalanceView:
     """Get an account's balances at a time.
 
     A date means its end. Without `at`, now.
     """
     time = as_of(*await in_zone(call, query.zone, query.at)) if query.at else TIME_MAX
-    account = found(await call.client.lookup_accounts([call.id]), "account", call.id)
+    account = require_record(await call.client.lookup_accounts([call.id]), "account", call.id)
     balances = await call.client.balance_at(call.id, time)
     if balances is None:
         raise problem("not_found", f"the account {call.id!r} was not open yet at that time")

@@ -8,28 +8,28 @@ from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import astuple, replace
 
-from raftpay.app.finality import Finality, of_sums
+from raftpay.app.finality import Finality, sums_finality
 from raftpay.app.periods import sums_as_of
 from raftpay.app.units import units_for
 from raftpay.app.views import BalanceView, Timestamp
 from raftpay.client.reports import period_end
 from raftpay.errors import OutcomeUnknown, Rejected
-from raftpay.gateway.asked import Asked, in_zone
+from raftpay.gateway.asked import ApiInput, in_zone
 from raftpay.gateway.downloads import CSV, download, mark_finality
 from raftpay.gateway.fields import ByDate, Cursor, IsFinal, Limit, Notice, When, Zone
 from raftpay.gateway.problems import problem, problem_of
-from raftpay.gateway.routes import Call, route
+from raftpay.gateway.routes import ApiCall, route
 from raftpay.ledger import ID_LENGTH_MAX, BalancesQuery, GroupTotals, PeriodLock
 from raftpay.ledger.days import OFFSET_MINUTES_MAX
 from raftpay.money.units import decimals_of
-from raftpay.payments.report_csv import GROUP_COLUMNS, encoded, group_cells
+from raftpay.payments.report_csv import GROUP_COLUMNS, encode_csv, group_cells
 from raftpay.times import timestamp_of
 
 # What a download has in memory. Each page is a pass over all accounts.
 _GROUPS_PER_PAGE: Final = 8190
 
 
-class Sums(Asked, frozen=True):
+class SumsParams(ApiInput, frozen=True):
     prefix: Annotated[str, Meta(max_length=ID_LENGTH_MAX, description="Of the accounts' ids.")] = ""
     depth: Annotated[
         int, Meta(ge=0, le=ID_LENGTH_MAX, description="Group by so many parts of the id, split at colons.")
@@ -39,16 +39,16 @@ class Sums(Asked, frozen=True):
     by: ByDate = "booking"
     position: Annotated[str, Meta(description="Of an earlier answer, to read the same state of the ledger.")] = ""
 
-    async def query(self, call: Call, limit: int, cursor: str = "") -> tuple[BalancesQuery, Finality]:
-        asked = BalancesQuery(self.prefix, self.depth, position=self.position, limit=limit, cursor=cursor)
+    async def query(self, call: ApiCall, limit: int, cursor: str = "") -> tuple[BalancesQuery, Finality]:
+        ledger_query = BalancesQuery(self.prefix, self.depth, position=self.position, limit=limit, cursor=cursor)
         if not self.at:
-            return asked, Finality()
+            return ledger_query, Finality()
         (at,) = [self.at] if self.by == "value" else await in_zone(call, self.zone, self.at)
-        asked = sums_as_of(asked, at, by_value=self.by == "value")
-        return asked, of_sums(await call.client.period(), asked)
+        ledger_query = sums_as_of(ledger_query, at, by_value=self.by == "value")
+        return ledger_query, sums_finality(await call.client.period(), ledger_query)
 
 
-class PagedSums(Sums, frozen=True):
+class PagedSumsParams(SumsParams, frozen=True):
     limit: Annotated[Limit, Meta(description="Groups in a page, at most. Each has an item for each currency.")] = 100
     cursor: Cursor = ""
 
@@ -73,13 +73,13 @@ class ClockView(Struct):
     offset_minutes: Annotated[int, Meta(description="How far the ledger's days are ahead of UTC.")]
 
 
-class PeriodEnd(Asked, frozen=True):
+class PeriodEnd(ApiInput, frozen=True):
     through: Annotated[date, Meta(description="The last day to close. It must be over.")]
     confirm: Annotated[date, Meta(description="The same day again, because this cannot be undone.")]
     mid_month: Annotated[bool, Meta(description="Needed unless it is the last day of a month.")] = False
 
 
-class DayOffset(Asked, frozen=True):
+class DayOffset(ApiInput, frozen=True):
     offset_minutes: Annotated[
         int, Meta(ge=-OFFSET_MINUTES_MAX, le=OFFSET_MINUTES_MAX, description="Ahead of UTC: 60 for +01:00.")
     ]
@@ -91,14 +91,14 @@ def _view(line: GroupTotals, decimals: int) -> GroupView:
 
 
 @route("GET", "/v1/balances")
-async def get_balances(call: Call, query: PagedSums) -> BalancesPage:
+async def get_balances(call: ApiCall, query: PagedSumsParams) -> BalancesPage:
     """Sum the accounts of a prefix, now or at a past time.
 
     All pages are of one instant. A date in `at` means its end. A token that is limited to some accounts must give their
     `prefix`. If no account matches, there are no items.
     """
-    asked, finality = await query.query(call, query.limit, query.cursor)
-    sheet = await call.client.balances(asked)
+    ledger_query, finality = await query.query(call, query.limit, query.cursor)
+    sheet = await call.client.balances(ledger_query)
     units = await units_for(call.client, [line.currency for line in sheet.items])
     items = [_view(line, decimals_of(line.currency, units)) for line in sheet.items]
     verdict = (None, "") if query.cursor else finality
@@ -106,19 +106,19 @@ async def get_balances(call: Call, query: PagedSums) -> BalancesPage:
 
 
 @route("GET", "/v1/balances.csv", gives=CSV)
-async def get_balances_csv(call: Call, query: Sums) -> web.StreamResponse:
+async def get_balances_csv(call: ApiCall, query: SumsParams) -> web.StreamResponse:
     """Get all sums of a prefix as CSV.
 
     If the cluster fails on the way, the connection is cut.
     """
 
-    async def pieces(asked: BalancesQuery) -> AsyncGenerator[bytes]:
-        head = encoded([GROUP_COLUMNS])
-        while head or asked.cursor:
-            sheet = await call.client.balances(asked)
+    async def pieces(ledger_query: BalancesQuery) -> AsyncGenerator[bytes]:
+        head = encode_csv([GROUP_COLUMNS])
+        while head or ledger_query.cursor:
+            sheet = await call.client.balances(ledger_query)
             units = await units_for(call.client, [line.currency for line in sheet.items])
-            yield head + encoded(group_cells(line, decimals_of(line.currency, units)) for line in sheet.items)
-            head, asked = b"", replace(asked, cursor=sheet.cursor)
+            yield head + encode_csv(group_cells(line, decimals_of(line.currency, units)) for line in sheet.items)
+            head, ledger_query = b"", replace(ledger_query, cursor=sheet.cursor)
 
     first, finality = await query.query(call, _GROUPS_PER_PAGE)
     mark_finality(call, finality)
@@ -126,20 +126,20 @@ async def get_balances_csv(call: Call, query: Sums) -> web.StreamResponse:
 
 
 @route("GET", "/v1/clock")
-async def get_clock(call: Call) -> ClockView:
+async def get_clock(call: ApiCall) -> ClockView:
     """Get the ledger's present time and day."""
     clock = await call.client.clock()
     return ClockView(timestamp_of(clock.time), clock.now.date(), clock.offset_minutes)
 
 
 @route("GET", "/v1/period")
-async def get_period(call: Call) -> PeriodLock:
+async def get_period(call: ApiCall) -> PeriodLock:
     """Get the last closed day."""
     return await call.client.period()
 
 
 @route("POST", "/v1/period/close", roles=("controller",))
-async def close_period(call: Call, body: PeriodEnd) -> PeriodLock:
+async def close_period(call: ApiCall, body: PeriodEnd) -> PeriodLock:
     """Close all days up to one, for good.
 
     Transfers with such a value date are then refused. Safe to repeat.
@@ -148,7 +148,7 @@ async def close_period(call: Call, body: PeriodEnd) -> PeriodLock:
 
 
 @route("POST", "/v1/period/offset", roles=("controller",))
-async def set_day_offset(call: Call, body: DayOffset) -> DayOffset:
+async def set_day_offset(call: ApiCall, body: DayOffset) -> DayOffset:
     """Choose where the ledger's days end.
 
     It decides the value date of transfers that have none, past ones too. Closing the first period fixes it.

@@ -9,11 +9,11 @@ from raftpay.app.requests import account_of, transfer_of
 from raftpay.client import Outcomes
 from raftpay.client.answers import ResultKind
 from raftpay.gateway.api.accounts import NewAccount
-from raftpay.gateway.api.transfers import Movement, correct_advice
-from raftpay.gateway.asked import Asked
+from raftpay.gateway.api.transfers import AnyTransferBody, correct_advice
+from raftpay.gateway.asked import ApiInput
 from raftpay.gateway.fields import Id
 from raftpay.gateway.problems import Problem, refusal
-from raftpay.gateway.routes import Call, route
+from raftpay.gateway.routes import ApiCall, route
 from raftpay.ledger import BATCH_EVENTS_MAX
 
 
@@ -21,11 +21,11 @@ class BatchAccount(NewAccount, frozen=True, kw_only=True):
     id: Id
 
 
-class BatchTransfer(Movement, frozen=True, kw_only=True):
+class BatchTransfer(AnyTransferBody, frozen=True, kw_only=True):
     id: Id
 
 
-class Batch(Asked, frozen=True):
+class Batch(ApiInput, frozen=True):
     accounts: Annotated[list[BatchAccount], Meta(max_length=BATCH_EVENTS_MAX)] = []
     transfers: Annotated[list[BatchTransfer], Meta(max_length=BATCH_EVENTS_MAX)] = []
 
@@ -51,7 +51,7 @@ def _results(items: Sequence[BatchAccount | BatchTransfer], outcomes: Outcomes[R
 
 
 @route("POST", "/v1/batches", is_bulk=True)
-async def post_batch(call: Call, body: Batch) -> BatchResults:
+async def post_batch(call: ApiCall, body: Batch) -> BatchResults:
     """Open accounts and move money in bulk.
 
     The accounts first, then the transfers, each in order. **200 does not mean that all took effect**: look at

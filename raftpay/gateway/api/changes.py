@@ -13,11 +13,11 @@ from msgspec import Meta, Struct
 from raftpay.app.views import ChangeView
 from raftpay.client.changes import without_internal
 from raftpay.errors import ClientError
-from raftpay.gateway.asked import Asked
-from raftpay.gateway.feeds import PULSE_S, Events
+from raftpay.gateway.asked import ApiInput
+from raftpay.gateway.feeds import HEARTBEAT_S, EncodedPage
 from raftpay.gateway.fields import Limit
 from raftpay.gateway.problems import Problem, problem_of
-from raftpay.gateway.routes import HEADERS, JSON, Call, route
+from raftpay.gateway.routes import HEADERS, JSON, ApiCall, route
 
 _EVENT_STREAM: Final = "text/event-stream"
 _STREAM_PATH: Final = "/v1/changes/stream"
@@ -34,7 +34,7 @@ Rewinds = Annotated[
 ]
 
 
-class ChangesAfter(Asked, frozen=True):
+class ChangesParams(ApiInput, frozen=True):
     after: After = "start"
     wait: Annotated[int, Meta(ge=0, le=60, description="If there is no event yet, wait up to so many seconds.")] = 0
     limit: Limit = 100
@@ -42,7 +42,7 @@ class ChangesAfter(Asked, frozen=True):
     rewinds: Rewinds = False
 
 
-class StreamAfter(Asked, frozen=True):
+class StreamParams(ApiInput, frozen=True):
     after: After = "start"
     internal: Internal = True
     rewinds: Rewinds = False
@@ -55,7 +55,7 @@ class Changes(Struct):
 
 
 @route("GET", "/v1/changes")
-async def list_changes(call: Call, query: ChangesAfter) -> Changes:
+async def list_changes(call: ApiCall, query: ChangesParams) -> Changes:
     """Read the ledger's events in order.
 
     A page never ends inside a transaction, so it may exceed `limit`. A cursor from before a restore gives 410, with
@@ -80,10 +80,10 @@ async def list_changes(call: Call, query: ChangesAfter) -> Changes:
     return cast(Changes, call.stream)
 
 
-async def _poll(call: Call, query: ChangesAfter, after: str, ends_s: float) -> Changes:
+async def _poll(call: ApiCall, query: ChangesParams, after: str, ends_s: float) -> Changes:
     clock = asyncio.get_running_loop().time
     while True:
-        wait_s = max(0.0, min(ends_s - clock(), PULSE_S))
+        wait_s = max(0.0, min(ends_s - clock(), HEARTBEAT_S))
         page = await call.client.changes_page(
             after, wait_s=wait_s, limit=query.limit, internal=query.internal, rewinds=query.rewinds
         )
@@ -95,7 +95,7 @@ async def _poll(call: Call, query: ChangesAfter, after: str, ends_s: float) -> C
 
 
 @route("GET", _STREAM_PATH, gives=_EVENT_STREAM)
-async def stream_changes(call: Call, query: StreamAfter) -> web.StreamResponse:
+async def stream_changes(call: ApiCall, query: StreamParams) -> web.StreamResponse:
     """Follow the ledger's events as server-sent events.
 
     Each `data` is a ChangeView, and each `id` its cursor. `Last-Event-ID` takes precedence over `after`. An error
@@ -108,14 +108,14 @@ async def stream_changes(call: Call, query: StreamAfter) -> web.StreamResponse:
         after = (await call.client.changes_page(after, rewinds=query.rewinds)).cursor
     async with contextlib.aclosing(call.feeds.follow(call.client, after, rewinds=query.rewinds)) as pages:
         # A wrong cursor gets a status.
-        first = await anext(pages, Events((), (), after, is_end=True))
+        first = await anext(pages, EncodedPage((), (), after, is_end=True))
         with contextlib.suppress(ConnectionError):
             await call.begin(_EVENT_STREAM)
             await _send(call, first, pages, internal=query.internal)
     return call.stream
 
 
-def try_keep_reader(request: web.BaseRequest, path: str, found: Problem) -> web.Response | None:
+def try_outage_event(request: web.BaseRequest, path: str, found: Problem) -> web.Response | None:
     """Any status but 200 ends an EventSource for good, so it hears of an outage by an event, and connects again."""
     is_stream = (request.method, path) == ("GET", _STREAM_PATH) and _EVENT_STREAM in request.headers.get("Accept", "")
     if not is_stream or found.status < 500 or found.retry != "same_id":
@@ -130,7 +130,7 @@ def _problem_frame(found: Problem) -> bytes:
     return b"event: problem\ndata: %b\n\n" % msgspec.json.encode(found)
 
 
-async def _frames(call: Call, events: Events, *, internal: bool) -> bytes:
+async def _frames(call: ApiCall, events: EncodedPage, *, internal: bool) -> bytes:
     changes, bodies = events.changes, events.bodies
     if not internal and len(changes := without_internal(changes)) < len(bodies):
         bodies = await call.feeds.encoder.encode(call.client, changes)
@@ -138,7 +138,7 @@ async def _frames(call: Call, events: Events, *, internal: bool) -> bytes:
     return b"".join([b"id: %b\ndata: %b\n\n" % (change.cursor.encode(), body) for change, body in pairs])
 
 
-async def _send(call: Call, first: Events, pages: AsyncIterator[Events], *, internal: bool) -> None:
+async def _send(call: ApiCall, first: EncodedPage, pages: AsyncIterator[EncodedPage], *, internal: bool) -> None:
     clock = asyncio.get_running_loop().time
     try:
         # An id alone tells a reader where to resume, even if no event comes.

@@ -6,11 +6,11 @@ from msgspec import Meta, Struct
 
 from raftpay.app.units import units_for
 from raftpay.app.views import Decimals, Sum, Timestamp
-from raftpay.gateway.asked import Asked
-from raftpay.gateway.routes import Call, route
+from raftpay.gateway.asked import ApiInput
+from raftpay.gateway.routes import ApiCall, route
 from raftpay.health import best_shipper
 from raftpay.health.findings import Diagnosis
-from raftpay.health.observed import Observed
+from raftpay.health.observed import ObservedNode
 from raftpay.health.signs import takes_payments
 from raftpay.indicators import SAMPLES_MAX
 from raftpay.money.units import decimals_of
@@ -51,7 +51,7 @@ class ClusterView(Struct):
     relays: Annotated[list[EndpointInfo], Meta(description="The endpoints of all relays.")]
 
 
-class Window(Asked, frozen=True):
+class ActivityParams(ApiInput, frozen=True):
     seconds: Annotated[int, Meta(ge=1, le=SAMPLES_MAX, description="How far back.")] = 60
 
 
@@ -86,7 +86,7 @@ class TrialBalanceView(Struct):
     items: list[Totals]
 
 
-def _node_view(node: Observed, commit_index: int) -> NodeView:
+def _node_view(node: ObservedNode, commit_index: int) -> NodeView:
     status = node.status
     if status is None:
         return NodeView(node.name, node.address, node.zone, node.is_voter, "unreachable", is_spare=node.is_spare)
@@ -95,15 +95,15 @@ def _node_view(node: Observed, commit_index: int) -> NodeView:
     return NodeView(node.name, node.address, node.zone, node.is_voter, *details, is_spare=node.is_spare)
 
 
-def _is_admitted(epoch: EpochInfo, call: Call) -> bool:
+def _is_admitted(epoch: EpochInfo, call: ApiCall) -> bool:
     """Whether this gateway passes on a write that names no lineage."""
     return epoch.lineage == call.admitted_lineage or bool(epoch.lineage and epoch.is_admitted)
 
 
 @route("GET", "/v1/cluster")
-async def get_cluster(call: Call) -> ClusterView:
+async def get_cluster(call: ApiCall) -> ClusterView:
     """Get the nodes, the leader, and the age of the backup."""
-    nodes, diagnosis = await call.doctors.examine(call.client)
+    nodes, diagnosis = await call.doctor_cache.examine(call.client)
     statuses = [node.status for node in nodes if node.status is not None]
     best = max(statuses, key=lambda status: (status.term, status.commit_index), default=None)
     leader = next((status for status in statuses if status.name == diagnosis.leader), None)
@@ -124,15 +124,15 @@ async def get_cluster(call: Call) -> ClusterView:
 
 
 @route("GET", "/v1/findings")
-async def get_findings(call: Call) -> Diagnosis:
+async def get_findings(call: ApiCall) -> Diagnosis:
     """Get what `raftpay doctor` says."""
-    return (await call.doctors.examine(call.client))[1]
+    return (await call.doctor_cache.examine(call.client))[1]
 
 
 @route("GET", "/v1/activity")
-async def get_activity(call: Call, query: Window) -> Activity:
+async def get_activity(call: ApiCall, query: ActivityParams) -> Activity:
     """Get the rate and latency of writes, second by second."""
-    nodes, diagnosis = await call.doctors.examine(call.client)
+    nodes, diagnosis = await call.doctor_cache.examine(call.client)
     now_s = diagnosis.time_s
     items = [
         Second(node.name, node.time_of(one), one.span_s, one.events, one.commit_s, one.commit_max_s)
@@ -144,7 +144,7 @@ async def get_activity(call: Call, query: Window) -> Activity:
 
 
 @route("GET", "/v1/trial-balance")
-async def get_trial_balance(call: Call) -> TrialBalanceView:
+async def get_trial_balance(call: ApiCall) -> TrialBalanceView:
     """Get the totals over all accounts, by currency."""
     lines = (await call.client.trial_balance()).totals
     units = await units_for(call.client, [line.currency for line in lines])

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from raftpay.gateway.routes import XML, Call, route
+from raftpay.gateway.routes import XML, ApiCall, route
 from raftpay.payments.iso20022 import pay_message
 
 _STATUSES: Final = {"final": 200, "pending": 202, "refused": 422}
@@ -13,7 +13,7 @@ _OTHER_REPLIES: Final = {
 
 
 @route("POST", "/v1/iso20022", takes=XML, gives=XML, is_bulk=True, other_replies=_OTHER_REPLIES)
-async def post_message(call: Call, body: bytes) -> bytes:
+async def post_message(call: ApiCall, body: bytes) -> bytes:
     """Pay a pain.001, pacs.008 or pacs.004.
 
     The reply is a pain.002 or pacs.002 with the status of each payment. With 200 all are final, but some may be

@@ -8,20 +8,20 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from raftpay.app import statement
-from raftpay.app.finality import Finality, of_statement
+from raftpay.app.finality import Finality, statement_finality
 from raftpay.app.periods import Period
 from raftpay.app.units import units_for
 from raftpay.app.views import Decimals, Sum, TransferView
-from raftpay.gateway.api.transfers import InPeriod, period_of
-from raftpay.gateway.asked import Asked, found, in_zone
+from raftpay.gateway.api.transfers import PeriodParams, period_of
+from raftpay.gateway.asked import ApiInput, in_zone, require_record
 from raftpay.gateway.downloads import CSV, download, mark_finality
 from raftpay.gateway.fields import ByDate, IsFinal, Notice, Until, When, Zone
 from raftpay.gateway.problems import problem
-from raftpay.gateway.routes import XML, Call, route
+from raftpay.gateway.routes import XML, ApiCall, route
 from raftpay.ledger import AccountQuery, ValueQuery
 from raftpay.money.units import decimals_of
 from raftpay.payments.iso20022.camt import camt053
-from raftpay.payments.report_csv import encoded, line_cells, line_columns
+from raftpay.payments.report_csv import encode_csv, line_cells, line_columns
 
 # The time of the last line, the opening and closing balance, the balance so far, and the ledger's own cursor.
 _CURSOR: Final = re.compile(r"([0-9]{1,19})_(-?[0-9]{1,19})_(-?[0-9]{1,19})_(-?[0-9]{1,19})_(.+)")
@@ -47,18 +47,18 @@ class StatementPage(Struct):
     notice: Notice = ""
 
 
-class Between(Asked, frozen=True, rename={"since": "from", "until": "to"}):
+class StatementFileParams(ApiInput, frozen=True, rename={"since": "from", "until": "to"}):
     since: When = ""
     until: Until = ""
     zone: Zone = "utc"
     by: ByDate = "booking"
 
 
-class OfStatement(InPeriod, frozen=True):
+class StatementParams(PeriodParams, frozen=True):
     by: ByDate = "booking"
 
 
-async def _period(call: Call, query: OfStatement | Between) -> tuple[Period, Finality]:
+async def _period(call: ApiCall, query: StatementParams | StatementFileParams) -> tuple[Period, Finality]:
     period = period_of(*await in_zone(call, query.zone, query.since, query.until))
     if period.last + 1 < period.first:
         raise problem("field", "to: found a time before `from`, expected a later one", field="to")
@@ -67,11 +67,11 @@ async def _period(call: Call, query: OfStatement | Between) -> tuple[Period, Fin
     lock = await call.client.period()
     if query.by == "value":
         period = Period.by_value(query.since or None, query.until or None, lock.offset_minutes)
-    return period, of_statement(lock, period)
+    return period, statement_finality(lock, period)
 
 
 @route("GET", "/v1/accounts/{id}/statement")
-async def get_statement(call: Call, query: OfStatement) -> StatementPage:
+async def get_statement(call: ApiCall, query: StatementParams) -> StatementPage:
     """Get a page of an account's statement.
 
     The first page fixes the closing balance: later transfers are not part of the statement.
@@ -79,7 +79,7 @@ async def get_statement(call: Call, query: OfStatement) -> StatementPage:
     if query.by == "value" and query.newest_first:
         raise problem("field", "newest_first: a statement by value date begins with the oldest", field="newest_first")
     (period, finality), position = await _period(call, query), ""
-    account = found(await call.client.lookup_accounts([call.id]), "account", call.id)
+    account = require_record(await call.client.lookup_accounts([call.id]), "account", call.id)
     if not query.cursor:
         whole = await statement.AsyncStatement.open(call.client, account, period)
         end, opening, closing = whole.closing.timestamp, whole.opening.balance, whole.closing.balance
@@ -109,33 +109,33 @@ async def get_statement(call: Call, query: OfStatement) -> StatementPage:
 
 
 @route("GET", "/v1/accounts/{id}/camt053", gives=XML)
-async def get_camt053(call: Call, query: Between) -> web.StreamResponse:
+async def get_camt053(call: ApiCall, query: StatementFileParams) -> web.StreamResponse:
     """Get an account's whole statement as ISO 20022 camt.053.
 
     If the cluster fails on the way, the connection is cut, and the document is not well-formed.
     """
-    account = found(await call.client.lookup_accounts([call.id]), "account", call.id)
+    account = require_record(await call.client.lookup_accounts([call.id]), "account", call.id)
     period, finality = await _period(call, query)
     mark_finality(call, finality)
     return await download(call, XML, camt053(call.client, account, period))
 
 
 @route("GET", "/v1/accounts/{id}/statement.csv", gives=CSV)
-async def get_statement_csv(call: Call, query: Between) -> web.StreamResponse:
+async def get_statement_csv(call: ApiCall, query: StatementFileParams) -> web.StreamResponse:
     """Get an account's whole statement as CSV.
 
     If the cluster fails on the way, the connection is cut.
     """
-    account = found(await call.client.lookup_accounts([call.id]), "account", call.id)
+    account = require_record(await call.client.lookup_accounts([call.id]), "account", call.id)
     period, finality = await _period(call, query)
     mark_finality(call, finality)
     whole = await statement.AsyncStatement.open(call.client, account, period)
     decimals = decimals_of(account.currency, await units_for(call.client, [account.currency]))
 
     async def pieces() -> AsyncGenerator[bytes]:
-        yield encoded([line_columns(whole.period)])
+        yield encode_csv([line_columns(whole.period)])
         async for lines in whole.pages():
-            yield encoded(line_cells(line, whole.period, decimals) for line in lines)
+            yield encode_csv(line_cells(line, whole.period, decimals) for line in lines)
         whole.check_total()
 
     return await download(call, CSV, pieces())

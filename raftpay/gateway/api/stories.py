@@ -7,8 +7,8 @@ from msgspec import Meta, Struct
 from raftpay.app.units import views_of
 from raftpay.app.views import TransferView
 from raftpay.errors import Rejected
-from raftpay.gateway.asked import found
-from raftpay.gateway.routes import Call, route
+from raftpay.gateway.asked import require_record
+from raftpay.gateway.routes import ApiCall, route
 from raftpay.ledger import CreateTransferResult
 from raftpay.ledger.reports import RELATED_MAX
 
@@ -26,7 +26,7 @@ class Story(Struct):
 
 
 @route("GET", "/v1/transfers/{id}/story")
-async def get_story(call: Call) -> Story:
+async def get_story(call: ApiCall) -> Story:
     """Get a payment from its hold to its refunds, or why it was declined.
 
     The id may be that of any of its steps, or of a declined transaction. A refusal is known if it spent its id.
@@ -41,5 +41,5 @@ async def get_story(call: Call) -> Story:
     if records:
         return Story(await views_of(call.client, TransferView.of, records), is_complete, None)
     (number,) = await call.client.lookup_refusals([call.id])
-    result = CreateTransferResult(found([number or None], "transfer", call.id))
+    result = CreateTransferResult(require_record([number or None], "transfer", call.id))
     return Story([], is_complete=True, declined=Declined(result.wire_name, result.sentence, result.iso_reason or None))

@@ -7,24 +7,24 @@ from msgspec import UNSET, Meta, UnsetType
 from raftpay.app.requests import transaction_of, transfer_of
 from raftpay.app.views import TransactionView
 from raftpay.client import TransactionOutcome
-from raftpay.client.echoes import heard_of
+from raftpay.client.echoes import returned_transaction
 from raftpay.client.endings import closing_legs
-from raftpay.gateway.api.transfers import Movement, as_made
-from raftpay.gateway.asked import Asked, found, judge, read_back, shown
+from raftpay.gateway.api.transfers import AnyTransferBody, as_first_reply
+from raftpay.gateway.asked import ApiInput, check_outcome, read_back, record_view, require_record
 from raftpay.gateway.fields import Id, Metadata, SignedAmount, ValueDate
 from raftpay.gateway.problems import ProblemError
-from raftpay.gateway.routes import Call, route
+from raftpay.gateway.routes import ApiCall, route
 from raftpay.ledger import Condition, Transaction
 from raftpay.ledger.types import AMOUNT_MAX, CONDITIONS_MAX, LEGS_MAX
 
 
-class Leg(Movement, frozen=True, kw_only=True):
+class Leg(AnyTransferBody, frozen=True, kw_only=True):
     """A transfer of any kind. Without an id it is named after the transaction: ID/0, ID/1, …"""
 
     id: Id | UnsetType = UNSET
 
 
-class BalanceCondition(Asked, frozen=True):
+class BalanceCondition(ApiInput, frozen=True):
     """Bounds on an account's balance after the legs. Give at least one."""
 
     account_id: Id
@@ -33,14 +33,14 @@ class BalanceCondition(Asked, frozen=True):
     with_holds: Annotated[bool, Meta(description="They must also hold however its open holds end.")] = False
 
 
-class NewTransaction(Asked, frozen=True):
+class NewTransaction(ApiInput, frozen=True):
     legs: Annotated[list[Leg], Meta(min_length=1, max_length=LEGS_MAX)]
     conditions: Annotated[list[BalanceCondition], Meta(max_length=CONDITIONS_MAX)] = []
     metadata: Annotated[Metadata, Meta(description="Every leg gets these pairs too.")] = {}
     value_date: ValueDate | UnsetType = UNSET
 
 
-class Reversal(Asked, frozen=True):
+class Reversal(ApiInput, frozen=True):
     metadata: Metadata = {}
 
 
@@ -49,7 +49,7 @@ class Capture(Reversal, frozen=True):
     value_date: ValueDate | UnsetType = UNSET
 
 
-class Closure(Asked, frozen=True):
+class Closure(ApiInput, frozen=True):
     credit_account: Annotated[Id, Meta(description="It gets the balance.")]
     metadata: Metadata = {}
 
@@ -58,13 +58,13 @@ def _bound(text: str | UnsetType) -> int | None:
     return None if text is UNSET else max(int(text), -AMOUNT_MAX - 1)
 
 
-async def _make(call: Call, transaction: Transaction) -> TransactionView:
+async def _make(call: ApiCall, transaction: Transaction) -> TransactionView:
     return await _reply(call, transaction, await call.client.create_transaction(transaction))
 
 
-async def _reply(call: Call, sent: Transaction, outcome: TransactionOutcome) -> TransactionView:
+async def _reply(call: ApiCall, sent: Transaction, outcome: TransactionOutcome) -> TransactionView:
     try:
-        judge(call, outcome)
+        check_outcome(call, outcome)
     except ProblemError as error:
         places = {"legs": outcome.leg, "conditions": outcome.condition}
         error.problem.field = next((f"{name}[{at}]" for name, at in places.items() if at is not None), "")
@@ -72,14 +72,14 @@ async def _reply(call: Call, sent: Transaction, outcome: TransactionOutcome) -> 
             # Unlike a transfer, a transaction spends its id with every refusal.
             error.problem.retry = "new_id"
         raise
-    heard = heard_of(sent, outcome)
-    view = TransactionView.of(*heard or await read_back(call, call.client.lookup_transactions, sent.id))
-    view.legs = [*map(as_made, view.legs)]
+    returned = returned_transaction(sent, outcome)
+    view = TransactionView.of(*returned or await read_back(call, call.client.lookup_transactions, sent.id))
+    view.legs = [*map(as_first_reply, view.legs)]
     return view
 
 
 @route("PUT", "/v1/transactions/{id}", creates=True)
-async def put_transaction(call: Call, body: NewTransaction) -> TransactionView:
+async def put_transaction(call: ApiCall, body: NewTransaction) -> TransactionView:
     """Make several transfers, all or none.
 
     The legs may be in different currencies. A refusal names the leg or condition in `field`.
@@ -93,21 +93,23 @@ async def put_transaction(call: Call, body: NewTransaction) -> TransactionView:
 
 
 @route("GET", "/v1/transactions/{id}")
-async def get_transaction(call: Call) -> TransactionView:
+async def get_transaction(call: ApiCall) -> TransactionView:
     """Get a transaction with its legs."""
-    return await shown(
-        call, TransactionView.of, found(await call.client.lookup_transactions([call.id]), "transaction", call.id)
+    return await record_view(
+        call,
+        TransactionView.of,
+        require_record(await call.client.lookup_transactions([call.id]), "transaction", call.id),
     )
 
 
 @route("POST", "/v1/transactions/{id}/reverse", creates=True)
-async def reverse_transaction(call: Call, key: str, body: Reversal) -> TransactionView:
+async def reverse_transaction(call: ApiCall, key: str, body: Reversal) -> TransactionView:
     """Undo a transaction as a whole."""
     return await _make(call, Transaction(key, metadata=body.metadata or None, reverses=call.id))
 
 
 @route("POST", "/v1/transactions/{id}/post", creates=True)
-async def post_transaction(call: Call, key: str, body: Capture) -> TransactionView:
+async def post_transaction(call: ApiCall, key: str, body: Capture) -> TransactionView:
     """Capture the open holds of a transaction, all or none.
 
     A limited token captures only the legs that it can see.
@@ -118,7 +120,7 @@ async def post_transaction(call: Call, key: str, body: Capture) -> TransactionVi
 
 
 @route("POST", "/v1/transactions/{id}/void", creates=True)
-async def void_transaction(call: Call, key: str, body: Reversal) -> TransactionView:
+async def void_transaction(call: ApiCall, key: str, body: Reversal) -> TransactionView:
     """Release the open holds of a transaction.
 
     What it has paid or captured stays.
@@ -127,7 +129,7 @@ async def void_transaction(call: Call, key: str, body: Reversal) -> TransactionV
 
 
 @route("POST", "/v1/accounts/{id}/close", creates=True)
-async def close_account(call: Call, key: str, body: Closure) -> TransactionView:
+async def close_account(call: ApiCall, key: str, body: Closure) -> TransactionView:
     """Pay out an account's balance, and close it for good.
 
     **Nothing can reopen it, and it takes no later refund or chargeback.** It needs the right `force`. An overdrawn

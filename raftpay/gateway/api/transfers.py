@@ -8,7 +8,16 @@ from raftpay.app.periods import Period
 from raftpay.app.requests import transfer_of
 from raftpay.app.units import views_of
 from raftpay.app.views import PageOf, TransferView
-from raftpay.gateway.asked import Asked, Paged, Search, found, in_zone, judge, read_back, shown
+from raftpay.gateway.asked import (
+    ApiInput,
+    PageParams,
+    SearchParams,
+    check_outcome,
+    in_zone,
+    read_back,
+    record_view,
+    require_record,
+)
 from raftpay.gateway.fields import (
     Amount,
     Code,
@@ -25,7 +34,7 @@ from raftpay.gateway.fields import (
     Zone,
 )
 from raftpay.gateway.problems import Problem, ProblemError, problem
-from raftpay.gateway.routes import Call, route
+from raftpay.gateway.routes import ApiCall, route
 from raftpay.ledger import (
     AccountQuery,
     HoldsQuery,
@@ -40,7 +49,7 @@ Timeout = Annotated[Whole, Meta(ge=0, le=2**32 - 1, description="Seconds until a
 Checked = Annotated[Currency, Meta(description="If given, it must be that of the accounts.")]
 
 
-class _Payment(Asked, frozen=True):
+class _Payment(ApiInput, frozen=True):
     debit_account: Id
     credit_account: Id
     amount: Amount
@@ -55,7 +64,7 @@ class NewTransfer(_Payment, frozen=True):
     flags: tuple[Literal["balancing_debit", "balancing_credit", "forced"], ...] = ()
 
 
-class Payout(Asked, frozen=True):
+class Payout(ApiInput, frozen=True):
     credit_account: Id
     currency: Checked | UnsetType = UNSET
     reference: Reference = ""
@@ -72,7 +81,7 @@ class NewHold(_Payment, frozen=True):
     ] = ()
 
 
-class Settlement(Asked, frozen=True):
+class Settlement(ApiInput, frozen=True):
     """Of a hold, or of a transfer to reverse."""
 
     amount: Annotated[Amount, Meta(description="Minor units. Without it, all.")] | UnsetType = UNSET
@@ -82,7 +91,7 @@ class Settlement(Asked, frozen=True):
     value_date: ValueDate | UnsetType = UNSET
 
 
-class Adjustment(Asked, frozen=True):
+class Adjustment(ApiInput, frozen=True):
     """Give `total`, `timeout_s` or both. What is left out stays as it is."""
 
     total: Annotated[Amount, Meta(description="The new total in minor units, captures included.")] | UnsetType = UNSET
@@ -91,7 +100,7 @@ class Adjustment(Asked, frozen=True):
     metadata: Metadata = {}
 
 
-class Movement(Asked, frozen=True, kw_only=True):
+class AnyTransferBody(ApiInput, frozen=True, kw_only=True):
     """Any kind of transfer. A post, adjustment, void or reversal has its flag and a `target_id`, not accounts."""
 
     debit_account: Id | UnsetType = UNSET
@@ -107,22 +116,22 @@ class Movement(Asked, frozen=True, kw_only=True):
     value_date: ValueDate | UnsetType = UNSET
 
 
-class OpenHolds(Paged, frozen=True):
+class OpenHolds(PageParams, frozen=True):
     account: Annotated[Id, Meta(description="Only those that debit or credit it.")] | UnsetType = UNSET
 
 
-class InPeriod(Paged, frozen=True, rename={"since": "from", "until": "to"}):
+class PeriodParams(PageParams, frozen=True, rename={"since": "from", "until": "to"}):
     since: When = ""
     until: Until = ""
     zone: Zone = "utc"
     newest_first: bool = False
 
 
-class OfAccount(InPeriod, frozen=True):
+class AccountTransfersParams(PeriodParams, frozen=True):
     direction: Literal["", "debit", "credit"] = ""
 
 
-class TransferSearch(Search, frozen=True, rename={"since": "from", "until": "to"}):
+class TransferSearch(SearchParams, frozen=True, rename={"since": "from", "until": "to"}):
     reference: Reference = ""
     currency: CurrencyFilter = ""
     since: When = ""
@@ -141,24 +150,26 @@ def correct_advice(refusal: Problem, sent: Transfer) -> None:
         refusal.retry = "new_id"
 
 
-def as_made(view: TransferView) -> TransferView:
+def as_first_reply(view: TransferView) -> TransferView:
     """A repeated payment gets its first reply, whatever has been sent back since."""
     view.refunded = view.refunded and "0"
     return view
 
 
-async def _make(call: Call, transfer: Transfer) -> TransferView:
-    outcome, heard = await call.client.make_transfer(transfer)
+async def _make(call: ApiCall, transfer: Transfer) -> TransferView:
+    outcome, returned = await call.client.make_transfer(transfer)
     try:
-        judge(call, outcome)
+        check_outcome(call, outcome)
     except ProblemError as error:
         correct_advice(error.problem, transfer)
         raise
-    return as_made(TransferView.of(*heard or await read_back(call, call.client.lookup_transfers, transfer.id)))
+    return as_first_reply(
+        TransferView.of(*returned or await read_back(call, call.client.lookup_transfers, transfer.id))
+    )
 
 
 @route("PUT", "/v1/transfers/{id}", creates=True)
-async def put_transfer(call: Call, body: NewTransfer) -> TransferView:
+async def put_transfer(call: ApiCall, body: NewTransfer) -> TransferView:
     """Move money.
 
     No limit or freeze declines a transfer with the flag `forced`. That needs a token with the right `force`.
@@ -167,22 +178,24 @@ async def put_transfer(call: Call, body: NewTransfer) -> TransferView:
 
 
 @route("POST", "/v1/transfers", creates=True)
-async def post_transfer(call: Call, key: str, body: NewTransfer) -> TransferView:
+async def post_transfer(call: ApiCall, key: str, body: NewTransfer) -> TransferView:
     """Move money, with the id in a header."""
     return await _make(call, transfer_of(body.fields(id=key)))
 
 
 @route("GET", "/v1/transfers/{id}")
-async def get_transfer(call: Call) -> TransferView:
+async def get_transfer(call: ApiCall) -> TransferView:
     """Get a transfer or a hold.
 
     A 404 does not prove that an earlier request has failed. Only sending that request again settles it.
     """
-    return await shown(call, TransferView.of, found(await call.client.lookup_transfers([call.id]), "transfer", call.id))
+    return await record_view(
+        call, TransferView.of, require_record(await call.client.lookup_transfers([call.id]), "transfer", call.id)
+    )
 
 
 @route("POST", "/v1/transfers/{id}/reverse", creates=True)
-async def reverse_transfer(call: Call, key: str, body: Settlement) -> TransferView:
+async def reverse_transfer(call: ApiCall, key: str, body: Settlement) -> TransferView:
     """Send a transfer back, whole or in part.
 
     With the flag `take_rest` instead of an amount, what earlier reversals have left. With `forced`, even if the payee
@@ -192,7 +205,7 @@ async def reverse_transfer(call: Call, key: str, body: Settlement) -> TransferVi
 
 
 @route("POST", "/v1/accounts/{id}/empty", creates=True)
-async def empty_account(call: Call, key: str, body: Payout) -> TransferView:
+async def empty_account(call: ApiCall, key: str, body: Payout) -> TransferView:
     """Pay out an account's balance.
 
     What its holds reserve stays, and its overdraft is never drawn. So the amount may be 0.
@@ -201,34 +214,34 @@ async def empty_account(call: Call, key: str, body: Payout) -> TransferView:
 
 
 @route("GET", "/v1/holds")
-async def list_holds(call: Call, query: OpenHolds) -> PageOf[TransferView]:
+async def list_holds(call: ApiCall, query: OpenHolds) -> PageOf[TransferView]:
     """List the open holds.
 
     In the order in which they were placed or last changed, so one that changes meanwhile can be on two pages.
     """
     page = await call.client.open_holds(HoldsQuery(query.account or "", query.limit, query.cursor))
     if query.account and not page.items:
-        found(await call.client.lookup_accounts([query.account]), "account", query.account)
+        require_record(await call.client.lookup_accounts([query.account]), "account", query.account)
     return await _page_of(call, page)
 
 
 @route("PUT", "/v1/holds/{id}", creates=True)
-async def put_hold(call: Call, body: NewHold) -> TransferView:
+async def put_hold(call: ApiCall, body: NewHold) -> TransferView:
     """Reserve money."""
     return await _make(call, transfer_of(body.fields(id=call.id), TransferFlag.PENDING))
 
 
 @route("GET", "/v1/holds/{id}")
-async def get_hold(call: Call) -> TransferView:
+async def get_hold(call: ApiCall) -> TransferView:
     """Get a hold with its `pending_status`, `captured` and `remaining`."""
-    record = found(await call.client.lookup_transfers([call.id]), "hold", call.id)
+    record = require_record(await call.client.lookup_transfers([call.id]), "hold", call.id)
     if not record.pending_status:
         raise problem("not_found", f"{call.id!r} is a transfer, not a hold")
-    return await shown(call, TransferView.of, record)
+    return await record_view(call, TransferView.of, record)
 
 
 @route("POST", "/v1/holds/{id}/post", creates=True)
-async def post_hold(call: Call, key: str, body: Settlement) -> TransferView:
+async def post_hold(call: ApiCall, key: str, body: Settlement) -> TransferView:
     """Capture a hold, whole or in part.
 
     The rest is released, unless you give the flag `keep_rest`. With `forced`, the amount may exceed the hold.
@@ -237,7 +250,7 @@ async def post_hold(call: Call, key: str, body: Settlement) -> TransferView:
 
 
 @route("POST", "/v1/holds/{id}/adjust", creates=True)
-async def adjust_hold(call: Call, key: str, body: Adjustment) -> TransferView:
+async def adjust_hold(call: ApiCall, key: str, body: Adjustment) -> TransferView:
     """Raise, lower or extend a hold.
 
     It keeps its id, and a refusal leaves it as it was. The reply is the adjustment: `hold_total` is the new total, and
@@ -251,13 +264,13 @@ async def adjust_hold(call: Call, key: str, body: Adjustment) -> TransferView:
 
 
 @route("POST", "/v1/holds/{id}/void", creates=True)
-async def void_hold(call: Call, key: str, body: Settlement) -> TransferView:
+async def void_hold(call: ApiCall, key: str, body: Settlement) -> TransferView:
     """Release a hold."""
     return await _make(call, transfer_of(body.fields(id=key, target_id=call.id), TransferFlag.VOID_PENDING))
 
 
 @route("GET", "/v1/transfers")
-async def list_transfers(call: Call, query: TransferSearch) -> PageOf[TransferView]:
+async def list_transfers(call: ApiCall, query: TransferSearch) -> PageOf[TransferView]:
     """List or search transfers.
 
     `reference` and `metadata` use an index, and match exactly.
@@ -266,7 +279,7 @@ async def list_transfers(call: Call, query: TransferSearch) -> PageOf[TransferVi
         query.check_only_ids()
         return await _page_of(call, Page([record for record in await call.client.lookup_transfers(query.id) if record]))
     period = period_of(*await in_zone(call, query.zone, query.since, query.until))
-    asked = TransferQuery(
+    ledger_query = TransferQuery(
         reference=query.reference or None,
         currency=query.currency or None,
         time_from=period.first,
@@ -276,20 +289,20 @@ async def list_transfers(call: Call, query: TransferSearch) -> PageOf[TransferVi
         cursor=query.cursor,
         metadata=query.pair,
     )
-    return await _page_of(call, await call.client.query_transfers(asked))
+    return await _page_of(call, await call.client.query_transfers(ledger_query))
 
 
 @route("GET", "/v1/accounts/{id}/transfers")
-async def list_account_transfers(call: Call, query: OfAccount) -> PageOf[TransferView]:
+async def list_account_transfers(call: ApiCall, query: AccountTransfersParams) -> PageOf[TransferView]:
     """List an account's transfers and holds."""
     period = period_of(*await in_zone(call, query.zone, query.since, query.until))
     paging = query.limit, query.newest_first, query.cursor
-    asked = AccountQuery(call.id, period.first, period.last, None, query.direction, *paging)
-    page = await call.client.account_transfers(asked)
+    ledger_query = AccountQuery(call.id, period.first, period.last, None, query.direction, *paging)
+    page = await call.client.account_transfers(ledger_query)
     if not page.items:
-        found(await call.client.lookup_accounts([call.id]), "account", call.id)
+        require_record(await call.client.lookup_accounts([call.id]), "account", call.id)
     return await _page_of(call, page)
 
 
-async def _page_of(call: Call, page: Page[TransferRecord]) -> PageOf[TransferView]:
+async def _page_of(call: ApiCall, page: Page[TransferRecord]) -> PageOf[TransferView]:
     return PageOf(await views_of(call.client, TransferView.of, page.items), page.cursor or None)

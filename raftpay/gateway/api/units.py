@@ -3,7 +3,7 @@
 from msgspec import Struct
 
 from raftpay.app.views import PageOf
-from raftpay.gateway.routes import Call, route
+from raftpay.gateway.routes import ApiCall, route
 
 
 class UnitView(Struct):
@@ -12,6 +12,6 @@ class UnitView(Struct):
 
 
 @route("GET", "/v1/units")
-async def list_units(call: Call) -> PageOf[UnitView]:
+async def list_units(call: ApiCall) -> PageOf[UnitView]:
     """List the units whose decimals are recorded."""
     return PageOf([UnitView(*unit) for unit in (await call.client.units()).items()], None)

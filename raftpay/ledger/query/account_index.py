@@ -8,7 +8,7 @@ from bisect import bisect_left, insort
 from collections.abc import Sequence
 from typing import Final
 
-from raftpay.ledger.metadata import pairs_of
+from raftpay.ledger.metadata import decode_metadata
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.tables.accounts import Accounts
 
@@ -50,7 +50,7 @@ class AccountIndex:
             row = accounts.stale.popitem()[0]
         else:
             return False
-        before, now = pairs_of(self._metadata[row]).items(), pairs_of(accounts.metadata_of(row)).items()
+        before, now = decode_metadata(self._metadata[row]).items(), decode_metadata(accounts.metadata_of(row)).items()
         self._metadata[row] = accounts.metadata_of(row)
         for key in before:
             if key not in now:

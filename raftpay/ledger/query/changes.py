@@ -15,21 +15,21 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftpay.ledger.cursors import Lineages, Position
-from raftpay.ledger.internal import OWN
-from raftpay.ledger.metadata import pairs_of
-from raftpay.ledger.notes import NoteKind, details
+from raftpay.ledger.cursors import LedgerPosition, Lineages
+from raftpay.ledger.internal import SYSTEM_PREFIX
+from raftpay.ledger.metadata import decode_metadata
+from raftpay.ledger.notes import NoteKind, note_details
 from raftpay.ledger.packed import PackedPage, TransferColumns
-from raftpay.ledger.query.history import History
+from raftpay.ledger.query.history import RowHistory
 from raftpay.ledger.query.queries import METADATA_PER_PAGE_MAX, Queries, is_shown, transaction_of
 from raftpay.ledger.records import AccountRecord, BalanceRecord, Change, ChangePage, PendingStatus, TransferRecord
-from raftpay.ledger.row import Movement
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.sealed import BalancedColumns, BalancedRow
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.successors import has_successor
-from raftpay.ledger.tables.books import Books
+from raftpay.ledger.tables.books import LedgerTables
 from raftpay.ledger.transfers import EXPIRY, KINDS, NOTE, PENDING, POST, REVERSAL, VOID
-from raftpay.ledger.types import ACTS, LOCAL_CALLER, TIME_MAX, AccountFlag, TransferFlag
+from raftpay.ledger.types import AUDIT_ACCOUNT, LOCAL_CALLER, TIME_MAX, AccountFlag, TransferFlag
 
 # The work of a slice, and of a page of which its reader may see little.
 EVENTS_PER_SLICE: Final = 500
@@ -38,7 +38,7 @@ ITEMS_PER_PAGE_MAX: Final = 2048
 _HEAVY_ROWS: Final = 64
 _PACKED_ROWS_MIN: Final = 4
 
-_AS_STORED: Final = [name for name in TransferColumns.__struct_fields__ if name in Movement.__struct_fields__]
+_AS_STORED: Final = [name for name in TransferColumns.__struct_fields__ if name in LedgerRow.__struct_fields__]
 _OPTIONAL: Final = ("value_date", "hold_total")
 # In characters. Posts and reversals inherit metadata, so a chain may have eight times as much as a request.
 _LONG_CHAIN_METADATA: Final = 4 << 20
@@ -75,7 +75,7 @@ _VERBS: Final = {
 _NAMELESS: Final = "a program on this machine "
 
 
-class RecordedAct(NamedTuple):
+class AuditRecord(NamedTuple):
     """An entry of the record of acts (acts.py)."""
 
     time: int
@@ -83,7 +83,7 @@ class RecordedAct(NamedTuple):
     what: str
 
     @classmethod
-    def of(cls, id_: str, reference: str) -> "RecordedAct":
+    def of(cls, id_: str, reference: str) -> "AuditRecord":
         by, _, what = reference.replace(_NAMELESS, f"{LOCAL_CALLER} ", 1).partition(" ")
         return cls(int(id_.partition(" ")[2]), by, what)
 
@@ -113,48 +113,48 @@ class _Chains(NamedTuple):
         return self.ends[min(bisect_right(self.ends, row), len(self.ends) - 1)]
 
 
-class Changes:
+class ChangeFeed:
     """Holds no state of the ledger."""
 
-    def __init__(self, books: Books, history: History, queries: Queries) -> None:
-        self._books, self._history, self._queries = books, history, queries
-        self.start = Position(books.transfers.first_number, 0)
+    def __init__(self, tables: LedgerTables, history: RowHistory, queries: Queries) -> None:
+        self._tables, self._history, self._queries = tables, history, queries
+        self.start = LedgerPosition(tables.transfers.first_number, 0)
         # The pages that have met a long chain. Only the first goes on, because each may take 200 MB.
         self._long: dict[_Page, None] = {}
 
     @property
-    def extent(self) -> Position:
+    def extent(self) -> LedgerPosition:
         """After all rows and accounts."""
-        return Position(len(self._books.transfers), len(self._books.accounts))
+        return LedgerPosition(len(self._tables.transfers), len(self._tables.accounts))
 
     @property
-    def _switch(self) -> Position | None:
-        return None if self._books.switch is None else Position(*self._books.switch)
+    def _v4_start(self) -> LedgerPosition | None:
+        return None if self._tables.v4_start is None else LedgerPosition(*self._tables.v4_start)
 
     @property
-    def end(self) -> Position | None:
+    def end(self) -> LedgerPosition | None:
         """After the last event. None if that is not known, because old accounts may lack a place yet."""
-        return self.extent if self._switch is not None or not self._books.accounts else None
+        return self.extent if self._v4_start is not None or not self._tables.accounts else None
 
-    def before(self, time: int) -> Slices[Position]:
+    def before(self, time: int) -> Slices[LedgerPosition]:
         """A position shortly before the events of this time; the start if that is in the old history."""
         row, _ = yield from self._history.rows_between(time, TIME_MAX)
         if row > self.start.row:
             # Notes and acts are dated like the row before them, and may be younger.
             (last,) = yield from self._history.balanced_rows(row - 1, row)
             row, _ = yield from self._history.rows_between(last.movement.timestamp, TIME_MAX)
-        if self._switch is None or row <= self._switch.row:
+        if self._v4_start is None or row <= self._v4_start.row:
             return self.start
-        return Position(row, bisect_left(self._books.accounts.first_rows, row, self._switch.account))
+        return LedgerPosition(row, bisect_left(self._tables.accounts.first_rows, row, self._v4_start.account))
 
-    def has(self, position: Position) -> bool:
+    def has(self, position: LedgerPosition) -> bool:
         return self.start.row <= position.row <= self.extent.row and position.account <= self.extent.account
 
-    def is_end(self, position: Position) -> bool:
+    def is_end(self, position: LedgerPosition) -> bool:
         return position.row == self.extent.row and not self._is_account_next(position, None)
 
     def page(
-        self, at: Position, *, limit: int, lineages: Lineages, prefix: str = "", since: int = 0
+        self, at: LedgerPosition, *, limit: int, lineages: Lineages, prefix: str = "", since: int = 0
     ) -> Slices[ChangePage]:
         """The events from this position on, all of one lineage. prefix: of the accounts to show.
 
@@ -163,7 +163,7 @@ class Changes:
         return (yield from self.packed_page(at, limit=limit, lineages=lineages, prefix=prefix, since=since)).unpacked()
 
     def packed_page(
-        self, at: Position, *, limit: int, lineages: Lineages, prefix: str, since: int
+        self, at: LedgerPosition, *, limit: int, lineages: Lineages, prefix: str, since: int
     ) -> Slices[PackedPage]:
         """The same, only to be sent: its `items` are not all its events."""
         lineage, end = lineages.after(sum(at))
@@ -177,7 +177,7 @@ class Changes:
             page.items, f"{cursor}@{since}" if since else cursor, self.is_end(page.at), columns=page.columns
         )
 
-    def _fill(self, page: "_Page", end: Position | None, *, limit: int, prefix: str, since: int) -> Slices[int]:
+    def _fill(self, page: "_Page", end: LedgerPosition | None, *, limit: int, prefix: str, since: int) -> Slices[int]:
         """Returns `since`, or 0 once an event of that time has come."""
         at = page.at
         chains: _Chains | None = None
@@ -223,34 +223,38 @@ class Changes:
         return chains
 
     def _are_shown(self, rows: BalancedColumns, prefix: str) -> list[bool]:
-        ids, debits, credits = self._books.accounts.ids, rows["debit"], rows["credit"]
-        shown = {one for one in dict.fromkeys(debits + credits) if is_shown(ids[one], prefix) or ids[one] == ACTS}
+        ids, debits, credits = self._tables.accounts.ids, rows["debit"], rows["credit"]
+        shown = {
+            one for one in dict.fromkeys(debits + credits) if is_shown(ids[one], prefix) or ids[one] == AUDIT_ACCOUNT
+        }
         sides = zip(debits, credits, rows["flags"], strict=True)
         return [debit in shown or credit in shown or flags == NOTE for debit, credit, flags in sides]
 
-    def _next_account_row(self, at: Position) -> int:
+    def _next_account_row(self, at: LedgerPosition) -> int:
         """No account comes before this row."""
-        accounts, switch = self._books.accounts, self._switch
+        accounts, v4_start = self._tables.accounts, self._v4_start
         if at.account == len(accounts):
             return self.extent.row
-        return accounts.first_rows[at.account] if switch is not None and at.account >= switch.account else at.row
+        return accounts.first_rows[at.account] if v4_start is not None and at.account >= v4_start.account else at.row
 
-    def _is_account_next(self, at: Position, chains: _Chains | None) -> bool:
+    def _is_account_next(self, at: LedgerPosition, chains: _Chains | None) -> bool:
         """chains: the next rows; None at the end."""
-        accounts, account = self._books.accounts, at.account
+        accounts, account = self._tables.accounts, at.account
         if account == len(accounts):
             return False
-        if self._switch is not None and at.row >= self._switch.row:
+        if self._v4_start is not None and at.row >= self._v4_start.row:
             return accounts.first_rows[account] <= at.row
-        if self._switch is not None and account >= self._switch.account:
+        if self._v4_start is not None and account >= self._v4_start.account:
             return False
         if account and accounts.flags[account - 1] & _LINKED:
             return True
-        is_dated = not accounts.flags[account] & _IMPORTED_ACCOUNT and not accounts.ids[account].startswith(OWN)
+        is_dated = not accounts.flags[account] & _IMPORTED_ACCOUNT and not accounts.ids[account].startswith(
+            SYSTEM_PREFIX
+        )
         for row in chains.between(at.row, chains.end_of(at.row)).rows() if chains else ():
             named, time = max(row.movement.debit, row.movement.credit), row.movement.timestamp
-            if accounts.ids[row.movement.debit] == ACTS:
-                act = RecordedAct.of(row.movement.id, row.movement.reference)
+            if accounts.ids[row.movement.debit] == AUDIT_ACCOUNT:
+                act = AuditRecord.of(row.movement.id, row.movement.reference)
                 named, time = max(named, accounts.rows.get(act.account_id, 0)), act.time
             if account <= named or (is_dated and accounts.created_at[account] < time):
                 return True
@@ -272,8 +276,8 @@ def _links(rows: BalancedColumns) -> list[bool]:
 class _Page:
     """A page being filled. at: after the last event, shown or not. size: the characters of metadata in it."""
 
-    def __init__(self, changes: Changes, at: Position, *, lineage: str, prefix: str) -> None:
-        self._accounts, self._history, self._queries = changes._books.accounts, changes._history, changes._queries
+    def __init__(self, changes: ChangeFeed, at: LedgerPosition, *, lineage: str, prefix: str) -> None:
+        self._accounts, self._history, self._queries = changes._tables.accounts, changes._history, changes._queries
         self._first_row, self._lineage, self._prefix = changes.start.row, lineage, prefix
         self._changes = changes
         self.at, self.size = at, 0
@@ -298,7 +302,7 @@ class _Page:
         accounts, is_linked = self._accounts, True
         while is_linked:
             account = self.at.account
-            self.at, is_linked = Position(self.at.row, account + 1), bool(accounts.flags[account] & _LINKED)
+            self.at, is_linked = LedgerPosition(self.at.row, account + 1), bool(accounts.flags[account] & _LINKED)
             if is_shown(accounts.ids[account], self._prefix):
                 self.items.append(self._opening(account, is_linked=is_linked))
                 self.size += len(accounts.first_metadata[account])
@@ -311,7 +315,7 @@ class _Page:
         start, columns = self.at.row - chains.first, chains.columns
         if since:
             # Whole chains that are too early, or else one. Notes and acts may be younger than their rows say.
-            acts, early = self._accounts.rows.get(ACTS), start
+            acts, early = self._accounts.rows.get(AUDIT_ACCOUNT), start
             times, flags, debits = columns["timestamp"], columns["flags"], columns["debit"]
             while early < len(times) and times[early] < since and flags[early] != NOTE and debits[early] != acts:
                 early += 1
@@ -341,7 +345,7 @@ class _Page:
             else:
                 self.items += yield from self._events(rows)
             self.size += sum(map(len, rows["metadata"]))
-            self.at = Position(stop, self.at.account)
+            self.at = LedgerPosition(stop, self.at.account)
             if stop < last:
                 yield
         if self._prefix:
@@ -351,10 +355,12 @@ class _Page:
                     self.items[place] = replace(self.items[place], is_linked=False)
 
     def _are_transfers(self, rows: BalancedColumns) -> bool:
-        return {NOTE, EXPIRY}.isdisjoint(rows["flags"]) and self._accounts.rows.get(ACTS, -1) not in rows["debit"]
+        return {NOTE, EXPIRY}.isdisjoint(rows["flags"]) and self._accounts.rows.get(AUDIT_ACCOUNT, -1) not in rows[
+            "debit"
+        ]
 
     def _events(self, columns: BalancedColumns) -> Slices[list[Change]]:
-        moves, acts = self._moves(columns).changes(), self._accounts.rows.get(ACTS)
+        moves, acts = self._moves(columns).changes(), self._accounts.rows.get(AUDIT_ACCOUNT)
         for move in moves if self._prefix else ():
             for hidden in [name for name in move.balances if not is_shown(name, self._prefix)]:
                 del move.balances[hidden]
@@ -396,7 +402,7 @@ class _Page:
             debits_posted=0,
             credits_pending=0,
             credits_posted=0,
-            metadata=pairs_of(self._accounts.first_metadata[account]),
+            metadata=decode_metadata(self._accounts.first_metadata[account]),
         )
         return Change(
             self._sequence,
@@ -429,7 +435,7 @@ class _Page:
         )
 
     def _transaction(
-        self, note: Movement, move: Change, legs: Sequence[BalancedRow], records: Sequence[TransferRecord]
+        self, note: LedgerRow, move: Change, legs: Sequence[BalancedRow], records: Sequence[TransferRecord]
     ) -> Change | None:
         whole = transaction_of(note, legs, records, self._prefix)
         if whole is None:
@@ -444,8 +450,8 @@ class _Page:
             transaction=whole,
         )
 
-    def _alteration(self, note: Movement, move: Change) -> Change | None:
-        account_id, found = self._accounts.ids[note.debit], details(note)
+    def _alteration(self, note: LedgerRow, move: Change) -> Change | None:
+        account_id, found = self._accounts.ids[note.debit], note_details(note)
         if not is_shown(account_id, self._prefix):
             return None
         return Change(
@@ -457,15 +463,15 @@ class _Page:
             account_id=account_id,
             currency=self._accounts.currencies[note.debit],
             overdraft_limit=found.overdraft_limit if note.code == NoteKind.OVERDRAFT_LIMIT else None,
-            metadata=pairs_of(note.metadata) if note.code == NoteKind.METADATA else None,
+            metadata=decode_metadata(note.metadata) if note.code == NoteKind.METADATA else None,
         )
 
-    def _act(self, row: Movement, move: Change) -> Change | None:
-        act = RecordedAct.of(row.id, row.reference)
+    def _act(self, row: LedgerRow, move: Change) -> Change | None:
+        act = AuditRecord.of(row.id, row.reference)
         change = Change(move.sequence, move.cursor, "admin.acted", act.time, act.by, act=act.what)
         # Since the switch, a note has said the same.
-        switch = self._changes._switch
-        if not act.account_id or (switch is not None and row.row >= switch.row):
+        v4_start = self._changes._v4_start
+        if not act.account_id or (v4_start is not None and row.row >= v4_start.row):
             return None if self._prefix else change
         verb, account_id, *limit = act.what.split(" ")
         if not is_shown(account_id, self._prefix):

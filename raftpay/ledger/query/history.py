@@ -17,7 +17,7 @@ from raftpay.ledger.query.recent import RecentHistory
 from raftpay.ledger.query.refunds import RefundReader
 from raftpay.ledger.query.searching import search
 from raftpay.ledger.receipts import Refusal
-from raftpay.ledger.row import Movement
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.rules import create_transactions
 from raftpay.ledger.sealed import (
     AccountRow,
@@ -28,15 +28,15 @@ from raftpay.ledger.sealed import (
     Moves,
     RowQuery,
     SealedHistory,
-    Targeting,
+    TargetTotals,
 )
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.successors import is_successor, successor_id
-from raftpay.ledger.tables.books import Books
+from raftpay.ledger.tables.books import LedgerTables
 from raftpay.ledger.tables.pendings import status_after
 from raftpay.ledger.tables.reversed_amounts import LEVELS_MAX
 from raftpay.ledger.transfers import NOTE, PENDING, REVERSAL, VOID
-from raftpay.ledger.types import Act, Command, CreateTransactions, CreateTransfers, Replay, SpendId
+from raftpay.ledger.types import AuditEvent, Command, CreateTransactions, CreateTransfers, ReplaySteps, SpendId
 
 # How many rows a query has in hand at once. Each may have 8 KiB of metadata.
 ROWS_PER_SLICE: Final = 256
@@ -45,7 +45,7 @@ _id_of: Final = attrgetter("id")
 _target_id_of: Final = attrgetter("target_id")
 
 
-class NothingSealed:
+class EmptySealedHistory:
     """The sealed history of a ledger that keeps all rows in memory."""
 
     segments: Final = 0
@@ -54,11 +54,11 @@ class NothingSealed:
         yield from ()
         return []
 
-    def find(self, ids: Sequence[str]) -> Slices[Mapping[str, Movement | FailedId]]:
+    def find(self, ids: Sequence[str]) -> Slices[Mapping[str, LedgerRow | FailedId]]:
         yield from ()
         return {}
 
-    def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, Targeting]]:
+    def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, TargetTotals]]:
         yield from ()
         return {}
 
@@ -66,7 +66,7 @@ class NothingSealed:
         yield from ()
         return 0
 
-    def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[Sequence[Movement]]:
+    def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[Sequence[LedgerRow]]:
         yield from ()
         return ()
 
@@ -87,12 +87,12 @@ class NothingSealed:
         return None
 
 
-class History:
-    def __init__(self, books: Books, sealed: SealedHistory) -> None:
-        self._books = books
+class RowHistory:
+    def __init__(self, tables: LedgerTables, sealed: SealedHistory) -> None:
+        self._tables = tables
         self._sealed = sealed
-        self._recent = RecentHistory(books)
-        self._recalled: dict[str, Movement | FailedId] = {}
+        self._recent = RecentHistory(tables)
+        self._prefetched: dict[str, LedgerRow | FailedId] = {}
 
     @property
     def sealed(self) -> SealedHistory:
@@ -100,49 +100,51 @@ class History:
 
     # By id.
 
-    def recall(self, ids: Sequence[str], refunded_ids: Sequence[str], reversed_ids: Sequence[str] = ()) -> Slices[None]:
+    def prefetch(
+        self, ids: Sequence[str], refunded_ids: Sequence[str], reversed_ids: Sequence[str] = ()
+    ) -> Slices[None]:
         """Loads sealed rows for the next command's ids, and forgets those of the command before. No command may be
         applied between two slices.
 
         refunded_ids: the transfers that it reverses. One may be left out if it is in memory and is no reversal.
         reversed_ids: those among the ids of transactions whose legs are needed too.
         """
-        books, transfers = self._books, self._books.transfers
-        if self._recalled or transfers.recalled or transfers.recalled_newest:
-            self._forget_recalled()
-        transfers.reversed_amounts.trim_taken_back(transfers.firsts[0])
+        tables, transfers = self._tables, self._tables.transfers
+        if self._prefetched or transfers.prefetched or transfers.prefetched_newest:
+            self._clear_prefetched()
+        transfers.reversed_amounts.trim_reversed_refunds(transfers.firsts[0])
         if suspects := (yield from self._sealed.may_contain(ids, segments=transfers.base_segment)):
-            yield from self._recall_named(suspects, reversed_ids)
+            yield from self._prefetch_named(suspects, reversed_ids)
         refunded = (
-            (yield from self._recall_ancestors(refunded_ids, reversed_ids)) if refunded_ids or reversed_ids else []
+            (yield from self._prefetch_ancestors(refunded_ids, reversed_ids)) if refunded_ids or reversed_ids else []
         )
-        if books.forgets and (rows := [*transfers.recalled.values(), *transfers.recalled_newest.values()]):
-            yield from self._recall_outcomes(rows)
+        if tables.evicts_outcomes and (rows := [*transfers.prefetched.values(), *transfers.prefetched_newest.values()]):
+            yield from self._prefetch_outcomes(rows)
         amounts = transfers.reversed_amounts
         for row in refunded:
-            if row not in amounts.taken_back and amounts.of(row):
-                amounts.taken_back[row] = yield from RefundReader(books, self._sealed).taken_back(row)
+            if row not in amounts.reversed_refunds and amounts.of(row):
+                amounts.reversed_refunds[row] = yield from RefundReader(tables, self._sealed).reversed_refunds(row)
 
-    def _recall_named(self, suspects: list[str], reversed_ids: Sequence[str]) -> Slices[None]:
-        books, transfers = self._books, self._books.transfers
-        self._recalled = yield from self._find_suspects(suspects)
-        for id_, found in self._recalled.items():
-            if isinstance(found, Movement):
-                transfers.recalled[id_] = found
+    def _prefetch_named(self, suspects: list[str], reversed_ids: Sequence[str]) -> Slices[None]:
+        tables, transfers = self._tables, self._tables.transfers
+        self._prefetched = yield from self._find_suspects(suspects)
+        for id_, found in self._prefetched.items():
+            if isinstance(found, LedgerRow):
+                transfers.prefetched[id_] = found
             else:
-                books.failed_ids[id_] = found.refusal
-        for note in filter(None, map(transfers.recalled.get, dict.fromkeys(reversed_ids))):
+                tables.failed_ids[id_] = found.refusal
+        for note in filter(None, map(transfers.prefetched.get, dict.fromkeys(reversed_ids))):
             if note.flags == NOTE:
                 legs = yield from self.rows(RowQuery(note.link, note.row, note.row - note.link))
-                transfers.recalled_legs[note.id] = legs
-                transfers.recalled.update((leg.id, leg) for leg in legs if leg.id not in transfers.rows)
-        if books.uses_cards:
-            named = chain(filter(None, map(transfers.find, suspects)), *transfers.recalled_legs.values())
-            transfers.recalled_newest.update((yield from self.last_successors(named)))
+                transfers.prefetched_legs[note.id] = legs
+                transfers.prefetched.update((leg.id, leg) for leg in legs if leg.id not in transfers.rows)
+        if tables.uses_cards:
+            named = chain(filter(None, map(transfers.find, suspects)), *transfers.prefetched_legs.values())
+            transfers.prefetched_newest.update((yield from self.last_successors(named)))
 
-    def _recall_ancestors(self, refunded_ids: Sequence[str], reversed_ids: Sequence[str]) -> Slices[list[int]]:
+    def _prefetch_ancestors(self, refunded_ids: Sequence[str], reversed_ids: Sequence[str]) -> Slices[list[int]]:
         """Load what Movements.ancestors needs. Return the rows of dropped blocks whose net refund may change."""
-        transfers, old = self._books.transfers, list[int]()
+        transfers, old = self._tables.transfers, list[int]()
         level = list(filter(None, map(transfers.find, dict.fromkeys(refunded_ids))))
         for named in filter(None, map(transfers.find, dict.fromkeys(reversed_ids))):
             level += transfers.legs_of(named) if named.flags == NOTE else []
@@ -153,39 +155,39 @@ class History:
                 break
             yield
             level = list(filter(None, (yield from self.lookup(ids))))
-            transfers.recalled.update((one.id, one) for one in level if one.id not in transfers.rows)
+            transfers.prefetched.update((one.id, one) for one in level if one.id not in transfers.rows)
         return old
 
-    def _forget_recalled(self) -> None:
-        books, transfers = self._books, self._books.transfers
-        for id_ in self._recalled:
-            books.failed_ids.pop(id_, None)
-        transfers.recalled.clear()
-        transfers.recalled_legs.clear()
-        transfers.recalled_newest.clear()
-        transfers.reversed_amounts.recalled.clear()
-        books.pendings.recalled.clear()
-        self._recalled = {}
+    def _clear_prefetched(self) -> None:
+        tables, transfers = self._tables, self._tables.transfers
+        for id_ in self._prefetched:
+            tables.failed_ids.pop(id_, None)
+        transfers.prefetched.clear()
+        transfers.prefetched_legs.clear()
+        transfers.prefetched_newest.clear()
+        transfers.reversed_amounts.prefetched.clear()
+        tables.pendings.prefetched.clear()
+        self._prefetched = {}
 
-    def _recall_outcomes(self, rows: Sequence[Movement]) -> Slices[None]:
+    def _prefetch_outcomes(self, rows: Sequence[LedgerRow]) -> Slices[None]:
         """How these rows of dropped blocks have ended, or how much of them dropped blocks have sent back."""
-        books, holds = self._books, [row for row in rows if row.flags & PENDING]
-        books.pendings.recalled.update(
+        tables, holds = self._tables, [row for row in rows if row.flags & PENDING]
+        tables.pendings.prefetched.update(
             zip((hold.link for hold in holds), (yield from self.statuses(holds)), strict=True)
         )
         paid = [row.row for row in rows if not row.flags & (PENDING | VOID | NOTE)]
         for row, reversals in (yield from self.targeting(paid)).items():
-            books.transfers.reversed_amounts.recalled[row] = reversals.amount
+            tables.transfers.reversed_amounts.prefetched[row] = reversals.amount
 
-    def statuses(self, holds: Sequence[Movement]) -> Slices[list[int]]:
+    def statuses(self, holds: Sequence[LedgerRow]) -> Slices[list[int]]:
         """Of these pending transfers, as of the first slice."""
-        known = [(hold.row, self._books.pendings.try_status(hold.link)) for hold in holds]
+        known = [(hold.row, self._tables.pendings.try_status(hold.link)) for hold in holds]
         endings = yield from self.endings({row for row, status in known if status is None})
         return [status_after(endings[row].flags) if status is None else status for row, status in known]
 
-    def endings(self, rows: set[int]) -> Slices[dict[int, Targeting]]:
+    def endings(self, rows: set[int]) -> Slices[dict[int, TargetTotals]]:
         """The post, void or expiry of each of these rows of holds, which have all ended."""
-        blocks = self._books.transfers.blocks[:]
+        blocks = self._tables.transfers.blocks[:]
         old = sorted(row for row in rows if row < blocks[0].first)
         found = dict((yield from self.targeting(old))) if old else {}
         # A hold can leave memory before the row that ended it.
@@ -198,19 +200,19 @@ class History:
                     yield
                 offsets = block.endings()
                 for row in offsets.keys() & wanted:
-                    found[row] = Targeting(block.flags[offsets[row]], block.amounts[offsets[row]])
+                    found[row] = TargetTotals(block.flags[offsets[row]], block.amounts[offsets[row]])
                     wanted.remove(row)
         return found
 
-    def last_successors(self, rows: Iterable[Movement]) -> Slices[dict[str, Movement]]:
+    def last_successors(self, rows: Iterable[LedgerRow]) -> Slices[dict[str, LedgerRow]]:
         """By the id of each hold among the rows: its newest successor, without metadata, if that had left memory at
         the first slice. Such a hold has ended. The numbers of successors have no gaps, so a binary search finds it.
         """
-        books, transfers, found = self._books, self._books.transfers, dict[str, Movement]()
+        tables, transfers, found = self._tables, self._tables.transfers, dict[str, LedgerRow]()
         old = (row for row in rows if row.flags & PENDING and row.row < transfers.firsts[0])
-        ended = (row.id for row in old if not is_successor(row.flags) and not books.pendings.is_open(row.link))
+        ended = (row.id for row in old if not is_successor(row.flags) and not tables.pendings.is_open(row.link))
         # The highest number known to exist, and the lowest known not to, or 0.
-        bounds = {id_: (0, 0) for id_ in ended if id_ not in transfers.newest} if books.uses_cards else {}
+        bounds = {id_: (0, 0) for id_ in ended if id_ not in transfers.newest} if tables.uses_cards else {}
         while bounds:
             some = islice(bounds.items(), ROWS_PER_SLICE)
             tried = {id_: (low + high) // 2 if high else 2 * low or 1 for id_, (low, high) in some}
@@ -227,19 +229,19 @@ class History:
                 yield
         return found
 
-    def lookup(self, ids: Sequence[str]) -> Slices[list[Movement | None]]:
+    def lookup(self, ids: Sequence[str]) -> Slices[list[LedgerRow | None]]:
         """The transfer of each id, or None. All answers are as of the last slice."""
-        transfers = self._books.transfers
-        older: dict[str, Movement | FailedId] = {}
+        transfers = self._tables.transfers
+        older: dict[str, LedgerRow | FailedId] = {}
         losses = 0
-        while losses < transfers.dropped_blocks + transfers.remains.shrinks:
+        while losses < transfers.dropped_blocks + transfers.retained.shrinks:
             # Rows that leave memory during a read are searched in the next round.
-            losses = transfers.dropped_blocks + transfers.remains.shrinks
+            losses = transfers.dropped_blocks + transfers.retained.shrinks
             older |= yield from self._find_forgotten([id_ for id_ in ids if id_ and id_ not in older])
-        sealed = {id_: movement for id_, movement in older.items() if isinstance(movement, Movement)}
+        sealed = {id_: movement for id_, movement in older.items() if isinstance(movement, LedgerRow)}
         return [transfers.find(id_) or sealed.get(id_) for id_ in ids]
 
-    def visit(self, ids: Sequence[str], take: Callable[[Movement], None]) -> Slices[None]:
+    def visit(self, ids: Sequence[str], take: Callable[[LedgerRow], None]) -> Slices[None]:
         """Passes on what `lookup` would find, each row once, without having more than a slice of them in hand."""
         missing = list(dict.fromkeys(ids))
         if len(missing) > ROWS_PER_SLICE:
@@ -255,53 +257,55 @@ class History:
 
     def refusals(self, ids: Sequence[str]) -> Slices[list[Refusal | None]]:
         """Why each id was spent; None if it was not."""
-        books, found = self._books, dict[str, Refusal]()
+        tables, found = self._tables, dict[str, Refusal]()
         dropped = -1
-        while dropped < books.transfers.dropped_blocks:
+        while dropped < tables.transfers.dropped_blocks:
             # Blocks dropped during a read are searched in the next round.
-            dropped = books.transfers.dropped_blocks
-            found.update((id_, books.failed_ids[id_]) for id_ in ids if id_ in books.failed_ids)
+            dropped = tables.transfers.dropped_blocks
+            found.update((id_, tables.failed_ids[id_]) for id_ in ids if id_ in tables.failed_ids)
             older = yield from self._find_forgotten([id_ for id_ in ids if id_ and id_ not in found])
             found.update((id_, row.refusal) for id_, row in older.items() if isinstance(row, FailedId))
         return list(map(found.get, ids))
 
-    def _find_forgotten(self, ids: Sequence[str]) -> Slices[dict[str, Movement | FailedId]]:
+    def _find_forgotten(self, ids: Sequence[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
         """What the sealed history has for these ids in dropped blocks."""
-        suspects = yield from self._sealed.may_contain(ids, segments=self._books.transfers.base_segment)
+        suspects = yield from self._sealed.may_contain(ids, segments=self._tables.transfers.base_segment)
         return (yield from self._find_suspects(suspects)) if suspects else {}
 
-    def _find_suspects(self, suspects: list[str]) -> Slices[dict[str, Movement | FailedId]]:
-        books, transfers = self._books, self._books.transfers
+    def _find_suspects(self, suspects: list[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
+        tables, transfers = self._tables, self._tables.transfers
         # Recalled ids do not count as known: the next command may forget them during this read.
-        known = (transfers.rows, books.failed_ids)
+        known = (transfers.rows, tables.failed_ids)
         unknown = [
-            id_ for id_ in dict.fromkeys(suspects) if id_ in self._recalled or not any(id_ in table for table in known)
+            id_
+            for id_ in dict.fromkeys(suspects)
+            if id_ in self._prefetched or not any(id_ in table for table in known)
         ]
         first = transfers.blocks[0]
         sealed = (yield from self._sealed.find(unknown)) if unknown else {}
         return {
             id_: found
             for id_, found in sealed.items()
-            if (found.row < first.first if isinstance(found, Movement) else found.number < first.first_failed)
+            if (found.row < first.first if isinstance(found, LedgerRow) else found.number < first.first_failed)
         }
 
     # By row.
 
-    def targeting(self, rows: Sequence[int], *, end: int = 0) -> Slices[Mapping[int, Targeting]]:
+    def targeting(self, rows: Sequence[int], *, end: int = 0) -> Slices[Mapping[int, TargetTotals]]:
         """For each of the rows, those that post, void, expire or reverse it, in the blocks that are dropped by now.
 
         end: only in those before this row.
         """
-        return self._sealed.targeting(rows, end=end or self._books.transfers.blocks[0].first)
+        return self._sealed.targeting(rows, end=end or self._tables.transfers.blocks[0].first)
 
     def rows_between(self, time_from: int, time_to: int) -> Slices[tuple[int, int]]:
         """The rows [first, end) that may lie within these times."""
-        if self._books.transfers.is_overtaken:
-            return self._books.transfers.first_number, len(self._books.transfers)
+        if self._tables.transfers.is_out_of_order:
+            return self._tables.transfers.first_number, len(self._tables.transfers)
         return (yield from self._end_before(time_from)), (yield from self._end_before(time_to + 1))
 
     def _end_before(self, time: int) -> Slices[int]:
-        base, first = self._books.transfers.base, self._books.transfers.first_number
+        base, first = self._tables.transfers.base, self._tables.transfers.first_number
         if time <= 0:
             return first
         end = self._recent.end_before(time)
@@ -309,15 +313,15 @@ class History:
             return end
         return first if base == first else min(base, (yield from self._sealed.end_before(time)))
 
-    def rows(self, query: RowQuery) -> Slices[list[Movement]]:
+    def rows(self, query: RowQuery) -> Slices[list[LedgerRow]]:
         """The matching rows, sealed and recent."""
-        found: list[Movement] = []
+        found: list[LedgerRow] = []
         for part, is_sealed in self._parts(query):
             rest = structs.replace(part, limit=query.limit - len(found))
             if rest.limit and is_sealed:
-                found.extend((yield from self._sealed.rows(rest, self._books.accounts.currencies)))
+                found.extend((yield from self._sealed.rows(rest, self._tables.accounts.currencies)))
             elif rest.limit and rest.is_keyed:
-                found.extend(islice(search(self._books, rest), rest.limit))
+                found.extend(islice(search(self._tables, rest), rest.limit))
             elif rest.limit:
                 found.extend(self._recent.rows(rest))
         return found
@@ -325,7 +329,7 @@ class History:
     def read_ahead(self, query: RowQuery) -> Slices[None]:
         """query: keyed, and of sealed rows. An error is left to whoever needs them."""
         with suppress(StorageError):
-            yield from self._sealed.rows(query, self._books.accounts.currencies)
+            yield from self._sealed.rows(query, self._tables.accounts.currencies)
 
     def balanced_rows(self, first: int, last: int) -> Slices[Sequence[BalancedRow]]:
         """All rows [first, last), expiries included."""
@@ -348,7 +352,7 @@ class History:
         """
         first, last = query.first, query.last
         while first < last:
-            base = self._books.transfers.base
+            base = self._tables.transfers.base
             is_sealed = last <= base if query.newest_first else first < base
             if query.newest_first:
                 begin, end = first if is_sealed else max(first, base), last
@@ -380,18 +384,18 @@ class History:
     def last_account_row(self, account: int, time: int) -> Slices[AccountRow | None]:
         """The account's last row at or before `time`, expiries included."""
         recent = self._recent.last_account_row(account, time=time)
-        base = self._books.transfers.base
-        if recent is not None or base == self._books.transfers.first_number:
+        base = self._tables.transfers.base
+        if recent is not None or base == self._tables.transfers.first_number:
             return recent
         return (yield from self._sealed.last_account_row(account, last=base, time=time))
 
 
 def ids_named_by(command: Command) -> Sequence[str]:
     """The ids and targets of its transfers and transactions."""
-    steps = [step for request in command.requests if isinstance(request, Replay) for step in request.steps]
+    steps = [step for request in command.requests if isinstance(request, ReplaySteps) for step in request.steps]
     requests = [*command.requests, *(step.request for step in steps)]
     others = [request.id for request in requests if isinstance(request, SpendId)]
-    others += [f"act {step.time}" for step in steps if isinstance(step.request, Act)]
+    others += [f"act {step.time}" for step in steps if isinstance(step.request, AuditEvent)]
     batches = [request.events for request in requests if isinstance(request, CreateTransfers)]
     events = list(chain.from_iterable(batches))
     wholes = (request.events for request in requests if isinstance(request, CreateTransactions))
@@ -401,7 +405,7 @@ def ids_named_by(command: Command) -> Sequence[str]:
 
 def ids_reversed_by(command: Command) -> tuple[list[str], list[str]]:
     """Return the ids of the transfers, and those of the transactions, that the command reverses."""
-    steps = [step for request in command.requests if isinstance(request, Replay) for step in request.steps]
+    steps = [step for request in command.requests if isinstance(request, ReplaySteps) for step in request.steps]
     events = [event for step in steps for event in step.transfers]
     transactions = list[str]()
     for request in command.requests:

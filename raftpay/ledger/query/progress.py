@@ -10,13 +10,13 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from raftpay.ledger.query.history import History
+from raftpay.ledger.query.history import RowHistory
 from raftpay.ledger.query.refunds import RefundReader
 from raftpay.ledger.records import PendingStatus, TransferRecord
-from raftpay.ledger.row import Cells, Movement
+from raftpay.ledger.row import LedgerRow, RowColumns
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.successors import captured_before
-from raftpay.ledger.tables.books import Books
+from raftpay.ledger.tables.books import LedgerTables
 from raftpay.ledger.tables.pendings import PENDING_OPEN, POSTED, STATUS_NAMES, expiry_of, status_after
 from raftpay.ledger.transfers import PENDING, VOID
 
@@ -30,55 +30,55 @@ class HoldState(NamedTuple):
     expires_at: int
 
     @classmethod
-    def of(cls, newest: Movement, status: int = PENDING_OPEN, posted: int = 0) -> "HoldState":
+    def of(cls, newest: LedgerRow, status: int = PENDING_OPEN, posted: int = 0) -> "HoldState":
         """posted: by the row that ended it."""
         remaining = newest.amount if status == PENDING_OPEN else 0
         return cls(STATUS_NAMES[status], captured_before(newest) + posted, remaining, expiry_of(newest))
 
-    def told_in(self, record: TransferRecord) -> TransferRecord:
+    def applied_to(self, record: TransferRecord) -> TransferRecord:
         status, captured, remaining, expires_at = self
         return replace(record, pending_status=status, captured=captured, remaining=remaining, expires_at=expires_at)
 
 
-class Progress:
+class TransferStatusReader:
     """Holds no state of the ledger."""
 
-    def __init__(self, books: Books, history: History) -> None:
-        self._books, self._all = books, history
+    def __init__(self, tables: LedgerTables, history: RowHistory) -> None:
+        self._tables, self._all = tables, history
 
-    def complete(self, rows: Sequence[Movement], records: dict[str, TransferRecord]) -> Slices[None]:
+    def complete(self, rows: Sequence[LedgerRow], records: dict[str, TransferRecord]) -> Slices[None]:
         """Adds to the records of these rows, which are by id, what has become of each as of the first slice."""
-        transfers, holds, old = self._books.transfers, list[Movement](), dict[int, str]()
+        transfers, holds, old = self._tables.transfers, list[LedgerRow](), dict[int, str]()
         amounts, end = transfers.reversed_amounts, transfers.firsts[0]
         for row in rows:
             if row.flags & PENDING:
                 holds.append(row)
             elif not row.flags & VOID:
-                if refunded := amounts.in_memory(row.row) - amounts.taken_back.get(row.row, 0):
+                if refunded := amounts.in_memory(row.row) - amounts.reversed_refunds.get(row.row, 0):
                     records[row.id] = replace(records[row.id], refunded=refunded)
                 if row.row < end:
                     old[row.row] = row.id
         # Commands may be applied from the next slice on, so whatever they can change is read now.
-        unknown = [row for row in old if row not in amounts.taken_back]
-        reader = RefundReader(self._books, self._all.sealed) if unknown else None
-        changes, forgets = amounts.taken_back_changes, self._books.forgets
+        unknown = [row for row in old if row not in amounts.reversed_refunds]
+        reader = RefundReader(self._tables, self._all.sealed) if unknown else None
+        changes, evicts_outcomes = amounts.reversed_refund_changes, self._tables.evicts_outcomes
         if holds:
             for id_, state in (yield from self._states(holds)).items():
-                records[id_] = state.told_in(records[id_])
-        if old and forgets:
+                records[id_] = state.applied_to(records[id_])
+        if old and evicts_outcomes:
             for number, reversals in (yield from self._all.targeting(list(old), end=end)).items():
                 record = records[old[number]]
                 records[record.id] = replace(record, refunded=(record.refunded or 0) + reversals.amount)
         for number in unknown:
             record = records[old[number]]
             if reader and record.refunded:
-                taken_back = yield from reader.taken_back(number)
-                amounts.cache_taken_back(number, taken_back, changes=changes)
-                records[record.id] = replace(record, refunded=record.refunded - taken_back)
+                reversed_refunds = yield from reader.reversed_refunds(number)
+                amounts.cache_reversed_refunds(number, reversed_refunds, changes=changes)
+                records[record.id] = replace(record, refunded=record.refunded - reversed_refunds)
 
-    def _states(self, holds: Sequence[Movement]) -> Slices[dict[str, HoldState]]:
+    def _states(self, holds: Sequence[LedgerRow]) -> Slices[dict[str, HoldState]]:
         """Only the first slice looks at open holds. What has ended by then never changes."""
-        transfers, status_of = self._books.transfers, self._books.pendings.try_status
+        transfers, status_of = self._tables.transfers, self._tables.pendings.try_status
         newest = {hold.id: replace(transfers.newest_successor(hold.id) or hold, metadata="") for hold in holds}
         statuses = {row.row: status_of(row.link) for row in newest.values()}
         newest |= yield from self._all.last_successors(holds)
@@ -95,7 +95,7 @@ class Progress:
         return states
 
     def open_holds(
-        self, first: int, account: int | None, is_shown: Callable[[int], bool], take: Callable[[Movement], bool]
+        self, first: int, account: int | None, is_shown: Callable[[int], bool], take: Callable[[LedgerRow], bool]
     ) -> Slices[int | None]:
         """Passes on the newest row of each open hold, from the row `first` on. They are all in memory.
 
@@ -106,20 +106,20 @@ class Progress:
             rows, cells = found
             start, first = bisect_left(rows, first), rows[-1] + 1
             if account is None or account in cells.debits or account in cells.credits:
-                for place in compress(range(start, len(rows)), self._books.pendings.open_among(cells)[start:]):
+                for place in compress(range(start, len(rows)), self._tables.pendings.open_among(cells)[start:]):
                     sides = cells.debits[place], cells.credits[place]
                     is_wanted = (account is None or account in sides) and any(map(is_shown, sides))
                     if is_wanted and not take(cells.at(place, rows[place])):
                         return rows[place]
-            if cells is self._books.transfers.open:
+            if cells is self._tables.transfers.open:
                 break
             yield
         return None
 
-    def _rows_from(self, first: int) -> tuple[Sequence[int], Cells] | None:
+    def _rows_from(self, first: int) -> tuple[Sequence[int], RowColumns] | None:
         """The next part of the remains, or block with holds, that reaches this row."""
-        transfers = self._books.transfers
-        if (part := transfers.remains.part_from(first)) is not None:
+        transfers = self._tables.transfers
+        if (part := transfers.retained.part_from(first)) is not None:
             return part.rows, part.cells
         blocks = (block for block in transfers.blocks if block.pending_rows and block.pending_rows[-1] >= first)
         return next(((range(block.first, block.end), block) for block in blocks), None)

@@ -12,16 +12,16 @@ from typing import Final, get_args
 
 from msgspec.structs import replace
 
-from raftpay.ledger.cursors import Position
+from raftpay.ledger.cursors import LedgerPosition
 from raftpay.ledger.days import date_of
-from raftpay.ledger.internal import OWN
-from raftpay.ledger.metadata import pairs_of
-from raftpay.ledger.notes import details
+from raftpay.ledger.internal import SYSTEM_PREFIX
+from raftpay.ledger.metadata import decode_metadata
+from raftpay.ledger.notes import note_details
 from raftpay.ledger.query.account_index import AccountIndex
-from raftpay.ledger.query.history import ROWS_PER_SLICE, History
-from raftpay.ledger.query.progress import HoldState, Progress
+from raftpay.ledger.query.history import ROWS_PER_SLICE, RowHistory
+from raftpay.ledger.query.progress import HoldState, TransferStatusReader
 from raftpay.ledger.query.related import related_ids
-from raftpay.ledger.query.sums import Summing
+from raftpay.ledger.query.sums import PartialSum
 from raftpay.ledger.query.value_dates import value_page
 from raftpay.ledger.receipts import Refusal
 from raftpay.ledger.records import (
@@ -42,12 +42,12 @@ from raftpay.ledger.records import (
     TransferRecord,
 )
 from raftpay.ledger.reports import BalancesQuery, ValueQuery
-from raftpay.ledger.row import Movement
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.rules.permissions import prefix_of
 from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, RowQuery
 from raftpay.ledger.slices import Answer, Slices
 from raftpay.ledger.successors import hold_id, is_successor
-from raftpay.ledger.tables.books import Books
+from raftpay.ledger.tables.books import LedgerTables
 from raftpay.ledger.tables.pendings import STATUS_NAMES
 from raftpay.ledger.tables.totals import trial_balance
 from raftpay.ledger.transfers import NOTE, PENDING, VOID
@@ -139,31 +139,31 @@ def _has_second_key(query: TransferQuery) -> bool:
 
 
 def _has_pairs(text: str, pairs: Mapping[str, str] | None) -> bool:
-    return not pairs or pairs.items() <= pairs_of(text).items()
+    return not pairs or pairs.items() <= decode_metadata(text).items()
 
 
 def is_shown(account_id: str, prefix: str) -> bool:
     """Whether a caller who is limited to this prefix may see the account. prefix: "" for no limit."""
-    return not prefix or (account_id.startswith(prefix) and not account_id.startswith(OWN))
+    return not prefix or (account_id.startswith(prefix) and not account_id.startswith(SYSTEM_PREFIX))
 
 
 class Queries:
     """Holds no state of the ledger. What may take longer than applying a full batch comes in slices."""
 
-    def __init__(self, books: Books, history: History) -> None:
-        self._books = books
+    def __init__(self, tables: LedgerTables, history: RowHistory) -> None:
+        self._tables = tables
         self._all = history
-        self._index = AccountIndex(books.accounts)
-        self._progress = Progress(books, history)
+        self._index = AccountIndex(tables.accounts)
+        self._progress = TransferStatusReader(tables, history)
 
     def lookup_accounts(self, ids: Sequence[str]) -> list[AccountRecord | None]:
-        accounts = self._books.accounts
+        accounts = self._tables.accounts
         rows = map(accounts.rows.get, ids)
         return [None if row is None else accounts.record(row) for row in rows]
 
     def currency_of(self, account_id: str) -> str:
         """Of an account that exists."""
-        accounts = self._books.accounts
+        accounts = self._tables.accounts
         return accounts.currencies[accounts.rows[account_id]]
 
     def lookup_transfers(
@@ -174,9 +174,9 @@ class Queries:
         with_metadata: bool = True,
     ) -> Slices[list[TransferRecord | None]]:
         """keep: what to return of a transfer, which has no status yet. Called as each is found, and may raise."""
-        found, rows = dict[str, TransferRecord](), list[Movement]()
+        found, rows = dict[str, TransferRecord](), list[LedgerRow]()
 
-        def take(row: Movement) -> None:
+        def take(row: LedgerRow) -> None:
             bare = replace(row, metadata="") if row.metadata else row
             # A transaction's id finds its note.
             if row.flags != NOTE and (record := keep(self._looked_up(row if with_metadata else bare))):
@@ -190,12 +190,12 @@ class Queries:
     def open_holds(self, query: HoldsQuery, prefix: str = "") -> Slices[Page[TransferRecord]]:
         """prefix: of the accounts that the caller may see. A hold that changes meanwhile may be on a later page too."""
         check_limit(query.limit)
-        first, accounts = read_cursor(query.cursor, _HOLDS, newest_first=False) or 0, self._books.accounts
+        first, accounts = read_cursor(query.cursor, _HOLDS, newest_first=False) or 0, self._tables.accounts
         account, states, size = accounts.rows.get(query.account_id), dict[str, HoldState](), 0
         if query.account_id and account is None:
             return Page([])
 
-        def take(row: Movement) -> bool:
+        def take(row: LedgerRow) -> bool:
             nonlocal size
             if len(states) == min(query.limit, ROWS_PER_SLICE) or size > METADATA_PER_PAGE_MAX:
                 return False
@@ -204,7 +204,7 @@ class Queries:
 
         rest = yield from self._progress.open_holds(first, account, lambda at: is_shown(accounts.ids[at], prefix), take)
         holds = filter(None, (yield from self._all.lookup(list(states))))
-        records = [states[hold.id].told_in(self.record_of(hold, "")) for hold in holds]
+        records = [states[hold.id].applied_to(self.record_of(hold, "")) for hold in holds]
         return Page(records, write_cursor(_HOLDS, rest, newest_first=False))
 
     def lookup_transactions(self, ids: Sequence[str], prefix: str = "") -> Slices[list[TransactionRecord | None]]:
@@ -229,12 +229,12 @@ class Queries:
 
     def lookup_refusals(self, ids: Sequence[str], caller: str | None = None) -> Slices[list[int]]:
         """The number of the result that spent each id; 0 if there is none. caller: if limited, as in `refusals`."""
-        refusals = yield from self.refusals(ids, prefix_of(caller or "", self._books.access))
+        refusals = yield from self.refusals(ids, prefix_of(caller or "", self._tables.access))
         return [0 if refusal is None else refusal.result for refusal in refusals]
 
     def refusals(self, ids: Sequence[str], prefix: str = "") -> Slices[list[Refusal | None]]:
         """Why each id was spent; None if it was not. prefix: only the refusals of callers with that prefix count."""
-        found, access = list[Refusal | None](), self._books.access
+        found, access = list[Refusal | None](), self._tables.access
         for first in range(0, len(ids), ROWS_PER_SLICE):
             if first:
                 yield
@@ -267,11 +267,11 @@ class Queries:
 
     def balance_at(self, account_id: str, time: int) -> Slices[BalanceRecord | None]:
         """None if there is no such account, or there was none yet at `time`."""
-        account = self._books.accounts.rows.get(account_id)
-        if account is None or time < self._books.accounts.created_at[account]:
+        account = self._tables.accounts.rows.get(account_id)
+        if account is None or time < self._tables.accounts.created_at[account]:
             return None
         row = yield from self._all.last_account_row(account, time)
-        return BalanceRecord(self._books.accounts.created_at[account], 0, 0, 0, 0) if row is None else _balance(row)
+        return BalanceRecord(self._tables.accounts.created_at[account], 0, 0, 0, 0) if row is None else _balance(row)
 
     def query_transfers(self, query: TransferQuery, prefix: str = "") -> Slices[Page[TransferRecord]]:
         """prefix: of the accounts that the caller may see."""
@@ -287,12 +287,12 @@ class Queries:
             rest = next_row if span[0] <= next_row < span[1] else None
         return Page((yield from self._records(found)), write_cursor(_TRANSFERS, rest, newest_first=newest_first))
 
-    def _search(self, asked: RowQuery, query: TransferQuery, prefix: str) -> Slices[tuple[list[Movement], int | None]]:
+    def _search(self, asked: RowQuery, query: TransferQuery, prefix: str) -> Slices[tuple[list[LedgerRow], int | None]]:
         """The matches of a page, and the last row that it has looked at if there may be more.
 
         Rows that the caller may not see are counted apart, so that a cursor does not betray a few of them.
         """
-        found, ids = list[Movement](), self._books.accounts.ids
+        found, ids = list[LedgerRow](), self._tables.accounts.ids
         looked_at = hidden = size = last = 0
         part = replace(asked, limit=min(asked.limit, ROWS_PER_SLICE))
         while True:
@@ -314,14 +314,14 @@ class Queries:
             part = replace(part, last=rows[-1].row) if part.newest_first else replace(part, first=rows[-1].row + 1)
             yield
 
-    def ahead_of(self, query: TransferQuery) -> Slices[None] | None:
+    def read_ahead_for(self, query: TransferQuery) -> Slices[None] | None:
         """Reads what `query_transfers` is about to need of the sealed history, which never changes. None if nothing."""
-        if not (query.reference or query.metadata) or not self._books.transfers.base_segment:
+        if not (query.reference or query.metadata) or not self._tables.transfers.base_segment:
             return None
-        return self._all.read_ahead(_row_query(query, (0, self._books.transfers.base), 0)[0])
+        return self._all.read_ahead(_row_query(query, (0, self._tables.transfers.base), 0)[0])
 
-    def _matches(self, row: Movement, query: TransferQuery) -> bool:
-        accounts = self._books.accounts
+    def _matches(self, row: LedgerRow, query: TransferQuery) -> bool:
+        accounts = self._tables.accounts
         return (
             query.reference in (None, row.reference)
             and query.code in (None, row.code)
@@ -335,7 +335,7 @@ class Queries:
         check_limit(query.limit)
         if query.status is not None and query.status not in get_args(AccountStatus):
             raise ValueError(f"status: found {query.status!r}, expected one of {', '.join(get_args(AccountStatus))}")
-        accounts = self._books.accounts
+        accounts = self._tables.accounts
         cursor = read_cursor(query.cursor, _ACCOUNTS, newest_first=False)
         keys = [pair for pair in (query.metadata or {}).items() if pair[0]]
         keys += [("", query.reference)] if query.reference else []
@@ -372,23 +372,23 @@ class Queries:
 
     def related_transfers(self, transfer_id: str, prefix: str = "") -> Slices[list[TransferRecord]]:
         """prefix: of the accounts that the caller may see. All steps of a payment have the same two."""
-        (row,), ids = (yield from self._all.lookup([transfer_id])), self._books.accounts.ids
+        (row,), ids = (yield from self._all.lookup([transfer_id])), self._tables.accounts.ids
         if row is None or not (is_shown(ids[row.debit], prefix) or is_shown(ids[row.credit], prefix)):
             return []
-        related = yield from related_ids(self._all, row, len(self._books.transfers))
+        related = yield from related_ids(self._all, row, len(self._tables.transfers))
         return [one for one in (yield from self.lookup_transfers(related)) if one]
 
     def value_transfers(self, query: ValueQuery, end: int) -> Slices[Page[TransferRecord]]:
         """end: the row from which nothing counts."""
         check_limit(query.limit)
-        rows, cursor = yield from value_page(self._books, self._all, query, end)
+        rows, cursor = yield from value_page(self._tables, self._all, query, end)
         return Page([self.record_of(row, "") for row in rows if row.amount], cursor)
 
-    def summing(self, query: BalancesQuery, end: Position, names: tuple[str, str]) -> Summing:
-        return Summing(self._books, self._all, query, end, names)
+    def partial_sum(self, query: BalancesQuery, end: LedgerPosition, names: tuple[str, str]) -> PartialSum:
+        return PartialSum(self._tables, self._all, query, end, names)
 
     def trial_balance(self) -> Slices[list[CurrencyTotals]]:
-        return trial_balance(self._books.accounts, self._books.transfers)
+        return trial_balance(self._tables.accounts, self._tables.transfers)
 
     def _account_rows(
         self, query: AccountQuery, *, with_balances: bool, is_reply: bool = False
@@ -399,7 +399,7 @@ class Queries:
             raise ValueError(f"direction: found {query.direction!r}, expected 'debit', 'credit' or '' for both")
         newest_first = query.newest_first
         cursor = read_cursor(query.cursor, _HISTORY, newest_first=newest_first)
-        account = self._books.accounts.rows.get(query.account_id)
+        account = self._tables.accounts.rows.get(query.account_id)
         if account is None:
             return AccountRows((), 0, None), ""
         first = yield from self._behind(account, query.time_from - 1)
@@ -417,7 +417,7 @@ class Queries:
                 time_from=query.time_from,
                 time_to=query.time_to,
                 with_balances=with_balances,
-                names=(self._books.accounts.ids, self._books.accounts.currencies) if is_reply else None,
+                names=(self._tables.accounts.ids, self._tables.accounts.currencies) if is_reply else None,
             ),
             looked_at_max=ACCOUNT_ROWS_PER_PAGE_MAX,
         )
@@ -425,7 +425,7 @@ class Queries:
 
     def _behind(self, account: int, time: int) -> Slices[int]:
         """The row after the account's last one at or before `time`."""
-        transfers = self._books.transfers
+        transfers = self._tables.transfers
         if time < 0:
             return transfers.first_number
         if time >= TIME_MAX:
@@ -433,18 +433,18 @@ class Queries:
         row = yield from self._all.last_account_row(account, time)
         return transfers.first_number if row is None else row.movement.row + 1
 
-    def _records(self, rows: Sequence[Movement]) -> Slices[list[TransferRecord]]:
+    def _records(self, rows: Sequence[LedgerRow]) -> Slices[list[TransferRecord]]:
         """With the present status of holds."""
         holds = [row for row in rows if row.flags & PENDING]
         statuses = iter((yield from self._all.statuses(holds)) if holds else ())
         return [self.record_of(row, STATUS_NAMES[next(statuses)] if row.flags & PENDING else "") for row in rows]
 
-    def _looked_up(self, row: Movement) -> TransferRecord:
+    def _looked_up(self, row: LedgerRow) -> TransferRecord:
         """For Progress.complete. Most transfers are never refunded, and their records are then final."""
         return self.record_of(row, "", None if row.flags & (PENDING | VOID) else 0)
 
-    def record_of(self, movement: Movement, status: PendingStatus, refunded: int | None = None) -> TransferRecord:
-        accounts = self._books.accounts
+    def record_of(self, movement: LedgerRow, status: PendingStatus, refunded: int | None = None) -> TransferRecord:
+        accounts = self._tables.accounts
         # By position, which is faster.
         return SentRecord(
             movement.id,
@@ -459,7 +459,7 @@ class Queries:
             movement.timeout_s,
             movement.timestamp,
             status,
-            pairs_of(movement.metadata),
+            decode_metadata(movement.metadata),
             movement.caller,
             movement.transaction_id,
             date_of(movement.value_date) if movement.value_date else None,
@@ -469,7 +469,7 @@ class Queries:
 
 
 def transaction_of(
-    note: Movement, legs: Sequence[BalancedRow], records: Sequence[TransferRecord], prefix: str
+    note: LedgerRow, legs: Sequence[BalancedRow], records: Sequence[TransferRecord], prefix: str
 ) -> TransactionRecord | None:
     """As a caller with this prefix sees it; None if he sees no leg. records: those of the legs."""
     balances = {
@@ -480,12 +480,12 @@ def transaction_of(
     }
     if not balances:
         return None
-    found = details(note)
+    found = note_details(note)
     return TransactionRecord(
         id=note.id,
         legs=[record for record in records if record.debit_account in balances or record.credit_account in balances],
         conditions=[condition for condition in found.conditions if is_shown(condition.account_id, prefix)],
-        metadata=pairs_of(note.metadata),
+        metadata=decode_metadata(note.metadata),
         reverses=found.reverses,
         timestamp=note.timestamp,
         by=note.caller,

@@ -5,10 +5,10 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Final
 
-from raftpay.ledger.row import Movement
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedColumns, Balances, RowQuery
-from raftpay.ledger.tables.books import Books
-from raftpay.ledger.transfers import EXPIRY, NOTE, Block, balance_change
+from raftpay.ledger.tables.books import LedgerTables
+from raftpay.ledger.transfers import EXPIRY, NOTE, RowBlock, balance_change
 
 _NOT_ASKED_FOR: Balances = (0, 0, 0, 0)
 _NO_ROWS: Final = AccountRows((), 0, None)
@@ -22,8 +22,8 @@ _WALK_ROWS_MAX: Final = 2048
 class RecentHistory:
     """Rows from the base on. The answers mean the same as in SealedHistory."""
 
-    def __init__(self, books: Books) -> None:
-        self._books = books
+    def __init__(self, tables: LedgerTables) -> None:
+        self._tables = tables
         # A row, and the balances of some accounts before it.
         self._walks: deque[tuple[int, dict[int, Balances]]] = deque(maxlen=_WALKS_MAX)
 
@@ -31,15 +31,15 @@ class RecentHistory:
         """The row after the last one with a timestamp before `time`; None if there is none. Requires ascending
         timestamps.
         """
-        transfers = self._books.transfers
+        transfers = self._tables.transfers
         for block in reversed(transfers.blocks):
             end = block.first + bisect_left(block.timestamps, time)
             if end > max(block.first, transfers.base):
                 return end
         return None
 
-    def rows(self, query: RowQuery) -> list[Movement]:
-        found: list[Movement] = []
+    def rows(self, query: RowQuery) -> list[LedgerRow]:
+        found: list[LedgerRow] = []
         for block, offset in self._walk(query):
             if len(found) == query.limit:
                 break
@@ -72,7 +72,7 @@ class RecentHistory:
 
     def _known_before(self, row: int, distance_max: int) -> dict[int, Balances]:
         """Takes the nearest walk, and moves it to this row."""
-        near = [(abs(at - row), n) for n, (at, _) in enumerate(self._walks) if at >= self._books.transfers.base]
+        near = [(abs(at - row), n) for n, (at, _) in enumerate(self._walks) if at >= self._tables.transfers.base]
         if not near or min(near)[0] > distance_max:
             return {}
         at, known = self._walks[min(near)[1]]
@@ -86,9 +86,9 @@ class RecentHistory:
                 known[credit] = b[0], b[1], b[2] + pending, b[3] + posted
         return known
 
-    def _spans(self, first: int, last: int) -> Iterator[tuple[Block, slice]]:
+    def _spans(self, first: int, last: int) -> Iterator[tuple[RowBlock, slice]]:
         while first < last:
-            block = self._books.transfers.block_of(first)
+            block = self._tables.transfers.block_of(first)
             yield block, slice(first - block.first, last - block.first)
             first = block.end
 
@@ -98,23 +98,23 @@ class RecentHistory:
             yield from zip(*(cells[span] for cells in columns), strict=True)
 
     def _balances_after(self, account: int, row: int) -> Balances:
-        rows = self._books.histories.rows[account]
+        rows = self._tables.histories.rows[account]
         if rows[-1] != row:
-            return self._books.histories.balances_at(account, [bisect_left(rows, row)])[0]
-        dp, d, cp, c = self._books.accounts.balance_columns()
+            return self._tables.histories.balances_at(account, [bisect_left(rows, row)])[0]
+        dp, d, cp, c = self._tables.accounts.balance_columns()
         return dp[account], d[account], cp[account], c[account]
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> AccountRows:
-        rows = self._books.histories.rows[account]
+        rows = self._tables.histories.rows[account]
         if not rows or rows[-1] < query.first:
             return _NO_ROWS
-        live = self._books.histories.first_live(account)
+        live = self._tables.histories.first_live(account)
         span = range(bisect_left(rows, query.first, live), bisect_left(rows, query.last, live))
         walk = span[::-1] if query.newest_first else span
         # By position among the account's rows.
-        found: dict[int, Movement] = {}
+        found: dict[int, LedgerRow] = {}
         looked_at, side = 0, query.direction
-        for block, offset in self._books.transfers.places(map(rows.__getitem__, walk[:looked_at_max])):
+        for block, offset in self._tables.transfers.places(map(rows.__getitem__, walk[:looked_at_max])):
             if len(found) == query.limit:
                 break
             is_of_side = not side or (block.debits[offset] == account) == (side == "debit")
@@ -123,29 +123,29 @@ class RecentHistory:
             looked_at += 1
         balances = [_NOT_ASKED_FOR] * len(found)
         if query.with_balances:
-            balances = self._books.histories.balances_at(account, sorted(found))[:: walk.step]
+            balances = self._tables.histories.balances_at(account, sorted(found))[:: walk.step]
         next_row = rows[walk[looked_at]] if looked_at < len(walk) else None
         return AccountRows([*map(AccountRow, found.values(), balances)], looked_at, next_row)
 
     def last_account_row(self, account: int, *, time: int) -> AccountRow | None:
-        position = self._books.histories.last_not_after(account, time)
+        position = self._tables.histories.last_not_after(account, time)
         if position is None:
             return None
-        balances = self._books.histories.balances_at(account, [position])[0]
+        balances = self._tables.histories.balances_at(account, [position])[0]
         return AccountRow(self._movement(account, position), balances)
 
-    def _movement(self, account: int, position: int) -> Movement:
-        return self._books.transfers.movement(self._books.histories.rows[account][position])
+    def _movement(self, account: int, position: int) -> LedgerRow:
+        return self._tables.transfers.movement(self._tables.histories.rows[account][position])
 
-    def _walk(self, query: RowQuery) -> Iterator[tuple[Block, int]]:
+    def _walk(self, query: RowQuery) -> Iterator[tuple[RowBlock, int]]:
         rows = range(query.first, query.last)
-        return self._books.transfers.places(rows[::-1] if query.newest_first else rows)
+        return self._tables.transfers.places(rows[::-1] if query.newest_first else rows)
 
-    def _is_wanted(self, query: RowQuery, block: Block, offset: int) -> bool:
+    def _is_wanted(self, query: RowQuery, block: RowBlock, offset: int) -> bool:
         return (
             not block.flags[offset] & (EXPIRY | NOTE)
             and (query.code is None or block.codes[offset] == query.code)
             and (query.reference is None or block.references[offset] == query.reference)
-            and (query.currency is None or self._books.accounts.currencies[block.debits[offset]] == query.currency)
+            and (query.currency is None or self._tables.accounts.currencies[block.debits[offset]] == query.currency)
             and query.time_from <= block.timestamps[offset] <= query.time_to
         )

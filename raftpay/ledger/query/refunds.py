@@ -9,7 +9,7 @@ from typing import Final
 
 from raftpay.ledger.sealed import RowQuery, SealedHistory
 from raftpay.ledger.slices import Slices
-from raftpay.ledger.tables.books import Books
+from raftpay.ledger.tables.books import LedgerTables
 from raftpay.ledger.tables.reversed_amounts import LEVELS_MAX
 
 _ROWS_PER_SLICE: Final = 256
@@ -18,11 +18,11 @@ _ROWS_PER_SLICE: Final = 256
 class RefundReader:
     """Reads the ledger as it was when the reader was made, whatever is applied or dropped between two slices."""
 
-    def __init__(self, books: Books, sealed: SealedHistory) -> None:
-        self._sealed, self._currencies = sealed, books.accounts.currencies
-        self._blocks, self._end = books.transfers.blocks[:], len(books.transfers)
+    def __init__(self, tables: LedgerTables, sealed: SealedHistory) -> None:
+        self._sealed, self._currencies = sealed, tables.accounts.currencies
+        self._blocks, self._end = tables.transfers.blocks[:], len(tables.transfers)
 
-    def taken_back(self, row: int) -> Slices[int]:
+    def reversed_refunds(self, row: int) -> Slices[int]:
         """Return how much of what the row's reversals sent back has been reversed in turn."""
         level, total, sign = (yield from self._reversals_of([row])), 0, 1
         for _ in range(LEVELS_MAX - 1):

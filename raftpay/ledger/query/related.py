@@ -3,15 +3,15 @@
 from heapq import nsmallest
 from operator import attrgetter
 
-from raftpay.ledger.query.history import History
+from raftpay.ledger.query.history import RowHistory
 from raftpay.ledger.reports import RELATED_MAX
-from raftpay.ledger.row import Movement
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.sealed import RowQuery
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.transfers import PENDING
 
 
-def related_ids(history: History, row: Movement, end: int) -> Slices[list[str]]:
+def related_ids(history: RowHistory, row: LedgerRow, end: int) -> Slices[list[str]]:
     """The first RELATED_MAX before the row `end`, in order, without the rows that only continue a hold."""
     for _ in range(RELATED_MAX):
         # The id of such a row is that of the hold, a space and a number.

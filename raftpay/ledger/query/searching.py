@@ -9,16 +9,16 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 
 from raftpay import native
-from raftpay.ledger.row import Movement
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.sealed import ANY_ACCOUNT, RowQuery
-from raftpay.ledger.tables.books import Books
-from raftpay.ledger.transfers import Block
+from raftpay.ledger.tables.books import LedgerTables
+from raftpay.ledger.transfers import RowBlock
 
 
-def search(books: Books, query: RowQuery) -> Iterator[Movement]:
+def search(tables: LedgerTables, query: RowQuery) -> Iterator[LedgerRow]:
     """The matches of a keyed query, whatever its limit."""
-    order, currencies = -1 if query.newest_first else 1, books.accounts.currencies
-    for block in books.transfers.blocks[::order]:
+    order, currencies = -1 if query.newest_first else 1, tables.accounts.currencies
+    for block in tables.transfers.blocks[::order]:
         if block.first >= query.last or block.end <= query.first:
             continue
         for offset in _candidates(block, query)[::order]:
@@ -27,7 +27,7 @@ def search(books: Books, query: RowQuery) -> Iterator[Movement]:
                 yield found
 
 
-def _candidates(block: Block, query: RowQuery) -> Sequence[int]:
+def _candidates(block: RowBlock, query: RowQuery) -> Sequence[int]:
     if query.value_key is not None:
         account, first_day, days = query.value_key
         found = sorted(chain(*(some for day, some in block.dated().items() if 0 <= day - first_day < days)))

@@ -10,16 +10,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftpay.ledger.cursors import Position
+from raftpay.ledger.cursors import LedgerPosition
 from raftpay.ledger.days import Calendar, day_number
-from raftpay.ledger.internal import OWN
-from raftpay.ledger.query.history import ROWS_PER_SLICE, History
+from raftpay.ledger.internal import SYSTEM_PREFIX
+from raftpay.ledger.query.history import ROWS_PER_SLICE, RowHistory
 from raftpay.ledger.query.value_dates import dated_rows
 from raftpay.ledger.reports import BalancesQuery, SumProgress
 from raftpay.ledger.sealed import ANY_ACCOUNT, Balances, Moves
 from raftpay.ledger.slices import Slices
-from raftpay.ledger.tables.books import IMPORTED, Books
-from raftpay.ledger.tables.totals import Groups, moves_in_memory, new_sums
+from raftpay.ledger.tables.books import IMPORTED, LedgerTables
+from raftpay.ledger.tables.totals import AccountGroups, moves_in_memory, new_sums
 from raftpay.ledger.types import TIME_MAX, TransferFlag
 
 # Accounts or rows in a slice: a few milliseconds without compiled code.
@@ -31,24 +31,29 @@ _LINES_MAX: Final = 2048
 _LINKED: Final = int(TransferFlag.LINKED)
 
 
-class Summing:
+class PartialSum:
     """One part. end: the ledger's when the sum began. names: `after` and `until` of Groups. Raises ValueError."""
 
     def __init__(
-        self, books: Books, history: History, query: BalancesQuery, end: Position, names: tuple[str, str]
+        self,
+        tables: LedgerTables,
+        history: RowHistory,
+        query: BalancesQuery,
+        end: LedgerPosition,
+        names: tuple[str, str],
     ) -> None:
         if query.account_id and query.prefix:
             raise ValueError("account_id: found a prefix too, expected only one of them")
         if query.value_date and query.at != TIME_MAX:
             raise ValueError("value_date: found `at` too, expected only one of them")
-        self._books, self._history, self._end = books, history, end
+        self._tables, self._history, self._end = tables, history, end
         self._day = None if query.value_date is None else day_number(query.value_date)
-        self._time = query.at if self._day is None else Calendar.of(books.settings.values).end_of(self._day)
+        self._time = query.at if self._day is None else Calendar.of(tables.settings.values).end_of(self._day)
         self._time = min(max(0, self._time), TIME_MAX)
-        self._groups = Groups(query.account_id or query.prefix, query.depth, OWN, *names)
-        self.sums = new_sums(books.accounts, self._groups)
-        opened = bisect_right(books.accounts.created_at, self._time, hi=end.account)
-        self._only = books.accounts.rows.get(query.account_id, end.account) if query.account_id else ANY_ACCOUNT
+        self._groups = AccountGroups(query.account_id or query.prefix, query.depth, SYSTEM_PREFIX, *names)
+        self.sums = new_sums(tables.accounts, self._groups)
+        opened = bisect_right(tables.accounts.created_at, self._time, hi=end.account)
+        self._only = tables.accounts.rows.get(query.account_id, end.account) if query.account_id else ANY_ACCOUNT
         self._accounts = range(opened)[self._only : self._only + 1] if query.account_id else range(opened)
         self._work_left = 0
 
@@ -56,7 +61,7 @@ class Summing:
         """Fills `sums`. Returns where the next part begins; None if this is the last."""
         self._work_left = work_max
         at = (yield from self._start()) if progress is None else replace(progress)
-        if at.row < self._books.transfers.first_number or at.account < self._accounts.start:
+        if at.row < self._tables.transfers.first_number or at.account < self._accounts.start:
             raise ValueError("position: expected one from an earlier answer")
         if at.time != self._time:
             raise ValueError("value_date: the offset of the ledger's days has changed during the sum; ask again")
@@ -73,20 +78,22 @@ class Summing:
         return self._work_left > 0 and len(self.sums) < _LINES_MAX
 
     def _start(self) -> Slices[SumProgress]:
-        transfers, row = self._books.transfers, self._end.row
+        transfers, row = self._tables.transfers, self._end.row
         if self._time >= TIME_MAX:
             return SumProgress(self._time, self._accounts.start, row)
         # If timestamps do not ascend, no row stands for the time, and only lookups can tell.
-        is_overtaken = transfers.is_overtaken
+        is_out_of_order = transfers.is_out_of_order
         row = min(row, (yield from self._history.rows_between(0, self._time))[1])
         # By value date each row has its own day, as on a statement.
         if self._day is None:
             row = yield from self._start_of_chain(row)
-        return SumProgress(self._time, self._accounts.start, row, is_overtaken, None if self._day is None else (0, 0))
+        return SumProgress(
+            self._time, self._accounts.start, row, is_out_of_order, None if self._day is None else (0, 0)
+        )
 
     def _start_of_chain(self, row: int) -> Slices[int]:
         """The rows of a chain are nanoseconds apart, but took effect at once. Imported ones keep their own times."""
-        while (first := max(self._books.transfers.first_number, row - ROWS_PER_SLICE)) < row:
+        while (first := max(self._tables.transfers.first_number, row - ROWS_PER_SLICE)) < row:
             for bits in reversed([bits for moves in (yield from self._moves(first, row)) for bits in moves[2]]):
                 if bits & (_LINKED | IMPORTED) != _LINKED:
                     return row
@@ -94,7 +101,7 @@ class Summing:
         return row
 
     def _moves(self, first: int, end: int) -> Slices[list[Moves]]:
-        transfers, found = self._books.transfers, list[Moves]()
+        transfers, found = self._tables.transfers, list[Moves]()
         while first < (sealed_end := min(end, transfers.base)):
             found += yield from self._history.sealed.moves(first, sealed_end)
             first = sealed_end
@@ -102,7 +109,7 @@ class Summing:
 
     def _is_far_behind(self, at: SumProgress, rows_per_lookup: int) -> Slices[bool]:
         """Whether looking up the accounts that are left is less work than subtracting the rows."""
-        lookups_max = (len(self._books.transfers) - at.row) // rows_per_lookup
+        lookups_max = (len(self._tables.transfers) - at.row) // rows_per_lookup
         for first in range(at.account, self._accounts.stop, _STEP):
             if lookups_max <= 0:
                 break
@@ -111,12 +118,12 @@ class Summing:
         return lookups_max > 0
 
     def _count(self, first: int, end: int) -> int:
-        counted = new_sums(self._books.accounts, self._groups)
+        counted = new_sums(self._tables.accounts, self._groups)
         counted.add_present(first, end)
         return sum(line[0] for line in counted.lines().values())
 
     def _add_present(self, at: SumProgress) -> Slices[None]:
-        transfers, stop = self._books.transfers, self._accounts.stop
+        transfers, stop = self._tables.transfers, self._accounts.stop
         while at.account < stop and self._has_room:
             # Each slice ends nearer to the present than the one before, however fast payments come.
             behind_max = max(0, len(transfers) - at.row - _STEP)
@@ -137,7 +144,7 @@ class Summing:
         return end
 
     def _look_up(self, at: SumProgress) -> Slices[None]:
-        ids = self._books.accounts.ids
+        ids = self._tables.accounts.ids
         while at.account < self._accounts.stop and self._has_room:
             end = self._take(at.account, self._accounts.stop)
             for account in range(at.account, end) if self._count(at.account, end) else ():
@@ -152,8 +159,8 @@ class Summing:
             yield
 
     def _balances_before(self, account: int, row: int) -> Slices[Balances]:
-        transfers, histories = self._books.transfers, self._books.histories
-        time = self._time if transfers.is_overtaken else TIME_MAX
+        transfers, histories = self._tables.transfers, self._tables.histories
+        time = self._time if transfers.is_out_of_order else TIME_MAX
         place = bisect_left(histories.rows[account], row) - 1
         if time < TIME_MAX:
             last = histories.last_not_after(account, time)

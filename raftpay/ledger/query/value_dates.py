@@ -8,12 +8,12 @@ import re
 from typing import Final
 
 from raftpay.ledger.days import DAY_MAX, Calendar, day_number
-from raftpay.ledger.query.history import ROWS_PER_SLICE, History
+from raftpay.ledger.query.history import ROWS_PER_SLICE, RowHistory
 from raftpay.ledger.reports import ValueQuery
-from raftpay.ledger.row import Movement
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.sealed import ANY_ACCOUNT, DAY_SPANS, RowQuery, ValueKey
 from raftpay.ledger.slices import Slices
-from raftpay.ledger.tables.books import Books
+from raftpay.ledger.tables.books import LedgerTables
 from raftpay.ledger.transfers import MOVES_NOTHING
 
 Place = tuple[int, int]
@@ -26,10 +26,10 @@ _CURSOR: Final = re.compile("v" + "-".join(["([0-9]{1,18})"] * 4))
 
 
 def dated_rows(
-    history: History, account: int, among: range, start: Place, last_day: int, *, limit: int
-) -> Slices[tuple[list[Movement], Place | None]]:
+    history: RowHistory, account: int, among: range, start: Place, last_day: int, *, limit: int
+) -> Slices[tuple[list[LedgerRow], Place | None]]:
     """Some rows that moved money and have a value date up to `last_day`, and where to go on; None at the end."""
-    found, (day, row) = list[Movement](), start
+    found, (day, row) = list[LedgerRow](), start
     # The spans that are known to have some.
     filled = set[ValueKey]()
     for _ in range(_SEARCHES_MAX):
@@ -51,12 +51,14 @@ def dated_rows(
     return found, (day, row)
 
 
-def value_page(books: Books, history: History, query: ValueQuery, end: int) -> Slices[tuple[list[Movement], str]]:
+def value_page(
+    tables: LedgerTables, history: RowHistory, query: ValueQuery, end: int
+) -> Slices[tuple[list[LedgerRow], str]]:
     """A page and its cursor: the account's rows of those days, merged with the back-dated ones. Raises ValueError.
 
     end: the row from which nothing counts, as `end_of_cursor` gives it for a later page.
     """
-    calendar, account = Calendar.of(books.settings.values), books.accounts.rows.get(query.account_id)
+    calendar, account = Calendar.of(tables.settings.values), tables.accounts.rows.get(query.account_id)
     first_day = min(max(0, day_number(query.date_from)), DAY_MAX) if query.date_from else -1
     last_day = min(day_number(query.date_to), DAY_MAX) if query.date_to else DAY_MAX
     if account is None or last_day < first_day:
@@ -74,7 +76,7 @@ def value_page(books: Books, history: History, query: ValueQuery, end: int) -> S
         history, account, range(first, end), (start[0], start[1]), last_day, limit=limit
     )
 
-    def is_late(one: Movement) -> bool:
+    def is_late(one: LedgerRow) -> bool:
         return 0 < one.value_date < calendar.day_of(one.timestamp)
 
     booked = {(calendar.day_of(one.movement.timestamp), one.movement.row): one.movement for one in page.rows}

@@ -13,14 +13,14 @@ from raftpay.ledger.days import PERIOD_SETTINGS
 from raftpay.ledger.internal import NO_CURRENCY
 from raftpay.ledger.results import AccessResult, OperatorResult, Result, SettingResult
 from raftpay.ledger.rules.operate import operate
-from raftpay.ledger.tables.books import Books
+from raftpay.ledger.tables.books import LedgerTables
 from raftpay.ledger.types import (
-    ACTS,
+    AUDIT_ACCOUNT,
     BACKDATE_RIGHT_VERSION,
     Access,
     Account,
     AccountFlag,
-    Act,
+    AuditEvent,
     Operate,
     SetSetting,
     Transfer,
@@ -29,64 +29,64 @@ from raftpay.ledger.types import (
 _OTHER_SIDE: Final = "raftpay people"
 
 
-def carry_out(books: Books, act: Act, time: int) -> Result:
+def apply_audit_event(tables: LedgerTables, act: AuditEvent, time: int) -> Result:
     """Makes the change and records the act, or returns why not. time: the act's, nanoseconds."""
     if isinstance(act.change, Access):
-        known = books.access.get(act.change.name)
+        known = tables.access.get(act.change.name)
         entry = act.change
-        if known is not None and not entry.role and books.switch is not None:
+        if known is not None and not entry.role and tables.v4_start is not None:
             entry = replace(entry, accounts=known.accounts)
         if known == entry:
             return AccessResult.DONE  # sent again
         if known is not None and entry.role:
             return AccessResult.NAME_TAKEN
-        _set_access(books, entry)
+        _set_access(tables, entry)
     elif isinstance(act.change, SetSetting):
-        if books.settings.values.get(act.change.key, b"") == act.change.value:
+        if tables.settings.values.get(act.change.key, b"") == act.change.value:
             return SettingResult.DONE  # sent again
-        if act.change.key.startswith(PERIOD_SETTINGS) and (refusal := books.calendar.judge(act.change, time)):
+        if act.change.key.startswith(PERIOD_SETTINGS) and (refusal := tables.calendar.judge(act.change, time)):
             return refusal
-        if refusal := books.settings.change(act.change):
+        if refusal := tables.settings.change(act.change):
             return refusal
-    elif isinstance(act.change, Operate) and (result := operate(books, act.change, time)):
+    elif isinstance(act.change, Operate) and (result := operate(tables, act.change, time)):
         return result
-    _record(books, act, time)
+    _record(tables, act, time)
     return OperatorResult.DONE
 
 
-def withhold_later_rights(books: Books) -> None:
+def withhold_later_rights(tables: LedgerTables) -> None:
     """For a ledger that skips version 4, which gave limited payers more rights than they were granted."""
-    for entry in list(books.access.values()):
+    for entry in list(tables.access.values()):
         if entry.accounts and entry.role == "payer":
-            _set_access(books, entry.without("capture", "metadata"))
+            _set_access(tables, entry.without("capture", "metadata"))
 
 
-def _set_access(books: Books, entry: Access) -> None:
-    books.access[entry.name] = entry
+def _set_access(tables: LedgerTables, entry: Access) -> None:
+    tables.access[entry.name] = entry
     if "backdate" in entry.withheld:
-        books.require_version(BACKDATE_RIGHT_VERSION)
+        tables.require_version(BACKDATE_RIGHT_VERSION)
     if "force" in entry.extra:
-        books.use_cards()
+        tables.use_cards()
     if entry.withheld or "relay" in entry.extra:
         # With a setting there is no way back to a version whose nodes would misread the role.
-        books.settings.put("access/withholds", b"yes")
+        tables.settings.put("access/withholds", b"yes")
 
 
-def _record(books: Books, act: Act, time: int) -> None:
+def _record(tables: LedgerTables, act: AuditEvent, time: int) -> None:
     """Enters the act, with its time in the id.
 
     The entry itself is dated like the last one in the books. With a later date, the older accounts and transfers of
     another ledger could not be imported after an act.
     """
-    accounts, transfers = books.accounts, books.transfers
+    accounts, transfers = tables.accounts, tables.transfers
     opened_at = accounts.created_at[-1] if accounts else 0
-    for account_id in (ACTS, _OTHER_SIDE):
+    for account_id in (AUDIT_ACCOUNT, _OTHER_SIDE):
         if account_id not in accounts.rows:
-            books.open_account(Account(account_id, NO_CURRENCY, flags=AccountFlag.CLOSED), opened_at)
-    entry = Transfer(f"act {time}", ACTS, _OTHER_SIDE, 0, reference=f"{act.by} {act.what}")
-    books.enter(
+            tables.open_account(Account(account_id, NO_CURRENCY, flags=AccountFlag.CLOSED), opened_at)
+    entry = Transfer(f"act {time}", AUDIT_ACCOUNT, _OTHER_SIDE, 0, reference=f"{act.by} {act.what}")
+    tables.enter(
         entry,
-        debit=accounts.rows[ACTS],
+        debit=accounts.rows[AUDIT_ACCOUNT],
         credit=accounts.rows[_OTHER_SIDE],
         amount=0,
         timestamp=max(transfers.last_timestamp, transfers.last_expiry_at),

@@ -21,18 +21,18 @@ for _number in range(CreateTransferResult.RESERVED_FLAG):
     assert CreateAccountResult(_number).name == CreateTransferResult(_number).name
 
 
-class Event(Protocol):
+class BatchEvent(Protocol):
     @property
     def flags(self) -> int: ...
     @property
     def timestamp(self) -> int: ...
 
 
-EventT = TypeVar("EventT", bound=Event)
-EventIn = TypeVar("EventIn", bound=Event, contravariant=True)
+EventT = TypeVar("EventT", bound=BatchEvent)
+EventIn = TypeVar("EventIn", bound=BatchEvent, contravariant=True)
 
 
-class Creator(Protocol[EventIn]):
+class EventCreator(Protocol[EventIn]):
     """What one kind of event does."""
 
     @property
@@ -46,20 +46,20 @@ class Creator(Protocol[EventIn]):
 
     def mark(self) -> tuple[int, int]: ...
 
-    def take_back_to(self, mark: tuple[int, int]) -> None:
+    def roll_back_to(self, mark: tuple[int, int]) -> None:
         """Undoes every create since the mark."""
 
     def record(self, event: EventIn, result: Result) -> None:
         """Records a refusal if its kind must be remembered. A rollback does not undo this."""
 
 
-def create_batch(creator: Creator[EventT], events: Sequence[EventT], time: int) -> list[int]:
+def create_batch(creator: EventCreator[EventT], events: Sequence[EventT], time: int) -> list[int]:
     """Tries all events in order; event i has time + i. Returns one result number per event."""
     is_import = bool(events) and bool(events[0].flags & creator.imported_flag)
     return create_events(creator, events, time, is_import=is_import)
 
 
-def create_events(creator: Creator[EventT], events: Sequence[EventT], time: int, *, is_import: bool) -> list[int]:
+def create_events(creator: EventCreator[EventT], events: Sequence[EventT], time: int, *, is_import: bool) -> list[int]:
     """The same for a part of a batch that cuts no chain. is_import: whether the batch begins with an imported event."""
     results: list[int] = []
     first, end = 0, len(events)
@@ -86,7 +86,7 @@ def _chain_end(events: Sequence[EventT], first: int) -> int:
     return len(events)
 
 
-def _create(creator: Creator[EventT], event: EventT, time: int, *, is_import: bool) -> Result:
+def _create(creator: EventCreator[EventT], event: EventT, time: int, *, is_import: bool) -> Result:
     if is_import or event.timestamp or event.flags & creator.imported_flag:
         refusal = _import_refusal(creator, event, time, is_import=is_import)
         if refusal is not None:
@@ -94,7 +94,7 @@ def _create(creator: Creator[EventT], event: EventT, time: int, *, is_import: bo
     return creator.create(event, time)
 
 
-def _import_refusal(creator: Creator[EventT], event: EventT, time: int, *, is_import: bool) -> Result | None:
+def _import_refusal(creator: EventCreator[EventT], event: EventT, time: int, *, is_import: bool) -> Result | None:
     timestamp = event.timestamp
     if not event.flags & creator.imported_flag:
         if is_import:
@@ -109,7 +109,7 @@ def _import_refusal(creator: Creator[EventT], event: EventT, time: int, *, is_im
     return None
 
 
-def _create_chain(creator: Creator[EventT], chain: Sequence[EventT], time: int, *, is_import: bool) -> list[int]:
+def _create_chain(creator: EventCreator[EventT], chain: Sequence[EventT], time: int, *, is_import: bool) -> list[int]:
     """Applies the whole chain or nothing. The chain is open if its last event, the last of the batch, is LINKED."""
     is_open = bool(chain[-1].flags & LINKED)
     repeated = None if is_open else _repeated(creator, chain, time, is_import=is_import)
@@ -125,7 +125,7 @@ def _create_chain(creator: Creator[EventT], chain: Sequence[EventT], time: int, 
             break
     else:
         return [int(CREATED)] * len(chain)
-    creator.take_back_to(mark)
+    creator.roll_back_to(mark)
     creator.record(event, result)
     results = [int(LINKED_EVENT_FAILED)] * len(chain)
     if is_open:
@@ -134,7 +134,7 @@ def _create_chain(creator: Creator[EventT], chain: Sequence[EventT], time: int, 
     return results
 
 
-def _repeated(creator: Creator[EventT], chain: Sequence[EventT], time: int, *, is_import: bool) -> Result | None:
+def _repeated(creator: EventCreator[EventT], chain: Sequence[EventT], time: int, *, is_import: bool) -> Result | None:
     """EXISTS if every event of the chain exists already: a retry of a chain whose reply was lost."""
     result = None
     for position, event in enumerate(chain):

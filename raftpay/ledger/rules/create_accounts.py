@@ -5,10 +5,10 @@ batches.py calls this for each event, after its own checks of chains and imports
 
 from typing import Final
 
-from raftpay.ledger.metadata import is_metadata, text_of
+from raftpay.ledger.metadata import encode_metadata, is_valid_metadata
 from raftpay.ledger.results import CreateAccountResult, Result
 from raftpay.ledger.rules.forms import is_amount, is_code, is_currency, is_id, is_reference
-from raftpay.ledger.tables.books import Books
+from raftpay.ledger.tables.books import LedgerTables
 from raftpay.ledger.types import Account, AccountFlag
 
 _KNOWN_FLAGS: Final = sum(AccountFlag)
@@ -20,22 +20,22 @@ class AccountOpener:
 
     imported_flag: Final = int(AccountFlag.IMPORTED)
 
-    def __init__(self, books: Books) -> None:
-        self._books = books
+    def __init__(self, tables: LedgerTables) -> None:
+        self._tables = tables
 
     def mark(self) -> tuple[int, int]:
         """A point to roll back to."""
-        return len(self._books.accounts), 0
+        return len(self._tables.accounts), 0
 
-    def take_back_to(self, mark: tuple[int, int]) -> None:
-        self._books.take_back_accounts_to(mark[0])
+    def roll_back_to(self, mark: tuple[int, int]) -> None:
+        self._tables.roll_back_accounts_to(mark[0])
 
     def record(self, event: Account, result: Result) -> None:
         """Records nothing: a refusal does not spend an account id."""
 
     def find_existing(self, event: Account) -> CreateAccountResult | None:
         """How the event compares with the account that has its id; None if there is none."""
-        accounts = self._books.accounts
+        accounts = self._tables.accounts
         row = accounts.rows.get(event.id)
         if row is None:
             return None
@@ -49,17 +49,17 @@ class AccountOpener:
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_CODE
         if event.overdraft_limit != accounts.first_limit(row):
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_OVERDRAFT_LIMIT
-        if event.metadata and text_of(event.metadata) != accounts.first_metadata[row]:
+        if event.metadata and encode_metadata(event.metadata) != accounts.first_metadata[row]:
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_METADATA
         return CreateAccountResult.EXISTS
 
     def create(self, event: Account, time: int) -> CreateAccountResult:
         """Opens the account, or returns why not. time: the event's, nanoseconds."""
-        self._books.step()
+        self._tables.step()
         refusal = self._refusal(event)
         if refusal is not None:
             return refusal
-        self._books.open_account(event, event.timestamp if event.flags & self.imported_flag else time)
+        self._tables.open_account(event, event.timestamp if event.flags & self.imported_flag else time)
         return CreateAccountResult.CREATED
 
     def _refusal(self, event: Account) -> CreateAccountResult | None:
@@ -83,12 +83,12 @@ class AccountOpener:
             return CreateAccountResult.OVERDRAFT_LIMIT_INVALID
         if event.overdraft_limit and not flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS:
             return CreateAccountResult.OVERDRAFT_LIMIT_INVALID
-        if not is_metadata(event.metadata):
+        if not is_valid_metadata(event.metadata):
             return CreateAccountResult.METADATA_INVALID
         if flags & self.imported_flag and self._regresses(event):
             return CreateAccountResult.IMPORTED_EVENT_TIMESTAMP_MUST_NOT_REGRESS
         return None
 
     def _regresses(self, event: Account) -> bool:
-        last = max(self._books.accounts.created_at[-1:], default=0)
-        return event.timestamp <= last or self._books.calendar.is_closed_at(event.timestamp)
+        last = max(self._tables.accounts.created_at[-1:], default=0)
+        return event.timestamp <= last or self._tables.calendar.is_closed_at(event.timestamp)

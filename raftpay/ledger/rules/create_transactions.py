@@ -15,17 +15,17 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from raftpay.ledger.metadata import is_metadata, pairs_of, text_of
-from raftpay.ledger.notes import Details, NoteKind, details
+from raftpay.ledger.metadata import decode_metadata, encode_metadata, is_valid_metadata
+from raftpay.ledger.notes import NoteDetails, NoteKind, note_details
 from raftpay.ledger.receipts import AccountBalances, MovedLeg, Receipt
 from raftpay.ledger.results import CreateTransferResult
-from raftpay.ledger.row import Movement
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.rules.batches import LINKED
 from raftpay.ledger.rules.create_transfers import CREATED, TransferCreator
 from raftpay.ledger.rules.forms import is_id
 from raftpay.ledger.rules.permissions import is_visible
 from raftpay.ledger.successors import captured_before, has_successor, hold_id, is_successor
-from raftpay.ledger.tables.books import IMPORTED, Books
+from raftpay.ledger.tables.books import IMPORTED, LedgerTables
 from raftpay.ledger.tables.pendings import EXPIRED, VOIDED
 from raftpay.ledger.transfers import NOTE, PENDING, REVERSAL, VOID
 from raftpay.ledger.types import CONDITIONS_MAX, LEGS_MAX, SETTINGS_VERSION, Condition, Transaction, Transfer
@@ -56,33 +56,33 @@ def ids_named_by(transaction: Transaction) -> Iterator[str]:
 class TransactionCreator:
     """Holds nothing but the books and the rules for a leg."""
 
-    def __init__(self, books: Books, legs: TransferCreator) -> None:
-        self._books, self._transfers, self._legs = books, books.transfers, legs
+    def __init__(self, tables: LedgerTables, legs: TransferCreator) -> None:
+        self._tables, self._transfers, self._legs = tables, tables.transfers, legs
 
     def create(self, event: Transaction, time: int) -> tuple[int, bytes]:
         """Enters the transaction or refuses it. Returns the result and the encoded Receipt; none for a retry."""
-        books, transfers = self._books, self._transfers
+        tables, transfers = self._tables, self._transfers
         if not is_id(event.id):
             return _refused(_R.ID_INVALID)
         if (found := transfers.find(event.id)) is not None:
             result = self._compare(event, found)
             return (int(result), b"") if result.is_ok else _refused(result)
-        if event.id in books.failed_ids:
+        if event.id in tables.failed_ids:
             return int(_R.ID_ALREADY_FAILED), b""
         first, mark = len(transfers), self._legs.mark()
-        books.transaction_id = event.id
+        tables.transaction_id = event.id
         result, place = self._try(event, time)
-        books.transaction_id = ""
+        tables.transaction_id = ""
         if result:
-            self._legs.take_back_to(mark)
-            books.record_failure(event.id, result, place)
-            return int(result), _encode(books.failed_ids[event.id].receipt())
+            self._legs.roll_back_to(mark)
+            tables.record_failure(event.id, result, place)
+            return int(result), _encode(tables.failed_ids[event.id].receipt())
         legs = [transfers.movement(row) for row in range(first, len(transfers))]
-        found_details = Details(conditions=tuple(event.conditions), reverses=event.reverses)
-        metadata, target = text_of(event.metadata), transfers.find(event.reverses) if event.reverses else None
+        found_details = NoteDetails(conditions=tuple(event.conditions), reverses=event.reverses)
+        metadata, target = encode_metadata(event.metadata), transfers.find(event.reverses) if event.reverses else None
         if target is not None and not metadata and self._legs.version >= SETTINGS_VERSION:
             metadata = target.metadata  # as each leg has got its target's
-        books.note(NoteKind.TRANSACTION, legs[0].debit, found_details, metadata, (event.id, first))
+        tables.note(NoteKind.TRANSACTION, legs[0].debit, found_details, metadata, (event.id, first))
         return int(CREATED), _encode(self._receipt([leg for leg in legs if not is_successor(leg.flags)]))
 
     def _try(self, event: Transaction, time: int) -> _Verdict:
@@ -96,17 +96,17 @@ class TransactionCreator:
                 return _R.PENDING_TRANSFER_ALREADY_POSTED, 0
             if not (legs := self._undoing(undone)):
                 return _R.REVERSED_TRANSFER_NOT_POSTED if undone else _R.REVERSED_TRANSACTION_NOT_FOUND, 0
-        for place, leg in enumerate(completed(event.id, legs, event.metadata), start=1):
-            if leg.id == event.id or leg.id in self._books.failed_ids or self._transfers.find(leg.id) is not None:
+        for place, leg in enumerate(complete_legs(event.id, legs, event.metadata), start=1):
+            if leg.id == event.id or leg.id in self._tables.failed_ids or self._transfers.find(leg.id) is not None:
                 return _R.LEG_ID_TAKEN, place
             if result := self._legs.create(leg, time):
                 return result, place
         verdicts = ((self._check(condition), place) for place, condition in enumerate(event.conditions, start=1))
         return next((verdict for verdict in verdicts if verdict[0]), _PASSED)
 
-    def _undoing(self, legs: Sequence[Movement]) -> list[Transfer]:
+    def _undoing(self, legs: Sequence[LedgerRow]) -> list[Transfer]:
         """The legs that undo these. A void leaves nothing to undo, nor does a hold that is released or posted here."""
-        status, targets = self._books.pendings.status, {leg.target_id for leg in legs}
+        status, targets = self._tables.pendings.status, {leg.target_id for leg in legs}
         ended = {
             id_
             for id_, newest in self._holds_of(legs)
@@ -118,29 +118,29 @@ class TransactionCreator:
             if not (leg.flags & VOID or is_successor(leg.flags) or leg.id in ended)
         ]
 
-    def _is_partly_captured(self, legs: Sequence[Movement]) -> bool:
+    def _is_partly_captured(self, legs: Sequence[LedgerRow]) -> bool:
         """Whether a later request has posted a part of one of their holds. Voiding the rest would not undo that."""
         then = {hold_id(leg.id): captured_before(leg) for leg in legs if leg.flags & PENDING}
         return any(
-            captured_before(newest) > then[id_] and is_visible(self._books, newest)
+            captured_before(newest) > then[id_] and is_visible(self._tables, newest)
             for id_, newest in self._holds_of(legs)
         )
 
-    def _holds_of(self, legs: Sequence[Movement]) -> list[tuple[str, Movement]]:
+    def _holds_of(self, legs: Sequence[LedgerRow]) -> list[tuple[str, LedgerRow]]:
         """The id of each hold that they placed, and its newest row."""
         holds = (leg for leg in legs if leg.flags & PENDING and not is_successor(leg.flags))
         return [(hold.id, self._transfers.target(hold.id) or hold) for hold in holds]
 
-    def _legs_of(self, transaction_id: str) -> list[Movement]:
+    def _legs_of(self, transaction_id: str) -> list[LedgerRow]:
         """Those of a transaction that the command reverses; none if the caller may see none of them."""
         transfers, note = self._transfers, self._transfers.find(transaction_id)
         if note is None or note.flags != NOTE:
             return []
         legs = transfers.legs_of(note)
-        return legs if any(is_visible(self._books, leg) for leg in legs) else []
+        return legs if any(is_visible(self._tables, leg) for leg in legs) else []
 
     def _check(self, condition: Condition) -> CreateTransferResult:
-        accounts = self._books.accounts
+        accounts = self._tables.accounts
         row = accounts.rows.get(condition.account_id)
         if row is None:
             return _R.CONDITION_ACCOUNT_NOT_FOUND
@@ -151,11 +151,11 @@ class TransactionCreator:
         is_high = condition.balance_max is not None and most > condition.balance_max
         return _R.CONDITION_NOT_MET if is_low or is_high else CREATED
 
-    def _compare(self, event: Transaction, note: Movement) -> CreateTransferResult:
+    def _compare(self, event: Transaction, note: LedgerRow) -> CreateTransferResult:
         """How the event compares with the row that has its id."""
         if note.flags != NOTE:
             return _R.ID_BELONGS_TO_A_TRANSFER
-        known = details(note)
+        known = note_details(note)
         if (
             event.reverses != known.reverses
             or bool(event.legs) == bool(known.reverses)
@@ -164,10 +164,10 @@ class TransactionCreator:
             return _R.EXISTS_WITH_DIFFERENT_LEGS
         if known.reverses and not self._legs_of(known.reverses):
             return _R.EXISTS_WITH_DIFFERENT_LEGS  # The caller may not know of it.
-        shared = pairs_of(note.metadata)
+        shared = decode_metadata(note.metadata)
         has_other_metadata = bool(event.metadata) and event.metadata != shared
         row = note.link
-        for sent, leg in zip(event.legs, completed(event.id, event.legs, shared), strict=True):
+        for sent, leg in zip(event.legs, complete_legs(event.id, event.legs, shared), strict=True):
             found = self._transfers.find(leg.id)
             if found is None or found.row != row or _is_misplaced(sent) or sent.timestamp:
                 return _R.EXISTS_WITH_DIFFERENT_LEGS
@@ -182,8 +182,8 @@ class TransactionCreator:
             return _R.EXISTS_WITH_DIFFERENT_CONDITIONS
         return _R.EXISTS_WITH_DIFFERENT_METADATA if has_other_metadata else _R.EXISTS
 
-    def _receipt(self, legs: Sequence[Movement]) -> Receipt:
-        accounts = self._books.accounts
+    def _receipt(self, legs: Sequence[LedgerRow]) -> Receipt:
+        accounts = self._tables.accounts
         ids, columns = accounts.ids, accounts.balance_columns()
         touched = dict.fromkeys(account for leg in legs for account in (leg.debit, leg.credit))
         return Receipt(
@@ -203,7 +203,7 @@ def _is_misplaced(leg: Transfer) -> bool:
 
 def _check_form(event: Transaction) -> _Verdict:
     """What needs only the event itself. The form of each leg is checked in its turn."""
-    if not is_metadata(event.metadata):
+    if not is_valid_metadata(event.metadata):
         return _R.METADATA_INVALID, 0
     if bool(event.legs) == bool(event.reverses) or len(event.legs) > LEGS_MAX:
         return _R.LEGS_INVALID, 0
@@ -219,7 +219,7 @@ def _check_form(event: Transaction) -> _Verdict:
     return _PASSED
 
 
-def completed(transaction_id: str, legs: Sequence[Transfer], shared: dict[str, str] | None) -> Iterable[Transfer]:
+def complete_legs(transaction_id: str, legs: Sequence[Transfer], shared: dict[str, str] | None) -> Iterable[Transfer]:
     """The legs as they are entered: named, linked to the next one, and with the transaction's metadata."""
     return (
         replace(

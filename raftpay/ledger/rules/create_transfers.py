@@ -27,16 +27,23 @@ from typing import Final
 from msgspec import structs
 
 from raftpay.ledger.days import DAY_MAX, day_number
-from raftpay.ledger.metadata import text_of
+from raftpay.ledger.metadata import encode_metadata
 from raftpay.ledger.results import CreateTransferResult, Result, ResultClass
-from raftpay.ledger.row import Movement
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.rules.forms import is_id
-from raftpay.ledger.rules.permissions import MAKER_ONLY, OF_FOREIGN_CREDIT, Target, is_theirs, is_visible, may_target
+from raftpay.ledger.rules.permissions import (
+    MAKER_ONLY,
+    MASKED_RESULTS,
+    TargetTransfer,
+    is_in_prefix,
+    is_visible,
+    may_target,
+)
 from raftpay.ledger.rules.redated import was_redated
 from raftpay.ledger.rules.transfer_form import BALANCING, BALANCING_CREDIT, BALANCING_DEBIT, HAS_TARGET, check_form
 from raftpay.ledger.successors import captured_before, has_successor, hold_id
 from raftpay.ledger.tables.accounts import CLOSED, FROZEN, LIMITS_CREDITS, LIMITS_DEBITS
-from raftpay.ledger.tables.books import CLOSING, CLOSING_CREDIT, CLOSING_DEBIT, IMPORTED, Books
+from raftpay.ledger.tables.books import CLOSING, CLOSING_CREDIT, CLOSING_DEBIT, IMPORTED, LedgerTables
 from raftpay.ledger.tables.pendings import EXPIRED, NANOSECONDS, POSTED, VOIDED, deadline, expiry_of
 from raftpay.ledger.transfers import (
     ADJUST,
@@ -65,13 +72,13 @@ CREATED: Final = CreateTransferResult.CREATED
 _KNOWN_FLAGS: Final = sum(TransferFlag)
 
 # ID_ALREADY_FAILED needs no recording: the id is in failed_ids already.
-RECORDED: Final = tuple(
+SPENDS_ID: Final = tuple(
     result.result_class is ResultClass.STATE and result is not CreateTransferResult.ID_ALREADY_FAILED
     for result in CreateTransferResult
 )
-_RECORDED_1: Final = tuple(
+_SPENDS_ID_V1: Final = tuple(
     is_recorded and not CreateTransferResult(number).name.startswith("OVERFLOWS_")
-    for number, is_recorded in enumerate(RECORDED)
+    for number, is_recorded in enumerate(SPENDS_ID)
 )
 
 
@@ -84,61 +91,61 @@ class TransferCreator:
     imported_flag: Final = IMPORTED
     marks_partial_refunds = True
 
-    def __init__(self, books: Books) -> None:
+    def __init__(self, tables: LedgerTables) -> None:
         self.version = COMMAND_VERSION
-        self._books = books
-        self._accounts = books.accounts
-        self._transfers = books.transfers
+        self._tables = tables
+        self._accounts = tables.accounts
+        self._transfers = tables.transfers
 
     def mark(self) -> tuple[int, int]:
         """A point to roll back to."""
         return len(self._transfers), self._transfers.last_timestamp
 
-    def take_back_to(self, mark: tuple[int, int]) -> None:
+    def roll_back_to(self, mark: tuple[int, int]) -> None:
         count, last_timestamp = mark
-        self._books.take_back_to(count, last_timestamp)
+        self._tables.roll_back_to(count, last_timestamp)
 
     def record(self, event: Transfer, result: Result) -> None:
         """Spends the id of a transfer that was refused because of the state at that moment."""
         # Once the hold is raised, a late copy of this capture would succeed, next to the one that replaced it.
         is_late_risk = event.flags & KEEP_REST and result is CreateTransferResult.EXCEEDS_PENDING_TRANSFER_AMOUNT
-        if is_late_risk or (RECORDED if self.version > 1 else _RECORDED_1)[result]:
-            self._books.record_failure(event.id, result)
+        if is_late_risk or (SPENDS_ID if self.version > 1 else _SPENDS_ID_V1)[result]:
+            self._tables.record_failure(event.id, result)
 
     def create(self, event: Transfer, time: int) -> CreateTransferResult:
         """Enters the transfer, or returns why not. time: the event's, nanoseconds."""
-        self._books.step()
+        self._tables.step()
         transfer_id, flags, transfers = event.id, event.flags, self._transfers
         if flags & ~_KNOWN_FLAGS or (flags & MAKER_ONLY and self.version < CALLERS_VERSION):
             return CreateTransferResult.RESERVED_FLAG
         uses_cards = flags & CARD_FLAGS or event.value_date
         if uses_cards and self.version < CARDS_VERSION:
             return CreateTransferResult.RESERVED_FLAG
-        if transfer_id in transfers.rows or transfer_id in transfers.recalled:
+        if transfer_id in transfers.rows or transfer_id in transfers.prefetched:
             existing = self.find_existing(event)
             assert existing is not None
             return existing
         if not is_id(transfer_id):
             return CreateTransferResult.ID_INVALID
-        if transfer_id in self._books.failed_ids:
+        if transfer_id in self._tables.failed_ids:
             return CreateTransferResult.ID_ALREADY_FAILED
         result = check_form(event, self._accounts.rows)
         if result:
             return result
         if uses_cards:
-            self._books.use_cards()
+            self._tables.use_cards()
             if result := self._check_value_date(event, time):
                 return result
         if flags & (POST | VOID | ADJUST):
             result = self._settle(event, time)
         else:
             result = self._reverse(event, time) if flags & REVERSAL else self._transfer(event, time)
-        return self._discreet(event, result) if self._books.prefix and result in OF_FOREIGN_CREDIT else result
+        return self._discreet(event, result) if self._tables.prefix and result in MASKED_RESULTS else result
 
     def _check_value_date(self, event: Transfer, time: int) -> CreateTransferResult:
         if event.value_date is None:
             return CREATED
-        day, calendar = day_number(event.value_date), self._books.calendar
+        day, calendar = day_number(event.value_date), self._tables.calendar
         if not 0 < day <= min(DAY_MAX, calendar.day_of(event.timestamp if event.flags & IMPORTED else time)):
             return CreateTransferResult.VALUE_DATE_OUT_OF_RANGE
         if day <= calendar.closed:
@@ -153,17 +160,17 @@ class TransferCreator:
         credited, target = event.credit_account, self._transfers.target(event.target_id)
         if target is not None:
             credited = self._accounts.ids[target.debit if event.flags & REVERSAL else target.credit]
-        return result if is_theirs(credited, self._books.prefix) else OF_FOREIGN_CREDIT[result]
+        return result if is_in_prefix(credited, self._tables.prefix) else MASKED_RESULTS[result]
 
-    def _target(self, event: Transfer) -> Movement | None:
+    def _target(self, event: Transfer) -> LedgerRow | None:
         """None also if the id is that of a transaction, or the caller may not know the transfer."""
         target = self._transfers.target(event.target_id)
-        return target if target is not None and target.flags != NOTE and is_visible(self._books, target) else None
+        return target if target is not None and target.flags != NOTE and is_visible(self._tables, target) else None
 
-    def _may_target(self, event: Transfer, target: Movement) -> bool:
-        books, ids = self._books, self._accounts.ids
-        named = Target(target.flags, target.caller, ids[target.debit], ids[target.credit])
-        return may_target(books.access, books.caller, event.flags, named)
+    def _may_target(self, event: Transfer, target: LedgerRow) -> bool:
+        tables, ids = self._tables, self._accounts.ids
+        named = TargetTransfer(target.flags, target.caller, ids[target.debit], ids[target.credit])
+        return may_target(tables.access, tables.caller, event.flags, named)
 
     def find_existing(self, event: Transfer) -> CreateTransferResult | None:
         """How the event compares with the transfer that has its id; None if there is none."""
@@ -171,15 +178,15 @@ class TransferCreator:
         if found is None:
             return None
         # A leg is never taken for a transfer that looks like it. Clients of older releases know this result.
-        if (found.flags == NOTE or found.transaction_id) and is_visible(self._books, found):
+        if (found.flags == NOTE or found.transaction_id) and is_visible(self._tables, found):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_FLAGS
         return self.compare(event, found)
 
-    def compare(self, event: Transfer, found: Movement) -> CreateTransferResult:
+    def compare(self, event: Transfer, found: LedgerRow) -> CreateTransferResult:
         """EXISTS, or the first field in which the two differ."""
-        self._books.step()
+        self._tables.step()
         account_ids = self._accounts.ids
-        if not is_visible(self._books, found):
+        if not is_visible(self._tables, found):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_DEBIT_ACCOUNT
         flags = event.flags if self.version < CARDS_VERSION else event.flags & ~TAKE_REST
         if flags != (found.flags & ~VOID if found.flags & ADJUST else found.flags):
@@ -209,12 +216,12 @@ class TransferCreator:
         if found.code not in codes:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_CODE
         # Like the currency, metadata and the value date may be left out. An older client can only do that.
-        if event.metadata and text_of(event.metadata) != found.metadata:
+        if event.metadata and encode_metadata(event.metadata) != found.metadata:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_METADATA
         if event.value_date is not None:
-            day = found.value_date or self._books.calendar.day_of(found.timestamp)
+            day = found.value_date or self._tables.calendar.day_of(found.timestamp)
             asked = day_number(event.value_date)
-            is_redated = self.version >= NET_REFUNDS_VERSION and was_redated(self._books.settings, found, asked)
+            is_redated = self.version >= NET_REFUNDS_VERSION and was_redated(self._tables.settings, found, asked)
             if asked != day and not is_redated:
                 return CreateTransferResult.EXISTS_WITH_DIFFERENT_VALUE_DATE
         return CreateTransferResult.EXISTS
@@ -223,7 +230,7 @@ class TransferCreator:
     def _names(named: str, account_id: str, flags: int) -> bool:
         return named == account_id or (not named and bool(flags & HAS_TARGET))
 
-    def _has_amount(self, event: Transfer, found: Movement) -> bool:
+    def _has_amount(self, event: Transfer, found: LedgerRow) -> bool:
         """Whether the event asks for the amount that moved, including amounts that the ledger chose."""
         if event.flags & TAKE_REST:
             # If something is left to send back, the id was that of a partial refund. Refunds that were reversed since
@@ -239,7 +246,7 @@ class TransferCreator:
             return bool(event.flags & HAS_TARGET) and found.amount == found.target_amount
         return found.amount <= event.amount if event.flags & BALANCING else found.amount == event.amount
 
-    def _filled_in(self, event: Transfer, target: Movement) -> tuple[str, int]:
+    def _filled_in(self, event: Transfer, target: LedgerRow) -> tuple[str, int]:
         """Reference and code of a post, void or reversal: its own, or else its target's."""
         if self.version == 1:
             return event.reference, event.code or (0 if event.flags & REVERSAL else target.code)
@@ -277,7 +284,7 @@ class TransferCreator:
             return result
         # After this point the transfer must succeed.
         timestamp = event.timestamp if flags & IMPORTED else time
-        self._books.enter(event, debit=debit, credit=credit, amount=amount, timestamp=timestamp, code=event.code)
+        self._tables.enter(event, debit=debit, credit=credit, amount=amount, timestamp=timestamp, code=event.code)
         return CREATED
 
     def _check_import(self, event: Transfer, debit: int, credit: int) -> CreateTransferResult:
@@ -296,7 +303,7 @@ class TransferCreator:
         A closed period counts as an entry at its end, because clients of 0.3.0 do not know PERIOD_CLOSED.
         """
         transfers = self._transfers
-        if self._books.calendar.is_closed_at(event.timestamp):
+        if self._tables.calendar.is_closed_at(event.timestamp):
             return True
         last_expiry_at = 0 if self.version == 1 else transfers.last_expiry_at
         return event.timestamp <= max(transfers.last_timestamp, last_expiry_at)
@@ -341,10 +348,10 @@ class TransferCreator:
         self._enter(event, time, target, amount=amount)
         if has_successor(event.flags, amount, reserved):
             total = captured_before(target) + reserved
-            self._books.continue_hold(target, rest=reserved - amount, total=total, expires_at=expiry_of(target))
+            self._tables.continue_hold(target, rest=reserved - amount, total=total, expires_at=expiry_of(target))
         return CREATED
 
-    def _check_post(self, flags: int, hold: Movement, amount: int) -> CreateTransferResult:
+    def _check_post(self, flags: int, hold: LedgerRow, amount: int) -> CreateTransferResult:
         if hold.flags & CLOSING and flags & (FORCED | KEEP_REST) == FORCED:
             result = self._check_final(hold, amount)
         else:
@@ -353,7 +360,7 @@ class TransferCreator:
             return result
         return self._check_room(hold.debit, hold.credit, amount - hold.amount, flags, 0)
 
-    def _check_final(self, hold: Movement, amount: int) -> CreateTransferResult:
+    def _check_final(self, hold: LedgerRow, amount: int) -> CreateTransferResult:
         """For the post of a closing hold. Nothing can reopen its accounts then, so no money may be left in them."""
         accounts = self._accounts
         if accounts.guards[hold.debit] & CLOSED and not hold.flags & CLOSING_DEBIT:
@@ -363,19 +370,19 @@ class TransferCreator:
         for flag, row, change in ((CLOSING_DEBIT, hold.debit, -amount), (CLOSING_CREDIT, hold.credit, amount)):
             left = accounts.credits_posted[row] - accounts.debits_posted[row] + change
             held = accounts.debits_pending[row] + accounts.credits_pending[row] - hold.amount
-            empty_holds = self._books.pendings.empty_holds.get(row, 0) - (hold.amount == 0)
+            empty_holds = self._tables.pendings.empty_holds.get(row, 0) - (hold.amount == 0)
             if hold.flags & flag and (left or held or (empty_holds and self.version >= NET_REFUNDS_VERSION)):
                 return CreateTransferResult.ACCOUNT_NOT_EMPTY
         return CREATED
 
-    def _adjust(self, event: Transfer, hold: Movement, time: int) -> CreateTransferResult:
+    def _adjust(self, event: Transfer, hold: LedgerRow, time: int) -> CreateTransferResult:
         if result := self._check_still_pending(hold, time):
             return result
-        captured, prefix = captured_before(hold), self._books.prefix
+        captured, prefix = captured_before(hold), self._tables.prefix
         rest = hold.amount if event.amount is None else event.amount - captured
         expires_at = deadline(time, event.timeout_s) or expiry_of(hold)
         grows = rest > hold.amount or 0 < expiry_of(hold) < expires_at
-        may_debit = not prefix or is_theirs(self._accounts.ids[hold.debit], prefix)
+        may_debit = not prefix or is_in_prefix(self._accounts.ids[hold.debit], prefix)
         if not self._may_target(event, hold) or (grows and not may_debit):
             return CreateTransferResult.TARGET_NOT_PERMITTED
         if rest < 0:
@@ -389,10 +396,10 @@ class TransferCreator:
             return result
         ending = structs.replace(event, flags=event.flags | VOID)
         self._enter(ending, time, hold, amount=hold.amount, hold_total=captured + rest)
-        self._books.continue_hold(hold, rest=rest, total=captured + rest, expires_at=expires_at)
+        self._tables.continue_hold(hold, rest=rest, total=captured + rest, expires_at=expires_at)
         return CREATED
 
-    def _check_matches_pending(self, event: Transfer, target: Movement) -> CreateTransferResult:
+    def _check_matches_pending(self, event: Transfer, target: LedgerRow) -> CreateTransferResult:
         accounts = self._accounts
         if not target.flags & PENDING:
             return CreateTransferResult.PENDING_TRANSFER_NOT_PENDING
@@ -406,8 +413,8 @@ class TransferCreator:
             return CreateTransferResult.PENDING_TRANSFER_HAS_DIFFERENT_CODE
         return CREATED
 
-    def _check_still_pending(self, target: Movement, time: int) -> CreateTransferResult:
-        status = self._books.pendings.status(target.link)
+    def _check_still_pending(self, target: LedgerRow, time: int) -> CreateTransferResult:
+        status = self._tables.pendings.status(target.link)
         if status == POSTED:
             return CreateTransferResult.PENDING_TRANSFER_ALREADY_POSTED
         if status == VOIDED:
@@ -445,20 +452,20 @@ class TransferCreator:
             return result
         # The compiled path leaves every refund that follows a reversed one to this code.
         may_mark = amount < left and self.version >= NET_REFUNDS_VERSION and self.marks_partial_refunds
-        is_marked = may_mark and bool(transfers.reversed_amounts.taken_back.get(target.row))
+        is_marked = may_mark and bool(transfers.reversed_amounts.reversed_refunds.get(target.row))
         if is_marked:
-            self._books.use_cards()  # Versions before that lack the column.
+            self._tables.use_cards()  # Versions before that lack the column.
         self._enter(event, time, target, amount=amount, is_marked=is_marked)
         if amount and transfers.reversed_amounts.of(target.row) > target.amount:
-            self._books.require_version(NET_REFUNDS_VERSION)
+            self._tables.require_version(NET_REFUNDS_VERSION)
         return CREATED
 
-    def _left_to_refund(self, target: Movement) -> int:
+    def _left_to_refund(self, target: LedgerRow) -> int:
         amounts = self._transfers.reversed_amounts
         refunded = amounts.net(target.row) if self.version >= NET_REFUNDS_VERSION else amounts.of(target.row)
         return max(0, target.amount - refunded)
 
-    def _exceeds_an_ancestor(self, target: Movement, amount: int) -> bool:
+    def _exceeds_an_ancestor(self, target: LedgerRow, amount: int) -> bool:
         """Whether the reversal would restore a refund whose place another refund has taken since."""
         if self.version < NET_REFUNDS_VERSION:
             return False
@@ -515,7 +522,14 @@ class TransferCreator:
         return CreateTransferResult.OVERFLOWS_CREDITS
 
     def _enter(
-        self, event: Transfer, time: int, target: Movement, *, amount: int, hold_total: int = 0, is_marked: bool = False
+        self,
+        event: Transfer,
+        time: int,
+        target: LedgerRow,
+        *,
+        amount: int,
+        hold_total: int = 0,
+        is_marked: bool = False,
     ) -> None:
         """Enters a settlement or reversal that has passed all checks. Must succeed."""
         reference, code = self._filled_in(event, target)
@@ -523,7 +537,7 @@ class TransferCreator:
             event = structs.replace(event, reference=reference)
         timestamp = event.timestamp if event.flags & IMPORTED else time
         debit, credit = (target.credit, target.debit) if event.flags & REVERSAL else (target.debit, target.credit)
-        self._books.enter(
+        self._tables.enter(
             event,
             debit=debit,
             credit=credit,

@@ -3,18 +3,18 @@
 Since command version 4 each of them leaves a note (notes.py).
 """
 
-from raftpay.ledger.metadata import is_metadata, pairs_of, text_of
-from raftpay.ledger.notes import Details, NoteKind
+from raftpay.ledger.metadata import decode_metadata, encode_metadata, is_valid_metadata
+from raftpay.ledger.notes import NoteDetails, NoteKind
 from raftpay.ledger.results import OperatorResult
 from raftpay.ledger.rules.forms import is_amount
 from raftpay.ledger.tables.accounts import FROZEN, LIMITS_DEBITS, Accounts
-from raftpay.ledger.tables.books import Books
+from raftpay.ledger.tables.books import LedgerTables
 from raftpay.ledger.types import Operate, OperatorAction, UpdateAccount
 
 
-def operate(books: Books, act: Operate, time: int) -> OperatorResult:
+def operate(tables: LedgerTables, act: Operate, time: int) -> OperatorResult:
     """Executes the action, or returns why not. Freezing a frozen account succeeds."""
-    accounts, limit = books.accounts, 0
+    accounts, limit = tables.accounts, 0
     row = accounts.rows.get(act.account_id)
     if row is None:
         return OperatorResult.ACCOUNT_NOT_FOUND
@@ -24,14 +24,14 @@ def operate(books: Books, act: Operate, time: int) -> OperatorResult:
         if result := _set_overdraft_limit(accounts, row, limit, is_forced=is_forced):
             return result
         if is_forced:
-            books.use_cards()
+            tables.use_cards()
     elif act.action == OperatorAction.FREEZE:
         accounts.guards[row] |= FROZEN
     else:
         assert act.action == OperatorAction.UNFREEZE
         accounts.guards[row] &= ~FROZEN
-    if books.switch is not None:
-        books.note(NoteKind.OVERDRAFT_LIMIT if is_forced else NoteKind(act.action), row, Details(time, limit))
+    if tables.v4_start is not None:
+        tables.note(NoteKind.OVERDRAFT_LIMIT if is_forced else NoteKind(act.action), row, NoteDetails(time, limit))
     return OperatorResult.DONE
 
 
@@ -46,27 +46,27 @@ def _set_overdraft_limit(accounts: Accounts, row: int, limit: int, *, is_forced:
     return OperatorResult.DONE
 
 
-def update_account(books: Books, update: UpdateAccount, time: int) -> OperatorResult:
+def update_account(tables: LedgerTables, update: UpdateAccount, time: int) -> OperatorResult:
     """Changes the metadata, or returns why not. The limits apply to what would result."""
-    accounts = books.accounts
+    accounts = tables.accounts
     row = accounts.rows.get(update.account_id)
     if row is None:
         return OperatorResult.ACCOUNT_NOT_FOUND
-    merged = pairs_of(accounts.metadata_of(row)) | update.metadata
+    merged = decode_metadata(accounts.metadata_of(row)) | update.metadata
     pairs = {key: value for key, value in merged.items() if value is not None}
-    if not is_metadata(pairs):
+    if not is_valid_metadata(pairs):
         return OperatorResult.METADATA_INVALID
-    accounts.changed_metadata[row] = text = text_of(pairs)
+    accounts.changed_metadata[row] = text = encode_metadata(pairs)
     accounts.stale[row] = None
-    books.note(NoteKind.METADATA, row, Details(time), text)
+    tables.note(NoteKind.METADATA, row, NoteDetails(time), text)
     return OperatorResult.DONE
 
 
-def note_earlier_acts(books: Books, time: int) -> None:
+def note_freezes_and_limits(tables: LedgerTables, time: int) -> None:
     """At the switch to version 4: notes for the freezes and limits that are in force, which may have left no row."""
-    accounts = books.accounts
+    accounts = tables.accounts
     for row in [row for row, guards in enumerate(accounts.guards) if guards & FROZEN]:
-        books.note(NoteKind.FREEZE, row, Details(time))
+        tables.note(NoteKind.FREEZE, row, NoteDetails(time))
     for row, first_limit in sorted(accounts.first_limits.items()):
         if accounts.limits[row] != first_limit:
-            books.note(NoteKind.OVERDRAFT_LIMIT, row, Details(time, accounts.limits[row]))
+            tables.note(NoteKind.OVERDRAFT_LIMIT, row, NoteDetails(time, accounts.limits[row]))

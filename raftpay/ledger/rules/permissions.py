@@ -16,11 +16,11 @@ entry. What needs no rows, such as whose account is debited, the leader checks b
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from raftpay.ledger.internal import OWN
+from raftpay.ledger.internal import SYSTEM_PREFIX
 from raftpay.ledger.records import TransferRecord
 from raftpay.ledger.results import CreateTransferResult
-from raftpay.ledger.row import Movement
-from raftpay.ledger.tables.books import CLOSING, Books
+from raftpay.ledger.row import LedgerRow
+from raftpay.ledger.tables.books import CLOSING, LedgerTables
 from raftpay.ledger.transfers import REVERSAL, VOID
 from raftpay.ledger.types import Access, TransferFlag
 
@@ -28,7 +28,7 @@ MAKER_ONLY: Final = int(TransferFlag.MAKER_ONLY)
 
 _R: Final = CreateTransferResult
 # What a limited caller is told instead of a result that would describe another's account that it credits.
-OF_FOREIGN_CREDIT: Final[dict[int, CreateTransferResult]] = {
+MASKED_RESULTS: Final[dict[int, CreateTransferResult]] = {
     _R.ACCOUNTS_MUST_HAVE_THE_SAME_CURRENCY: _R.CREDIT_ACCOUNT_NOT_FOUND,
     _R.CREDIT_ACCOUNT_FROZEN: _R.CREDIT_ACCOUNT_NOT_FOUND,
     _R.CREDIT_ACCOUNT_ALREADY_CLOSED: _R.CREDIT_ACCOUNT_NOT_FOUND,
@@ -38,7 +38,7 @@ OF_FOREIGN_CREDIT: Final[dict[int, CreateTransferResult]] = {
 }
 
 
-class Target(NamedTuple):
+class TargetTransfer(NamedTuple):
     """What the rules need of a row, named as in its record."""
 
     flags: int
@@ -47,9 +47,9 @@ class Target(NamedTuple):
     credit_account: str
 
 
-def is_theirs(account_id: str, prefix: str) -> bool:
+def is_in_prefix(account_id: str, prefix: str) -> bool:
     """The accounts that record admin actions have a space in their ids, and are nobody's."""
-    return account_id.startswith(prefix) and not account_id.startswith(OWN)
+    return account_id.startswith(prefix) and not account_id.startswith(SYSTEM_PREFIX)
 
 
 def prefix_of(caller: str, access: Mapping[str, Access]) -> str:
@@ -58,13 +58,13 @@ def prefix_of(caller: str, access: Mapping[str, Access]) -> str:
     return "" if entry is None else entry.accounts
 
 
-def is_visible(books: Books, row: Movement) -> bool:
+def is_visible(tables: LedgerTables, row: LedgerRow) -> bool:
     """Whether the current caller may know of the row."""
-    prefix, ids = books.prefix, books.accounts.ids
-    return not prefix or is_theirs(ids[row.debit], prefix) or is_theirs(ids[row.credit], prefix)
+    prefix, ids = tables.prefix, tables.accounts.ids
+    return not prefix or is_in_prefix(ids[row.debit], prefix) or is_in_prefix(ids[row.credit], prefix)
 
 
-def may_target(access: Mapping[str, Access], caller: str, flags: int, target: Target | TransferRecord) -> bool:
+def may_target(access: Mapping[str, Access], caller: str, flags: int, target: TargetTransfer | TransferRecord) -> bool:
     """Whether the caller may make a transfer with these flags and this target."""
     if target.flags & MAKER_ONLY and target.by != caller:
         maker = access.get(target.by)
@@ -73,9 +73,9 @@ def may_target(access: Mapping[str, Access], caller: str, flags: int, target: Ta
     prefix = prefix_of(caller, access)
     if not prefix:
         return True
-    is_payee = is_theirs(target.credit_account, prefix)
+    is_payee = is_in_prefix(target.credit_account, prefix)
     if flags & REVERSAL:
         return is_payee
-    if is_theirs(target.debit_account, prefix):
+    if is_in_prefix(target.debit_account, prefix):
         return not target.by or prefix_of(target.by, access) == prefix
     return is_payee and bool(target.by) and not target.flags & CLOSING and "capture" not in access[caller].withheld

@@ -20,12 +20,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftpay.ledger.days import DAY_MAX, PERIOD_SETTINGS, date_of, day_number
-from raftpay.ledger.metadata import pairs_of, text_of
-from raftpay.ledger.notes import Details, NoteKind
+from raftpay.ledger.metadata import decode_metadata, encode_metadata
+from raftpay.ledger.notes import NoteDetails, NoteKind
 from raftpay.ledger.results import CreateAccountResult, CreateTransferResult
-from raftpay.ledger.row import Movement
-from raftpay.ledger.rules.acts import carry_out
-from raftpay.ledger.rules.batches import LINKED, Creator, EventT
+from raftpay.ledger.row import LedgerRow
+from raftpay.ledger.rules.acts import apply_audit_event
+from raftpay.ledger.rules.batches import LINKED, EventCreator, EventT
 from raftpay.ledger.rules.create_accounts import AccountOpener
 from raftpay.ledger.rules.create_transactions import TransactionCreator
 from raftpay.ledger.rules.create_transfers import CREATED, TransferCreator
@@ -33,7 +33,7 @@ from raftpay.ledger.rules.forms import is_id
 from raftpay.ledger.rules.operate import operate, update_account
 from raftpay.ledger.rules.redated import note_redated
 from raftpay.ledger.rules.transfer_form import BALANCING
-from raftpay.ledger.tables.books import IMPORTED, Books
+from raftpay.ledger.tables.books import IMPORTED, LedgerTables
 from raftpay.ledger.tables.pendings import expiry_of
 from raftpay.ledger.transfers import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.types import (
@@ -41,12 +41,12 @@ from raftpay.ledger.types import (
     LEGS_MAX,
     NET_REFUNDS_VERSION,
     Account,
-    Act,
+    AuditEvent,
     CreateAccounts,
     CreateTransactions,
     CreateTransfers,
     Operate,
-    Replay,
+    ReplaySteps,
     SetSetting,
     SpendId,
     Step,
@@ -66,27 +66,27 @@ _LAST_REPLAY: Final = "recovery/replayed"
 _ACT_LENGTH_MAX: Final = 1024
 
 
-def replay(books: Books, asked: Replay, time: int, version: int) -> list[int]:
+def replay(tables: LedgerTables, asked: ReplaySteps, time: int, version: int) -> list[int]:
     """Returns a result for each timestamp that it uses. All are 0 but the first of the step at which it stopped."""
     results = [0] * asked.weight
-    if int(books.settings.values.get(_LAST_REPLAY, b"0")) > asked.planned_at:
+    if int(tables.settings.values.get(_LAST_REPLAY, b"0")) > asked.planned_at:
         return [STALE] * len(results)
-    replayer, used = _Replayer(books, version), 0
+    replayer, used = _Replayer(tables, version), 0
     for step in asked.steps:
         if result := replayer.take(step, time + used):
             results[used] = int(result)
             break
         used += step.weight
     if used:
-        books.settings.put(_LAST_REPLAY, b"%d" % time)
-        books.serve(asked.by)
-        _record(books, Act(asked.by, f"reconcile {used} events"), time)
+        tables.settings.put(_LAST_REPLAY, b"%d" % time)
+        tables.begin_request(asked.by)
+        _record(tables, AuditEvent(asked.by, f"reconcile {used} events"), time)
     return results
 
 
-def _record(books: Books, act: Act, time: int) -> None:
-    if books.transfers.find(f"act {time}") is None:
-        carry_out(books, replace(act, change=None), time)
+def _record(tables: LedgerTables, act: AuditEvent, time: int) -> None:
+    if tables.transfers.find(f"act {time}") is None:
+        apply_audit_event(tables, replace(act, change=None), time)
 
 
 def _is_well_formed(step: Step) -> bool:
@@ -100,9 +100,9 @@ def _is_well_formed(step: Step) -> bool:
         return len(asked.events) == 1 and all(is_id(one.id) and is_id(one.reverses or one.id) for one in asked.events)
     if isinstance(asked, SpendId):
         return is_id(asked.id) and asked.result < len(_R) and asked.place <= LEGS_MAX
-    if isinstance(asked, Act) and isinstance(asked.change, SetSetting) and not _comes_back(asked.change):
+    if isinstance(asked, AuditEvent) and isinstance(asked.change, SetSetting) and not _comes_back(asked.change):
         return False
-    return not isinstance(asked, Act) or (" " in asked.what and len(asked.what) <= _ACT_LENGTH_MAX)
+    return not isinstance(asked, AuditEvent) or (" " in asked.what and len(asked.what) <= _ACT_LENGTH_MAX)
 
 
 def _comes_back(change: SetSetting) -> bool:
@@ -113,11 +113,11 @@ def _comes_back(change: SetSetting) -> bool:
 
 
 class _Replayer:
-    def __init__(self, books: Books, version: int) -> None:
-        self._books = books
-        self._accounts, self._transfers = _Accounts(books), _Transfers(books)
+    def __init__(self, tables: LedgerTables, version: int) -> None:
+        self._tables = tables
+        self._accounts, self._transfers = _Accounts(tables), _Transfers(tables)
         self._transfers.version = version
-        self._transactions = _Transactions(books, self._transfers)
+        self._transactions = _Transactions(tables, self._transfers)
 
     def take(self, step: Step, time: int) -> int:
         if not _is_well_formed(step):
@@ -128,8 +128,8 @@ class _Replayer:
         # The sweep may be behind, and rule 3 needs the money that these reserve.
         for target_id in dict.fromkeys(event.target_id for event in step.transfers if event.target_id):
             if (hold := self._timed_hold(target_id)) and expiry_of(hold) <= last:
-                self._books.expire(hold, time)
-        self._books.serve(step.request.by)
+                self._tables.expire(hold, time)
+        self._tables.begin_request(step.request.by)
         self._transfers.first_day = step.day
         if result := self._make(step, time):
             return result
@@ -138,25 +138,25 @@ class _Replayer:
         expired = set(step.expired)
         for event in step.transfers:
             if event.id in expired and (hold := self._timed_hold(event.target_id or event.id)):
-                self._books.expire(hold, last)
+                self._tables.expire(hold, last)
         return CREATED
 
     def _note_dropped_dates(self, step: Step) -> None:
         for event in step.transfers:
-            if event.value_date and (row := self._books.transfers.find(event.id)) and not row.value_date:
-                note_redated(self._books.settings, row, day_number(event.value_date))
+            if event.value_date and (row := self._tables.transfers.find(event.id)) and not row.value_date:
+                note_redated(self._tables.settings, row, day_number(event.value_date))
 
-    def _timed_hold(self, id_: str) -> Movement | None:
+    def _timed_hold(self, id_: str) -> LedgerRow | None:
         """If it is open, and has a timeout."""
-        hold = self._books.transfers.target(id_)
+        hold = self._tables.transfers.target(id_)
         return (
             hold
-            if hold and hold.flags & PENDING and hold.timeout_s and self._books.pendings.is_open(hold.link)
+            if hold and hold.flags & PENDING and hold.timeout_s and self._tables.pendings.is_open(hold.link)
             else None
         )
 
     def _make(self, step: Step, time: int) -> int:
-        books, asked = self._books, step.request
+        tables, asked = self._tables, step.request
         match asked:
             case CreateAccounts():
                 return _chain(self._accounts, asked.events, time)
@@ -169,25 +169,25 @@ class _Replayer:
                     event = replace(event, legs=[replace(leg, value_date=None) for leg in event.legs])
                 return self._transactions.create_again(event, time)
             case Operate():
-                return operate(books, asked, step.time)
+                return operate(tables, asked, step.time)
             case UpdateAccount():
-                row = books.accounts.rows.get(asked.account_id)
-                removed = dict.fromkeys(() if row is None else pairs_of(books.accounts.metadata_of(row)))
-                return update_account(books, replace(asked, metadata=removed | asked.metadata), step.time)
-            case SpendId() if books.transfers.find(asked.id) is None:
-                books.record_failure(asked.id, asked.result, asked.place)
-            case Act() if books.transfers.find(f"act {step.time}") is None:
-                if result := carry_out(books, asked, step.time):
+                row = tables.accounts.rows.get(asked.account_id)
+                removed = dict.fromkeys(() if row is None else decode_metadata(tables.accounts.metadata_of(row)))
+                return update_account(tables, replace(asked, metadata=removed | asked.metadata), step.time)
+            case SpendId() if tables.transfers.find(asked.id) is None:
+                tables.record_failure(asked.id, asked.result, asked.place)
+            case AuditEvent() if tables.transfers.find(f"act {step.time}") is None:
+                if result := apply_audit_event(tables, asked, step.time):
                     return result
-                _record(books, asked, step.time)  # Also if it changes nothing now.
+                _record(tables, asked, step.time)  # Also if it changes nothing now.
         return CREATED
 
 
-def _chain(creator: Creator[EventT], events: Sequence[EventT], time: int) -> int:
+def _chain(creator: EventCreator[EventT], events: Sequence[EventT], time: int) -> int:
     mark = creator.mark()
     for at, event in enumerate(events, start=time):
         if result := creator.create(event, at):
-            creator.take_back_to(mark)
+            creator.roll_back_to(mark)
             return result
     return CREATED
 
@@ -208,8 +208,8 @@ class _Transfers(TransferCreator):
     def create(self, event: Transfer, time: int) -> CreateTransferResult:
         day = 0 if event.flags & IMPORTED else self.first_day
         if event.flags & IMPORTED and not self._keeps_its_date(event, time):
-            day, event = self._books.calendar.day_of(event.timestamp), replace(event, timestamp=time)
-        if event.value_date is None and 0 < day < min(DAY_MAX, self._books.calendar.day_of(time)):
+            day, event = self._tables.calendar.day_of(event.timestamp), replace(event, timestamp=time)
+        if event.value_date is None and 0 < day < min(DAY_MAX, self._tables.calendar.day_of(time)):
             event = replace(event, value_date=date_of(day))
         if self._check_value_date(event, time):
             event = replace(event, value_date=None)
@@ -251,26 +251,26 @@ class _Transfers(TransferCreator):
         if event.flags & POST:
             return super().create(plain, time)
         # Unchecked, because a void also works on frozen and closed accounts.
-        self._books.enter(plain, debit=hold.debit, credit=hold.credit, amount=0, timestamp=time, code=event.code)
+        self._tables.enter(plain, debit=hold.debit, credit=hold.credit, amount=0, timestamp=time, code=event.code)
         return CREATED
 
 
 class _Transactions(TransactionCreator):
     def create_again(self, event: Transaction, time: int) -> int:
         """event: has its legs even if it reverses another."""
-        books, transfers = self._books, self._transfers
+        tables, transfers = self._tables, self._transfers
         if transfers.find(event.id) is not None:
             return _R.EXISTS
-        if event.id in books.failed_ids:
+        if event.id in tables.failed_ids:
             return _R.ID_ALREADY_FAILED
         first, mark = len(transfers), self._legs.mark()
-        books.transaction_id = event.id
+        tables.transaction_id = event.id
         result, _ = self._try(replace(event, reverses=""), time)
-        books.transaction_id = ""
+        tables.transaction_id = ""
         if result:
-            self._legs.take_back_to(mark)
+            self._legs.roll_back_to(mark)
         else:
-            found = Details(conditions=tuple(event.conditions), reverses=event.reverses)
+            found = NoteDetails(conditions=tuple(event.conditions), reverses=event.reverses)
             account = transfers.movement(first).debit
-            books.note(NoteKind.TRANSACTION, account, found, text_of(event.metadata), (event.id, first))
+            tables.note(NoteKind.TRANSACTION, account, found, encode_metadata(event.metadata), (event.id, first))
         return result

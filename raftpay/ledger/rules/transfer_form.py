@@ -3,7 +3,7 @@
 from collections.abc import Container
 from typing import Final
 
-from raftpay.ledger.metadata import is_metadata
+from raftpay.ledger.metadata import is_valid_metadata
 from raftpay.ledger.results import CreateTransferResult
 from raftpay.ledger.rules.forms import is_amount, is_code, is_id, is_reference
 from raftpay.ledger.rules.permissions import MAKER_ONLY
@@ -56,7 +56,7 @@ def check_form(event: Transfer, known: Container[str]) -> CreateTransferResult:
         return CreateTransferResult.REFERENCE_INVALID
     if not is_code(event.code):
         return CreateTransferResult.CODE_INVALID
-    if event.metadata and not is_metadata(event.metadata):
+    if event.metadata and not is_valid_metadata(event.metadata):
         return CreateTransferResult.METADATA_INVALID
     if flags & MAKER_ONLY and not kind & PENDING:
         return CreateTransferResult.MAKER_ONLY_TRANSFER_MUST_BE_PENDING

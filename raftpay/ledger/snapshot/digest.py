@@ -23,8 +23,8 @@ from msgspec import Struct, msgpack
 from raftpay import native
 from raftpay.ledger.row import COLUMNS, FIRST_VERSION, TEXT, Column
 from raftpay.ledger.slices import Slices
-from raftpay.ledger.tables.books import Books
-from raftpay.ledger.transfers import Block
+from raftpay.ledger.tables.books import LedgerTables
+from raftpay.ledger.transfers import RowBlock
 
 # Accounts per block.
 ACCOUNTS_FOLDED: Final = 4096
@@ -38,7 +38,7 @@ _SAMPLED_PENDINGS: Final = 262_144
 _DIGESTED: Final = sorted((c for c in COLUMNS if c.is_digested), key=lambda c: (c.since, c.type != TEXT))
 
 
-def packed(numbers: "array[int]") -> bytes:
+def pack_numbers(numbers: "array[int]") -> bytes:
     """The numbers as little-endian bytes on every machine."""
     if sys.byteorder == "big":
         numbers = numbers[:]
@@ -46,8 +46,8 @@ def packed(numbers: "array[int]") -> bytes:
     return numbers.tobytes()
 
 
-def unpacked(typecode: str, data: bytes) -> "array[int]":
-    """The inverse of `packed`."""
+def unpack_numbers(typecode: str, data: bytes) -> "array[int]":
+    """The inverse of `pack_numbers`."""
     numbers: array[int] = array(typecode, data)
     if sys.byteorder == "big":
         numbers.byteswap()
@@ -59,7 +59,11 @@ def packed_texts(texts: list[str]) -> bytes:
     if native.IS_COMPILED and isinstance(texts, native.Texts):
         return texts.packed()
     lengths = array("I", map(len, texts))
-    return packed(array("I", (len(texts),))) + packed(lengths) + "".join(texts).encode("utf-8", "surrogatepass")
+    return (
+        pack_numbers(array("I", (len(texts),)))
+        + pack_numbers(lengths)
+        + "".join(texts).encode("utf-8", "surrogatepass")
+    )
 
 
 def runs_of(texts: list[str], first: int, last: int) -> tuple["array[int]", list[str]]:
@@ -70,7 +74,7 @@ def runs_of(texts: list[str], first: int, last: int) -> tuple["array[int]", list
     return array("i", [count for count, _ in runs]), [text for _, text in runs]
 
 
-class FoldState(Struct, frozen=True, array_like=True):
+class HasherState(Struct, frozen=True, array_like=True):
     """How far the digest has come.
 
     accounts: the hash of the first `folded` accounts.
@@ -82,27 +86,27 @@ class FoldState(Struct, frozen=True, array_like=True):
     history: bytes = bytes(DIGEST_BYTES)
 
 
-class StateDigest:
+class StateHasher:
     """state: where to continue."""
 
-    def __init__(self, books: Books, state: FoldState) -> None:
-        self._books = books
+    def __init__(self, tables: LedgerTables, state: HasherState) -> None:
+        self._tables = tables
         self._accounts, self._folded, self._history = state.accounts, state.folded, state.history
 
     @property
-    def state(self) -> FoldState:
-        return FoldState(self._accounts, self._folded, self._history)
+    def state(self) -> HasherState:
+        return HasherState(self._accounts, self._folded, self._history)
 
     def fold_accounts(self) -> None:
         """Hashes every full block of accounts. Only between commands: a chain may still be rolled back."""
-        while len(self._books.accounts) - self._folded >= ACCOUNTS_FOLDED:
+        while len(self._tables.accounts) - self._folded >= ACCOUNTS_FOLDED:
             end = self._folded + ACCOUNTS_FOLDED
             self._accounts = _folded(self._accounts, self._pack_accounts(self._folded, end))
             self._folded = end
 
-    def fold_block(self, block: Block) -> None:
+    def fold_block(self, block: RowBlock) -> None:
         """Hashes a block of movements that has just been closed."""
-        if self._books.switch is None:
+        if self._tables.v4_start is None:
             self._history = _folded(self._history, _pack_block(block))
         else:
             # Processors have instructions for SHA-256, which make it twice as fast.
@@ -116,31 +120,31 @@ class StateDigest:
         With up to _SAMPLED_ACCOUNTS accounts every sample covers every balance. Nodes compare samples, so their content
         may change only with the version of the peer protocol.
         """
-        accounts, statuses = self._books.accounts, self._statuses
+        accounts, statuses = self._tables.accounts, self._statuses
         digest = blake2b(self._history + self._accounts + self._packed_access(), digest_size=8)
         part = _part(turn, len(accounts), _SAMPLED_ACCOUNTS)
         for column in (accounts.guards, accounts.limits, *accounts.balance_columns()):
-            digest.update(packed(column[part]))
-        digest.update(packed(statuses[_part(turn, len(statuses), _SAMPLED_PENDINGS)]))
+            digest.update(pack_numbers(column[part]))
+        digest.update(pack_numbers(statuses[_part(turn, len(statuses), _SAMPLED_PENDINGS)]))
         return int.from_bytes(digest.digest(), "little") >> 1 or 1
 
     @property
     def turns(self) -> int:
         """How many consecutive samples cover everything."""
-        accounts, pendings = len(self._books.accounts), len(self._statuses)
+        accounts, pendings = len(self._tables.accounts), len(self._statuses)
         return max(1, -(-accounts // _SAMPLED_ACCOUNTS), -(-pendings // _SAMPLED_PENDINGS))
 
     def hexdigest(self) -> Slices[str]:
         """The digest as of the first slice: it copies the state, the other slices hash the copies."""
         self.fold_accounts()
-        accounts, transfers = self._books.accounts, self._books.transfers
+        accounts, transfers = self._tables.accounts, self._tables.transfers
         copies = [
             self._accounts + self._history + self._packed_access(),
-            packed(array("Q", (len(accounts), len(transfers), transfers.failed_count))),
+            pack_numbers(array("Q", (len(accounts), len(transfers), transfers.failed_count))),
             self._pack_accounts(self._folded, len(accounts)),
             _pack_block(transfers.open),
         ]
-        copies += map(packed, (accounts.guards, accounts.limits, *accounts.balance_columns(), self._statuses))
+        copies += map(pack_numbers, (accounts.guards, accounts.limits, *accounts.balance_columns(), self._statuses))
         state = blake2b(digest_size=DIGEST_BYTES)
         for copy in copies:
             for first in range(0, len(copy), _HASHED_BYTES):
@@ -152,28 +156,28 @@ class StateDigest:
     @property
     def _statuses(self) -> "array[int]":
         """What is hashed of the pending transfers."""
-        switch, pendings = self._books.switch, self._books.pendings
-        return pendings.statuses if switch is None else array("q", (*switch, pendings.open_count))
+        v4_start, pendings = self._tables.v4_start, self._tables.pendings
+        return pendings.statuses if v4_start is None else array("q", (*v4_start, pendings.open_count))
 
     def _packed_access(self) -> bytes:
         """With the settings. Nothing for an empty list, so that digests of older logs do not change."""
-        access = self._books.access
-        return (msgpack.encode([*access.values()]) if access else b"") + self._books.settings.digest
+        access = self._tables.access
+        return (msgpack.encode([*access.values()]) if access else b"") + self._tables.settings.digest
 
     def _pack_accounts(self, first: int, last: int) -> bytes:
-        accounts, later = self._books.accounts, list[bytes]()
-        if self._books.switch is not None and last > self._books.switch.account:
+        accounts, later = self._tables.accounts, list[bytes]()
+        if self._tables.v4_start is not None and last > self._tables.v4_start.account:
             texts = accounts.callers[first:last], accounts.first_metadata[first:last]
-            later = [*map(packed_texts, texts), packed(accounts.first_rows[first:last])]
+            later = [*map(packed_texts, texts), pack_numbers(accounts.first_rows[first:last])]
         return b"".join(
             (
                 packed_texts(accounts.ids[first:last]),
                 packed_texts(accounts.currencies[first:last]),
                 packed_texts(accounts.references[first:last]),
-                packed(accounts.codes[first:last]),
-                packed(accounts.flags[first:last]),
-                packed(accounts.created_at[first:last]),
-                packed(accounts.first_limits_of(first, last)),
+                pack_numbers(accounts.codes[first:last]),
+                pack_numbers(accounts.flags[first:last]),
+                pack_numbers(accounts.created_at[first:last]),
+                pack_numbers(accounts.first_limits_of(first, last)),
                 *later,
             )
         )
@@ -191,9 +195,9 @@ def _folded(state: bytes, block: bytes) -> bytes:
     return digest.digest()
 
 
-def _packed_links(block: Block) -> bytes:
+def _packed_links(block: RowBlock) -> bytes:
     """32-bit links while all rows and slots fit, so that digests of existing logs do not change."""
-    links = packed(block.links)
+    links = pack_numbers(block.links)
     is_narrow = max(block.end, block.first_slot + len(block.pending_rows)) <= 2**31
     if not is_narrow:
         return links
@@ -201,17 +205,21 @@ def _packed_links(block: Block) -> bytes:
     return links[: len(links) // 2] if links == b"\xff" * len(links) else memoryview(links).cast("I")[::2].tobytes()
 
 
-def _packed_column(block: Block, column: Column) -> bytes:
+def _packed_column(block: RowBlock, column: Column) -> bytes:
     cells = getattr(block, column.plural)
     if column.type == TEXT and column.since > FIRST_VERSION:
         counts, texts = runs_of(cells, 0, len(cells))
-        return packed_texts(texts) + packed(counts)
+        return packed_texts(texts) + pack_numbers(counts)
     return (
-        packed_texts(cells) if column.type == TEXT else _packed_links(block) if cells is block.links else packed(cells)
+        packed_texts(cells)
+        if column.type == TEXT
+        else _packed_links(block)
+        if cells is block.links
+        else pack_numbers(cells)
     )
 
 
-def _pack_block(block: Block) -> bytes:
+def _pack_block(block: RowBlock) -> bytes:
     """What identifies the block's rows and failed ids."""
     version = block.version
     ids, references, *others = (_packed_column(block, column) for column in _DIGESTED if column.since <= version)

@@ -1,8 +1,8 @@
 """The ledger as bytes: an image of the whole state at one moment.
 
-Taking a `LedgerImage` is cheap and happens between two commands. It copies what changes in place (balances, guards,
+Taking a `LedgerSnapshot` is cheap and happens between two commands. It copies what changes in place (balances, guards,
 limits, statuses of pending transfers), keeps references to the blocks in memory, and only notes the length of columns
-that grow at the end. `LedgerImage.chunks` serialises it later, while the ledger goes on, in another thread if the
+that grow at the end. `LedgerSnapshot.chunks` serialises it later, while the ledger goes on, in another thread if the
 caller wishes: the noted parts no longer change, and the image keeps blocks that the ledger drops. Rows dropped earlier
 are not in the image; they are in the sealed history.
 
@@ -17,45 +17,45 @@ from typing import Final, cast
 from msgspec import Raw, Struct, msgpack, structs
 
 from raftpay import native
-from raftpay.ledger.row import FIRST_VERSION, Movement, columns_of
-from raftpay.ledger.snapshot.digest import FoldState, packed, runs_of
+from raftpay.ledger.row import FIRST_VERSION, LedgerRow, columns_of
+from raftpay.ledger.snapshot.digest import HasherState, pack_numbers, runs_of
 from raftpay.ledger.snapshot.image_format import (
     ACCESS_VERSION,
     PART_ROWS,
     AccessPart,
+    AccountDetailsPart,
     AccountsPart,
     BlockHead,
-    CutHead,
+    BoundaryHead,
     FailedPart,
     FirstLimitsPart,
-    Head,
+    LedgerHead,
     MetadataPart,
-    MovementsPart,
-    OpenedPart,
     OpeningPart,
     RefusalsPart,
-    RemainsPart,
+    RetainedHoldsPart,
     ReversedPart,
+    RowsPart,
     RunsPart,
     SettingsPart,
     StatusesPart,
-    SwitchPart,
+    Version4Part,
     in_parts,
     packed_message,
     spans,
 )
-from raftpay.ledger.snapshot.window import Window
-from raftpay.ledger.tables.books import Books
-from raftpay.ledger.tables.pendings import Pendings, place_of
-from raftpay.ledger.tables.reversed_amounts import pairs_of
-from raftpay.ledger.transfers import Block
+from raftpay.ledger.snapshot.window import RowWindow
+from raftpay.ledger.tables.books import LedgerTables
+from raftpay.ledger.tables.pendings import PendingTable, place_of
+from raftpay.ledger.tables.reversed_amounts import entries_of
+from raftpay.ledger.transfers import RowBlock
 from raftpay.ledger.types import CALLERS_VERSION, SETTINGS_VERSION
 
 # The limits and the four balances.
 _COPIED: Final = 5
 
 
-class Buffers:
+class SnapshotBuffers:
     """Preallocated buffers for the copies of one image at a time.
 
     Copying 8 MB spends most of its time on fresh memory from the system, so the buffers grow with the accounts, a
@@ -74,7 +74,7 @@ class Buffers:
                 buffer.frombytes(bytes(lacking * buffer.itemsize))
 
     def lend(self, columns: Sequence["array[int]"]) -> list["array[int]"]:
-        """Copies the columns; the copies may have extra cells at the end. They are the caller's until `take_back`."""
+        """Copies the columns; the copies may have extra cells at the end. They are the caller's until `give_back`."""
         if self._is_lent:
             return [column[:] for column in columns]
         self._is_lent = True
@@ -83,37 +83,43 @@ class Buffers:
             memoryview(buffer)[: len(column)] = memoryview(column)
         return self._arrays
 
-    def take_back(self, arrays: list["array[int]"]) -> None:
+    def give_back(self, arrays: list["array[int]"]) -> None:
         if arrays is self._arrays:
             self._is_lent = False
 
 
-class LedgerImage:
+class LedgerSnapshot:
     """The ledger at the moment this was created, between two commands."""
 
-    def __init__(self, books: Books, fold: FoldState, window: Window, buffers: Buffers, *, time: int) -> None:
-        accounts, transfers, pendings = books.accounts, books.transfers, books.pendings
+    def __init__(
+        self, tables: LedgerTables, fold: HasherState, window: RowWindow, buffers: SnapshotBuffers, *, time: int
+    ) -> None:
+        accounts, transfers, pendings = tables.accounts, tables.transfers, tables.pendings
         self._columns = accounts
         left_out = window.count_needless_blocks()
-        self._switch = None if books.switch is None else SwitchPart(*books.switch, transfers.notes, pendings.open_count)
-        version = CALLERS_VERSION + 1 if self._switch else ACCESS_VERSION if books.access else ACCESS_VERSION - 1
-        if books.settings.values:
+        self._v4_start = (
+            None if tables.v4_start is None else Version4Part(*tables.v4_start, transfers.notes, pendings.open_count)
+        )
+        version = CALLERS_VERSION + 1 if self._v4_start else ACCESS_VERSION if tables.access else ACCESS_VERSION - 1
+        if tables.settings.values:
             version = SETTINGS_VERSION + 1
-        self._head = Head(
+        self._head = LedgerHead(
             version=max(version, transfers.open.version + 1),
             sizes=structs.astuple(window.sizes),
             time=time,
-            volume=str(books.volume),
+            volume=str(tables.volume),
             last_timestamp=transfers.last_timestamp,
             last_expiry_at=transfers.last_expiry_at,
-            is_overtaken=transfers.is_overtaken,
+            is_out_of_order=transfers.is_out_of_order,
             expiries=transfers.expiries,
             accounts=len(accounts),
             movements=len(transfers),
             failed=transfers.failed_count,
             dropped_blocks=transfers.dropped_blocks + left_out,
             pendings=pendings.next_slot - transfers.first_number,
-            cuts=[CutHead(c.number, c.block, c.row, c.failed, c.accounts, c.time) for c in window.cuts],
+            boundaries=[
+                BoundaryHead(c.number, c.block, c.row, c.failed, c.accounts, c.time) for c in window.boundaries
+            ],
             fold=fold,
         )
         # These change in place. Everything else only grows, or is replaced or copied before it changes.
@@ -121,13 +127,13 @@ class LedgerImage:
         self._statuses, self._slots = pendings.statuses[:], pendings.slots[:]
         self._first_limits = accounts.first_limits.copy()
         self._changed_metadata = accounts.changed_metadata.copy()
-        self._access = [*books.access.values()]
-        self._settings = books.settings.values.copy()
-        self._reversed_amounts = [] if self._switch else transfers.reversed_amounts.shared_parts()
-        self._remains = transfers.remains.parts()
+        self._access = [*tables.access.values()]
+        self._settings = tables.settings.values.copy()
+        self._reversed_amounts = [] if self._v4_start else transfers.reversed_amounts.shared_parts()
+        self._retained = transfers.retained.parts()
         self._blocks = transfers.blocks[left_out:]
-        self._first_status = place_of(self._slots, self._blocks[0].first_slot) if self._switch else 0
-        self._opening = window.cuts[0].balances
+        self._first_status = place_of(self._slots, self._blocks[0].first_slot) if self._v4_start else 0
+        self._opening = window.boundaries[0].balances
         self._buffers = buffers
         self._limits_and_balances = buffers.lend((accounts.limits, *accounts.balance_columns()))
 
@@ -135,9 +141,9 @@ class LedgerImage:
         """Returns the buffers; `chunks` must not be called afterwards. An image that is never released only costs
         memory.
         """
-        self._buffers.take_back(self._limits_and_balances)
+        self._buffers.give_back(self._limits_and_balances)
         self._limits_and_balances = []
-        self._blocks, self._remains = [], []
+        self._blocks, self._retained = [], []
 
     def chunks(self) -> Iterator[bytes]:
         """The image as bytes, a few hundred kilobytes at a time. May run in another thread, and more than once."""
@@ -145,26 +151,26 @@ class LedgerImage:
 
     def _messages(self) -> Iterator[Struct]:
         # The head already covers the open block, which goes on changing. Reading the others can wait until now.
-        closed = (*self._blocks[:-1], *(part.cells for part in self._remains))
+        closed = (*self._blocks[:-1], *(part.cells for part in self._retained))
         row_version = max([self._head.version - 1, *(cells.version for cells in closed)])
         yield structs.replace(self._head, version=row_version + 1)
-        yield from [self._switch] if self._switch else []
+        yield from [self._v4_start] if self._v4_start else []
         for first, last in spans(self._head.accounts):
             yield self._accounts(first, last)
-            if self._switch and last > self._switch.account:
+            if self._v4_start and last > self._v4_start.account:
                 accounts, part = self._columns, slice(first, last)
-                yield OpenedPart(
-                    accounts.callers[part], accounts.first_metadata[part], packed(accounts.first_rows[part])
+                yield AccountDetailsPart(
+                    accounts.callers[part], accounts.first_metadata[part], pack_numbers(accounts.first_rows[part])
                 )
         yield from map(MetadataPart, in_parts(self._changed_metadata.items()))
         for first, last in spans(len(self._opening[0])):
-            yield OpeningPart([packed(column[first:last]) for column in self._opening])
+            yield OpeningPart([pack_numbers(column[first:last]) for column in self._opening])
         statuses = self._statuses[self._first_status :]
         for first, last in spans(len(statuses)):
-            yield StatusesPart(packed(statuses[first:last]))
+            yield StatusesPart(pack_numbers(statuses[first:last]))
         for pairs in in_parts(self._first_limits.items()):
             yield FirstLimitsPart(pairs)
-        for pairs in in_parts(pairs_of(self._reversed_amounts)):
+        for pairs in in_parts(entries_of(self._reversed_amounts)):
             yield ReversedPart(pairs)
         for entries in in_parts(self._access):
             yield AccessPart(entries)
@@ -173,12 +179,12 @@ class LedgerImage:
         for block in self._blocks:
             yield from self._block(block, row_version)
 
-    def _open_remains(self, row_version: int) -> Iterator[RemainsPart]:
+    def _open_remains(self, row_version: int) -> Iterator[RetainedHoldsPart]:
         """There may be a million of them in every image, so they are encoded straight from their columns."""
-        pendings = Pendings(0)
+        pendings = PendingTable(0)
         pendings.statuses, pendings.slots = self._statuses, self._slots
         pieces, count = list[bytes](), 0
-        for part in self._remains:
+        for part in self._retained:
             columns = (part.rows, *part.cells.all[: len(columns_of(row_version))])
             places = array("q", compress(range(len(part)), pendings.open_among(part.cells)))
             while places:
@@ -191,21 +197,21 @@ class LedgerImage:
         if count:
             yield _remains_part(pieces, count)
 
-    def _block(self, block: Block, row_version: int) -> Iterator[Struct]:
+    def _block(self, block: RowBlock, row_version: int) -> Iterator[Struct]:
         """The part of the block that existed then: the open block goes on growing."""
         yield BlockHead(block.first, block.first_slot, block.first_failed)
         for first, last in spans(min(len(block.ids), self._head.movements - block.first)):
             oldest = block.texts(FIRST_VERSION)
             if later := [runs_of(column, first, last) for column in block.texts(row_version)[len(oldest) :]]:
-                yield RunsPart([(packed(counts), _texts(texts, 0, len(texts))) for counts, texts in later])
-            numbers = [packed(column[first:last]) for column in block.columns(row_version)]
+                yield RunsPart([(pack_numbers(counts), _texts(texts, 0, len(texts))) for counts, texts in later])
+            numbers = [pack_numbers(column[first:last]) for column in block.columns(row_version)]
             for place in range(len(block.columns(FIRST_VERSION)), len(numbers)):
                 if numbers[place] == bytes(len(numbers[place])):
                     numbers[place] = b""
-            yield MovementsPart([_texts(column, first, last) for column in oldest], numbers)
+            yield RowsPart([_texts(column, first, last) for column in oldest], numbers)
         for first, last in spans(min(len(block.failed), self._head.failed - block.first_failed)):
             ids = block.failed[first:last]
-            yield RefusalsPart(ids, block.refusals[first:last]) if self._switch else FailedPart(ids)
+            yield RefusalsPart(ids, block.refusals[first:last]) if self._v4_start else FailedPart(ids)
 
     def _accounts(self, first: int, last: int) -> AccountsPart:
         accounts = self._columns
@@ -214,12 +220,12 @@ class LedgerImage:
             ids=accounts.ids[first:last],
             currencies=accounts.currencies[first:last],
             references=accounts.references[first:last],
-            codes=packed(accounts.codes[first:last]),
-            flags=packed(accounts.flags[first:last]),
-            guards=packed(self._guards[first:last]),
-            limits=packed(limits[first:last]),
-            created_at=packed(accounts.created_at[first:last]),
-            balances=[packed(column[first:last]) for column in balances],
+            codes=pack_numbers(accounts.codes[first:last]),
+            flags=pack_numbers(accounts.flags[first:last]),
+            guards=pack_numbers(self._guards[first:last]),
+            limits=pack_numbers(limits[first:last]),
+            created_at=pack_numbers(accounts.created_at[first:last]),
+            balances=[pack_numbers(column[first:last]) for column in balances],
         )
 
 
@@ -230,9 +236,9 @@ def _packed_rows(columns: tuple["array[int] | list[str]", ...], places: "array[i
     return b"".join(map(msgpack.encode, zip(*(map(cells.__getitem__, places) for cells in columns), strict=True)))
 
 
-def _remains_part(pieces: list[bytes], count: int) -> RemainsPart:
+def _remains_part(pieces: list[bytes], count: int) -> RetainedHoldsPart:
     array_head = bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
-    return RemainsPart(cast(list[Movement], Raw(b"".join((array_head, *pieces)))))
+    return RetainedHoldsPart(cast(list[LedgerRow], Raw(b"".join((array_head, *pieces)))))
 
 
 def _texts(column: list[str], first: int, last: int) -> list[str]:

@@ -14,8 +14,8 @@ import msgspec
 from msgspec import Struct
 
 from raftpay.ledger.receipts import Refusal
-from raftpay.ledger.row import VERSIONS, Movement
-from raftpay.ledger.snapshot.digest import FoldState
+from raftpay.ledger.row import VERSIONS, LedgerRow
+from raftpay.ledger.snapshot.digest import HasherState
 from raftpay.ledger.types import SETTINGS_VERSION, Access
 
 # Version 2 has 32-bit links and starts at row 0. Version 4 has an access list; an image without one is written as
@@ -23,8 +23,8 @@ from raftpay.ledger.types import SETTINGS_VERSION, Access
 # (row.py), and is written only if a row needs them. Version 5 is written from the switch to command version 4 on.
 # Version 6 is written while there are settings.
 ACCESS_VERSION: Final = 4
-IMAGE_VERSION: Final = max(SETTINGS_VERSION, VERSIONS[-1]) + 1
-IMAGE_VERSION_MIN: Final = 2
+SNAPSHOT_VERSION: Final = max(SETTINGS_VERSION, VERSIONS[-1]) + 1
+SNAPSHOT_VERSION_MIN: Final = 2
 # Rows per message: a few hundred kilobytes.
 PART_ROWS: Final = 4096
 
@@ -35,7 +35,7 @@ _MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024
 Item = TypeVar("Item")
 
 
-class CutHead(Struct, frozen=True, array_like=True):
+class BoundaryHead(Struct, frozen=True, array_like=True):
     """A Cut without its balances."""
 
     number: int
@@ -46,7 +46,7 @@ class CutHead(Struct, frozen=True, array_like=True):
     time: int
 
 
-class Head(Struct, frozen=True, array_like=True):
+class LedgerHead(Struct, frozen=True, array_like=True):
     """What is known before any row. version is the first field in every version of this format.
 
     sizes: the fields of WindowSizes; the last one exists since version 3.
@@ -63,15 +63,15 @@ class Head(Struct, frozen=True, array_like=True):
     volume: str
     last_timestamp: int
     last_expiry_at: int
-    is_overtaken: bool
+    is_out_of_order: bool
     expiries: int
     accounts: int
     movements: int
     failed: int
     dropped_blocks: int
     pendings: int
-    cuts: list[CutHead]
-    fold: FoldState
+    boundaries: list[BoundaryHead]
+    fold: HasherState
 
 
 class AccountsPart(Struct, frozen=True, array_like=True, tag=1):
@@ -94,7 +94,7 @@ class BlockHead(Struct, frozen=True, array_like=True, tag=2):
     first_failed: int
 
 
-class MovementsPart(Struct, frozen=True, array_like=True, tag=3):
+class RowsPart(Struct, frozen=True, array_like=True, tag=3):
     """Some rows of the block, in the order of Cells.texts and Cells.columns. A later column of zeros is empty."""
 
     texts: list[list[str]]
@@ -102,7 +102,7 @@ class MovementsPart(Struct, frozen=True, array_like=True, tag=3):
 
 
 class RunsPart(Struct, frozen=True, array_like=True, tag=11):
-    """The columns of texts that later versions add, for the MovementsPart that follows. Each as digest.runs_of it."""
+    """The columns of texts that later versions add, for the RowsPart that follows. Each as digest.runs_of it."""
 
     columns: list[tuple[bytes, list[str]]]
 
@@ -114,7 +114,7 @@ class RefusalsPart(Struct, frozen=True, array_like=True, tag=12):
     refusals: list[Refusal]
 
 
-class SwitchPart(Struct, frozen=True, array_like=True, tag=13):
+class Version4Part(Struct, frozen=True, array_like=True, tag=13):
     """Books.switch, Movements.notes and Pendings.open_count."""
 
     row: int
@@ -123,7 +123,7 @@ class SwitchPart(Struct, frozen=True, array_like=True, tag=13):
     open_count: int
 
 
-class OpenedPart(Struct, frozen=True, array_like=True, tag=14):
+class AccountDetailsPart(Struct, frozen=True, array_like=True, tag=14):
     """What version 5 adds to the AccountsPart before it."""
 
     callers: list[str]
@@ -147,10 +147,10 @@ class StatusesPart(Struct, frozen=True, array_like=True, tag=5):
     statuses: bytes
 
 
-class RemainsPart(Struct, frozen=True, array_like=True, tag=6):
+class RetainedHoldsPart(Struct, frozen=True, array_like=True, tag=6):
     """Some of the open pending transfers of dropped blocks, each with the fields of the image's version."""
 
-    movements: list[Movement]
+    movements: list[LedgerRow]
 
 
 class OpeningPart(Struct, frozen=True, array_like=True, tag=7):
@@ -183,21 +183,21 @@ class SettingsPart(Struct, frozen=True, array_like=True, tag=16):
     pairs: list[tuple[str, bytes]]
 
 
-Part = (
+LedgerPart = (
     AccessPart
     | AccountsPart
     | BlockHead
-    | MovementsPart
+    | RowsPart
     | FailedPart
     | StatusesPart
-    | RemainsPart
+    | RetainedHoldsPart
     | OpeningPart
     | FirstLimitsPart
     | ReversedPart
     | RunsPart
     | RefusalsPart
-    | SwitchPart
-    | OpenedPart
+    | Version4Part
+    | AccountDetailsPart
     | MetadataPart
     | SettingsPart
 )
@@ -205,16 +205,16 @@ Part = (
 _encoder: Final = msgspec.msgpack.Encoder()
 _version_decoder: Final = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _int_decoder: Final = msgspec.msgpack.Decoder(int)
-_head_decoder: Final = msgspec.msgpack.Decoder(Head)
-_part_decoder: Final = msgspec.msgpack.Decoder(Part)
+_head_decoder: Final = msgspec.msgpack.Decoder(LedgerHead)
+_part_decoder: Final = msgspec.msgpack.Decoder(LedgerPart)
 
 
-class ImageVersionError(ValueError):
+class LedgerSnapshotVersionError(ValueError):
     """This release does not know the image's version, `found`."""
 
     def __init__(self, found: int) -> None:
         super().__init__(
-            f"the ledger snapshot has version {found}, this release knows {IMAGE_VERSION_MIN} to {IMAGE_VERSION}"
+            f"the ledger snapshot has version {found}, this release knows {SNAPSHOT_VERSION_MIN} to {SNAPSHOT_VERSION}"
         )
         self.found = found
 
@@ -224,16 +224,16 @@ def packed_message(content: Struct) -> bytes:
     return _LENGTH.pack(len(body)) + body
 
 
-def read_image(chunks: Iterable[bytes]) -> tuple[Head, Iterator[Part]]:
-    """The head and an iterator over the parts. Raises ImageVersionError, and ValueError for bytes that are no image."""
+def read_ledger_snapshot(chunks: Iterable[bytes]) -> tuple[LedgerHead, Iterator[LedgerPart]]:
+    """The head and an iterator over the parts. Raises LedgerSnapshotVersionError, and ValueError for bytes that are no image."""
     messages = _messages(chunks)
     first = next(messages, None)
     if first is None:
         raise ValueError("the ledger snapshot is empty")
     parts = _version_decoder.decode(first)
     version = _int_decoder.decode(parts[0]) if parts else 0
-    if not IMAGE_VERSION_MIN <= version <= IMAGE_VERSION:
-        raise ImageVersionError(version)
+    if not SNAPSHOT_VERSION_MIN <= version <= SNAPSHOT_VERSION:
+        raise LedgerSnapshotVersionError(version)
     return _head_decoder.decode(first), map(_part_decoder.decode, messages)
 
 

@@ -15,67 +15,67 @@ from msgspec import Struct
 
 from raftpay import native
 from raftpay.ledger.receipts import NO_REFUSAL
-from raftpay.ledger.row import FIRST_VERSION, Cells, Movement
+from raftpay.ledger.row import FIRST_VERSION, LedgerRow, RowColumns
 from raftpay.ledger.sealed import BalanceColumns
-from raftpay.ledger.slices import at_once
-from raftpay.ledger.snapshot.digest import FoldState, packed, unpacked
+from raftpay.ledger.slices import run_slices
+from raftpay.ledger.snapshot.digest import HasherState, pack_numbers, unpack_numbers
 from raftpay.ledger.snapshot.image_format import (
     PART_ROWS,
     AccessPart,
+    AccountDetailsPart,
     AccountsPart,
     BlockHead,
     FailedPart,
     FirstLimitsPart,
-    Head,
     Item,
+    LedgerHead,
+    LedgerPart,
     MetadataPart,
-    MovementsPart,
-    OpenedPart,
     OpeningPart,
-    Part,
     RefusalsPart,
-    RemainsPart,
+    RetainedHoldsPart,
     ReversedPart,
+    RowsPart,
     RunsPart,
     SettingsPart,
     StatusesPart,
-    SwitchPart,
-    read_image,
+    Version4Part,
+    read_ledger_snapshot,
     spans,
 )
-from raftpay.ledger.snapshot.window import Cut, WindowSizes
+from raftpay.ledger.snapshot.window import SegmentBoundary, WindowSizes
 from raftpay.ledger.successors import hold_id, is_successor
 from raftpay.ledger.tables import remains
 from raftpay.ledger.tables.accounts import Accounts
-from raftpay.ledger.tables.books import Books, Switch
+from raftpay.ledger.tables.books import LedgerTables, Version4Start
 from raftpay.ledger.tables.id_rows import remember
 from raftpay.ledger.tables.pendings import EXPIRED, NANOSECONDS, PENDING_OPEN
 from raftpay.ledger.tables.totals import trial_balance
-from raftpay.ledger.transfers import PENDING, REVERSAL, Block
+from raftpay.ledger.transfers import PENDING, REVERSAL, RowBlock
 
 # For the lowest byte of flags.
 _IS_PENDING: Final = bytes(byte & PENDING for byte in range(256))
 
 
-class Restored(Struct, frozen=True):
+class LoadedTables(Struct, frozen=True):
     """The content of an image. cuts: empty for new books."""
 
-    books: Books
-    fold: FoldState
-    cuts: list[Cut]
+    books: LedgerTables
+    fold: HasherState
+    cuts: list[SegmentBoundary]
     time: int
 
 
-def load(chunks: Iterable[bytes], sizes: WindowSizes) -> Restored:
+def load(chunks: Iterable[bytes], sizes: WindowSizes) -> LoadedTables:
     """The state in the image. sizes: must be those that it was made with.
 
     Raises ImageVersionError, and ValueError for bytes that are no image or whose parts contradict each other.
     """
-    head, parts = read_image(chunks)
+    head, parts = read_ledger_snapshot(chunks)
     found = WindowSizes(*head.sizes)
     if found != sizes:
         raise ValueError(f"the ledger snapshot was made with {found}, expected {sizes}")
-    loading = _Loading(head)
+    loading = _SnapshotLoader(head)
     for part in parts:
         loading.add(part)
     try:
@@ -86,57 +86,57 @@ def load(chunks: Iterable[bytes], sizes: WindowSizes) -> Restored:
         raise ValueError("the ledger snapshot is corrupt: a balance exceeds what an account can hold") from error
 
 
-class _Loading:
+class _SnapshotLoader:
     """Books under construction: collects the parts, then derives and checks everything."""
 
-    def __init__(self, head: Head) -> None:
+    def __init__(self, head: LedgerHead) -> None:
         self._head = head
-        self._books = Books(WindowSizes(*head.sizes).first_number)
-        self._blocks: list[Block] = []
-        self._remains: list[remains.Part] = []
-        # Of the last RunsPart, for the MovementsPart that follows.
+        self._tables = LedgerTables(WindowSizes(*head.sizes).first_number)
+        self._blocks: list[RowBlock] = []
+        self._retained: list[remains.RetainedPart] = []
+        # Of the last RunsPart, for the RowsPart that follows.
         self._later_texts: list[list[str]] = []
         self._open_count = 0
         self._opening: BalanceColumns = (array("q"), array("q"), array("q"), array("q"))
 
-    def add(self, part: Part) -> None:
-        books = self._books
+    def add(self, part: LedgerPart) -> None:
+        tables = self._tables
         if isinstance(part, AccountsPart):
-            _add_accounts(books.accounts, part)
-        elif isinstance(part, OpenedPart):
-            _complete_accounts(books.accounts, part)
+            _add_accounts(tables.accounts, part)
+        elif isinstance(part, AccountDetailsPart):
+            _complete_accounts(tables.accounts, part)
         elif isinstance(part, MetadataPart):
-            books.accounts.changed_metadata.update(part.pairs)
-        elif isinstance(part, SwitchPart):
-            books.switch, books.transfers.notes = Switch(part.row, part.account), part.notes
+            tables.accounts.changed_metadata.update(part.pairs)
+        elif isinstance(part, Version4Part):
+            tables.v4_start, tables.transfers.notes = Version4Start(part.row, part.account), part.notes
             self._open_count = part.open_count
         elif isinstance(part, RunsPart):
-            self._later_texts = [_expanded(unpacked("i", counts), texts) for counts, texts in part.columns]
+            self._later_texts = [_expanded(unpack_numbers("i", counts), texts) for counts, texts in part.columns]
         elif isinstance(part, OpeningPart):
             _extend(self._opening, part.balances, rows=len(part.balances[0]) // 8 if part.balances else 0)
         elif isinstance(part, StatusesPart):
-            books.pendings.statuses.frombytes(part.statuses)
+            tables.pendings.statuses.frombytes(part.statuses)
         elif isinstance(part, FirstLimitsPart):
-            books.accounts.first_limits.update(part.pairs)
+            tables.accounts.first_limits.update(part.pairs)
         elif isinstance(part, ReversedPart):
-            books.transfers.reversed_amounts.update(part.pairs)
+            tables.transfers.reversed_amounts.update(part.pairs)
         elif isinstance(part, AccessPart):
-            books.access.update((entry.name, entry) for entry in part.entries)
+            tables.access.update((entry.name, entry) for entry in part.entries)
         elif isinstance(part, SettingsPart):
             for key, value in part.pairs:
-                books.settings.put(key, value)
-        elif isinstance(part, RemainsPart):
-            self._remains += [_kept(part.movements)] if part.movements else []
+                tables.settings.put(key, value)
+        elif isinstance(part, RetainedHoldsPart):
+            self._retained += [_kept(part.movements)] if part.movements else []
         elif isinstance(part, BlockHead):
-            self._blocks.append(Block(part.first, part.first_slot, part.first_failed))
+            self._blocks.append(RowBlock(part.first, part.first_slot, part.first_failed))
         else:
             self._add_to_block(part)
 
-    def _add_to_block(self, part: MovementsPart | FailedPart | RefusalsPart) -> None:
+    def _add_to_block(self, part: RowsPart | FailedPart | RefusalsPart) -> None:
         if not self._blocks:
             raise ValueError("the ledger snapshot is corrupt: rows come before the first block")
         block = self._blocks[-1]
-        if not isinstance(part, MovementsPart):
+        if not isinstance(part, RowsPart):
             block.failed.extend(part.ids)
             block.refusals.extend([NO_REFUSAL] * len(part.ids) if isinstance(part, FailedPart) else part.refusals)
             if len(block.failed) != len(block.refusals):
@@ -154,30 +154,30 @@ class _Loading:
         _extend(numbers, data, rows=rows)
         block.pad()
 
-    def finish(self) -> Restored:
+    def finish(self) -> LoadedTables:
         """The books, once all parts have been added."""
-        head, books = self._head, self._books
-        books.transfers.last_timestamp, books.transfers.last_expiry_at = head.last_timestamp, head.last_expiry_at
-        books.transfers.is_overtaken, books.transfers.expiries = head.is_overtaken, head.expiries
-        books.volume = int(head.volume)
+        head, tables = self._head, self._tables
+        tables.transfers.last_timestamp, tables.transfers.last_expiry_at = head.last_timestamp, head.last_expiry_at
+        tables.transfers.is_out_of_order, tables.transfers.expiries = head.is_out_of_order, head.expiries
+        tables.volume = int(head.volume)
         self._number_accounts()
         self._join_blocks()
         self._check_accounts_of_transfers()
         self._check_pendings()
         self._number_transfers()
-        if books.uses_cards:
+        if tables.uses_cards:
             self._number_successors()
         self._count_empty_holds()
-        self._count_refunds_taken_back()
+        self._count_reversed_refunds()
         self._check_cuts()
-        cuts = self._replay()
-        for line in at_once(trial_balance(books.accounts, books.transfers)):
+        boundaries = self._replay()
+        for line in run_slices(trial_balance(tables.accounts, tables.transfers)):
             if not line.is_balanced:
                 raise ValueError(f"debits and credits in {line.currency} differ: {line}")
-        return Restored(books, head.fold, cuts, head.time)
+        return LoadedTables(tables, head.fold, boundaries, head.time)
 
     def _number_accounts(self) -> None:
-        accounts, head = self._books.accounts, self._head
+        accounts, head = self._tables.accounts, self._head
         accounts.rows.update((id_, row) for row, id_ in enumerate(accounts.ids))
         if not len(accounts.rows) == len(accounts.ids) == head.accounts:
             raise ValueError(
@@ -194,7 +194,7 @@ class _Loading:
         """Adds the blocks to the books, each starting where the one before ends, with the rows of their pending
         transfers.
         """
-        transfers, head = self._books.transfers, self._head
+        transfers, head = self._tables.transfers, self._head
         for block in self._blocks:
             if block.is_plain:
                 continue
@@ -214,12 +214,12 @@ class _Loading:
             raise ValueError("the ledger snapshot has no block")
         transfers.begin_with(self._blocks, dropped_blocks=head.dropped_blocks)
         slots = transfers.open.first_slot + len(transfers.open.pending_rows) - transfers.first_number
-        pendings = self._books.pendings
-        if self._books.switch is not None:
-            self._books.forgets = True
+        pendings = self._tables.pendings
+        if self._tables.v4_start is not None:
+            self._tables.evicts_outcomes = True
             transfers.reversed_amounts.begin_with(self._blocks)
             pendings.slots[:] = array(
-                "q", chain(*(kept.cells.links for kept in self._remains), transfers.first_slots[:1])
+                "q", chain(*(kept.cells.links for kept in self._retained), transfers.first_slots[:1])
             )
             pendings.statuses[:0] = array("B", bytes(len(pendings.slots) - 1))
         found = (len(transfers), transfers.failed_count, slots, pendings.next_slot - transfers.first_number)
@@ -228,45 +228,45 @@ class _Loading:
             raise ValueError(f"the tables of the ledger snapshot have {found} rows, its head says {expected_counts}")
 
     def _number_transfers(self) -> None:
-        books, transfers = self._books, self._books.transfers
-        count = sum(map(len, self._remains))
-        for part in self._remains:
+        tables, transfers = self._tables, self._tables.transfers
+        count = sum(map(len, self._retained))
+        for part in self._retained:
             transfers.rows.update(zip(part.cells.ids[:], part.rows, strict=True))
         for block in self._blocks:
             count += remember(transfers.rows, block)
-            books.failed_ids.update(zip(block.failed, block.refusals, strict=True))
+            tables.failed_ids.update(zip(block.failed, block.refusals, strict=True))
         failed_count = transfers.failed_count - self._blocks[0].first_failed
-        if len(transfers.rows) != count or len(books.failed_ids) != failed_count:
+        if len(transfers.rows) != count or len(tables.failed_ids) != failed_count:
             raise ValueError("the ledger snapshot has the same transfer id twice")
 
     def _number_successors(self) -> None:
-        tables: list[tuple[Sequence[int], Cells]] = [(part.rows, part.cells) for part in self._remains]
+        tables: list[tuple[Sequence[int], RowColumns]] = [(part.rows, part.cells) for part in self._retained]
         tables += [(range(block.first, block.end), block) for block in self._blocks if block.pending_rows]
         for rows, cells in tables:
             for place in compress(range(len(rows)), map(is_successor, cells.flags)):
-                self._books.transfers.newest[hold_id(cells.ids[place])] = rows[place]
+                self._tables.transfers.newest[hold_id(cells.ids[place])] = rows[place]
 
     def _count_empty_holds(self) -> None:
-        pendings = self._books.pendings
-        for cells in (*(kept.cells for kept in self._remains), *(b for b in self._blocks if b.pending_rows)):
+        pendings = self._tables.pendings
+        for cells in (*(kept.cells for kept in self._retained), *(b for b in self._blocks if b.pending_rows)):
             if 0 in cells.amounts:
                 rows = zip(cells.debits, cells.credits, cells.amounts, strict=True)
                 for debit, credit, amount in compress(rows, pendings.open_among(cells)):
                     if not amount:
                         pendings.count_empty_hold(debit, credit, 1)
 
-    def _count_refunds_taken_back(self) -> None:
+    def _count_reversed_refunds(self) -> None:
         """Count them for the rows in memory. All reversals of such a row are later, so they are in memory too."""
-        transfers, reversals = self._books.transfers, set[int]()
+        transfers, reversals = self._tables.transfers, set[int]()
         for block in self._blocks:
             for offset in block.offsets_with(REVERSAL):
                 if block.links[offset] in reversals:
-                    transfers.note_taken_back(transfers.movement(block.links[offset]), block.amounts[offset])
+                    transfers.count_reversed_refund(transfers.movement(block.links[offset]), block.amounts[offset])
                 reversals.add(block.first + offset)
 
     def _check_accounts_of_transfers(self) -> None:
-        size = len(self._books.accounts)
-        tables = (*self._blocks, *(part.cells for part in self._remains))
+        size = len(self._tables.accounts)
+        tables = (*self._blocks, *(part.cells for part in self._retained))
         columns = (column for cells in tables for column in (cells.debits, cells.credits))
         if any(column and not (min(column) >= 0 and max(column) < size) for column in columns):
             raise ValueError("a transfer of the ledger snapshot names an account that is not in it")
@@ -275,7 +275,7 @@ class _Loading:
         """Checks that exactly the open transfers from before the first block are there, and queues everything that can
         expire.
         """
-        pendings, transfers = self._books.pendings, self._books.transfers
+        pendings, transfers = self._tables.pendings, self._tables.transfers
         # Not max(): with ten million slots it would hold the interpreter for a tenth of a second.
         known = bytes(range(EXPIRED + 1))
         parts = (pendings.statuses[first:last].tobytes() for first, last in spans(len(pendings.statuses)))
@@ -283,35 +283,35 @@ class _Loading:
             raise ValueError("a pending transfer of the ledger snapshot has an unknown status")
         first = self._blocks[0]
         rows, slots = array("q"), array("q")
-        for kept in self._remains:
+        for kept in self._retained:
             rows += kept.rows
             slots += kept.cells.links
-        if self._books.forgets:
+        if self._tables.evicts_outcomes:
             is_ascending = all(map(lt, pendings.slots, pendings.slots[1:]))
             are_all = is_ascending and pendings.statuses.count(PENDING_OPEN) == self._open_count
         else:
             are_all = slots == array("q", pendings.open_slots(first.first_slot))
         if (
             not are_all
-            or not all(all(_are_pending(kept.cells)) for kept in self._remains)
+            or not all(all(_are_pending(kept.cells)) for kept in self._retained)
             or not all(row < following for row, following in pairwise(chain(rows, [first.first])))
         ):
             raise ValueError("the pending transfers kept in the ledger snapshot are not those that are open")
-        for kept in self._remains:
-            transfers.remains.add(kept)
+        for kept in self._retained:
+            transfers.retained.add(kept)
         pendings.requeue(self._expiries())
 
     def _expiries(self) -> Iterator[tuple[int, int]]:
         """The open slots that can expire, and when."""
-        for cells in (*(kept.cells for kept in self._remains), *(b for b in self._blocks if b.pending_rows)):
+        for cells in (*(kept.cells for kept in self._retained), *(b for b in self._blocks if b.pending_rows)):
             rows = zip(cells.links, cells.timestamps, cells.timeouts, cells.deadlines, strict=True)
-            for slot, timestamp, timeout_s, expires_at in compress(rows, self._books.pendings.open_among(cells)):
+            for slot, timestamp, timeout_s, expires_at in compress(rows, self._tables.pendings.open_among(cells)):
                 if timeout_s:
                     yield slot, expires_at or timestamp + timeout_s * NANOSECONDS
 
     def _check_cuts(self) -> None:
         head = self._head
-        for number, cut in enumerate(head.cuts, start=head.cuts[0].number if head.cuts else 0):
+        for number, cut in enumerate(head.boundaries, start=head.boundaries[0].number if head.boundaries else 0):
             place = cut.block - head.dropped_blocks
             block = self._blocks[place] if 0 <= place < len(self._blocks) else None
             if (
@@ -320,18 +320,18 @@ class _Loading:
                 or cut.accounts > head.accounts
             ):
                 raise ValueError(f"a cut of the ledger snapshot, at row {cut.row}, is not at the start of a block")
-        if not head.cuts or len(self._opening[0]) != head.cuts[0].accounts:
+        if not head.boundaries or len(self._opening[0]) != head.boundaries[0].accounts:
             raise ValueError("the opening balances of the ledger snapshot are not those of its first cut")
 
-    def _replay(self) -> list[Cut]:
+    def _replay(self) -> list[SegmentBoundary]:
         """Replays all rows from the opening balances; the result must equal the balances in the image.
 
         Builds the histories and the balances at each cut on the way.
         """
-        head, histories = self._head, self._books.histories
-        columns = self._books.accounts.balance_columns()
-        self._books.transfers.base = head.cuts[0].row
-        self._books.transfers.base_segment = head.cuts[0].number
+        head, histories = self._head, self._tables.histories
+        columns = self._tables.accounts.balance_columns()
+        self._tables.transfers.base = head.boundaries[0].row
+        self._tables.transfers.base_segment = head.boundaries[0].number
         histories.begin_with(self._opening)
         # Comparing bytes is one operation, comparing numbers one per account.
         final = [column.tobytes() for column in columns]
@@ -340,33 +340,35 @@ class _Loading:
             column.frombytes(bytes(8 * (head.accounts - len(opening))))
         for _ in range(head.accounts):
             histories.open_account()
-        cuts: list[Cut] = []
-        waiting = head.cuts[::-1]
+        boundaries: list[SegmentBoundary] = []
+        waiting = head.boundaries[::-1]
         for number, block in enumerate(self._blocks, start=head.dropped_blocks):
             if waiting and waiting[-1].block == number:
                 at = waiting.pop()
                 debits_pending, debits_posted, credits_pending, credits_posted = (c[: at.accounts] for c in columns)
                 balances = debits_pending, debits_posted, credits_pending, credits_posted
-                cuts.append(Cut(at.number, at.block, at.row, at.failed, at.accounts, at.time, balances))
-            if cuts and native.IS_COMPILED:
-                native.applying.replay(self._books, block)
-            elif cuts:
+                boundaries.append(
+                    SegmentBoundary(at.number, at.block, at.row, at.failed, at.accounts, at.time, balances)
+                )
+            if boundaries and native.IS_COMPILED:
+                native.applying.replay(self._tables, block)
+            elif boundaries:
                 histories.replay(block)
         if any(column.tobytes() != known for column, known in zip(columns, final, strict=True)):
             raise ValueError("the ledger snapshot is corrupt: the account balances do not follow from the transfers")
-        return cuts
+        return boundaries
 
 
-def _are_pending(cells: Cells) -> bytes:
+def _are_pending(cells: RowColumns) -> bytes:
     """For each row, a byte that is not 0 if it is a pending transfer."""
-    return packed(cells.flags)[::2].translate(_IS_PENDING)
+    return pack_numbers(cells.flags)[::2].translate(_IS_PENDING)
 
 
-def _kept(pendings: Sequence[Movement]) -> remains.Part:
-    cells = Cells()
+def _kept(pendings: Sequence[LedgerRow]) -> remains.RetainedPart:
+    cells = RowColumns()
     try:
         cells.extend(pendings)
-        return remains.Part(array("q", [pending.row for pending in pendings]), cells)
+        return remains.RetainedPart(array("q", [pending.row for pending in pendings]), cells)
     except OverflowError as error:
         raise ValueError("the ledger snapshot is corrupt: a number of a pending transfer is too large") from error
 
@@ -384,8 +386,8 @@ def _add_accounts(accounts: Accounts, part: AccountsPart) -> None:
     _extend((*columns, *accounts.balance_columns()), (*data, *part.balances), rows=len(part.ids))
 
 
-def _complete_accounts(accounts: Accounts, part: OpenedPart) -> None:
-    first_rows = unpacked("q", part.first_rows)
+def _complete_accounts(accounts: Accounts, part: AccountDetailsPart) -> None:
+    first_rows = unpack_numbers("q", part.first_rows)
     if not len(part.callers) == len(part.first_metadata) == len(first_rows):
         raise ValueError("the ledger snapshot is corrupt: columns of its accounts differ in length")
     _replace_last(accounts.callers, list(map(sys.intern, part.callers)))
@@ -410,7 +412,7 @@ def _expanded(counts: "array[int]", texts: list[str]) -> list[str]:
 def _widened(columns: list[bytes]) -> list[bytes]:
     """Converts columns of version 2, whose links have 32 bits."""
     *others, links, target_amounts, timeouts = columns
-    return [*others, packed(array("q", unpacked("i", links))), target_amounts, timeouts]
+    return [*others, pack_numbers(array("q", unpack_numbers("i", links))), target_amounts, timeouts]
 
 
 def _extend(columns: Sequence["array[int]"], data: Sequence[bytes], *, rows: int) -> None:
@@ -422,4 +424,4 @@ def _extend(columns: Sequence["array[int]"], data: Sequence[bytes], *, rows: int
             raise ValueError(
                 f"a column of the ledger snapshot has {len(cells)} bytes, expected {rows} of {column.itemsize}"
             )
-        column.extend(unpacked(column.typecode, cells))
+        column.extend(unpack_numbers(column.typecode, cells))

@@ -17,14 +17,14 @@ from typing import Final
 
 from msgspec import Struct
 
-from raftpay.ledger.row import joined, selected
+from raftpay.ledger.row import join_columns, selected
 from raftpay.ledger.sealed import BalanceColumns, SegmentAccounts, SegmentRows
-from raftpay.ledger.snapshot.digest import StateDigest
+from raftpay.ledger.snapshot.digest import StateHasher
 from raftpay.ledger.tables.accounts import Accounts
-from raftpay.ledger.tables.books import Books
+from raftpay.ledger.tables.books import LedgerTables
 from raftpay.ledger.tables.id_rows import forget, forget_successors, rows_of
-from raftpay.ledger.tables.remains import Part
-from raftpay.ledger.transfers import Block
+from raftpay.ledger.tables.remains import RetainedPart
+from raftpay.ledger.transfers import RowBlock
 
 # While there are histories to trim, each command trims this many, plus one for every few rows that it entered.
 _TRIMMED_PER_COMMAND: Final = 256
@@ -48,7 +48,7 @@ class WindowSizes(Struct, frozen=True):
     first_number: int = 0
 
 
-class Cut(Struct, frozen=True):
+class SegmentBoundary(Struct, frozen=True):
     """Where a segment ends and the next begins, always between two commands and two blocks.
 
     number: how many segments come before it. block, row, failed, accounts: the same for blocks, rows, failed ids and
@@ -69,7 +69,9 @@ class Cut(Struct, frozen=True):
 class Segment:
     """A complete part of the history. Never changes, whatever the ledger drops."""
 
-    def __init__(self, begin: Cut, end: Cut, blocks: Sequence[Block], accounts: Accounts) -> None:
+    def __init__(
+        self, begin: SegmentBoundary, end: SegmentBoundary, blocks: Sequence[RowBlock], accounts: Accounts
+    ) -> None:
         self.number = begin.number
         self.first, self.last = begin.row, end.row
         self._begin, self._end = begin, end
@@ -84,7 +86,7 @@ class Segment:
             first=self.first,
             last=self.last,
             time=self._end.time,
-            cells=joined(blocks),
+            cells=join_columns(blocks),
             first_failed=self._begin.failed,
             failed=list(chain(*(block.failed for block in blocks))),
             refusals=list(chain(*(block.refusals for block in blocks))),
@@ -112,13 +114,15 @@ class Segment:
         )
 
 
-class Window:
+class RowWindow:
     """cuts: the first is the base: everything below it may leave memory. The others are later segment ends. Never
     empty.
     """
 
-    def __init__(self, books: Books, digest: StateDigest, sizes: WindowSizes, cuts: Sequence[Cut] = ()) -> None:
-        self._books = books
+    def __init__(
+        self, tables: LedgerTables, digest: StateHasher, sizes: WindowSizes, boundaries: Sequence[SegmentBoundary] = ()
+    ) -> None:
+        self._tables = tables
         self._digest = digest
         self.sizes = sizes
         # Preallocated columns for the balances of the next cut. Allocating takes far longer than copying: with a
@@ -126,18 +130,18 @@ class Window:
         self._room: list[array[int]] = []
         # The columns of the last cut that was dropped, to be used again.
         self._dropped: list[array[int]] = []
-        self.cuts = list(cuts)
-        if not cuts:
-            self.cuts.append(self._cut(number=0, time=0))
+        self.boundaries = list(boundaries)
+        if not boundaries:
+            self.boundaries.append(self._cut(number=0, time=0))
 
-    def _cut(self, *, number: int, time: int) -> Cut:
-        accounts, transfers = self._books.accounts, self._books.transfers
+    def _cut(self, *, number: int, time: int) -> SegmentBoundary:
+        accounts, transfers = self._tables.accounts, self._tables.transfers
         debits_posted, credits_posted = self._copied(accounts.debits_posted), self._copied(accounts.credits_posted)
-        if self.cuts and self._has_only_posted():
-            debits_pending, _, credits_pending, _ = self.cuts[-1].balances
+        if self.boundaries and self._has_only_posted():
+            debits_pending, _, credits_pending, _ = self.boundaries[-1].balances
         else:
             debits_pending, credits_pending = map(self._copied, (accounts.debits_pending, accounts.credits_pending))
-        return Cut(
+        return SegmentBoundary(
             number=number,
             block=transfers.dropped_blocks + len(transfers.blocks) - 1,
             row=len(transfers),
@@ -149,9 +153,9 @@ class Window:
 
     def _has_only_posted(self) -> bool:
         """Whether nothing but ordinary transfers has come since the last cut."""
-        transfers, last = self._books.transfers, self.cuts[-1]
+        transfers, last = self._tables.transfers, self.boundaries[-1]
         blocks = transfers.blocks[last.block - transfers.dropped_blocks :]
-        return last.accounts == len(self._books.accounts) and all(block.is_plain for block in blocks)
+        return last.accounts == len(self._tables.accounts) and all(block.is_plain for block in blocks)
 
     def _copied(self, column: "array[int]") -> "array[int]":
         copy = self._room.pop() if self._room else array("q")
@@ -165,46 +169,46 @@ class Window:
     @property
     def has_dropped(self) -> bool:
         """Whether some rows are only in the sealed history."""
-        return self._books.transfers.dropped_blocks > 0
+        return self._tables.transfers.dropped_blocks > 0
 
     def advance(self, time: int, *, entered: int) -> None:
         """Called after each command. time: the ledger's. entered: how many events the command had."""
-        books, block = self._books, self._books.transfers.open
-        if books.switch is not None and not books.forgets:
+        tables, block = self._tables, self._tables.transfers.open
+        if tables.v4_start is not None and not tables.evicts_outcomes:
             self._begin_to_forget()
         if len(block.ids) + len(block.failed) >= self.sizes.block_entries:
             self._close_block(time)
-        if books.transfers.dropped_blocks < self.cuts[0].block:
+        if tables.transfers.dropped_blocks < self.boundaries[0].block:
             self._drop_blocks(entered)
-        if books.transfers.remains.thinned:
-            books.transfers.remains.shrink(self._shrunk)
-        if books.histories.untrimmed:
-            books.histories.trim(_TRIMMED_PER_COMMAND + entered // _ROWS_PER_TRIMMED)
+        if tables.transfers.retained.thinned:
+            tables.transfers.retained.shrink(self._shrunk)
+        if tables.histories.untrimmed:
+            tables.histories.trim(_TRIMMED_PER_COMMAND + entered // _ROWS_PER_TRIMMED)
 
     def _begin_to_forget(self) -> None:
-        books, transfers, kept = self._books, self._books.transfers, array("q")
-        for part in transfers.remains.parts():
+        tables, transfers, kept = self._tables, self._tables.transfers, array("q")
+        for part in transfers.retained.parts():
             kept += part.cells.links
-        statuses = bytes(map(books.pendings.status, kept))
-        books.pendings.keep(transfers.first_number, transfers.first_slots[0], kept, statuses)
+        statuses = bytes(map(tables.pendings.status, kept))
+        tables.pendings.keep(transfers.first_number, transfers.first_slots[0], kept, statuses)
         transfers.reversed_amounts.begin_with(transfers.blocks)
-        books.forgets = True
+        tables.evicts_outcomes = True
 
     def _close_block(self, time: int) -> None:
-        transfers, last = self._books.transfers, self.cuts[-1]
+        transfers, last = self._tables.transfers, self.boundaries[-1]
         self._digest.fold_block(transfers.open)
         transfers.add_block(transfers.open.next_block())
         entries = len(transfers) - last.row + transfers.failed_count - last.failed
         closed = transfers.blocks[last.block - transfers.dropped_blocks : -1]
         entries = max(entries, sum(block.metadata_bytes for block in closed) // _METADATA_BYTES_PER_ENTRY)
         if entries >= self.sizes.segment_entries:
-            self.cuts.append(self._cut(number=last.number + 1, time=time))
+            self.boundaries.append(self._cut(number=last.number + 1, time=time))
         elif entries >= self.sizes.segment_entries // 2 and len(self._room) < len(last.balances):
             self._room.append(self._free_column())
 
     def _free_column(self) -> "array[int]":
         """A cell for each account, with any content."""
-        count = len(self._books.accounts)
+        count = len(self._tables.accounts)
         while self._dropped:
             # An image that is being written, a segment or a later cut may still use it. If only the list and this call
             # refer to it, nobody does, or can begin to.
@@ -218,35 +222,35 @@ class Window:
     def segments(self) -> list[Segment]:
         """The complete segments that have not been dropped, oldest first."""
         return [
-            Segment(begin, end, self._blocks_between(begin, end), self._books.accounts)
-            for begin, end in pairwise(self.cuts)
+            Segment(begin, end, self._blocks_between(begin, end), self._tables.accounts)
+            for begin, end in pairwise(self.boundaries)
         ]
 
     def open_segment(self, time: int) -> Segment:
         """The rows since the last cut, as if a segment ended here. Nothing may be applied while it is in use."""
-        transfers, begin = self._books.transfers, self.cuts[-1]
+        transfers, begin = self._tables.transfers, self.boundaries[-1]
         blocks = transfers.blocks[begin.block - transfers.dropped_blocks :]
-        return Segment(begin, self._cut(number=begin.number + 1, time=time), blocks, self._books.accounts)
+        return Segment(begin, self._cut(number=begin.number + 1, time=time), blocks, self._tables.accounts)
 
-    def _blocks_between(self, begin: Cut, end: Cut) -> list[Block]:
-        transfers = self._books.transfers
+    def _blocks_between(self, begin: SegmentBoundary, end: SegmentBoundary) -> list[RowBlock]:
+        transfers = self._tables.transfers
         return transfers.blocks[begin.block - transfers.dropped_blocks : end.block - transfers.dropped_blocks]
 
     def drop_before(self, number: int) -> None:
         """Stops reading the rows of the segments before `number`, which must be sealed."""
-        while self.cuts[0].number < number:
-            assert len(self.cuts) > 1, f"segment {self.cuts[0].number} is not complete"
-            self._dropped = list(self.cuts.pop(0).balances)
-        self._books.transfers.base = self.cuts[0].row
-        self._books.transfers.base_segment = self.cuts[0].number
-        self._books.histories.begin_with(self.cuts[0].balances)
+        while self.boundaries[0].number < number:
+            assert len(self.boundaries) > 1, f"segment {self.boundaries[0].number} is not complete"
+            self._dropped = list(self.boundaries.pop(0).balances)
+        self._tables.transfers.base = self.boundaries[0].row
+        self._tables.transfers.base_segment = self.boundaries[0].number
+        self._tables.histories.begin_with(self.boundaries[0].balances)
 
     def _drop_blocks(self, entered: int) -> None:
         """Frees dropped blocks, four times as fast as rows arrive. Otherwise the window would hardly ever shrink below
         the sealed segment plus the current one.
         """
-        transfers, left = self._books.transfers, 4 * entered
-        while transfers.dropped_blocks < self.cuts[0].block:
+        transfers, left = self._tables.transfers, 4 * entered
+        while transfers.dropped_blocks < self.boundaries[0].block:
             left -= len(transfers.blocks[0].ids) + len(transfers.blocks[0].failed)
             self._drop_block()
             if left <= 0:
@@ -254,37 +258,37 @@ class Window:
 
     def count_needless_blocks(self) -> int:
         """How many of the first blocks only wait to be freed: they are sealed, and have no open pending transfer."""
-        transfers = self._books.transfers
-        sealed = transfers.blocks[: self.cuts[0].block - transfers.dropped_blocks]
-        open_among = self._books.pendings.open_among
+        transfers = self._tables.transfers
+        sealed = transfers.blocks[: self.boundaries[0].block - transfers.dropped_blocks]
+        open_among = self._tables.pendings.open_among
         kept = (place for place, block in enumerate(sealed) if block.pending_rows and 1 in open_among(block))
         return next(kept, len(sealed))
 
     def _drop_block(self) -> None:
         """Frees the oldest block, except for its open pending transfers."""
-        transfers = self._books.transfers
+        transfers = self._tables.transfers
         block = transfers.take_first_block()
         if not block.pending_rows:
             forget(transfers.rows, block.ids, rows_of(block))
-        elif kept := self._keep_open(Part(rows_of(block), block), block.first_slot, transfers.first_slots[0]):
-            transfers.remains.add(kept)
-        if self._books.forgets:
+        elif kept := self._keep_open(RetainedPart(rows_of(block), block), block.first_slot, transfers.first_slots[0]):
+            transfers.retained.add(kept)
+        if self._tables.evicts_outcomes:
             transfers.reversed_amounts.add_block(block, -1)
         for transfer_id in block.failed:
-            del self._books.failed_ids[transfer_id]
+            del self._tables.failed_ids[transfer_id]
 
-    def _shrunk(self, part: Part) -> Part:
+    def _shrunk(self, part: RetainedPart) -> RetainedPart:
         return self._keep_open(part, part.cells.links[0], part.cells.links[-1] + 1)
 
-    def _keep_open(self, part: Part, first_slot: int, last_slot: int) -> Part:
+    def _keep_open(self, part: RetainedPart, first_slot: int, last_slot: int) -> RetainedPart:
         """A copy with only the open pending transfers. All other rows are forgotten. Its slots are in that range."""
-        is_open = self._books.pendings.open_among(part.cells)
+        is_open = self._tables.pendings.open_among(part.cells)
         is_gone = is_open.translate(_INVERTED)
-        transfers, gone = self._books.transfers, (selected(part.cells.ids, is_gone), selected(part.rows, is_gone))
+        transfers, gone = self._tables.transfers, (selected(part.cells.ids, is_gone), selected(part.rows, is_gone))
         forget(transfers.rows, *gone)
         if transfers.newest:
             forget_successors(transfers.newest, *gone)
         kept = part.only(is_open)
-        if self._books.forgets:
-            self._books.pendings.keep(first_slot, last_slot, kept.cells.links, bytes(len(kept)))
+        if self._tables.evicts_outcomes:
+            self._tables.pendings.keep(first_slot, last_slot, kept.cells.links, bytes(len(kept)))
         return kept

@@ -9,7 +9,7 @@ from array import array
 from typing import Final
 
 from raftpay import native
-from raftpay.ledger.metadata import pairs_of, text_of
+from raftpay.ledger.metadata import decode_metadata, encode_metadata
 from raftpay.ledger.records import AccountRecord, AccountStatus
 from raftpay.ledger.types import Account, AccountFlag
 
@@ -103,12 +103,12 @@ class Accounts:
         self.created_at.append(created_at)
         self.callers.append(sys.intern(caller))
         self.first_rows.append(first_row)
-        self.first_metadata.append(text_of(event.metadata))
+        self.first_metadata.append(encode_metadata(event.metadata))
         for balances in self.balance_columns():
             balances.append(0)
         return row
 
-    def take_back(self) -> None:
+    def roll_back(self) -> None:
         """Undoes the last add. The account has no movements: a chain of accounts contains nothing else."""
         assert not any(balances[-1] for balances in self.balance_columns())
         del self.rows[self.ids.pop()]
@@ -152,6 +152,6 @@ class Accounts:
             debits_posted=self.debits_posted[row],
             credits_pending=self.credits_pending[row],
             credits_posted=self.credits_posted[row],
-            metadata=pairs_of(self.metadata_of(row)),
+            metadata=decode_metadata(self.metadata_of(row)),
             by=self.callers[row],
         )

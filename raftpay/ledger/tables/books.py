@@ -1,6 +1,6 @@
 """The books: all tables of the ledger, and the only Python code that moves balances.
 
-`enter` runs after every check has passed. `take_back_to` is its exact inverse, in reverse order: the movements
+`enter` runs after every check has passed. `roll_back_to` is its exact inverse, in reverse order: the movements
 themselves are the undo log of a chain. Neither refuses anything. create_transfers.py, create_accounts.py and the sweep
 decide, then call this; history.py, queries.py and digest.py read the tables. The compiled path does the same to
 the same tables (native/applying_books.pxi).
@@ -12,16 +12,16 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from raftpay.ledger.days import Calendar, day_number
-from raftpay.ledger.metadata import text_of
-from raftpay.ledger.notes import Details, NoteKind, reference_for
+from raftpay.ledger.metadata import encode_metadata
+from raftpay.ledger.notes import NoteDetails, NoteKind, encode_note_details
 from raftpay.ledger.receipts import NO_REFUSAL, Refusal
-from raftpay.ledger.row import Movement
-from raftpay.ledger.successors import SUCCESSOR, hold_id, is_successor, next_id
+from raftpay.ledger.row import LedgerRow
+from raftpay.ledger.successors import SUCCESSOR, hold_id, is_successor, next_successor_id
 from raftpay.ledger.tables.accounts import CLOSED, Accounts
-from raftpay.ledger.tables.histories import Histories
-from raftpay.ledger.tables.movements import Movements
-from raftpay.ledger.tables.pendings import EXPIRIES_PER_COMMAND_MAX, NANOSECONDS, Pendings, deadline, status_after
-from raftpay.ledger.tables.settings import Settings
+from raftpay.ledger.tables.histories import AccountHistories
+from raftpay.ledger.tables.movements import RowStore
+from raftpay.ledger.tables.pendings import EXPIRIES_PER_COMMAND_MAX, NANOSECONDS, PendingTable, deadline, status_after
+from raftpay.ledger.tables.settings import SettingsTable
 from raftpay.ledger.transfers import (
     EXPIRY,
     KINDS,
@@ -48,14 +48,14 @@ _EXPIRY_EVENT: Final = Transfer("", "", "", None, flags=EXPIRY)
 _STEPS_PER_PROGRESS: Final = 128
 
 
-class Switch(NamedTuple):
+class Version4Start(NamedTuple):
     """Where command version 4 began: the next row and the next account at that moment."""
 
     row: int
     account: int
 
 
-class Books:
+class LedgerTables:
     """Every table. Between commands debits equal credits in each currency, pending and posted alike.
 
     access: by name, also those whose access was taken back.
@@ -72,31 +72,31 @@ class Books:
         "access",
         "accounts",
         "caller",
+        "evicts_outcomes",
         "failed_ids",
-        "forgets",
         "histories",
         "on_progress",
         "pendings",
         "prefix",
         "settings",
         "steps",
-        "switch",
         "transaction_id",
         "transfers",
+        "v4_start",
         "volume",
     )
 
     def __init__(self, first_number: int = 0) -> None:
         self.access: dict[str, Access] = {}
-        self.settings = Settings()
+        self.settings = SettingsTable()
         self.accounts = Accounts()
-        self.transfers = Movements(first_number)
-        self.histories = Histories(self.accounts, self.transfers)
-        self.pendings = Pendings(first_number)
+        self.transfers = RowStore(first_number)
+        self.histories = AccountHistories(self.accounts, self.transfers)
+        self.pendings = PendingTable(first_number)
         self.failed_ids: dict[str, Refusal] = {}
         self.volume = 0
-        self.switch: Switch | None = None
-        self.forgets = False
+        self.v4_start: Version4Start | None = None
+        self.evicts_outcomes = False
         self.caller = self.prefix = self.transaction_id = ""
         self.steps = 0
         self.on_progress: Callable[[], None] = lambda: None
@@ -107,9 +107,9 @@ class Books:
         if not self.steps % _STEPS_PER_PROGRESS:
             self.on_progress()
 
-    def serve(self, caller: str) -> None:
+    def begin_request(self, caller: str) -> None:
         """Begins a request of this caller."""
-        self.caller = "" if self.switch is None else caller
+        self.caller = "" if self.v4_start is None else caller
         entry = self.access.get(self.caller)
         self.prefix = "" if entry is None else entry.accounts
 
@@ -138,20 +138,20 @@ class Books:
             self.settings.put(_VERSION_MIN, b"%d" % version)
 
     def open_account(self, event: Account, created_at: int) -> None:
-        first_row = 0 if self.switch is None else len(self.transfers)
+        first_row = 0 if self.v4_start is None else len(self.transfers)
         self.accounts.add(event, created_at, caller=self.caller, first_row=first_row)
         self.histories.open_account()
 
-    def take_back_accounts_to(self, count: int) -> None:
+    def roll_back_accounts_to(self, count: int) -> None:
         """Undoes every opening after the first `count` accounts."""
         while len(self.accounts) > count:
-            self.accounts.take_back()
-            self.histories.take_back_account()
+            self.accounts.roll_back()
+            self.histories.roll_back_account()
 
     def record_failure(self, transfer_id: str, result: int, place: int = 0) -> None:
         """Spends the id. place: as in Refusal."""
         if transfer_id not in self.failed_ids:
-            refusal = NO_REFUSAL if self.switch is None else Refusal(int(result), place, self.caller)
+            refusal = NO_REFUSAL if self.v4_start is None else Refusal(int(result), place, self.caller)
             self.failed_ids[transfer_id] = refusal
             self.transfers.open.failed.append(transfer_id)
             self.transfers.open.refusals.append(refusal)
@@ -165,7 +165,7 @@ class Books:
         amount: int,
         timestamp: int,
         code: int,
-        target: Movement | None = None,
+        target: LedgerRow | None = None,
         hold_total: int = 0,
         expires_at: int = 0,
     ) -> None:
@@ -202,7 +202,9 @@ class Books:
         block.target_amounts.append(target_amount)
         block.timeouts.append(event.timeout_s)
         block.callers.append(target.caller if target is not None and flags & PENDING else self.caller)
-        block.metadata.append(text_of(event.metadata) or ("" if target is None or flags == EXPIRY else target.metadata))
+        block.metadata.append(
+            encode_metadata(event.metadata) or ("" if target is None or flags == EXPIRY else target.metadata)
+        )
         block.transaction_ids.append(self.transaction_id)
         block.value_dates.append(day_number(event.value_date) if event.value_date else 0)
         block.hold_totals.append(hold_total)
@@ -215,12 +217,14 @@ class Books:
             self._set_closed(target.flags, debit, credit, is_closed=False)
         self.histories.add(row, debit=debit, credit=credit)
 
-    def continue_hold(self, hold: Movement, *, rest: int, total: int, expires_at: int) -> None:
+    def continue_hold(self, hold: LedgerRow, *, rest: int, total: int, expires_at: int) -> None:
         """Enters the successor of the hold that the last row has ended."""
         block, time = self.transfers.open, self.transfers.last_timestamp
         flags = int(SUCCESSOR | hold.flags & TransferFlag.MAKER_ONLY | block.flags[-1] & TransferFlag.LINKED)
         timeout_s = -((time - expires_at) // NANOSECONDS) if expires_at else 0
-        event = Transfer(next_id(hold.id), "", "", rest, flags=flags, reference=hold.reference, timeout_s=timeout_s)
+        event = Transfer(
+            next_successor_id(hold.id), "", "", rest, flags=flags, reference=hold.reference, timeout_s=timeout_s
+        )
         self.enter(
             event,
             debit=hold.debit,
@@ -235,13 +239,13 @@ class Books:
         self.transfers.newest[hold_id(hold.id)] = block.end - 1
 
     def note(
-        self, kind: NoteKind, account: int, found: Details, metadata: str = "", of: tuple[str, int] = ("", NO_LINK)
+        self, kind: NoteKind, account: int, found: NoteDetails, metadata: str = "", of: tuple[str, int] = ("", NO_LINK)
     ) -> None:
         """Enters a note, which is never taken back. of: the id of a transaction and the row of its first leg."""
         transfers, (id_, link) = self.transfers, of
         row, timestamp = len(transfers), max(transfers.last_timestamp, transfers.last_expiry_at)
-        reference = reference_for(found)
-        note = Movement(row, id_, account, account, 0, timestamp, kind, NOTE, reference, link, "", 0, 0)
+        reference = encode_note_details(found)
+        note = LedgerRow(row, id_, account, account, 0, timestamp, kind, NOTE, reference, link, "", 0, 0)
         transfers.open.extend([replace(note, caller=self.caller, metadata=metadata)])
         transfers.notes += 1
         if id_:
@@ -258,9 +262,9 @@ class Books:
             transfers.rows[id_] = row
             transfers.last_timestamp = timestamp
             if flags & IMPORTED and timestamp < transfers.last_expiry_at:
-                transfers.is_overtaken = True
+                transfers.is_out_of_order = True
 
-    def _note_kind(self, row: int, flags: int, amount: int, expires_at: int, target: Movement | None) -> int:
+    def _note_kind(self, row: int, flags: int, amount: int, expires_at: int, target: LedgerRow | None) -> int:
         """Applies the effects on other transfers. Returns the link of the new row."""
         transfers = self.transfers
         if flags & PENDING:
@@ -269,7 +273,7 @@ class Books:
         assert target is not None
         if flags & REVERSAL:
             transfers.reversed_amounts.add(target.row, amount)
-            transfers.note_taken_back(target, amount)
+            transfers.count_reversed_refund(target, amount)
         else:
             self.pendings.end(target.link, status_after(flags))
             transfers.note_ended(target, 1)
@@ -290,20 +294,20 @@ class Books:
             if flags & flag:
                 guards[account] = guards[account] | CLOSED if is_closed else guards[account] & ~CLOSED
 
-    def take_back_to(self, count: int, last_timestamp: int) -> None:
+    def roll_back_to(self, count: int, last_timestamp: int) -> None:
         """Undoes every transfer after the first `count` movements. last_timestamp: its value at that point."""
         while len(self.transfers) > count:
-            self._take_back()
+            self._roll_back()
         self.transfers.last_timestamp = last_timestamp
 
-    def _take_back(self) -> None:
+    def _roll_back(self) -> None:
         transfers = self.transfers
         row = len(transfers) - 1
         movement = transfers.movement(row)
         flags, debit, credit = movement.flags, movement.debit, movement.credit
         assert not flags & EXPIRY, "a sweep is not part of a chain"
-        self.histories.take_back(credit)
-        self.histories.take_back(debit)
+        self.histories.roll_back(credit)
+        self.histories.roll_back(debit)
         if flags & CLOSING:
             self._set_closed(flags, debit, credit, is_closed=False)
         pending, posted = balance_change(flags, movement.amount, movement.target_amount)
@@ -312,28 +316,28 @@ class Books:
         if step := _change_in_empty_holds(flags, movement.amount, movement.target_amount):
             self.pendings.count_empty_hold(debit, credit, -step)
         if flags & PENDING:
-            self.pendings.take_back_open(movement)
+            self.pendings.roll_back_open(movement)
             if is_successor(flags):
-                self._take_back_successor(hold_id(movement.id), transfers.movement(row - 1))
+                self._roll_back_successor(hold_id(movement.id), transfers.movement(row - 1))
         elif flags & REVERSAL:
             transfers.reversed_amounts.add(movement.link, -movement.amount)
             target = transfers.find(movement.target_id)
             assert target is not None, "its target was found in this command"
-            transfers.note_taken_back(target, -movement.amount)
+            transfers.count_reversed_refund(target, -movement.amount)
         elif flags & (POST | VOID):
-            self._take_back_settlement(movement)
+            self._roll_back_settlement(movement)
         transfers.pop()
 
-    def _take_back_successor(self, hold: str, ending: Movement) -> None:
+    def _roll_back_successor(self, hold: str, ending: LedgerRow) -> None:
         if ending.target_id == hold:
             del self.transfers.newest[hold]
         else:
             self.transfers.newest[hold] = ending.link
 
-    def _take_back_settlement(self, settlement: Movement) -> None:
+    def _roll_back_settlement(self, settlement: LedgerRow) -> None:
         target = self.transfers.find(settlement.target_id)
         assert target is not None, "its target was found in this command"
-        self.pendings.take_back_end(target.link)
+        self.pendings.roll_back_end(target.link)
         self.transfers.note_ended(target, -1)
         if settlement.flags & VOID:
             self._set_closed(target.flags, target.debit, target.credit, is_closed=True)
@@ -346,9 +350,9 @@ class Books:
                 return
             self.expire(self.transfers.open_pending(first[1]), time)
 
-    def expire(self, hold: Movement, time: int) -> None:
+    def expire(self, hold: LedgerRow, time: int) -> None:
         """Ends the current request: an expiry has no caller."""
-        self.serve("")
+        self.begin_request("")
         self.enter(
             _EXPIRY_EVENT, debit=hold.debit, credit=hold.credit, amount=hold.amount, timestamp=time, code=0, target=hold
         )

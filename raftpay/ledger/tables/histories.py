@@ -14,8 +14,8 @@ from typing import Final
 
 from raftpay.ledger.sealed import BalanceColumns, Balances
 from raftpay.ledger.tables.accounts import Accounts
-from raftpay.ledger.tables.movements import Movements
-from raftpay.ledger.transfers import EXPIRY, KINDS, NOTE, Block, balance_change
+from raftpay.ledger.tables.movements import RowStore
+from raftpay.ledger.transfers import EXPIRY, KINDS, NOTE, RowBlock, balance_change
 
 CHECKPOINT_ROWS: Final = 32
 # A pass over all histories costs more than a few segments' worth of dead rows in idle accounts: one pass in so many
@@ -27,7 +27,7 @@ CHECKPOINT_MASK: Final = CHECKPOINT_ROWS - 1
 _NO_BALANCES: Final[Balances] = (0, 0, 0, 0)
 
 
-class Histories:
+class AccountHistories:
     """rows[account]: the rows of its movements, ascending. They may begin with rows below the base, not yet trimmed.
 
     opening: the balances of all accounts at the base. Accounts past its end were opened later. Replaced, never changed.
@@ -38,7 +38,7 @@ class Histories:
 
     __slots__ = ("_accounts", "_moves", "_next_trimmed", "_transfers", "checkpoints", "opening", "rows", "untrimmed")
 
-    def __init__(self, accounts: Accounts, transfers: Movements) -> None:
+    def __init__(self, accounts: Accounts, transfers: RowStore) -> None:
         self._accounts = accounts
         self._transfers = transfers
         self.rows: list[array[int]] = []
@@ -51,7 +51,7 @@ class Histories:
     def open_account(self) -> None:
         self.rows.append(array("q"))
 
-    def take_back_account(self) -> None:
+    def roll_back_account(self) -> None:
         rows = self.rows.pop()
         assert not rows
 
@@ -84,7 +84,7 @@ class Histories:
         else:
             self.checkpoints[account] = balances
 
-    def take_back(self, account: int) -> None:
+    def roll_back(self, account: int) -> None:
         """Undoes the last add, for one of its two accounts."""
         rows = self.rows[account]
         if not len(rows) & CHECKPOINT_MASK:
@@ -93,7 +93,7 @@ class Histories:
                 del self.checkpoints[account]
         rows.pop()
 
-    def replay(self, block: Block) -> None:
+    def replay(self, block: RowBlock) -> None:
         """Applies the rows of the block to balances and histories."""
         debits_pending, debits_posted, credits_pending, credits_posted = self._accounts.balance_columns()
         columns = (block.debits, block.credits, block.flags, block.amounts, block.target_amounts)
@@ -168,7 +168,7 @@ class Histories:
         transfers, rows = self._transfers, self.rows[account]
         block = transfers.block_of(rows[position])
         timestamp = block.timestamps[rows[position] - block.first]
-        if transfers.is_overtaken:
+        if transfers.is_out_of_order:
             for block, offset in transfers.places(rows[behind] for behind in range(position, len(rows))):
                 timestamp = min(timestamp, block.timestamps[offset])
                 if block.flags[offset] != EXPIRY:
@@ -200,7 +200,7 @@ class Histories:
         return debits_pending, debits_posted, credits_pending, credits_posted
 
 
-def _after(balances: Balances, account: int, block: Block, offset: int) -> Balances:
+def _after(balances: Balances, account: int, block: RowBlock, offset: int) -> Balances:
     debits_pending, debits_posted, credits_pending, credits_posted = balances
     pending, posted = block.change(offset)
     if block.debits[offset] == account:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, MutableMapping
 
 from raftpay import native
 from raftpay.ledger.successors import hold_id
-from raftpay.ledger.transfers import Block
+from raftpay.ledger.transfers import RowBlock
 
 if native.IS_COMPILED:
 
@@ -24,7 +24,7 @@ def id_rows(id_of: Callable[[int], str]) -> MutableMapping[str, int]:
     return _CompiledRows(id_of) if native.IS_COMPILED else {}
 
 
-def rows_of(block: Block) -> "array[int]":
+def rows_of(block: RowBlock) -> "array[int]":
     """The number of each of its rows."""
     if native.IS_COMPILED:
         return native.applying.row_numbers(block.first, block.end)
@@ -49,7 +49,7 @@ def forget_successors(newest: MutableMapping[str, int], ids: list[str], numbers:
             del newest[hold]
 
 
-def remember(rows: MutableMapping[str, int], block: Block) -> int:
+def remember(rows: MutableMapping[str, int], block: RowBlock) -> int:
     """Adds the ids of the block. Returns how many it has."""
     if native.IS_COMPILED and isinstance(rows, native.IdRows):
         return rows.remember(block.ids, block.first)

@@ -8,32 +8,32 @@ blocks, recent.py reads.
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 
-from raftpay.ledger.row import Movement
+from raftpay.ledger.row import LedgerRow
 from raftpay.ledger.successors import hold_id
 from raftpay.ledger.tables.id_rows import id_rows
-from raftpay.ledger.tables.remains import Remains
+from raftpay.ledger.tables.remains import RetainedHolds
 from raftpay.ledger.tables.reversed_amounts import LEVELS_MAX, ReversedAmounts
-from raftpay.ledger.transfers import PENDING, REVERSAL, Block
+from raftpay.ledger.transfers import PENDING, REVERSAL, RowBlock
 
 
 class _Ids:
     """The id of each row in memory. blocks, firsts, remains: those of Movements."""
 
-    __slots__ = ("blocks", "firsts", "remains")
+    __slots__ = ("blocks", "firsts", "retained")
 
     def __init__(self) -> None:
-        self.blocks: list[Block] = []
+        self.blocks: list[RowBlock] = []
         self.firsts: list[int] = []
-        self.remains = Remains()
+        self.retained = RetainedHolds()
 
     def of_row(self, row: int) -> str:
         if row < self.firsts[0]:
-            return self.remains.of_row(row).id
+            return self.retained.of_row(row).id
         block = self.blocks[bisect_right(self.firsts, row) - 1]
         return block.ids[row - block.first]
 
 
-class Movements:
+class RowStore:
     """All movements in memory in the order of their entry, and what is still known of older ones.
 
     blocks: at least one; blocks[0] is the oldest.
@@ -45,16 +45,16 @@ class Movements:
         memory covers rows from the base on. base_segment: the number of segments below it.
     rows: id -> row, only for transfers in blocks and remains.
     newest: id of a hold -> row of its newest successor (successors.py), while that is in blocks or remains.
-    recalled_newest: the same for holds that the current command names, if that row has left memory.
+    prefetched_newest: the same for holds that the current command names, if that row has left memory.
     remains: the open pending transfers of dropped blocks, and some that have ended since.
-    recalled: id -> transfer of a dropped block that the current command names. recalled_legs: the legs of each such
+    recalled: id -> transfer of a dropped block that the current command names. prefetched_legs: the legs of each such
         transaction that it reverses.
     reversed_amounts: how much of each row its reversals have sent back in total. Covers all rows, dropped ones
         included.
     expiries: how many rows, ever, are expiries rather than transfers. notes: the same for notes.
     last_timestamp: of the last transfer, 0 at first; imported transfers must be later.
     last_expiry_at: the timestamp of the last expiry, 0 at first.
-    is_overtaken: whether a transfer was ever imported with a timestamp before that of an expiry already entered.
+    is_out_of_order: whether a transfer was ever imported with a timestamp before that of an expiry already entered.
         Otherwise timestamps ascend from row to row.
     """
 
@@ -67,40 +67,40 @@ class Movements:
         "first_number",
         "first_slots",
         "firsts",
-        "is_overtaken",
+        "is_out_of_order",
         "last_expiry_at",
         "last_timestamp",
         "newest",
         "notes",
         "open",
-        "recalled",
-        "recalled_legs",
-        "recalled_newest",
-        "remains",
+        "prefetched",
+        "prefetched_legs",
+        "prefetched_newest",
+        "retained",
         "reversed_amounts",
         "rows",
     )
 
     def __init__(self, first_number: int) -> None:
         ids = _Ids()
-        self.blocks, self.firsts, self.remains = ids.blocks, ids.firsts, ids.remains
+        self.blocks, self.firsts, self.retained = ids.blocks, ids.firsts, ids.retained
         self.first_slots: list[int] = []
-        self.begin_with([Block(first_number, first_number, first_number)], dropped_blocks=0)
+        self.begin_with([RowBlock(first_number, first_number, first_number)], dropped_blocks=0)
         self.first_number = first_number
         self.base = first_number
         self.base_segment = 0
         self.rows = id_rows(ids.of_row)
         self.newest = id_rows(lambda row: hold_id(ids.of_row(row)))
-        self.recalled_newest: dict[str, Movement] = {}
-        self.recalled: dict[str, Movement] = {}
-        self.recalled_legs: dict[str, list[Movement]] = {}
+        self.prefetched_newest: dict[str, LedgerRow] = {}
+        self.prefetched: dict[str, LedgerRow] = {}
+        self.prefetched_legs: dict[str, list[LedgerRow]] = {}
         self.reversed_amounts = ReversedAmounts()
         self.expiries = self.notes = 0
         self.last_timestamp = 0
         self.last_expiry_at = 0
-        self.is_overtaken = False
+        self.is_out_of_order = False
 
-    def begin_with(self, blocks: Iterable[Block], *, dropped_blocks: int) -> None:
+    def begin_with(self, blocks: Iterable[RowBlock], *, dropped_blocks: int) -> None:
         """Replaces the blocks."""
         for column in (self.blocks, self.firsts, self.first_slots):
             column.clear()
@@ -117,53 +117,53 @@ class Movements:
         """The number after the last failed id."""
         return self.open.first_failed + len(self.open.failed)
 
-    def add_block(self, block: Block) -> None:
+    def add_block(self, block: RowBlock) -> None:
         self.blocks.append(block)
         self.firsts.append(block.first)
         self.first_slots.append(block.first_slot)
         self.open = block
 
-    def take_first_block(self) -> Block:
+    def take_first_block(self) -> RowBlock:
         """Removes the oldest block, but nothing else that is known of its rows."""
         assert len(self.blocks) > 1, "the open block stays"
         self.dropped_blocks += 1
         del self.firsts[0], self.first_slots[0]
         return self.blocks.pop(0)
 
-    def block_of(self, row: int) -> Block:
+    def block_of(self, row: int) -> RowBlock:
         """The block of a row that is not below the first block."""
         if row >= self.open.first:
             return self.open
         return self.blocks[bisect_right(self.firsts, row) - 1]
 
-    def movement(self, row: int) -> Movement:
+    def movement(self, row: int) -> LedgerRow:
         """The row, which must be in memory."""
         if row < self.firsts[0]:
-            return self.remains.of_row(row)
+            return self.retained.of_row(row)
         block = self.block_of(row)
         return block.movement(row - block.first)
 
-    def find(self, transfer_id: str) -> Movement | None:
+    def find(self, transfer_id: str) -> LedgerRow | None:
         """The transfer, or the note of a transaction, with that id, if it is in memory."""
         row = self.rows.get(transfer_id)
-        return self.recalled.get(transfer_id) if row is None else self.movement(row)
+        return self.prefetched.get(transfer_id) if row is None else self.movement(row)
 
-    def newest_successor(self, hold: str) -> Movement | None:
+    def newest_successor(self, hold: str) -> LedgerRow | None:
         """None if the hold has none, or that row has left memory."""
         row = self.newest.get(hold)
         return None if row is None else self.movement(row)
 
-    def target(self, target_id: str) -> Movement | None:
+    def target(self, target_id: str) -> LedgerRow | None:
         """The row on which a request with this target_id acts."""
-        return self.newest_successor(target_id) or self.recalled_newest.get(target_id) or self.find(target_id)
+        return self.newest_successor(target_id) or self.prefetched_newest.get(target_id) or self.find(target_id)
 
-    def legs_of(self, note: Movement) -> list[Movement]:
+    def legs_of(self, note: LedgerRow) -> list[LedgerRow]:
         """Return the legs of a transaction that the current command reverses."""
         if note.row < self.firsts[0]:
-            return self.recalled_legs[note.id]
+            return self.prefetched_legs[note.id]
         return [self.movement(row) for row in range(note.link, note.row)]
 
-    def ancestors(self, row: Movement) -> Iterator[Movement]:
+    def ancestors(self, row: LedgerRow) -> Iterator[LedgerRow]:
         """Yield the transfer that the row reverses, the one that this reverses, and so on.
 
         A reversal of the row changes the net refunds of exactly these. They are all at hand if the current command
@@ -175,25 +175,25 @@ class Movements:
             row = target
             yield row
 
-    def note_taken_back(self, target: Movement, amount: int) -> None:
+    def count_reversed_refund(self, target: LedgerRow, amount: int) -> None:
         """Count a reversal of the target in the net refunds of its ancestors. A negative amount rolls that back."""
         for ancestor in self.ancestors(target):
-            self.reversed_amounts.add_taken_back(ancestor.row, amount)
+            self.reversed_amounts.add_reversed_refund(ancestor.row, amount)
             amount = -amount
 
-    def note_ended(self, pending: Movement, count: int) -> None:
+    def note_ended(self, pending: LedgerRow, count: int) -> None:
         """count: 1 when the pending transfer has ended, -1 when that is rolled back."""
         if pending.row < self.firsts[0]:
-            self.remains.note_ended(pending.link, count)
+            self.retained.note_ended(pending.link, count)
 
-    def open_pending(self, slot: int) -> Movement:
+    def open_pending(self, slot: int) -> LedgerRow:
         """The open pending transfer of the slot."""
         if slot < self.first_slots[0]:
-            return self.remains.of_slot(slot)
+            return self.retained.of_slot(slot)
         block = self.blocks[bisect_right(self.first_slots, slot) - 1]
         return self.movement(block.pending_rows[slot - block.first_slot])
 
-    def places(self, rows: Iterable[int]) -> Iterator[tuple[Block, int]]:
+    def places(self, rows: Iterable[int]) -> Iterator[tuple[RowBlock, int]]:
         """Block and offset of each row. The rows must be in memory; neighbours in one block are fast."""
         first = end = 0
         for row in rows:

@@ -10,7 +10,7 @@ from typing import Final
 
 from raftpay import native
 from raftpay.ledger.records import PendingStatus
-from raftpay.ledger.row import Cells, Movement
+from raftpay.ledger.row import LedgerRow, RowColumns
 from raftpay.ledger.transfers import PENDING, POST, VOID
 
 EXPIRIES_PER_COMMAND_MAX: Final = 1000
@@ -26,7 +26,7 @@ STATUS_NAMES: Final[tuple[PendingStatus, ...]] = ("pending", "posted", "voided",
 _STALE_SLACK: Final = 1024
 
 
-def expiry_of(pending: Movement) -> int:
+def expiry_of(pending: LedgerRow) -> int:
     """When the pending transfer expires, in nanoseconds; 0 means never."""
     return pending.expires_at or deadline(pending.timestamp, pending.timeout_s)
 
@@ -64,7 +64,7 @@ class Deadlines:
     def add(self, at: int, slot: int) -> None:
         heappush(self._heap, (at, slot))
 
-    def take_back(self, slot: int) -> None:
+    def roll_back(self, slot: int) -> None:
         """Undoes the last add, which was of this slot: it lies on the way from the last place to the top."""
         heap = self._heap
         moved, place = heap.pop(), len(heap)
@@ -92,7 +92,7 @@ class Deadlines:
         return place >= 0 and self._statuses[place] == PENDING_OPEN
 
 
-class Pendings:
+class PendingTable:
     """The pending transfers: one slot each, in order of creation, numbered from first_slot.
 
     Since command version 4 a status leaves memory with its row, and is then read from the row that ended it
@@ -105,11 +105,11 @@ class Pendings:
     deadlines: has every open slot that can expire.
     """
 
-    __slots__ = ("deadlines", "empty_holds", "open_count", "recalled", "slots", "statuses")
+    __slots__ = ("deadlines", "empty_holds", "open_count", "prefetched", "slots", "statuses")
 
     def __init__(self, first_slot: int) -> None:
         self.statuses, self.slots = array("B"), array("q", [first_slot])
-        self.recalled: dict[int, int] = {}
+        self.prefetched: dict[int, int] = {}
         self.open_count = 0
         # By account, how many of its open holds reserve 0. They appear in no balance, but they can still be raised.
         self.empty_holds: dict[int, int] = {}
@@ -128,12 +128,12 @@ class Pendings:
             self.deadlines.add(expires_at, slot)
         return slot
 
-    def take_back_open(self, pending: Movement) -> None:
+    def roll_back_open(self, pending: LedgerRow) -> None:
         """Undoes the last open."""
         status = self.statuses.pop()
         assert status == PENDING_OPEN
         if pending.timeout_s:
-            self.deadlines.take_back(pending.link)
+            self.deadlines.roll_back(pending.link)
         self.open_count -= 1
 
     def end(self, slot: int, status: int) -> None:
@@ -141,7 +141,7 @@ class Pendings:
         self.statuses[place_of(self.slots, slot)] = status
         self.open_count -= 1
 
-    def take_back_end(self, slot: int) -> None:
+    def roll_back_end(self, slot: int) -> None:
         """Undoes an end by post or void. Its deadline is still there: none is dropped while a chain is open."""
         assert self.status(slot) in (POSTED, VOIDED)
         self.statuses[place_of(self.slots, slot)] = PENDING_OPEN
@@ -156,7 +156,7 @@ class Pendings:
     def status(self, slot: int) -> int:
         """Of a pending transfer that is in memory or recalled."""
         status = self.try_status(slot)
-        return self.recalled[slot] if status is None else status
+        return self.prefetched[slot] if status is None else status
 
     def try_status(self, slot: int) -> int | None:
         """None if it has left memory, which only ended ones do."""
@@ -184,7 +184,7 @@ class Pendings:
             end = bisect_left(self.slots, last)
             self.statuses[start:end], self.slots[start:end] = array("B", statuses), kept
 
-    def open_among(self, cells: Cells) -> bytearray:
+    def open_among(self, cells: RowColumns) -> bytearray:
         """A 1 for each row that is an open pending transfer, else 0."""
         if native.IS_COMPILED:
             return native.applying.open_among(cells, self.statuses, self.slots)

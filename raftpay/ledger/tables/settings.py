@@ -17,7 +17,7 @@ from raftpay.ledger.types import SETTING_BYTES_MAX, SETTINGS_OF_KIND_MAX, SetSet
 _HASH_BYTES: Final = 32
 
 
-class Settings:
+class SettingsTable:
     """values: by key; none is empty. Change them only through the methods."""
 
     def __init__(self) -> None:

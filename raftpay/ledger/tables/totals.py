@@ -14,14 +14,14 @@ from raftpay.ledger.records import CurrencyTotals
 from raftpay.ledger.sealed import Moves
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.tables.accounts import Accounts
-from raftpay.ledger.tables.movements import Movements
+from raftpay.ledger.tables.movements import RowStore
 from raftpay.ledger.transfers import balance_change
 
 # Either takes a millisecond or two.
 _ACCOUNTS_AT_ONCE: Final = 65_536 if native.IS_COMPILED else 2048
 
 
-class Groups(NamedTuple):
+class AccountGroups(NamedTuple):
     """Which accounts count, and in which line.
 
     An id has the prefix, and does not begin with `hidden`. It is cut after its `depth`-th colon, but not within the
@@ -44,10 +44,10 @@ class Groups(NamedTuple):
         return None if (after and name <= after) or (until and name > until) else name
 
 
-class Sums:
+class GroupSums:
     """native/applying_sums.pxi has the same."""
 
-    def __init__(self, accounts: Accounts, groups: Groups) -> None:
+    def __init__(self, accounts: Accounts, groups: AccountGroups) -> None:
         self._accounts, self._groups = accounts, groups
         self._lines: dict[tuple[str, str], list[int]] = {}
 
@@ -89,11 +89,11 @@ class Sums:
         return None if name is None else self._lines.setdefault((name, self._accounts.currencies[account]), [0] * 5)
 
 
-def new_sums(accounts: Accounts, groups: Groups) -> "Sums | native.applying.Sums":
-    return native.applying.Sums(accounts, groups) if native.IS_COMPILED else Sums(accounts, groups)
+def new_sums(accounts: Accounts, groups: AccountGroups) -> "GroupSums | native.applying.GroupSums":
+    return native.applying.GroupSums(accounts, groups) if native.IS_COMPILED else GroupSums(accounts, groups)
 
 
-def moves_in_memory(transfers: Movements, first: int, end: int) -> Iterator[Moves]:
+def moves_in_memory(transfers: RowStore, first: int, end: int) -> Iterator[Moves]:
     """The rows [first, end), block by block."""
     while first < end:
         block = transfers.block_of(first)
@@ -102,12 +102,12 @@ def moves_in_memory(transfers: Movements, first: int, end: int) -> Iterator[Move
         first = block.end
 
 
-def trial_balance(accounts: Accounts, transfers: Movements) -> Slices[list[CurrencyTotals]]:
+def trial_balance(accounts: Accounts, transfers: RowStore) -> Slices[list[CurrencyTotals]]:
     """One line per currency, by name, as of the first slice.
 
     Raises NotCommitted if rows that were entered between two slices have already left the memory.
     """
-    count, sums = len(accounts), new_sums(accounts, Groups())
+    count, sums = len(accounts), new_sums(accounts, AccountGroups())
     for first in range(0, count, _ACCOUNTS_AT_ONCE):
         if first:
             seen = len(transfers)

@@ -6,36 +6,36 @@ To add one, subclass Source and add a row to FORMATS. The check, the register an
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from raftpay.payments.formats.source import Source
+from raftpay.payments.formats.source import LineSource
 from raftpay.payments.formats.table import open_text
 from raftpay.payments.formats.workbook import is_workbook, open_workbook
 from raftpay.payments.iso20022.parsing import is_xml
 from raftpay.payments.iso20022.source import MessageSource
-from raftpay.payments.kept import Copy
+from raftpay.payments.kept import FileCopy
 from raftpay.payments.options import PayOptions
 
 HEAD_BYTES: Final = 4096
 
 
-class Format(NamedTuple):
+class FileFormat(NamedTuple):
     """recognises: is given the first HEAD_BYTES of a file. open: raises ConfigError if the whole file is unusable."""
 
     recognises: Callable[[bytes], bool]
-    open: Callable[[Copy, PayOptions], Source]
+    open: Callable[[FileCopy, PayOptions], LineSource]
 
 
 # The first that recognises a file reads it.
 FORMATS: Final = (
-    Format(is_xml, MessageSource),
-    Format(is_workbook, open_workbook),
-    Format(lambda _: True, open_text),
+    FileFormat(is_xml, MessageSource),
+    FileFormat(is_workbook, open_workbook),
+    FileFormat(lambda _: True, open_text),
 )
 
 
-def source_of(copy: Copy, options: PayOptions) -> Source:
+def source_of(copy: FileCopy, options: PayOptions) -> LineSource:
     """Raises ConfigError if the file as a whole is unusable."""
     copy.file.seek(0)
     head = copy.file.read(HEAD_BYTES)
     copy.file.seek(0)
     source = next(each for each in FORMATS if each.recognises(head)).open(copy, options)
-    return (options.is_lenient and source.as_before()) or source
+    return (options.is_lenient and source.legacy_reading()) or source

@@ -5,9 +5,9 @@ from typing import Final
 
 from raftpay import money
 from raftpay.money import written
-from raftpay.payments.formats.columns import MINOR, Columns
-from raftpay.payments.formats.shown import Number, check_amount, without_noise
-from raftpay.payments.formats.survey import REST_OF_AMOUNT, Survey
+from raftpay.payments.formats.columns import MINOR, ColumnMapping
+from raftpay.payments.formats.shown import NumberCell, check_amount, without_noise
+from raftpay.payments.formats.survey import REST_OF_AMOUNT, TableSurvey
 from raftpay.payments.options import PayOptions
 
 # Text with so many digits was written from a float.
@@ -15,10 +15,10 @@ _FLOAT_DIGITS: Final = 15
 _WHOLE: Final = re.compile(r"[^0-9.,]*[0-9]+(\.[0-9]{3})*").fullmatch
 
 
-class Amounts:
+class AmountReader:
     """mark: the decimal mark of the table; "" if nothing shows it. separator: of its fields; "" for a workbook."""
 
-    def __init__(self, columns: Columns, survey: Survey, options: PayOptions, separator: str) -> None:
+    def __init__(self, columns: ColumnMapping, survey: TableSurvey, options: PayOptions, separator: str) -> None:
         self._columns, self._survey, self._separator = columns, survey, separator
         self._exponents = options.exponents
         self._is_told = bool(options.layout.decimal)
@@ -32,7 +32,7 @@ class Amounts:
 
     def plain(self, cell: str, currency: str) -> str:
         """As money.py takes it; what is no amount is left for it to refuse. Raises AmountError."""
-        found, columns, places = written.split(cell), self._columns, self.places(currency)
+        found, columns, places = written.split_amount(cell), self._columns, self.places(currency)
         if found is None:
             return cell
         if columns.unit and currency not in written.currencies_of(columns.unit):
@@ -48,10 +48,10 @@ class Amounts:
             )
         mark = self.mark_of(cell, found, currency)
         kept = 0 if columns.amount == MINOR else places
-        amount = written.plain(found, mark, currency, kept)
-        if isinstance(cell, Number) or len(amount) > _FLOAT_DIGITS:
+        amount = written.plain_number(found, mark, currency, kept)
+        if isinstance(cell, NumberCell) or len(amount) > _FLOAT_DIGITS:
             amount = without_noise(amount, kept)
-        if isinstance(cell, Number):
+        if isinstance(cell, NumberCell):
             check_amount(cell, amount.removeprefix("-"), currency)
         if columns.amount != MINOR:
             return amount
@@ -59,9 +59,9 @@ class Amounts:
             raise money.AmountError(f"{cell!r} is not a whole number of minor units")
         return money.format(int(amount), currency, exponent=places)
 
-    def mark_of(self, cell: str, found: written.Written, currency: str) -> str:
+    def mark_of(self, cell: str, found: written.WrittenAmount, currency: str) -> str:
         """The decimal mark with which to read the cell. Raises AmountError."""
-        if isinstance(cell, Number):
+        if isinstance(cell, NumberCell):
             return "."
         if not found.is_ambiguous:
             if self.mark and self.mark not in found.readings:
@@ -84,7 +84,7 @@ class Amounts:
         if "," not in marks and (is_documented or (self._separator != ";" and written.is_grouped(cell, currency))):
             return "."
         raise money.AmountError(
-            f"{written.both_ways(cell, found)} {currency}, and the other amounts do not settle it. Say which mark "
+            f"{written.describe_ambiguity(cell, found)} {currency}, and the other amounts do not settle it. Say which mark "
             "comes before decimals: --decimal . or --decimal ,"
         )
 

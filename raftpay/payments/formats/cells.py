@@ -18,8 +18,8 @@ from decimal import Decimal
 from itertools import zip_longest
 from typing import BinaryIO, Final
 
-from raftpay.payments.formats.looks import looks_of
-from raftpay.payments.formats.looks.sheet import ERROR, UNCALCULATED, Look
+from raftpay.payments.formats.looks import read_displays
+from raftpay.payments.formats.looks.sheet import ERROR, UNCALCULATED, SheetDisplay
 
 MEMORY_BYTES_MAX: Final = 448 * 2**20
 CPU_S_MAX: Final = 60
@@ -28,7 +28,7 @@ _DIGITS: Final = 15
 _ERROR: Final = re.compile(rb'(<(?:\w+:)?c [^<>]*\bt=)"e"')
 
 
-def _cell(value: object, look: Look, row: int, column: int, flaw: str) -> str | tuple[bool, str, str, str]:
+def _cell(value: object, display: SheetDisplay, row: int, column: int, flaw: str) -> str | tuple[bool, str, str, str]:
     if isinstance(value, bool):
         value = str(value).lower()
     if isinstance(value, int | float):
@@ -37,19 +37,19 @@ def _cell(value: object, look: Look, row: int, column: int, flaw: str) -> str | 
             # A longer number has lost its last digits, and keeps the form that says so.
             return True, held, held, flaw
         held = f"{Decimal(held):f}"
-        return True, held, look.shown(row, column, held), flaw
+        return True, held, display.shown(row, column, held), flaw
     text = value.isoformat() if isinstance(value, datetime.date) else str(value)
     return (False, text, text, flaw) if flaw else text
 
 
-def _write_rows(rows: Iterable[Sequence[object]], first_column: int, look: Look) -> None:
+def _write_rows(rows: Iterable[Sequence[object]], first_column: int, display: SheetDisplay) -> None:
     """To the library, a formula without a result is an empty cell, which may lie outside of its rectangle."""
-    for number, (found, _) in enumerate(zip_longest(rows, range(max(look.flaws, default=-1) + 1))):
-        row, flaws = found or (), look.flaws.get(number, {})
+    for number, (found, _) in enumerate(zip_longest(rows, range(max(display.flaws, default=-1) + 1))):
+        row, flaws = found or (), display.flaws.get(number, {})
         if row.count("") < len(row) or {ERROR, UNCALCULATED} & set(flaws.values()):
             row = [*[""] * first_column, *row, *[""] * (max(flaws, default=0) + 1 - first_column - len(row))]
-            cells = [_cell(value, look, number, at, flaws.get(at, "")) for at, value in enumerate(row)]
-            sys.stdout.write(json.dumps([number + 1, number in look.hidden_rows, cells]) + "\n")
+            cells = [_cell(value, display, number, at, flaws.get(at, "")) for at, value in enumerate(row)]
+            sys.stdout.write(json.dumps([number + 1, number in display.hidden_rows, cells]) + "\n")
 
 
 def _with_errors_as_text(file: BinaryIO) -> BinaryIO:
@@ -76,14 +76,14 @@ def main() -> None:
         with contextlib.suppress(ValueError, OSError):
             resource.setrlimit(limit, (most, most))
     book = CalamineWorkbook.from_filelike(_with_errors_as_text(sys.stdin.buffer))
-    for about, look in zip(book.sheets_metadata, looks_of(sys.stdin.buffer), strict=True):
+    for about, display in zip(book.sheets_metadata, read_displays(sys.stdin.buffer), strict=True):
         if about.typ != SheetTypeEnum.WorkSheet:
             continue
         if about.visible != SheetVisibleEnum.Visible:
             sys.stdout.write(json.dumps({"name": about.name, "is_hidden": True}) + "\n")
         elif (sheet := book.get_sheet_by_name(about.name)).start is not None:
-            sys.stdout.write(json.dumps({"name": about.name, "hidden_columns": list(look.hidden_columns)}) + "\n")
-            _write_rows(sheet.iter_rows(), sheet.start[1], look)
+            sys.stdout.write(json.dumps({"name": about.name, "hidden_columns": list(display.hidden_columns)}) + "\n")
+            _write_rows(sheet.iter_rows(), sheet.start[1], display)
 
 
 if __name__ == "__main__":

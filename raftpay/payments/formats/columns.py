@@ -11,8 +11,8 @@ from typing import Final
 from raftpay.errors import ConfigError
 from raftpay.money import written
 from raftpay.payments.formats import headers
-from raftpay.payments.formats.headers import key
-from raftpay.payments.formats.records import Record
+from raftpay.payments.formats.headers import column_key
+from raftpay.payments.formats.records import TableRow
 from raftpay.payments.forms import AccountForm, Form, PaymentForm, is_metadata_column
 from raftpay.payments.options import Noun, PayOptions
 
@@ -29,7 +29,7 @@ _OPTIONAL: Final = re.compile(r"\((?:optional|required|deprecated)\)", re.IGNORE
 
 
 @dataclass(slots=True)
-class Columns:
+class ColumnMapping:
     """A row, taken for the header of its table.
 
     rows: the table. line: of the header; 0 if there is none. names: as in the file. titles: the rows above it.
@@ -38,15 +38,15 @@ class Columns:
     is_documented: it has the required columns under our own names.
     """
 
-    rows: Iterable[Record]
+    rows: Iterable[TableRow]
     form: Form
     line: int = 0
     names: Sequence[str] = ()
-    titles: Sequence[Record] = ()
+    titles: Sequence[TableRow] = ()
     problem: str = ""
     places: dict[str, int] = field(default_factory=dict)
     values: dict[str, str] = field(default_factory=dict)
-    rivals: list[str] = field(default_factory=list)
+    amount_candidates: list[str] = field(default_factory=list)
     unit: str = ""
     is_negated: bool = False
     is_documented: bool = False
@@ -72,7 +72,7 @@ class Columns:
         return [name.strip() for place, name in enumerate(self.names) if place not in used and name.strip()]
 
 
-def find_header(tables: Iterable[Iterable[Record]], options: PayOptions) -> Columns:
+def find_header(tables: Iterable[Iterable[TableRow]], options: PayOptions) -> ColumnMapping:
     """The best header of any of the tables, which are one file read with different separators."""
     form: Form = AccountForm() if options.noun is Noun.ACCOUNTS else PaymentForm("")
     _check_options(form, options)
@@ -82,21 +82,21 @@ def find_header(tables: Iterable[Iterable[Record]], options: PayOptions) -> Colu
         for place, record in enumerate(first):
             names = record.fields if len(record.fields) <= COLUMNS_MAX else []
             problem = record.problem or ("" if names else f"it has more than {COLUMNS_MAX:,} columns")
-            columns = Columns(rows, form, record.line, names, first[:place], problem)
+            columns = ColumnMapping(rows, form, record.line, names, first[:place], problem)
             if place == 0 and (implied := _implied_header(names, options)):
                 columns.line, columns.names = 0, implied
             _match(columns, options)
             if not columns.missing and (columns.line == 0 or not _has_number(columns)):
                 return columns
             found.append(columns)
-    empty = Columns((), form)
+    empty = ColumnMapping((), form)
     return max(found, key=lambda each: (not _has_number(each), len(each.places), not each.titles), default=empty)
 
 
-def _has_number(columns: Columns) -> bool:
+def _has_number(columns: ColumnMapping) -> bool:
     """Whether the row has an amount where the name of that column should be."""
     place = columns.places.get(columns.amount)
-    return place is not None and written.split(columns.names[place]) is not None
+    return place is not None and written.split_amount(columns.names[place]) is not None
 
 
 def _implied_header(cells: Sequence[str], options: PayOptions) -> list[str]:
@@ -110,8 +110,8 @@ def _implied_header(cells: Sequence[str], options: PayOptions) -> list[str]:
         is_amount = any(map(str.isdigit, cell)) or cell.startswith("#") or written.currencies_of(cell)
         is_account = _LIKE_ACCOUNT.search(found.get("credit_account", "").replace(" ", ""))
         return numbers if is_amount or is_account or written.currencies_of(found.get("currency", "")) else []
-    if len(cells) > 2 and "@" in cells[0] and written.split(cells[1]) and written.currencies_of(cells[2]):
-        return [*headers.PAYPAL, "Social feed privacy", "Holler URL", "Logo URL"]
+    if len(cells) > 2 and "@" in cells[0] and written.split_amount(cells[1]) and written.currencies_of(cells[2]):
+        return [*headers.PAYPAL_COLUMNS, "Social feed privacy", "Holler URL", "Logo URL"]
     return []
 
 
@@ -128,10 +128,10 @@ def _check_options(form: Form, options: PayOptions) -> None:
                 raise ConfigError(f"--set {name}=…: each line needs its own {name}")
 
 
-def _match(columns: Columns, options: PayOptions) -> None:
+def _match(columns: ColumnMapping, options: PayOptions) -> None:
     """Fill in the places: first by --map, then by our own names, then by those of others."""
     layout, places, form = options.layout, columns.places, columns.form
-    keys = [key(_OPTIONAL.sub("", name)) for name in columns.names]
+    keys = [column_key(_OPTIONAL.sub("", name)) for name in columns.names]
     exact = [name.strip().lower() for name in columns.names]
     columns.is_documented = set(form.required) <= set(exact)
     columns.values = {name: str(value) for name, value in layout.set.items()}
@@ -142,8 +142,8 @@ def _match(columns: Columns, options: PayOptions) -> None:
             places[name] = exact.index(theirs.strip().lower())
         elif theirs.isdecimal() and 0 < int(theirs[:9]) <= len(keys):
             places[name] = int(theirs) - 1
-        elif key(theirs) and key(theirs) in keys:
-            places[name] = keys.index(key(theirs))
+        elif column_key(theirs) and column_key(theirs) in keys:
+            places[name] = keys.index(column_key(theirs))
 
     def take(name: str, found: Iterable[int]) -> None:
         free = [place for place in found if place not in places.values()]
@@ -151,19 +151,19 @@ def _match(columns: Columns, options: PayOptions) -> None:
         if free and not is_settled:
             places[name] = free[0]
             if name == "amount" and len(free) > 1:
-                columns.rivals = [columns.names[place] for place in free]
+                columns.amount_candidates = [columns.names[place] for place in free]
 
     for name in _known(form):
         take(name, [place for place, each in enumerate(exact) if each == name])
     for place, name in enumerate(columns.names):
         if is_metadata_column(exact[place]):
             take(exact[place].partition(".")[0] + "." + name.strip().partition(".")[2], [place])
-    aliases = headers.ACCOUNTS if options.noun is Noun.ACCOUNTS else headers.PAYMENTS
+    aliases = headers.ACCOUNT_ALIASES if options.noun is Noun.ACCOUNTS else headers.PAYMENT_ALIASES
     units = _take_off_units(columns.names, keys, aliases)
     for name in dict.fromkeys([*_known(form), *aliases]):
         # Under our own header another column was always unknown, and --ignore-columns still ignores it.
         is_open = not columns.is_documented and (name not in layout.set or name == "currency")
-        wanted = dict.fromkeys((key(name), *(aliases.get(name, ()) if is_open else ())))
+        wanted = dict.fromkeys((column_key(name), *(aliases.get(name, ()) if is_open else ())))
         if name in _known(form) or is_open:
             take(name, [place for each in wanted if each in keys for place, its in enumerate(keys) if its == each])
     if (amount := places.get(columns.amount)) is not None:
@@ -182,12 +182,12 @@ def _take_off_units(names: Sequence[str], keys: list[str], aliases: dict[str, tu
     units = {}
     for place, name in enumerate(names):
         bare, unit = _name_and_unit(name)
-        if unit and key(bare) in ("amount", "overdraftlimit", *aliases.get("amount", ())):
-            keys[place], units[place] = key(bare), unit
+        if unit and column_key(bare) in ("amount", "overdraftlimit", *aliases.get("amount", ())):
+            keys[place], units[place] = column_key(bare), unit
     return units
 
 
-def check_header(columns: Columns, options: PayOptions) -> None:
+def check_header(columns: ColumnMapping, options: PayOptions) -> None:
     """Raises ConfigError if the header cannot be used. A missing currency may still come from the amounts."""
     form, layout = columns.form, options.layout
     where = f"{options.path}, line {columns.line or 1}"
@@ -201,8 +201,8 @@ def check_header(columns: Columns, options: PayOptions) -> None:
     for name, theirs in layout.map.items():
         if name not in columns.places:
             raise ConfigError(f"{where}: --map {name}={theirs}, but the header has only {_listed(columns)}")
-    unused = [name for name in columns.unused if key(name) not in map(key, layout.ignore)]
-    told = [name for name in unused if key(_name_and_unit(name)[0]) in headers.OF_STATEMENTS]
+    unused = [name for name in columns.unused if column_key(name) not in map(column_key, layout.ignore)]
+    told = [name for name in unused if column_key(_name_and_unit(name)[0]) in headers.STATEMENT_COLUMNS]
     is_vouched = columns.is_documented or columns.amount in layout.map or options.noun is Noun.ACCOUNTS
     if told and not is_vouched:
         raise ConfigError(
@@ -211,21 +211,23 @@ def check_header(columns: Columns, options: PayOptions) -> None:
             "--map amount=COLUMN"
         )
     if set(columns.missing) - {"currency"} or _has_number(columns):
-        raise lacking(columns, options)
+        raise missing_columns_error(columns, options)
     names = [name.strip().lower() for name in columns.names]
     for name, place in columns.places.items():
         if names.count(names[place]) > 1 and not str(layout.map.get(name, "")).removeprefix("-").isdecimal():
             raise ConfigError(
                 f"{where}: the header has {names[place]} more than once. Choose by number: --map {name}=N"
             )
-    if columns.rivals:
-        option = shlex.quote(f"amount={columns.rivals[0]}")
-        raise ConfigError(f"{where}: {' and '.join(columns.rivals)} could each be the amount. Choose: --map {option}")
+    if columns.amount_candidates:
+        option = shlex.quote(f"amount={columns.amount_candidates[0]}")
+        raise ConfigError(
+            f"{where}: {' and '.join(columns.amount_candidates)} could each be the amount. Choose: --map {option}"
+        )
     if not (options.may_ignore_columns or layout.ignore_columns):
-        _check_unused(columns, unused, options, where)
+        _check_unused_names(columns, unused, options, where)
 
 
-def lacking(columns: Columns, options: PayOptions) -> ConfigError:
+def missing_columns_error(columns: ColumnMapping, options: PayOptions) -> ConfigError:
     missing = columns.missing or list(columns.form.required)
     fixed = [name for name in missing if name in ("debit_account", "currency")]
     setting = f", or give all lines one value with --set {fixed[0]}=VALUE" if fixed else ""
@@ -235,24 +237,28 @@ def lacking(columns: Columns, options: PayOptions) -> ConfigError:
     )
 
 
-def _listed(columns: Columns) -> str:
+def _listed(columns: ColumnMapping) -> str:
     return ", ".join(name.strip()[:40] for name in columns.names[:20])
 
 
-def _check_unused(columns: Columns, unused: Sequence[str], options: PayOptions, where: str) -> None:
+def _check_unused_names(columns: ColumnMapping, unused: Sequence[str], options: PayOptions, where: str) -> None:
     """A column that is ignored by mistake, such as a misspelt `pending`, changes what is paid."""
     form = columns.form
-    aliases = headers.ACCOUNTS if options.noun is Noun.ACCOUNTS else headers.PAYMENTS
+    aliases = headers.ACCOUNT_ALIASES if options.noun is Noun.ACCOUNTS else headers.PAYMENT_ALIASES
     # With --map and no list of what to ignore, other columns are judged by their cells: see unused.py.
     is_mapped = options.layout.map and not options.layout.ignore
     for name in unused:
-        its = key(_OPTIONAL.sub("", name))
+        its = column_key(_OPTIONAL.sub("", name))
         meant = [ours for ours, theirs in aliases.items() if its in theirs and ours in _known(form)]
         close = difflib.get_close_matches(
             name.lower(), [each for each in _known(form) if each not in columns.places], 1, 0.75
         )
         is_spare = bool(meant) and not columns.is_documented
-        if its in headers.HARMLESS or is_spare or (is_mapped and not (close or headers.SCHEDULE.search(its))):
+        if (
+            its in headers.HARMLESS_COLUMNS
+            or is_spare
+            or (is_mapped and not (close or headers.SCHEDULE_COLUMN.search(its)))
+        ):
             continue
         hint = f"did you mean {close[0]}? " if close else ""
         use = f"To use it: --map {shlex.quote(f'{meant[0]}={name}')}. " if meant else ""

@@ -11,7 +11,7 @@ from typing import BinaryIO, Final
 
 from raftpay.errors import ConfigError
 
-_PIECE_BYTES: Final = 1 << 20
+_SCAN_BYTES: Final = 1 << 20
 # Of the distinct cells that are not ASCII, so many decide.
 _SAMPLE_MAX: Final = 2000
 _BOMS: Final = (
@@ -129,8 +129,8 @@ def _try_decode(data: bytes, encoding: str) -> str | None:
 
 def _pieces(file: BinaryIO) -> Iterator[bytes]:
     file.seek(0)
-    while piece := file.read(_PIECE_BYTES):
-        yield piece + file.readline(_PIECE_BYTES)
+    while piece := file.read(_SCAN_BYTES):
+        yield piece + file.readline(_SCAN_BYTES)
 
 
 def _is_utf8(file: BinaryIO) -> bool:

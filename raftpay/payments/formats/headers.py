@@ -5,14 +5,14 @@ import unicodedata
 from typing import Final
 
 
-def key(name: str) -> str:
+def column_key(name: str) -> str:
     """One spelling for Debit Account, debit_account and DEBIT-ACCOUNT, and for Währung and Waehrung."""
     folded = unicodedata.normalize("NFKC", name).casefold().replace("ä", "ae").replace("ö", "oe").replace("ü", "ue")
     return re.sub(r"[\W_]", "", unicodedata.normalize("NFKD", folded))
 
 
 def _keys(names: str) -> tuple[str, ...]:
-    return tuple(map(key, names.split(",")))
+    return tuple(map(column_key, names.split(",")))
 
 
 _CURRENCY: Final = _keys(
@@ -20,7 +20,7 @@ _CURRENCY: Final = _keys(
     "币种, 货币, 币别"
 )
 # If a header has several names for one column, the first in this order counts.
-PAYMENTS: Final = {
+PAYMENT_ALIASES: Final = {
     "debit_account": _keys(
         "debtor account, debtor IBAN, payer account, payer IBAN, from account, source account, sender account, "
         "Auftraggeber IBAN, IBAN Auftraggeber, Auftraggeberkonto, Auftragskonto, Belastungskonto, Sollkonto, "
@@ -50,14 +50,14 @@ PAYMENTS: Final = {
     # Not a column of ours: it only has to agree with the currency.
     "source_currency": _keys("source currency"),
 }
-ACCOUNTS: Final = {
+ACCOUNT_ALIASES: Final = {
     "id": _keys("account id, account, IBAN, account number, Konto, Kontonummer, 账号, 账户"),
     "currency": _CURRENCY,
     "reference": _keys("name, description, Bezeichnung, 户名, 姓名"),
     "overdraft_limit": _keys("overdraft, credit limit, Dispo, Kreditlimit, 透支额度"),
 }
 # They describe the payee or the route, and never change what is paid.
-HARMLESS: Final = frozenset(
+HARMLESS_COLUMNS: Final = frozenset(
     _keys(
         "name, first name, last name, recipient name, payee name, beneficiary name, account holder, recipient type, "
         "receiver type, recipient detail, amount currency, BIC, SWIFT, BIC/SWIFT, sort code, routing number, bank, "
@@ -70,7 +70,7 @@ HARMLESS: Final = frozenset(
     )
 )
 # Only a list of payments that have been made has these.
-OF_STATEMENTS: Final = frozenset(
+STATEMENT_COLUMNS: Final = frozenset(
     _keys(
         "balance, running balance, balance after, status, date completed, completed date, date completed (UTC), "
         "created (UTC), created date (UTC), arrival date (UTC), booking date, posting date, debit/credit, Saldo, "
@@ -79,10 +79,12 @@ OF_STATEMENTS: Final = frozenset(
     )
 )
 # `pay` pays at once, so a person has to say that such a column may be ignored.
-SCHEDULE: Final = re.compile("execut|schedul|due|ausfuehr|faellig|termin|预约")
+SCHEDULE_COLUMN: Final = re.compile("execut|schedul|due|ausfuehr|faellig|termin|预约")
 # For unused.py. Columns that may have the day of payment, and those that may set some lines apart from the others.
-PAY_DAY: Final = re.compile("^(date|datum|fecha|日期)$|pay|value|valuta|transfer|zahl|ueberweis|paiement|付款|发放")
-STATE: Final = re.compile(
+PAY_DAY_COLUMN: Final = re.compile(
+    "^(date|datum|fecha|日期)$|pay|value|valuta|transfer|zahl|ueberweis|paiement|付款|发放"
+)
+STATUS_COLUMN: Final = re.compile(
     "status|statut|estado|状态|sollhaben|debitcredit|creditdebit|借贷|收支|direction|richtung|approved$|freigabe$|freigegeben$"
     "|^(sh|dc|drcr|crdr|pay|paid|bezahlt|done|erledigt|hold|onhold|skip|blocked|gesperrt|cancell?ed|storno|storniert)$"
 )
@@ -116,4 +118,11 @@ NOT_TO_PAY: Final = frozenset(
     ]
 )
 # A file of PayPal Payouts may have no header.
-PAYPAL: Final = ("Email/Phone", "Amount", "Currency code", "Reference ID", "Note to recipient", "Recipient wallet")
+PAYPAL_COLUMNS: Final = (
+    "Email/Phone",
+    "Amount",
+    "Currency code",
+    "Reference ID",
+    "Note to recipient",
+    "Recipient wallet",
+)

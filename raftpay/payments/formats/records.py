@@ -27,7 +27,7 @@ _FILLED: Final = re.compile(r"[^\s,;|]")
 _INSIDE: Final = r'[^"]*(?:""[^"]*)*'
 
 
-class Record(NamedTuple):
+class TableRow(NamedTuple):
     """line: its first line, from 1. fields: its texts, one per column. problem: why it is unusable, or "".
 
     tail: its last character, if the file ends there without a line break; else "".
@@ -40,7 +40,7 @@ class Record(NamedTuple):
 
 
 @dataclass(slots=True)
-class Text:
+class CsvReader:
     """A text file. Iterating gives its records from the start, without the empty ones. Raises ConfigError.
 
     name: for messages. is_plain: spaces before a quote make it an ordinary character, as RFC 4180 has it.
@@ -54,7 +54,7 @@ class Text:
     is_plain: bool = False
     has_padded_quotes: bool = False
 
-    def __iter__(self) -> Iterator[Record]:
+    def __iter__(self) -> Iterator[TableRow]:
         separator, lines = self.separator, self._lines()
         quotes = _Quotes(separator, is_plain=self.is_plain)
         for number, text, end, is_simple in lines:
@@ -62,13 +62,13 @@ class Text:
                 fields = text.split(separator)
                 if fields[0].strip() or "".join(fields).strip():
                     # Twice as fast as the constructor.
-                    yield tuple.__new__(Record, (number, fields, "", ""))
+                    yield tuple.__new__(TableRow, (number, fields, "", ""))
                 continue
             record = self._careful(quotes, number, text, end, lines)
             if record.problem or "".join(record.fields).strip():
                 yield record
 
-    def _careful(self, quotes: "_Quotes", first: int, text: str, end: str, lines: Iterator["_Line"]) -> Record:
+    def _careful(self, quotes: "_Quotes", first: int, text: str, end: str, lines: Iterator["_Line"]) -> TableRow:
         """Read until the record's quotes are closed, keeping no more of it than a valid record can have."""
         last, size, is_open = first, len(text), '"' in text and not quotes.closed.fullmatch(text)
         while is_open and (following := next(lines, None)):
@@ -81,22 +81,22 @@ class Text:
             is_open = '"' not in piece or not quotes.closed.fullmatch('"' + piece)
         span = f"lines {first}-{last} are" if last > first else "it is"
         if is_open:
-            return Record(first, [], f'a quote (") opens here and never closes: {span} not read; close or remove it')
+            return TableRow(first, [], f'a quote (") opens here and never closes: {span} not read; close or remove it')
         if size > RECORD_MAX:
-            return Record(first, [], f"{span} one record of {size} characters, at most {RECORD_MAX} are accepted")
+            return TableRow(first, [], f"{span} one record of {size} characters, at most {RECORD_MAX} are accepted")
         tail = "" if end else text[-1:]
         if unfit := _UNFIT.search(text):
             found = f"byte 0x{ord(unfit[0]) & 0xFF:02x} at position {unfit.start() + 1} is not {self.encoding}"
-            return Record(first, [], f"{'it contains a NUL byte' if unfit[0] == chr(0) else found}: save it as UTF-8")
+            return TableRow(first, [], f"{'it contains a NUL byte' if unfit[0] == chr(0) else found}: save it as UTF-8")
         try:
             if not self.is_plain and quotes.padded.search(text):
                 self.has_padded_quotes = True
-                return Record(first, quotes.split_padded(text), "", tail)
-            return Record(first, next(csv.reader([text], delimiter=self.separator, strict=True)), "", tail)
+                return TableRow(first, quotes.split_padded(text), "", tail)
+            return TableRow(first, next(csv.reader([text], delimiter=self.separator, strict=True)), "", tail)
         except csv.Error as error:
             if "new-line" in str(error):
-                return Record(first, [], "it has a line break of another kind inside: end all lines alike")
-            return Record(first, [], f"{span} not valid CSV ({error}): double a quote inside a quoted field")
+                return TableRow(first, [], "it has a line break of another kind inside: end all lines alike")
+            return TableRow(first, [], f"{span} not valid CSV ({error}): double a quote inside a quoted field")
 
     def _lines(self) -> Iterator["_Line"]:
         number, rest, end = 0, "", ""

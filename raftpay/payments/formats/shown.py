@@ -15,7 +15,7 @@ _CENTS_NOISE: Final = Decimal("1e-4")
 _DIGITS_NOISE: Final = Decimal("1e-14")
 
 
-class Cell(str):
+class WorkbookCell(str):
     """What a cell holds. shown: what a person sees. flaw: as in looks/sheet.py, or ""."""
 
     __slots__ = ("flaw", "shown")
@@ -28,7 +28,7 @@ class Cell(str):
         return cell
 
 
-class Number(Cell):
+class NumberCell(WorkbookCell):
     """A cell that holds a number. Its decimal mark is a point, whatever is shown."""
 
     __slots__ = ()
@@ -46,17 +46,17 @@ def without_noise(digits: str, places: int) -> str:
 
 def text_of(name: str, cell: str, *, is_amount: bool) -> str:
     """The cell of one of our columns. Only an amount stays a Number, which cannot be sent. Raises LineError."""
-    if not isinstance(cell, Cell):
+    if not isinstance(cell, WorkbookCell):
         return cell
     is_text = name == "reference" or is_metadata_column(name)
     if cell.flaw and not (is_text and cell.flaw == MERGED):
         raise malformed(f"{name} {cell.flaw}: give the cell a plain value of its own, or delete the row")
     if is_amount:
-        return cell if isinstance(cell, Number) else str(cell)
+        return cell if isinstance(cell, NumberCell) else str(cell)
     if is_text:
         return cell.shown
     is_padded = cell.shown.startswith("0") and not cell.startswith("0")
-    found = written.split(cell.shown)
+    found = written.split_amount(cell.shown)
     if cell.shown != cell and name.endswith(("id", "account")) and (is_padded or not _means(found, cell)):
         raise malformed(
             f"{name} is shown as {cell.shown[:64]!r}, but the cell holds {cell}. Enter the right one as text. If this "
@@ -65,13 +65,13 @@ def text_of(name: str, cell: str, *, is_amount: bool) -> str:
     return str(cell)
 
 
-def check_amount(cell: Number, amount: str, currency: str) -> None:
+def check_amount(cell: NumberCell, amount: str, currency: str) -> None:
     """amount: the cell in plain form. Raises AmountError if it shows another amount or currency."""
     parts = _PARTS(cell.shown)
     if cell.shown == cell or (parts is None and not Decimal(amount)):
         return
     before, number, after = parts.groups() if parts else ("", "", "")
-    if ("-" in before and not cell.startswith("-")) or not _means(written.split(number), amount):
+    if ("-" in before and not cell.startswith("-")) or not _means(written.split_amount(number), amount):
         raise money.AmountError(
             f"it is shown as {cell.shown[:64]!r}, but the cell holds {cell}. Show it in full, or round it with ROUND"
         )
@@ -80,5 +80,5 @@ def check_amount(cell: Number, amount: str, currency: str) -> None:
             raise money.AmountError(f"it is shown in {unit}, but the currency is {currency}")
 
 
-def _means(found: written.Written | None, digits: str) -> bool:
+def _means(found: written.WrittenAmount | None, digits: str) -> bool:
     return found is not None and Decimal(digits) in map(Decimal, found.readings.values())

@@ -4,12 +4,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator
 
 from raftpay.payments.forms import Form
-from raftpay.payments.kept import Copy
-from raftpay.payments.lines import Batch, Line, batches
+from raftpay.payments.kept import FileCopy
+from raftpay.payments.lines import LineBatch, ParsedLine, batches
 from raftpay.payments.options import PayOptions
 
 
-class Source(ABC):
+class LineSource(ABC):
     """A file whose format is known. Its constructor raises ConfigError if the file as a whole is unusable.
 
     name, content: the register knows it by either. They default to the file's name and the digest of its bytes.
@@ -18,7 +18,7 @@ class Source(ABC):
     is_message: it is checked as a whole, so lines that it rejects do not stop the others (iso20022/source.py).
     understood: how it was read, in a few phrases for people.
     shift: added to the number of a line to make its id, for a file that has a payment on line 1.
-    is_read_differently: `as_before` may find other text in a line. Known only after a `read`.
+    is_read_differently: `legacy_reading` may find other text in a line. Known only after a `read`.
     """
 
     has_ids = False
@@ -26,7 +26,7 @@ class Source(ABC):
     shift = 0
     is_read_differently = False
 
-    def __init__(self, copy: Copy, options: PayOptions) -> None:
+    def __init__(self, copy: FileCopy, options: PayOptions) -> None:
         self.copy = copy
         self.options = options
         # The name may be in another encoding than the system's.
@@ -36,10 +36,10 @@ class Source(ABC):
         self.understood: list[str] = []
 
     @abstractmethod
-    def read(self, form: Form) -> Iterator[Line]:
+    def read(self, form: Form) -> Iterator[ParsedLine]:
         """All lines in order, from the start, in little memory."""
 
-    def as_before(self) -> "Source | None":
+    def legacy_reading(self) -> "LineSource | None":
         """The file as the releases up to 0.2.0 read it, which knew one dialect of CSV; None if they could not."""
         return None
 
@@ -47,5 +47,5 @@ class Source(ABC):
         """How many bytes of the file `read` has consumed, for the progress bar."""
         return self.copy.file.tell()
 
-    def batches(self, form: Form) -> Iterator[Batch]:
+    def batches(self, form: Form) -> Iterator[LineBatch]:
         return batches(self.read(form), self.options.batch, self.position)

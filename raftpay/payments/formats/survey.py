@@ -7,9 +7,9 @@ from typing import Final
 
 from raftpay import money
 from raftpay.money import written
-from raftpay.payments.formats.columns import Columns
-from raftpay.payments.formats.records import Record
-from raftpay.payments.formats.shown import Number
+from raftpay.payments.formats.columns import ColumnMapping
+from raftpay.payments.formats.records import TableRow
+from raftpay.payments.formats.shown import NumberCell
 
 # More totals rows and notes than this are left to be malformed lines.
 _ASIDE_MAX: Final = 10_000
@@ -32,13 +32,13 @@ _LIKE_DATA: Final = re.compile(
 REST_OF_AMOUNT: Final = re.compile(r"[0-9]{1,2}|[0-9]{3}(\.[0-9]+)?").fullmatch
 
 
-def _is_labelled(record: Record, above: Record) -> bool:
+def _is_labelled(record: TableRow, above: TableRow) -> bool:
     """A payee called Total Ltd has that name in the row above too."""
     words = _SUBTOTAL(" ".join(record.fields).lower())
     return bool(words) and words != _SUBTOTAL(" ".join(above.fields).lower())
 
 
-class Survey:
+class TableSurvey:
     """marks: decimal mark -> how many amounts can be read only with it.
 
     has_thousandths: one of them has three decimals.
@@ -49,21 +49,21 @@ class Survey:
     has_fractions, has_units, has_ids: some amount has decimals; a currency sign; some line has an id.
     """
 
-    def __init__(self, columns: Columns, rows: Iterable[Record]) -> None:
+    def __init__(self, columns: ColumnMapping, rows: Iterable[TableRow]) -> None:
         self._columns = columns
         self.marks = Counter[str]()
-        self.aside: dict[int, str | None] = {}
+        self.skipped_rows: dict[int, str | None] = {}
         self.labelled = set[int]()
         self.widths = set[int]()
-        self.last = self._before = Record(0, [])
+        self.last = self._before = TableRow(0, [])
         self.has_thousandths = self.has_numbers_beside = self.has_fractions = False
         self.has_units = self.has_ids = False
         # Rows that are set aside only if no payment follows.
         self._trailing: dict[int, str | None] = {}
         self._read(rows)
-        self.aside |= self._trailing
+        self.skipped_rows |= self._trailing
 
-    def _read(self, rows: Iterable[Record]) -> None:
+    def _read(self, rows: Iterable[TableRow]) -> None:
         places, cents = self._columns.places, 0
         amount, given_id = places.get(self._columns.amount), places.get("id")
         parties = [places[name] for name in ("debit_account", "credit_account") if name in places]
@@ -95,22 +95,22 @@ class Survey:
         self.has_fractions |= cents > 0
 
     def _see(self, cell: str) -> None:
-        found = written.split(cell)
+        found = written.split_amount(cell)
         if found is None:
             return
         self.has_units |= bool(found.unit)
         self.has_fractions |= any("." in reading for reading in found.readings.values())
-        if len(found.readings) == 1 and not isinstance(cell, Number):
+        if len(found.readings) == 1 and not isinstance(cell, NumberCell):
             ((mark, reading),) = found.readings.items()
             self.marks[mark] += 1
             self.has_thousandths |= len(reading.partition(".")[2]) == 3
 
-    def _is_aside(self, record: Record, *, is_payment: bool) -> bool:
+    def _is_aside(self, record: TableRow, *, is_payment: bool) -> bool:
         columns, cells = self._columns, [cell.strip() for cell in record.fields]
-        if len(self.aside) + len(self._trailing) >= _ASIDE_MAX:
+        if len(self.skipped_rows) + len(self._trailing) >= _ASIDE_MAX:
             return False
         if cells[0].lstrip("\ufeff") == columns.names[0].strip() and record.fields[1:] == columns.names[1:]:
-            self.aside[record.line] = None
+            self.skipped_rows[record.line] = None
             return True
         # An account may well be called total, and has a currency.
         place = columns.places.get("currency")
@@ -118,24 +118,28 @@ class Survey:
         if is_payment or (is_account and len(cells) > 1):
             return False
         filled = [cell for cell in cells if cell]
-        if len(filled) == 1 and _TOTAL(filled[0]) and written.split(rest := filled[0].partition(" ")[2]):
-            self.aside[record.line] = rest
+        if len(filled) == 1 and _TOTAL(filled[0]) and written.split_amount(rest := filled[0].partition(" ")[2]):
+            self.skipped_rows[record.line] = rest
             return True
-        if len(filled) == 1 and " " in filled[0] and not (_LIKE_DATA.search(filled[0]) or written.split(filled[0])):
-            (self.aside if filled[0].startswith("#") else self._trailing)[record.line] = None
+        if (
+            len(filled) == 1
+            and " " in filled[0]
+            and not (_LIKE_DATA.search(filled[0]) or written.split_amount(filled[0]))
+        ):
+            (self.skipped_rows if filled[0].startswith("#") else self._trailing)[record.line] = None
             return True
         return columns.amount in columns.places and self._is_total(record, cells)
 
-    def _is_total(self, record: Record, cells: list[str]) -> bool:
+    def _is_total(self, record: TableRow, cells: list[str]) -> bool:
         places = self._columns.places
         place, payee = places[self._columns.amount], places.get("credit_account", places.get("id", 0))
         # With a payee or an account, "Total" elsewhere is a reference or a name.
         labels = cells[payee : payee + 1] if payee < len(cells) and cells[payee] else cells
         if any(map(_TOTAL, labels)):
-            numbers = [cell for cell in record.fields if written.split(cell)]
+            numbers = [cell for cell in record.fields if written.split_amount(cell)]
             own = [cell for cell in record.fields[place : place + 1] if cell in numbers]
             if own or len(numbers) == 1:
-                self.aside[record.line] = (own or numbers)[0]
+                self.skipped_rows[record.line] = (own or numbers)[0]
                 return True
         others = [cell for at, cell in enumerate(cells) if cell and at != place and cell.upper() not in money.EXPONENTS]
         # BOB is a currency, and bob a payee.
@@ -146,7 +150,7 @@ class Survey:
             *self._columns.values.values(),
         }
         has_payee = labels is not cells and cells[payee].upper() not in map(written.currency_code, above)
-        if not (others or has_payee) and self.widths and place < len(cells) and written.split(cells[place]):
+        if not (others or has_payee) and self.widths and place < len(cells) and written.split_amount(cells[place]):
             self._trailing[record.line] = record.fields[place]
             return True
         return False

@@ -14,20 +14,20 @@ from raftpay import money
 from raftpay.errors import ConfigError
 from raftpay.money import written
 from raftpay.payments import csv_out
-from raftpay.payments.formats.amounts import Amounts
-from raftpay.payments.formats.columns import MINOR, Columns, check_header, find_header, lacking
+from raftpay.payments.formats.amounts import AmountReader
+from raftpay.payments.formats.columns import MINOR, ColumnMapping, check_header, find_header, missing_columns_error
 from raftpay.payments.formats.encodings import encoding_of
-from raftpay.payments.formats.headers import key
-from raftpay.payments.formats.records import Record, Text
+from raftpay.payments.formats.headers import column_key
+from raftpay.payments.formats.records import CsvReader, TableRow
 from raftpay.payments.formats.shown import text_of
-from raftpay.payments.formats.source import Source
-from raftpay.payments.formats.survey import Survey
+from raftpay.payments.formats.source import LineSource
+from raftpay.payments.formats.survey import TableSurvey
 from raftpay.payments.formats.totals import check_totals, find_subtotals
-from raftpay.payments.formats.unused import check_unused
+from raftpay.payments.formats.unused import check_unused_cells
 from raftpay.payments.forms import Form, LineError, is_metadata_column, malformed
 from raftpay.payments.ids import digest
-from raftpay.payments.kept import Copy
-from raftpay.payments.lines import Line, Rejection
+from raftpay.payments.kept import FileCopy
+from raftpay.payments.lines import ParsedLine, Rejection
 from raftpay.payments.options import Noun, PayOptions
 
 _SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
@@ -44,28 +44,28 @@ _SUBTOTAL: Final = (
 )
 
 
-def open_text(copy: Copy, options: PayOptions) -> "Table":
+def open_text(copy: FileCopy, options: PayOptions) -> "TableSource":
     """Raises ConfigError."""
     encoding = options.layout.encoding or encoding_of(copy.file, str(options.path))
-    return Table(copy, options, [Text(copy.file, str(options.path), encoding, each) for each in _SEPARATORS])
+    return TableSource(copy, options, [CsvReader(copy.file, str(options.path), encoding, each) for each in _SEPARATORS])
 
 
-class Table(Source):
+class TableSource(LineSource):
     """tables: the ways in which the file may be split into rows. The one with the best header is taken."""
 
-    def __init__(self, copy: Copy, options: PayOptions, tables: Sequence[Iterable[Record]]) -> None:
+    def __init__(self, copy: FileCopy, options: PayOptions, tables: Sequence[Iterable[TableRow]]) -> None:
         super().__init__(copy, options)
         columns = self._columns = find_header(tables, options)
         check_header(columns, options)
-        self._text = columns.rows if isinstance(columns.rows, Text) else None
+        self._text = columns.rows if isinstance(columns.rows, CsvReader) else None
         self._is_plain = False
         self._line = 0
-        survey = self._survey = Survey(columns, self._rows())
-        self._amounts = Amounts(columns, survey, options, self._text.separator if self._text else "")
+        survey = self._survey = TableSurvey(columns, self._rows())
+        self._amounts = AmountReader(columns, survey, options, self._text.separator if self._text else "")
         if columns.missing and not (survey.has_units or len(written.currencies_of(columns.unit)) == 1 or self._is_yuan):
-            raise lacking(columns, options)
+            raise missing_columns_error(columns, options)
         place = columns.places.get("id")
-        if place is not None and not survey.has_ids and key(columns.names[place]) != "id":
+        if place is not None and not survey.has_ids and column_key(columns.names[place]) != "id":
             del columns.places["id"]
         self.has_ids = "id" in columns.places
         self.shift = int(columns.line == 0)
@@ -80,7 +80,7 @@ class Table(Source):
         self._check_end()
         self._check_units()
         if options.noun is Noun.PAYMENTS:
-            check_unused(columns, (row for row in self._rows() if row.line not in survey.aside), options)
+            check_unused_cells(columns, (row for row in self._rows() if row.line not in survey.skipped_rows), options)
         self._subtotals = find_subtotals(columns, survey, self._amounts, self._rows())
         rows = (row for row in self._rows() if row.line not in self._subtotals)
         totals = check_totals(str(options.path), columns, survey, self._amounts, rows)
@@ -90,7 +90,7 @@ class Table(Source):
     def _is_yuan(self) -> bool:
         return self._columns.unit == "元" and any("额" in name or "资" in name for name in self._columns.names)
 
-    def as_before(self) -> Source | None:
+    def legacy_reading(self) -> LineSource | None:
         columns, text = self._columns, self._text
         if not (text and text.separator == "," and columns.is_documented and not columns.titles):
             return None
@@ -99,18 +99,18 @@ class Table(Source):
         if ("id" in places) != self.has_ids or text.encoding.upper().startswith(("UTF-16", "UTF-32")):
             return None
         before = copying.copy(self)
-        before._is_plain, before._text = True, Text(text.file, text.name, is_plain=True)
-        before._columns = Columns(before._text, columns.form, columns.line, columns.names, places=places)
+        before._is_plain, before._text = True, CsvReader(text.file, text.name, is_plain=True)
+        before._columns = ColumnMapping(before._text, columns.form, columns.line, columns.names, places=places)
         return before
 
     def position(self) -> int:
         return super().position() if self._text else self.copy.size * self._line // max(self.lines, 1)
 
-    def _rows(self) -> Iterator[Record]:
+    def _rows(self) -> Iterator[TableRow]:
         return dropwhile(lambda record: record.line <= self._columns.line, self._columns.rows)
 
-    def read(self, form: Form) -> Iterator[Line]:
-        aside, subtotals = ({}, set()) if self._is_plain else (self._survey.aside, self._subtotals)
+    def read(self, form: Form) -> Iterator[ParsedLine]:
+        skipped_rows, subtotals = ({}, set()) if self._is_plain else (self._survey.skipped_rows, self._subtotals)
         columns = self._columns
         places, width, amount = list(columns.places.items()), len(columns.names), columns.amount
         nameless = [place for place, name in enumerate(columns.names) if not name.strip()]
@@ -118,7 +118,7 @@ class Table(Source):
         is_plain = self._amounts.is_plain and not (columns.values or "source_currency" in columns.places)
         is_plain &= self._text is not None
         for line, cells, problem, _ in self._rows():
-            if line in aside:
+            if line in skipped_rows:
                 continue
             fields: dict[str, str] = {}
             self._line = line
@@ -168,7 +168,7 @@ class Table(Source):
         return cells
 
     def _is_misplaced(self, cell: str) -> bool:
-        is_limit = "overdraft_limit" in self._columns.places and written.split(cell) is not None
+        is_limit = "overdraft_limit" in self._columns.places and written.split_amount(cell) is not None
         return is_limit or cell.strip().lower() in ("true", "yes", "1", "closed") or "_must_not_" in cell
 
     def _undress(self, fields: dict[str, str], cells: list[str]) -> None:
@@ -187,13 +187,13 @@ class Table(Source):
                 )
             if not self._is_plain and cell.startswith(("'", '="')):
                 formula = _TEXT_FORMULA.fullmatch(cell)
-                fields[name] = formula[1] if formula else csv_out.plain(cell)
+                fields[name] = formula[1] if formula else csv_out.unescape_cell(cell)
                 self.is_read_differently |= fields[name] != cell
 
     def _has_payment(self, cell: str, separator: str) -> bool:
         places, pieces = self._columns.places, re.split(f"[\r\n{separator}]", cell)
         needed = sum(name in places for name in (*self._columns.form.required, MINOR))
-        has_amount = "credit_account" not in places or any(map(written.split, pieces))
+        has_amount = "credit_account" not in places or any(map(written.split_amount, pieces))
         has_currency = "currency" not in places or any(
             written.currencies_of(piece) or piece.strip() in (*self.options.own_currencies, *self.options.exponents)
             for piece in pieces
@@ -238,7 +238,7 @@ class Table(Source):
                 raise malformed(f"{name} is {fields[name].strip()[:64]!r}, but --set says {value!r}")
             fields[name] = value
         if "currency" not in fields:
-            found = written.split(amount)
+            found = written.split_amount(amount)
             unit = self._columns.unit or (found.unit if found else "")
             fields["currency"] = "CNY" if self._is_yuan else written.currency_code(unit.lower())
             if fields["currency"] not in money.EXPONENTS:
@@ -254,7 +254,7 @@ class Table(Source):
         telling = places.get(self._columns.amount if "credit_account" in places else "currency", 0)
         for line, cells, problem, _ in self._columns.titles:
             is_filled = all(place < len(cells) and cells[place].strip() for place in needed)
-            is_data = is_filled and (written.split(cells[telling]) or written.currencies_of(cells[telling]))
+            is_data = is_filled and (written.split_amount(cells[telling]) or written.currencies_of(cells[telling]))
             if problem or (is_data and not any(cell.strip().endswith(":") for cell in cells)):
                 raise ConfigError(
                     f"{self.options.path}, line {line} is above the header (line {self._columns.line}), and "
@@ -264,7 +264,7 @@ class Table(Source):
     def _check_end(self) -> None:
         """A last line without a line break may be the part of an upload that has arrived."""
         line, cells, _, tail = self._survey.last
-        if not tail or self.options.layout.complete or self.options.is_lenient or self._survey.aside.get(line):
+        if not tail or self.options.layout.complete or self.options.is_lenient or self._survey.skipped_rows.get(line):
             return
         columns = self._columns
         name = next((name for name, place in columns.places.items() if place == len(cells) - 1), "")
@@ -296,7 +296,8 @@ class Table(Source):
     def _check_units(self) -> None:
         columns, layout = self._columns, self.options.layout
         is_stripe = (
-            "credit_account" in columns.places and key(columns.names[columns.places["credit_account"]]) == "destination"
+            "credit_account" in columns.places
+            and column_key(columns.names[columns.places["credit_account"]]) == "destination"
         )
         if is_stripe and not (self._survey.has_fractions or layout.decimal or columns.amount in (MINOR, *layout.map)):
             name = columns.names[columns.places["amount"]].strip()
@@ -314,11 +315,11 @@ class Table(Source):
         if columns.titles or not columns.line:
             yield f"header in line {columns.line}" if columns.line else "no header"
         for name, place in columns.places.items():
-            if key(columns.names[place]) != key(name):
+            if column_key(columns.names[place]) != column_key(name):
                 yield f"{name} from {columns.names[place].strip()!r}"
         for name, value in columns.values.items():
             yield f"{name} is {value!r}"
         if columns.unused and columns.line:
             yield f"ignored: {', '.join(repr(name[:40]) for name in columns.unused[:20])}"
-        if notes := [str(line) for line, cell in self._survey.aside.items() if cell is None]:
+        if notes := [str(line) for line, cell in self._survey.skipped_rows.items() if cell is None]:
             yield f"skipped as a note or header: line {', '.join(notes[:5])}{' and more' if len(notes) > 5 else ''}"

@@ -14,19 +14,19 @@ from raftpay.errors import ConfigError
 from raftpay.money import written
 from raftpay.payments.clock import machine_clock
 from raftpay.payments.formats import headers
-from raftpay.payments.formats.columns import Columns
-from raftpay.payments.formats.headers import key
-from raftpay.payments.formats.records import Record
+from raftpay.payments.formats.columns import ColumnMapping
+from raftpay.payments.formats.headers import column_key
+from raftpay.payments.formats.records import TableRow
 from raftpay.payments.options import PayOptions
 
 _DATE: Final = re.compile(r"([0-9]{1,4})([-./年]) ?([0-9]{1,2})[-./月] ?([0-9]{1,4})").match
 _NAMES_ACCOUNT: Final = re.compile("account|iban|konto|compte|账").search
 
 
-def check_unused(columns: Columns, rows: Iterable[Record], options: PayOptions) -> None:
+def check_unused_cells(columns: ColumnMapping, rows: Iterable[TableRow], options: PayOptions) -> None:
     """rows: the payments. Raises ConfigError."""
-    waived = headers.HARMLESS | {"", *map(key, options.layout.ignore)}
-    names = {at: key(name) for at, name in enumerate(columns.names) if name.strip() in columns.unused}
+    waived = headers.HARMLESS_COLUMNS | {"", *map(column_key, options.layout.ignore)}
+    names = {at: column_key(name) for at, name in enumerate(columns.names) if name.strip() in columns.unused}
     names = {at: name for at, name in names.items() if name not in waived and at not in columns.places.values()}
     if not names or options.may_ignore_columns or options.layout.ignore_columns:
         return
@@ -44,24 +44,26 @@ def check_unused(columns: Columns, rows: Iterable[Record], options: PayOptions) 
                 )
 
 
-def _objection(columns: Columns, name: str, cell: str, first: str, today: datetime.date) -> str:
+def _objection(columns: ColumnMapping, name: str, cell: str, first: str, today: datetime.date) -> str:
     """name: the key of the column. first: its cell in the first line."""
     if cell.casefold() in headers.NOT_TO_PAY:
         return ", which speaks against paying the line"
-    if headers.PAY_DAY.search(name) and _is_to_come(cell, today):
+    if headers.PAY_DAY_COLUMN.search(name) and _is_future_date(cell, today):
         return ", but pay pays at once"
     currency = "" if "currency" in columns.places else columns.values.get("currency", columns.unit)
     if currency and cell in money.EXPONENTS and cell not in written.currencies_of(currency):
         return f", but all lines are paid in {currency}"
-    parties = [ours for ours in columns.values if ours.endswith("_account") and name in headers.PAYMENTS.get(ours, ())]
+    parties = [
+        ours for ours in columns.values if ours.endswith("_account") and name in headers.PAYMENT_ALIASES.get(ours, ())
+    ]
     if parties and _NAMES_ACCOUNT(name):
         given = columns.values[parties[0]]
-        return "" if key(cell) in ("", key(given)) else f", but --set says {given!r}"
-    is_telling = parties or headers.STATE.search(name)
-    return f" where the first line has {first[:40]!r}" if is_telling and key(cell) != key(first) else ""
+        return "" if column_key(cell) in ("", column_key(given)) else f", but --set says {given!r}"
+    is_telling = parties or headers.STATUS_COLUMN.search(name)
+    return f" where the first line has {first[:40]!r}" if is_telling and column_key(cell) != column_key(first) else ""
 
 
-def _is_to_come(cell: str, today: datetime.date) -> bool:
+def _is_future_date(cell: str, today: datetime.date) -> bool:
     """With slashes, day and month may be in either order: then both must be."""
     found = _DATE(cell)
     if found is None:

@@ -13,12 +13,12 @@ import msgspec
 from raftpay.errors import ConfigError
 from raftpay.money import written
 from raftpay.payments.formats import cells
-from raftpay.payments.formats.columns import TITLE_ROWS_MAX, Columns, find_header
+from raftpay.payments.formats.columns import TITLE_ROWS_MAX, ColumnMapping, find_header
 from raftpay.payments.formats.looks.sheet import UNCALCULATED
-from raftpay.payments.formats.records import Record
-from raftpay.payments.formats.shown import Cell, Number
-from raftpay.payments.formats.table import Table
-from raftpay.payments.kept import Copy
+from raftpay.payments.formats.records import TableRow
+from raftpay.payments.formats.shown import NumberCell, WorkbookCell
+from raftpay.payments.formats.table import TableSource
+from raftpay.payments.kept import FileCopy
 from raftpay.payments.options import PayOptions
 
 UNPACKED_BYTES_MAX: Final = 256 * 2**20
@@ -44,30 +44,32 @@ class _Sheet:
     # Hidden rows below this line are left out; None for none.
     skips_after: int | None = None
 
-    def __iter__(self) -> Iterator[Record]:
+    def __iter__(self) -> Iterator[TableRow]:
         for record, is_hidden in self.rows():
             if not is_hidden or self.skips_after is None or record.line <= self.skips_after:
                 yield record
 
-    def rows(self) -> Iterator[tuple[Record, bool]]:
+    def rows(self) -> Iterator[tuple[TableRow, bool]]:
         """Each with whether it is hidden."""
         position = self.start
         while self.file.seek(position) and (data := self.file.readline()).startswith(b"["):
             position += len(data)
             line, is_hidden, row = _ROW.decode(data)
-            fields = [cell if isinstance(cell, str) else (Number if cell[0] else Cell)(*cell[1:]) for cell in row]
-            if any(cell.strip() or isinstance(cell, Cell) for cell in fields):
-                yield Record(line, fields), is_hidden
+            fields = [
+                cell if isinstance(cell, str) else (NumberCell if cell[0] else WorkbookCell)(*cell[1:]) for cell in row
+            ]
+            if any(cell.strip() or isinstance(cell, WorkbookCell) for cell in fields):
+                yield TableRow(line, fields), is_hidden
 
 
-def open_workbook(copy: Copy, options: PayOptions) -> Table:
+def open_workbook(copy: FileCopy, options: PayOptions) -> TableSource:
     """The one sheet that has a table. Raises ConfigError."""
     sheets = _sheets(copy, str(options.path))
     visible = {sheet.name: sheet for sheet in sheets if not sheet.is_hidden}
     sheet = _choose(visible, options)
     columns = find_header([sheet], options)
     hidden = _check_shown(sheet, columns, options) if columns.is_likely else []
-    table = Table(
+    table = TableSource(
         copy, options, [replace(sheet, skips_after=columns.line if options.layout.hidden == "skip" else None)]
     )
     table.understood.insert(0, f"workbook, sheet {sheet.name!r}" + (f" of {len(visible)}" if len(visible) > 1 else ""))
@@ -96,14 +98,16 @@ def _choose(sheets: dict[str, _Sheet], options: PayOptions) -> _Sheet:
     return sheets[next(iter(names or sheets))]
 
 
-def _continues(sheet: _Sheet, columns: Columns) -> bool:
+def _continues(sheet: _Sheet, columns: ColumnMapping) -> bool:
     """Whether it has payments in the same columns, without a header."""
     places = [columns.places.get(name, sys.maxsize) for name in ("credit_account", columns.amount, "currency")]
     rows = ([row.fields[at] for at in places] for row in islice(sheet, TITLE_ROWS_MAX) if len(row.fields) > max(places))
-    return any(payee and written.split(amount) and written.currencies_of(currency) for payee, amount, currency in rows)
+    return any(
+        payee and written.split_amount(amount) and written.currencies_of(currency) for payee, amount, currency in rows
+    )
 
 
-def _check_shown(sheet: _Sheet, columns: Columns, options: PayOptions) -> list[str]:
+def _check_shown(sheet: _Sheet, columns: ColumnMapping, options: PayOptions) -> list[str]:
     """Raises ConfigError for what a person cannot have seen. Returns what to say if --hidden has settled that."""
     choice, lines = options.layout.hidden, list[str]()
     for (line, fields, _, _), is_hidden in sheet.rows():
@@ -112,7 +116,7 @@ def _check_shown(sheet: _Sheet, columns: Columns, options: PayOptions) -> list[s
         if line <= columns.line or (is_hidden and choice == "skip"):
             continue
         for name, at in columns.places.items():
-            if at < len(fields) and isinstance(cell := fields[at], Cell) and cell.flaw == UNCALCULATED:
+            if at < len(fields) and isinstance(cell := fields[at], WorkbookCell) and cell.flaw == UNCALCULATED:
                 raise ConfigError(
                     f"{options.path}, line {line}: {name} {UNCALCULATED}. Nothing was sent. Open the workbook in a "
                     "spreadsheet, recalculate it and save it, or write values in place of formulas"
@@ -136,7 +140,7 @@ def _some(names: Sequence[str]) -> str:
     return ", ".join(names[:10]) + (f" and {len(names) - 10:,} more" if len(names) > 10 else "")
 
 
-def _sheets(copy: Copy, name: str) -> list[_Sheet]:
+def _sheets(copy: FileCopy, name: str) -> list[_Sheet]:
     size = _unpacked_size(copy, name)
     if size > UNPACKED_BYTES_MAX:
         raise ConfigError(
@@ -156,7 +160,7 @@ def _sheets(copy: Copy, name: str) -> list[_Sheet]:
     return [_Sheet(rows, rows.tell(), **msgspec.json.decode(line)) for line in rows if line.startswith(b"{")]
 
 
-def _unpacked_size(copy: Copy, name: str) -> int:
+def _unpacked_size(copy: FileCopy, name: str) -> int:
     """As the file declares it. If that is a lie, the limits of cells.py apply."""
     if copy.size > UNPACKED_BYTES_MAX or copy.file.read(len(_ZIP)) != _ZIP:
         return copy.size

@@ -5,6 +5,6 @@ message in the ledger and sends its payments, and status.py writes the answer. `
 (paying.py) share all of these, so a message pays once whichever way it comes. camt.py writes statements.
 """
 
-from raftpay.payments.iso20022.paying import Answer, pay_message
+from raftpay.payments.iso20022.paying import MessageAnswer, pay_message
 
-__all__ = ["Answer", "pay_message"]
+__all__ = ["MessageAnswer", "pay_message"]

@@ -20,9 +20,9 @@ from raftpay.errors import OutcomeUnknown, Rejected
 from raftpay.ledger import Account, CreateTransferResult, Transfer, TransferFlag, TransferQuery, TransferRecord
 from raftpay.payments.iso20022 import values
 from raftpay.payments.iso20022.layouts import ORDER
-from raftpay.payments.iso20022.message import ID_PREFIX, TX_PREFIX, Message, message_digest
+from raftpay.payments.iso20022.message import ID_PREFIX, TX_PREFIX, IsoMessage, message_digest
 from raftpay.payments.iso20022.parsing import MessageError
-from raftpay.payments.register import CURRENCY, DAY_NS, FILES, RUNS, moment, note
+from raftpay.payments.register import CURRENCY, DAY_NS, FILES, RUNS, moment, register_record
 
 _DONE: Final = ":done"
 _DAY: Final = "execution_date"
@@ -34,7 +34,7 @@ EXPIRED: Final = _R.PENDING_TRANSFER_NOT_FOUND
 _ATTEMPT_S_MIN: Final = 1.0
 
 
-class Record(NamedTuple):
+class MessageRecord(NamedTuple):
     """Ledger time at which a message was first seen, and at which it had its final answer; 0 for not yet."""
 
     begun_at: int = 0
@@ -46,7 +46,7 @@ async def open_register(client: AsyncClient, *, deadline_s: float | None = None)
     await client.create_accounts([Account(FILES, CURRENCY), Account(RUNS, CURRENCY)], deadline_s=deadline_s)
 
 
-async def begin(client: AsyncClient, message: Message, *, deadline_s: float | None = None) -> Record:
+async def begin(client: AsyncClient, message: IsoMessage, *, deadline_s: float | None = None) -> MessageRecord:
     """Record the message, unless it is known. Raises MessageError if its MsgId is taken, and ClientError."""
     try:
         return await _record(client, message, deadline_s)
@@ -65,20 +65,20 @@ async def begin(client: AsyncClient, message: Message, *, deadline_s: float | No
         return await _record(client, message, deadline_s)
 
 
-async def _record(client: AsyncClient, message: Message, deadline_s: float | None) -> Record:
+async def _record(client: AsyncClient, message: IsoMessage, deadline_s: float | None) -> MessageRecord:
     # Refused if the caller's token is not for all of them.
     await client.lookup_accounts(list(message.debtors), deadline_s=deadline_s)
     await open_register(client, deadline_s=deadline_s)
     ids, text = message.record_ids, f"{message.content} {message.layout.kind} {message.id}"
     # With metadata, so that a cluster that cannot store it yet refuses the message before it is recorded.
-    last = replace(note(ids[-1], text), metadata={"message_id": message.id})
-    chain = [*(note(each, text, flags=TransferFlag.LINKED) for each in ids[:-1]), last]
+    last = replace(register_record(ids[-1], text), metadata={"message_id": message.id})
+    chain = [*(register_record(each, text, flags=TransferFlag.LINKED) for each in ids[:-1]), last]
     outcomes = await client.create_transfers(chain, deadline_s=deadline_s)
     done, *found = await client.lookup_transfers([ids[0] + _DONE, *ids], read="linearizable", deadline_s=deadline_s)
     if found[0] is not None and found[0].reference == text:
         if done is not None:
             _check_day(message, done)
-        return Record(found[0].timestamp, done.timestamp if done else 0, outcomes[0].result is _R.CREATED)
+        return MessageRecord(found[0].timestamp, done.timestamp if done else 0, outcomes[0].result is _R.CREATED)
     if other := next(filter(None, found), None):
         raise MessageError(
             "DU01",
@@ -95,7 +95,7 @@ async def _record(client: AsyncClient, message: Message, deadline_s: float | Non
     )
 
 
-def _check_day(message: Message, done: TransferRecord) -> None:
+def _check_day(message: IsoMessage, done: TransferRecord) -> None:
     """Next month's wages from the same template would be answered ACSC, although no money moves."""
     # Older releases recorded no day. The message was due when it was done, in some time zone.
     day = done.metadata.get(_DAY) or moment(done.timestamp + DAY_NS).split()[0]
@@ -108,14 +108,14 @@ def _check_day(message: Message, done: TransferRecord) -> None:
         )
 
 
-async def finish(client: AsyncClient, message: Message, *, deadline_s: float | None = None) -> int:
+async def finish(client: AsyncClient, message: IsoMessage, *, deadline_s: float | None = None) -> int:
     """Record that every payment has its final status. Returns since when, or 0 if the register takes no record.
 
     Raises ClientError: then the ledger may have been restored, and have lost payments that it confirmed.
     """
     done_id = message.record_ids[0] + _DONE
     metadata = {_DAY: message.day} if message.day else None
-    await client.create_transfer(replace(note(done_id), metadata=metadata), deadline_s=deadline_s)
+    await client.create_transfer(replace(register_record(done_id), metadata=metadata), deadline_s=deadline_s)
     (done,) = await client.lookup_transfers([done_id], read="linearizable", deadline_s=deadline_s)
     return done.timestamp if done else 0
 

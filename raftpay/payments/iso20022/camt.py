@@ -13,7 +13,7 @@ from typing import Final
 
 from raftpay import money
 from raftpay.app.periods import Period
-from raftpay.app.statement import AsyncStatement, Line, Reading
+from raftpay.app.statement import AsyncStatement, StatementLine, StatementState
 from raftpay.app.units import units_for
 from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError
@@ -48,7 +48,7 @@ async def camt053(client: AsyncClient, account: AccountRecord, period: Period) -
     yield TAIL.encode()
 
 
-def camt_head(found: Reading, units: Units = NO_UNITS, *, now_ns: int = 0) -> str:
+def camt_head(found: StatementState, units: Units = NO_UNITS, *, now_ns: int = 0) -> str:
     """An open period runs from the opening of the account, and until now. Value dates may be earlier: from 1970.
 
     now_ns is the ledger's time. Without it, this machine's clock is used.
@@ -73,7 +73,7 @@ def camt_head(found: Reading, units: Units = NO_UNITS, *, now_ns: int = 0) -> st
     own_id = digest(f"{account.id} {opening} {closing}{' by value' if period.days else ''}")
     created = f"<CreDtTm>{time_text(now_ns)}</CreDtTm>"
     return (
-        f"{values.opening('camt.053.001.08')}<BkToCstmrStmt>\n<GrpHdr><MsgId>{own_id}</MsgId>{created}</GrpHdr>\n"
+        f"{values.document_start('camt.053.001.08')}<BkToCstmrStmt>\n<GrpHdr><MsgId>{own_id}</MsgId>{created}</GrpHdr>\n"
         f"<Stmt><Id>{own_id}</Id>{created}\n"
         f"<FrToDt><FrDtTm>{begin}</FrDtTm><ToDtTm>{end}</ToDtTm></FrToDt>\n"
         f"<Acct>{_account(account.id, f'<Ccy>{currency}</Ccy>')}</Acct>\n"
@@ -81,7 +81,7 @@ def camt_head(found: Reading, units: Units = NO_UNITS, *, now_ns: int = 0) -> st
     )
 
 
-def camt_entries(lines: list[Line], period: Period = _ALWAYS, units: Units = NO_UNITS) -> str:
+def camt_entries(lines: list[StatementLine], period: Period = _ALWAYS, units: Units = NO_UNITS) -> str:
     return "".join(_entry(line.transfer, period, units, is_debit=line.is_debit) for line in lines)
 
 

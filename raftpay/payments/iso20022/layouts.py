@@ -13,7 +13,7 @@ RETURN: Final = "pacs.004"
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class MessageLayout:
     """kind: the message without its version. root: the element in Document.
 
     header, block, payment: paths below root, below each block_element (only pain.001 has one), and below each
@@ -53,7 +53,7 @@ _HEADER: Final = _under("GrpHdr", "MsgId", "CreDtTm", "NbOfTxs", "CtrlSum")
 _REMITTANCE: Final = _under("RmtInf", "Ustrd*", "Strd*/RfrdDocInf*/Nb", "Strd*/CdtrRefInf/Ref", "Strd*/AddtlRmtInf*")
 REMITTANCE: Final = tuple(path.replace("*", "") for path in _REMITTANCE)
 
-_ORDER: Final = Layout(
+_ORDER: Final = MessageLayout(
     ORDER,
     "CstmrCdtTrfInitn",
     _HEADER,
@@ -68,7 +68,7 @@ _ORDER: Final = Layout(
     block_element="PmtInf",
     block=_block("ReqdExctnDt/Dt", "ReqdExctnDt/DtTm"),
 )
-_TRANSFER: Final = Layout(
+_TRANSFER: Final = MessageLayout(
     TRANSFER,
     "FIToFICstmrCdtTrf",
     _under("GrpHdr", "MsgId", "CreDtTm", "XpryDtTm", "NbOfTxs", "CtrlSum", "TtlIntrBkSttlmAmt", "IntrBkSttlmDt"),
@@ -84,7 +84,7 @@ _TRANSFER: Final = Layout(
     amount="IntrBkSttlmAmt",
     total="GrpHdr/TtlIntrBkSttlmAmt",
 )
-_RETURN: Final = Layout(
+_RETURN: Final = MessageLayout(
     RETURN,
     "PmtRtr",
     (

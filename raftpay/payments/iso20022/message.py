@@ -29,8 +29,8 @@ from raftpay.ledger.types import METADATA_VALUE_LENGTH_MAX
 from raftpay.operations import LedgerClock
 from raftpay.payments.ids import SeenIds, digest
 from raftpay.payments.iso20022 import values
-from raftpay.payments.iso20022.layouts import ORDER, REMITTANCE, RETURN, Layout
-from raftpay.payments.iso20022.parsing import Fields, MessageError, Parser, Part
+from raftpay.payments.iso20022.layouts import ORDER, REMITTANCE, RETURN, MessageLayout
+from raftpay.payments.iso20022.parsing import Fields, MessageError, MessageParser, MessagePart
 from raftpay.payments.iso20022.values import read_account, read_agent, read_amount, read_id, read_uetr, refuse
 
 # The number of a payment has to fit into its id.
@@ -48,7 +48,7 @@ _EXPIRY: Final = "AddtlDtTm/XpryDtTm"
 _REJECT_TIME: Final = "SttlmTmReq/RjctTm"
 
 
-class Names(NamedTuple):
+class PaymentIdentifiers(NamedTuple):
     """What the answer repeats of a payment. block: the number of its PmtInf. due: its date if that is still to come."""
 
     id: str
@@ -83,7 +83,7 @@ def message_digest(kind: str, message_id: str) -> str:
     return digest(f"{kind} {message_id}")[:16]
 
 
-class Message:
+class IsoMessage:
     """One message, read once. Its attributes are complete when `read` has ended.
 
     clock: decides which payments are due, and gives the zone of dates.
@@ -95,7 +95,7 @@ class Message:
 
     def __init__(self, clock: LedgerClock) -> None:
         self.clock = clock
-        self.parser = Parser()
+        self.parser = MessageParser()
         self.debtors: dict[str, None] = {}
         self.returns: list[Transfer] = []
         self.record_ids: list[str] = []
@@ -123,19 +123,19 @@ class Message:
         return self._content.hexdigest()
 
     @property
-    def layout(self) -> Layout:
+    def layout(self) -> MessageLayout:
         assert self.parser.layout is not None, "it is known before the first part"
         return self.parser.layout
 
-    def read(self, file: BinaryIO) -> Iterator[tuple[Transfer, Names]]:
+    def read(self, file: BinaryIO) -> Iterator[tuple[Transfer, PaymentIdentifiers]]:
         """The payments in order. Raises MessageError, at the latest after the last one."""
         yield from self._payments(file)
         self._check_totals()
         if self._repeats.is_repeated():
             file.seek(0)
-            _refuse_repeated(self.layout.kind, Message(self.clock)._payments(file))
+            _refuse_repeated(self.layout.kind, IsoMessage(self.clock)._payments(file))
 
-    def _payments(self, file: BinaryIO) -> Iterator[tuple[Transfer, Names]]:
+    def _payments(self, file: BinaryIO) -> Iterator[tuple[Transfer, PaymentIdentifiers]]:
         for part in self.parser.parts(file):
             if not self._digest:
                 self._read_header()
@@ -165,7 +165,7 @@ class Message:
             if [header.get(total + "@Ccy")] != list(self._all.sums):
                 refuse("AM03", header, total + "@Ccy", "the currency of every payment")
 
-    def _end_block(self, part: Part) -> None:
+    def _end_block(self, part: MessagePart) -> None:
         if not self._block.count:
             raise MessageError("FF01", "it has no payment: expected at least one CdtTrfTxInf")
         # Most blocks of one payment declare nothing.
@@ -173,7 +173,7 @@ class Message:
             self._block.check(part.block, count="NbOfTxs", total="CtrlSum")
         self._block = _Tally()
 
-    def _payment(self, block: Fields, fields: Fields) -> tuple[Transfer, Names]:
+    def _payment(self, block: Fields, fields: Fields) -> tuple[Transfer, PaymentIdentifiers]:
         kind = self.layout.kind
         if self.count == PAYMENTS_MAX:
             raise MessageError("AM18", f"a message may have {PAYMENTS_MAX:,} payments: split it")
@@ -199,14 +199,14 @@ class Message:
         self._repeats.see(_identity(kind, transfer, names), what if kind == ORDER else "")
         return transfer, names
 
-    def _order(self, block: Fields, fields: Fields, amount: int, currency: str) -> tuple[Transfer, Names]:
+    def _order(self, block: Fields, fields: Fields, amount: int, currency: str) -> tuple[Transfer, PaymentIdentifiers]:
         if not self._block.count:
             self._begin_block(block)
         block_id, debtor, due = self._shared
         if block.get("DbtrAcct/Ccy", currency) != currency:
             refuse("AM03", fields, "Amt/InstdAmt@Ccy", f"that of the debtor account, {block['DbtrAcct/Ccy'][:3]}")
         payment_id = f"{self.record_ids[0]}:{self.count + 1}"
-        names = Names(payment_id, self._block_number, block_id, *_payment_ids(fields), due)
+        names = PaymentIdentifiers(payment_id, self._block_number, block_id, *_payment_ids(fields), due)
         return _credit_transfer(names, debtor, fields, amount, currency), names
 
     def _begin_block(self, block: Fields) -> None:
@@ -222,7 +222,7 @@ class Message:
             # Not only for the first: without its first block, a message must not pay the others again.
             self.record_ids.append(f"{ID_PREFIX}{debtor}:{self._digest}")
 
-    def _transfer(self, fields: Fields, amount: int, currency: str) -> tuple[Transfer, Names]:
+    def _transfer(self, fields: Fields, amount: int, currency: str) -> tuple[Transfer, PaymentIdentifiers]:
         debtor = read_account(fields, "DbtrAcct")
         ids = _, _, transaction_id, uetr = _payment_ids(fields)
         payment_id = uetr or _id_from_bank(read_agent(fields, "DbtrAgt"), transaction_id)
@@ -230,10 +230,10 @@ class Message:
             raise MessageError("CH21", "nothing identifies it: expected a UETR, or a TxId and a DbtrAgt")
         if self._is_new_debtor(debtor) and not self.record_ids:
             self.record_ids.append(f"{ID_PREFIX}{debtor}:{self._digest}")
-        names = Names(payment_id, 0, "", *ids, self._settlement_due(fields))
+        names = PaymentIdentifiers(payment_id, 0, "", *ids, self._settlement_due(fields))
         return _credit_transfer(names, debtor, fields, amount, currency), names
 
-    def _return(self, fields: Fields, amount: int, currency: str) -> tuple[Transfer, Names]:
+    def _return(self, fields: Fields, amount: int, currency: str) -> tuple[Transfer, PaymentIdentifiers]:
         header = self.parser.header
         uetr, end_to_end_id = read_uetr(fields, "OrgnlUETR"), read_id(fields, "OrgnlEndToEndId")
         message_id = read_id(fields, "OrgnlGrpInf/OrgnlMsgId") or read_id(header, "OrgnlGrpInf/OrgnlMsgId")
@@ -252,7 +252,9 @@ class Message:
             self.record_ids.append(f"{ID_PREFIX}:{message_digest(RETURN, f'{sender} {self.id}')}")
         return_id = read_id(fields, "RtrId")
         ids = read_id(fields, "OrgnlInstrId"), end_to_end_id, return_id, uetr
-        names = Names("return:" + digest(f"{target} {return_id}"), 0, "", *ids, self._settlement_due(fields))
+        names = PaymentIdentifiers(
+            "return:" + digest(f"{target} {return_id}"), 0, "", *ids, self._settlement_due(fields)
+        )
         metadata = _metadata(names)
         if message_id:
             metadata[values.ORIGINAL_MESSAGE_ID] = message_id
@@ -308,14 +310,14 @@ def _id_from_bank(bank: str, transaction_id: str) -> str:
     return TX_PREFIX + digest(f"{bank}\0{transaction_id}") if is_given else ""
 
 
-def _metadata(names: Names) -> dict[str, str]:
+def _metadata(names: PaymentIdentifiers) -> dict[str, str]:
     metadata = {} if names.end_to_end_id in ("", values.NOT_PROVIDED) else {values.END_TO_END_ID: names.end_to_end_id}
     if names.uetr:
         metadata[values.UETR] = names.uetr
     return metadata
 
 
-def _credit_transfer(names: Names, debtor: str, fields: Fields, amount: int, currency: str) -> Transfer:
+def _credit_transfer(names: PaymentIdentifiers, debtor: str, fields: Fields, amount: int, currency: str) -> Transfer:
     creditor, metadata = read_account(fields, "CdtrAcct"), _metadata(names)
     reference = " ".join([fields[path] for path in REMITTANCE if fields.get(path)])
     if len(reference) > REFERENCE_LENGTH_MAX:
@@ -325,7 +327,7 @@ def _credit_transfer(names: Names, debtor: str, fields: Fields, amount: int, cur
     return transfer_of(read | {"debit_account": debtor, "credit_account": creditor})
 
 
-def _identity(kind: str, transfer: Transfer, names: Names) -> str:
+def _identity(kind: str, transfer: Transfer, names: PaymentIdentifiers) -> str:
     """What no two payments of a message may share; "" if this one has nothing of the kind."""
     if kind != ORDER:
         return transfer.id
@@ -362,7 +364,7 @@ class _Repeats:
         return self._seen.is_repeated()
 
 
-def _refuse_repeated(kind: str, payments: Iterator[tuple[Transfer, Names]]) -> None:
+def _refuse_repeated(kind: str, payments: Iterator[tuple[Transfer, PaymentIdentifiers]]) -> None:
     """Name the first two payments with one identity. Returns if two hashes merely collided."""
     numbers: dict[str, int] = {}
     for number, (transfer, names) in enumerate(payments, 1):

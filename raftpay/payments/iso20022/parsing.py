@@ -12,7 +12,7 @@ from typing import BinaryIO, Final, NamedTuple, NoReturn
 from xml.parsers import expat
 
 from raftpay.errors import ConfigError
-from raftpay.payments.iso20022.layouts import EXPECTED, LAYOUTS, Layout, name_in
+from raftpay.payments.iso20022.layouts import EXPECTED, LAYOUTS, MessageLayout, name_in
 
 DEPTH_MAX: Final = 64
 # From the end of one payment to the end of the next. It also bounds expat's buffer, and the time to scan it again.
@@ -42,7 +42,7 @@ class MessageError(ConfigError):
         return f"{self}" if self.code in ("DU01", "NARR") else f"{self}. Send it corrected, under the same MsgId"
 
 
-class Part(NamedTuple):
+class MessagePart(NamedTuple):
     """A payment with its block, or the end of a block (payment is None). line: where it begins."""
 
     line: int
@@ -73,7 +73,7 @@ def is_xml(head: bytes) -> bool:
     return _XML.match(head.replace(b"\0", b"")) is not None
 
 
-class Parser:
+class MessageParser:
     """One pass through one message.
 
     name, layout, header: what is known of it so far. They are complete with the first part.
@@ -81,11 +81,11 @@ class Parser:
 
     def __init__(self) -> None:
         self.name = ""
-        self.layout: Layout | None = None
+        self.layout: MessageLayout | None = None
         self.header: Fields = {}
         self._block: Fields = {}
         self._payment: Fields = {}
-        self._parts: list[Part] = []
+        self._parts: list[MessagePart] = []
         self._text: list[str] = []
         self._names: dict[str, str] = {}
         # The start of the names in the message's namespace.
@@ -95,7 +95,7 @@ class Parser:
         self._open = [self._outside]
         self._blank_lines = 0
 
-    def parts(self, file: BinaryIO) -> Iterator[Part]:
+    def parts(self, file: BinaryIO) -> Iterator[MessagePart]:
         """Raises MessageError."""
         piece = self._begin(file.read(_PIECE_BYTES))
         unfinished_bytes = 0
@@ -175,7 +175,7 @@ class Parser:
             fields[path] = f"{fields[path]} {text}" if path in fields else text
         elif element.part is not None:
             payment = self._payment.copy() if element.part is self._payment else None
-            self._parts.append(Part(element.line, self._block.copy(), payment))
+            self._parts.append(MessagePart(element.line, self._block.copy(), payment))
             element.part.clear()
 
     def _other(self, name: str, parent: _Element) -> _Element:

@@ -13,14 +13,14 @@ from raftpay.errors import ClientError, Rejected
 from raftpay.ledger import CreateTransferResult, Transfer
 from raftpay.payments.clock import machine_clock
 from raftpay.payments.iso20022 import booking
-from raftpay.payments.iso20022.message import Message
+from raftpay.payments.iso20022.message import IsoMessage
 from raftpay.payments.iso20022.parsing import MessageError
-from raftpay.payments.iso20022.status import REFUSED, Statuses, answer_name, refusal
+from raftpay.payments.iso20022.status import REFUSED, PaymentStatuses, answer_name, refusal
 from raftpay.payments.register import is_restored
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class MessageAnswer:
     """xml: the status report. name: what it is, "pain.002.001.10" or "pacs.002.001.10".
 
     state: "refused" as a whole; "final", if every payment is ACSC or RJCT for good; or "pending", if some are PDNG
@@ -37,7 +37,7 @@ class Answer:
     created: int = 0
 
 
-async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | None = None) -> Answer:
+async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | None = None) -> MessageAnswer:
     """Check a pain.001, pacs.008 or pacs.004, pay it, and return the answer. Sending it again pays nothing twice.
 
     XML is read and written on a thread. deadline_s: for each request, instead of the client's.
@@ -50,8 +50,8 @@ async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | N
     except ClientError as error:
         # Nothing is sent then, but the message is still checked and answered.
         clock, clock_error = machine_clock(), error
-    message, record, created = Message(clock), booking.Record(), 0
-    statuses = Statuses(message, io.BytesIO())
+    message, record, created = IsoMessage(clock), booking.MessageRecord(), 0
+    statuses = PaymentStatuses(message, io.BytesIO())
     try:
         numbers, parts = await asyncio.to_thread(_read, data, message, statuses)
         if clock_error is not None:
@@ -64,17 +64,17 @@ async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | N
         if statuses.is_final and not record.done_at:
             record = record._replace(done_at=await booking.finish(client, message, deadline_s=deadline_s))
     except MessageError as error:
-        return Answer(refusal(message, error), answer_name(message), "refused", REFUSED, error.code)
+        return MessageAnswer(refusal(message, error), answer_name(message), "refused", REFUSED, error.code)
     except ClientError as error:
         if is_restored(error) or (isinstance(error, Rejected) and not record.begun_at):
             raise
     xml = io.BytesIO()
     await asyncio.to_thread(statuses.write, xml, record.done_at or record.begun_at)
     state: Literal["final", "pending"] = "final" if statuses.is_final else "pending"
-    return Answer(xml.getvalue(), answer_name(message), state, statuses.status, created=created)
+    return MessageAnswer(xml.getvalue(), answer_name(message), state, statuses.status, created=created)
 
 
-def _read(data: bytes, message: Message, statuses: Statuses) -> tuple[Iterator[int], list[list[Transfer]]]:
+def _read(data: bytes, message: IsoMessage, statuses: PaymentStatuses) -> tuple[Iterator[int], list[list[Transfer]]]:
     """The numbers of the payments that are due, and their batches."""
     numbers, payments = [], []
     for number, (payment, names) in enumerate(message.read(io.BytesIO(data)), 1):

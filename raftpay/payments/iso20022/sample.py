@@ -13,16 +13,16 @@ _GROUPED: Final = 50_000
 # Fixed, so that the same seed gives the same bytes.
 _DAY: Final = "2026-01-02"
 
-Rows = Iterator[tuple[str, ...]]
+PaymentRows = Iterator[tuple[str, ...]]
 
 
-def order(message_id: str, rows: Callable[[], Rows]) -> Iterator[str]:
+def pain001_pieces(message_id: str, rows: Callable[[], PaymentRows]) -> Iterator[str]:
     """The message in pieces. rows: gives the rows of payments.csv. It is called twice: the totals come first."""
     payments, total = 0, Decimal()
     for row in rows():
         payments, total = payments + 1, total + Decimal(row[3])
     yield (
-        f"{values.opening('pain.001.001.09')}<CstmrCdtTrfInitn>\n"
+        f"{values.document_start('pain.001.001.09')}<CstmrCdtTrfInitn>\n"
         f"<GrpHdr><MsgId>{message_id}</MsgId><CreDtTm>{_DAY}T09:00:00Z</CreDtTm><NbOfTxs>{payments}</NbOfTxs>"
         f"<CtrlSum>{total:f}</CtrlSum><InitgPty><Nm>Sample town</Nm></InitgPty></GrpHdr>\n"
     )
@@ -35,12 +35,12 @@ def order(message_id: str, rows: Callable[[], Rows]) -> Iterator[str]:
             yield (
                 f"<PmtInf><PmtInfId>block-{next(numbers)}</PmtInfId><PmtMtd>TRF</PmtMtd>"
                 f"<ReqdExctnDt><Dt>{_DAY}</Dt></ReqdExctnDt><Dbtr/><DbtrAcct>{values.account_id(debtor)}</DbtrAcct>"
-                f"<DbtrAgt><FinInstnId/></DbtrAgt>\n{''.join(map(_payment, block))}</PmtInf>\n"
+                f"<DbtrAgt><FinInstnId/></DbtrAgt>\n{''.join(map(_pain001_payment, block))}</PmtInf>\n"
             )
     yield "</CstmrCdtTrfInitn>\n</Document>\n"
 
 
-def _payment(row: tuple[str, ...]) -> str:
+def _pain001_payment(row: tuple[str, ...]) -> str:
     payment_id, _, creditor, amount, currency, _, reference = row
     return (
         f"  <CdtTrfTxInf><PmtId><EndToEndId>{payment_id[-values.ID_LENGTH_MAX :]}</EndToEndId></PmtId>"

@@ -6,23 +6,23 @@ from pathlib import Path
 from typing import BinaryIO
 
 from raftpay.client import AsyncClient
-from raftpay.drafts import replacing
+from raftpay.drafts import replace_atomically
 from raftpay.errors import ConfigError, OutcomeUnknown
 from raftpay.operations import LedgerClock
 from raftpay.payments.clock import machine_clock
-from raftpay.payments.formats.source import Source
+from raftpay.payments.formats.source import LineSource
 from raftpay.payments.forms import Form
 from raftpay.payments.iso20022 import booking, status
-from raftpay.payments.iso20022.message import Message
+from raftpay.payments.iso20022.message import IsoMessage
 from raftpay.payments.iso20022.parsing import MessageError
-from raftpay.payments.kept import Copy
-from raftpay.payments.lines import Line, Rejection
+from raftpay.payments.kept import FileCopy
+from raftpay.payments.lines import ParsedLine, Rejection
 from raftpay.payments.options import Noun, PayOptions
 from raftpay.payments.register import before_payments
 from raftpay.payments.summary import CurrencyTotal, Summary
 
 
-class MessageSource(Source):
+class MessageSource(LineSource):
     """It is checked while it is read, once: `read` raises ConfigError for any flaw, at the latest after the last line.
 
     record: what the ledger knows of it. not_due: the payments whose date is still to come, by currency.
@@ -30,30 +30,30 @@ class MessageSource(Source):
 
     is_message = True
 
-    def __init__(self, copy: Copy, options: PayOptions) -> None:
+    def __init__(self, copy: FileCopy, options: PayOptions) -> None:
         super().__init__(copy, options)
         _check_options(options)
-        self.message = Message(options.clock or machine_clock())
-        self.record = booking.Record()
+        self.message = IsoMessage(options.clock or machine_clock())
+        self.record = booking.MessageRecord()
         self.not_due: dict[str, CurrencyTotal] = {}
         # None if it is only checked.
-        self._statuses: status.Statuses | None = None
+        self._statuses: status.PaymentStatuses | None = None
         self._is_read = False
 
-    def read(self, form: Form) -> Iterator[Line]:
+    def read(self, form: Form) -> Iterator[ParsedLine]:
         message, statuses = self.message, self._statuses
         try:
             for number, (payment, names) in enumerate(message.read(self.copy.file), 1):
                 if statuses is not None:
                     statuses.add(names)
                 elif 0 < payment.timestamp < message.clock.time:
-                    yield number, Rejection(number, payment.id, *status.why_expired(payment.timestamp))
+                    yield number, Rejection(number, payment.id, *status.expired_reason(payment.timestamp))
                     continue
                 if names.due:
                     total = self.not_due.setdefault(payment.currency, CurrencyTotal())
                     total.lines += 1
                     total.amount_minor += payment.amount or 0
-                yield number, Rejection(number, payment.id, *status.why_not_due(names.due)) if names.due else payment
+                yield number, Rejection(number, payment.id, *status.not_due_reason(names.due)) if names.due else payment
         except MessageError as error:
             raise self._refused(error) from error
         except OSError as error:
@@ -63,15 +63,15 @@ class MessageSource(Source):
 
     def restart(self, clock: LedgerClock) -> None:
         """Forget what a run has read, so that it can read the message again by this clock."""
-        self.message, self.not_due, self._is_read = Message(clock), {}, False
-        self._statuses = status.Statuses(self.message, self.copy.scratch())
+        self.message, self.not_due, self._is_read = IsoMessage(clock), {}, False
+        self._statuses = status.PaymentStatuses(self.message, self.copy.scratch())
         self.understood.clear()
         self.copy.file.seek(0)
 
     @contextlib.contextmanager
     def answering(self, summary: Summary, on_notice: Callable[[str], None]) -> Iterator[None]:
         """Surrounds a run, and writes the status of each payment after it."""
-        self._statuses = status.Statuses(self.message, self.copy.scratch())
+        self._statuses = status.PaymentStatuses(self.message, self.copy.scratch())
         try:
             yield
         except ConfigError:
@@ -127,7 +127,7 @@ class MessageSource(Source):
         source = Path("stdin") if self.copy.is_pipe else self.options.path
         stem = source.stem if source.suffix.lower() == ".xml" else source.name
         path = self.options.report_path.with_name(f"{stem}.{status.answer_name(self.message)[:8]}.xml")
-        with replacing(path) as file:
+        with replace_atomically(path) as file:
             write(file)
         return path
 

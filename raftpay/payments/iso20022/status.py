@@ -14,12 +14,12 @@ from typing import BinaryIO, Final
 import msgspec
 
 from raftpay.ledger import CreateTransferResult
-from raftpay.payments.forms import Why
+from raftpay.payments.forms import RejectionReason
 from raftpay.payments.ids import digest
 from raftpay.payments.iso20022 import values
 from raftpay.payments.iso20022.booking import EXPIRED
 from raftpay.payments.iso20022.layouts import ORDER
-from raftpay.payments.iso20022.message import Message, Names
+from raftpay.payments.iso20022.message import IsoMessage, PaymentIdentifiers
 from raftpay.payments.iso20022.parsing import MessageError
 from raftpay.payments.iso20022.values import optional
 
@@ -35,20 +35,20 @@ _UNKNOWN, _NOT_DUE = 255, 254
 _EXISTS_AS_CREATED: Final = bytes.maketrans(bytes([_R.EXISTS]), bytes([_R.CREATED]))
 _INFORMATION_LENGTH_MAX: Final = 105
 _KEPT_AT_A_TIME: Final = 1000
-_NAMES: Final = msgspec.msgpack.Decoder(list[Names])
+_NAMES: Final = msgspec.msgpack.Decoder(list[PaymentIdentifiers])
 _SEND_AGAIN: Final = "It may have been paid. Send this message again, unchanged: nothing is paid twice"
 _IN_A_NEW_MESSAGE: Final = "When the cause is fixed, send this payment alone with a new MsgId and new ids"
 
 
-def why(number: int) -> Why:
+def rejection_reason(number: int) -> RejectionReason:
     """A refusal by the ledger, with a code of ExternalStatusReason1Code and advice that fits a message."""
     result = _R(number)
     if result is EXPIRED:
         advice = "If it is still wanted, send it alone with a new MsgId, new ids and a later expiry time"
-        return Why("expired", "TM01", f"Its expiry time has passed. It was not paid. {advice}")
+        return RejectionReason("expired", "TM01", f"Its expiry time has passed. It was not paid. {advice}")
     code, cause = result.iso_status_reason or "NARR", result.sentence.partition(":")[0].removesuffix(".")
     if code == "AM05" and result is not _R.ID_ALREADY_FAILED:
-        return Why(
+        return RejectionReason(
             result.wire_name,
             "DUPL",
             "A payment with other details was made under this id, and stands. Only if this is another payment, give "
@@ -59,26 +59,28 @@ def why(number: int) -> Why:
         code, cause = "NARR", "The ledger refused this payment before"
     elif result is _R.REVERSED_TRANSFER_NOT_FOUND:
         code, cause = "AG09", "No payment in the ledger, or more than one, has the original ids"
-    return Why(result.wire_name, code, f"{cause}. It was not paid. {_IN_A_NEW_MESSAGE}")
+    return RejectionReason(result.wire_name, code, f"{cause}. It was not paid. {_IN_A_NEW_MESSAGE}")
 
 
-def why_not_due(due: str) -> Why:
-    return Why(NOT_DUE, None, f"Not due until {due}, and not scheduled. Send this message again then, unchanged")
+def not_due_reason(due: str) -> RejectionReason:
+    return RejectionReason(
+        NOT_DUE, None, f"Not due until {due}, and not scheduled. Send this message again then, unchanged"
+    )
 
 
-def why_expired(time_ns: int) -> Why:
+def expired_reason(time_ns: int) -> RejectionReason:
     """For a check, which does not know what was paid before."""
-    return Why(
+    return RejectionReason(
         "expired", "TM01", f"Expired at {values.time_text(time_ns)}: it will be refused, unless it was paid before"
     )
 
 
-def answer_name(message: Message) -> str:
+def answer_name(message: IsoMessage) -> str:
     layout = message.parser.layout
     return "pain.002.001.10" if layout is None or layout.kind == ORDER else "pacs.002.001.10"
 
 
-def refusal(message: Message, error: MessageError) -> bytes:
+def refusal(message: IsoMessage, error: MessageError) -> bytes:
     """The answer to a message that is refused as a whole. The ledger has no record of it, so it has its date."""
     try:
         time_ns = int(values.read_time(message.parser.header, "GrpHdr/CreDtTm", message.clock.zone).timestamp()) * 10**9
@@ -89,22 +91,22 @@ def refusal(message: Message, error: MessageError) -> bytes:
     return (head + tail).encode()
 
 
-class Statuses:
+class PaymentStatuses:
     """What became of each payment of a message: a byte each in memory, and their names in a file.
 
     Payments are added while the message is read. Their numbers start at 1.
     """
 
-    def __init__(self, message: Message, spool: BinaryIO) -> None:
+    def __init__(self, message: IsoMessage, spool: BinaryIO) -> None:
         self._message = message
         self._spool = spool
         self._sizes = array("I")
-        self._latest: list[Names] = []
+        self._latest: list[PaymentIdentifiers] = []
         self._results = bytearray()
         # Where each block of a pain.001 starts among the results.
         self._starts = array("I")
 
-    def add(self, names: Names) -> None:
+    def add(self, names: PaymentIdentifiers) -> None:
         if names.block > len(self._starts):
             self._starts.append(len(self._results))
         self._results.append(_NOT_DUE if names.due else _UNKNOWN)
@@ -153,13 +155,13 @@ class Statuses:
             file.write(_transaction(names, result).encode())
         file.write((("</OrgnlPmtInfAndSts>\n" if block else "") + tail).encode())
 
-    def _all_names(self) -> Iterator[Names]:
+    def _all_names(self) -> Iterator[PaymentIdentifiers]:
         self._spool.seek(0)
         for size in self._sizes:
             yield from _NAMES.decode(self._spool.read(size))
         yield from self._latest
 
-    def _block_start(self, names: Names) -> str:
+    def _block_start(self, names: PaymentIdentifiers) -> str:
         end = self._starts[names.block] if names.block < len(self._starts) else None
         status = _common_status(self._results[self._starts[names.block - 1] : end])
         close = "</OrgnlPmtInfAndSts>\n" if names.block > 1 else ""
@@ -175,12 +177,12 @@ def _common_status(results: bytearray) -> str:
     return statuses.pop() if len(statuses) == 1 else MIXED
 
 
-def _frame(message: Message, own_id: str, time_ns: int, status: str) -> tuple[str, str]:
+def _frame(message: IsoMessage, own_id: str, time_ns: int, status: str) -> tuple[str, str]:
     """What stands before and after the statuses of the payments."""
     name = answer_name(message)
     root = "CstmrPmtStsRpt" if name.startswith("pain") else "FIToFIPmtStsRpt"
     head = (
-        f"{values.opening(name)}<{root}>\n"
+        f"{values.document_start(name)}<{root}>\n"
         f"<GrpHdr><MsgId>{own_id}</MsgId><CreDtTm>{values.time_text(time_ns)}</CreDtTm></GrpHdr>\n"
         f"<OrgnlGrpInfAndSts>{optional('OrgnlMsgId', message.id or values.NOT_PROVIDED)}"
         f"{optional('OrgnlMsgNmId', message.parser.name or values.NOT_PROVIDED)}\n{status}\n</OrgnlGrpInfAndSts>\n"
@@ -188,11 +190,11 @@ def _frame(message: Message, own_id: str, time_ns: int, status: str) -> tuple[st
     return head, f"</{root}>\n</Document>\n"
 
 
-def _transaction(names: Names, result: int) -> str:
+def _transaction(names: PaymentIdentifiers, result: int) -> str:
     if result == _R.CREATED:
         status = f"<TxSts>{PAID}</TxSts>{optional('AcctSvcrRef', values.short_id(names.id))}"
     else:
-        status = _not_paid(result) if result != _NOT_DUE else _pending(why_not_due(names.due).reason)
+        status = _not_paid(result) if result != _NOT_DUE else _pending(not_due_reason(names.due).reason)
     return (
         f"<TxInfAndSts>{optional('OrgnlInstrId', names.instruction_id)}"
         f"{optional('OrgnlEndToEndId', names.end_to_end_id)}"
@@ -205,7 +207,7 @@ def _transaction(names: Names, result: int) -> str:
 def _not_paid(result: int) -> str:
     if result == _UNKNOWN:
         return _pending(_SEND_AGAIN)
-    _, code, reason = why(result)
+    _, code, reason = rejection_reason(result)
     return f"<TxSts>{REFUSED}</TxSts>{_reason(code or 'NARR', reason)}"
 
 

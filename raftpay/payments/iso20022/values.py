@@ -153,6 +153,6 @@ def time_text(time_ns: int) -> str:
     return utc_text(time_ns, "T") + "Z"
 
 
-def opening(name: str) -> str:
+def document_start(name: str) -> str:
     """The start of a message, up to its Document element."""
     return f'<?xml version="1.0" encoding="UTF-8"?>\n<Document xmlns="urn:iso:std:iso:20022:tech:xsd:{name}">\n'

@@ -13,25 +13,25 @@ from typing import Final
 from raftpay.config import StandbyConfig
 from raftpay.errors import (
     CorruptionError,
+    DivergedLedgerError,
     LeadershipLostError,
     NotCommitted,
     NotLeaderError,
     OutcomeUnknown,
     Rejected,
     StorageError,
-    WrongBooksError,
 )
 from raftpay.log import log_line
 from raftpay.operations import FollowingInfo
 from raftpay.raft.entries import REGULAR
-from raftpay.recovery.backups import Backups, Sample, open_backups
-from raftpay.recovery.blocks import PAGE, UNKNOWN, Block, continuing, link, may_be_same
-from raftpay.recovery.heirs import Succession, line_of
-from raftpay.recovery.live.inheriting import lease_of, replaced
-from raftpay.recovery.live.lanes import Lane, rest
-from raftpay.recovery.live.stretch import Stretch
-from raftpay.recovery.outside import Outside
-from raftpay.recovery.trust import Trust
+from raftpay.recovery.backups import BackupRepository, DigestSample, open_backups
+from raftpay.recovery.blocks import PAGE_NAMES, UNKNOWN_LINK, LogBlock, contiguous_blocks, link_after, links_agree
+from raftpay.recovery.heirs import SuccessorRecord, successor_chain
+from raftpay.recovery.live.inheriting import longest_lease_s, replaced_message
+from raftpay.recovery.live.lanes import StoreWorker, sleep_unless
+from raftpay.recovery.live.stretch import SilenceTimer
+from raftpay.recovery.outside import BackupEnvironment
+from raftpay.recovery.trust import TrustRecord
 from raftpay.replica.epochs import encode_followed, is_known
 from raftpay.replica.replica import Replica
 from raftpay.storage.background import pause
@@ -53,7 +53,7 @@ _ORPHANED: Final = (
 )
 
 
-class Following:
+class StandbyFollower:
     """Follows while this node leads and the books are closed. Lives on the event loop.
 
     _time_ns: when the newest block was backed up that is in the books; 0 while that is not known.
@@ -64,21 +64,23 @@ class Following:
     silence: this node has led, read the backup, and found no new entry there.
     """
 
-    def __init__(self, replica: Replica, cluster_id: str, config: StandbyConfig, outside: Outside) -> None:
-        self._replica, self._cluster_id, self._config, self._outside = replica, cluster_id, config, outside
+    def __init__(
+        self, replica: Replica, cluster_id: str, config: StandbyConfig, environment: BackupEnvironment
+    ) -> None:
+        self._replica, self._cluster_id, self._config, self._environment = replica, cluster_id, config, environment
         self._now_s = asyncio.get_running_loop().time
         self._time_ns, self._problem, self._complete_s = 0, "", 0.0
         self._damaged: set[str] = set()
-        self._link = 0, UNKNOWN
+        self._link = 0, UNKNOWN_LINK
         self._claimed_s: float | None = None
-        self._backups: Backups | None = None
-        self._lane = Lane(replica, outside.threads)
-        self._surveying = Lane(replica, outside.threads)
+        self._backups: BackupRepository | None = None
+        self._worker = StoreWorker(replica, environment.threads)
+        self._surveying = StoreWorker(replica, environment.threads)
         self._has_stopped = self._is_orphaned = self._has_other_cas = False
-        self._round_s, self.silence = self._now_s(), Stretch(self._now_s, outside.lease_clock().now_s)
+        self._round_s, self.silence = self._now_s(), SilenceTimer(self._now_s, environment.lease_clock().now_s)
 
     def start(self) -> None:
-        self._lane.begin(self._run())
+        self._worker.begin(self._run())
         wait = partial(pause, _SURVEY_ROUNDS * _INTERVAL_S)
         self._surveying.begin(self._surveying.repeat("cannot look for a successor", self._survey, wait))
 
@@ -101,18 +103,18 @@ class Following:
         return _ORPHANED if self._is_orphaned else self._problem
 
     @property
-    def backups(self) -> Backups:
+    def backups(self) -> BackupRepository:
         """Not for the event loop. Raises ConfigError."""
         return self._open()
 
     async def _survey(self) -> None:
         """Find out whether this standby could still take over, and serve the same clients."""
         raft, origin_id = self._replica.raft, self._replica.machine.epoch.origin_id
-        own, cas = raft.founding_id, "" if raft.options.tls is None else raft.options.tls.cas_fingerprint
+        own, cas = raft.bootstrap_id, "" if raft.options.tls is None else raft.options.tls.cas_fingerprint
 
         def look() -> tuple[bool, bool]:
             place = self._open().store, self._cluster_id, origin_id
-            return line_of(*place)[-1] not in (origin_id, own), Trust(*place).differs_from(cas)
+            return successor_chain(*place)[-1] not in (origin_id, own), TrustRecord(*place).differs_from(cas)
 
         if raft.is_ready and not self._has_taken_over():
             self._is_orphaned, self._has_other_cas = await self._surveying.run(look)
@@ -120,10 +122,10 @@ class Following:
     def _has_taken_over(self) -> bool:
         """Also if another has since; a copy never follows. An empty disk has open books too, until it is filled."""
         epoch = self._replica.machine.epoch
-        return epoch.is_copy or epoch.heir != 0 or (epoch.is_open and epoch.origin is not None)
+        return epoch.is_copy or epoch.successor != 0 or (epoch.is_open and epoch.origin is not None)
 
     async def stop(self) -> None:
-        await self._lane.stop()
+        await self._worker.stop()
         await self._surveying.stop()
 
     async def take_over(self, *, accepts_loss: bool) -> None:
@@ -133,26 +135,26 @@ class Following:
         Raises NotCommitted if nothing was changed; OutcomeUnknown while it is under way: call it again; Rejected if
         there is another heir.
         """
-        epoch, own = self._replica.machine.epoch, self._replica.raft.founding_id
+        epoch, own = self._replica.machine.epoch, self._replica.raft.bootstrap_id
         if self._has_taken_over():
             return
-        has_all = epoch.origin is not None and epoch.origin.heir == own
+        has_all = epoch.origin is not None and epoch.origin.successor == own
         if self._has_stopped and not has_all:
             raise Rejected(f"this standby has stopped following: {self._problem}")
         # Once claimed, there is no way back, whatever has happened to this standby since.
         objection = self._objection(accepts_loss=accepts_loss)
         claim = partial(self._claim, epoch.origin_id, own, is_ready=not objection)
         try:
-            heir, lease_s = await self._lane.run(claim)
+            successor, lease_s = await self._worker.run(claim)
         except StorageError as error:
             if has_all:
                 return
             raise OutcomeUnknown(f"the other cluster may have been told to close its ledger: {error}") from error
-        if heir not in (0, own):
-            raise Rejected(f"{replaced(heir)}. If it never opened its ledger, {_by_restore(heir)}")
+        if successor not in (0, own):
+            raise Rejected(f"{replaced_message(successor)}. If it never opened its ledger, {_by_restore(successor)}")
         if has_all:
             return
-        if not heir:
+        if not successor:
             raise NotCommitted(objection)
         if self._claimed_s is None:
             self._claimed_s = self._now_s()
@@ -175,22 +177,22 @@ class Following:
         return f"this standby is {age_s:.0f} s behind, too far to take over without a long pause"
 
     def _age_s(self) -> float:
-        return (self._outside.clock_ns() - self._time_ns) / 1e9
+        return (self._environment.clock_ns() - self._time_ns) / 1e9
 
-    def _open(self) -> Backups:
+    def _open(self) -> BackupRepository:
         if self._backups is None:
-            self._backups = open_backups(self._config.source, self._config.key, self._outside)
+            self._backups = open_backups(self._config.source, self._config.key, self._environment)
         return self._backups
 
-    def _claim(self, founding_id: int, own: int, *, is_ready: bool) -> tuple[int, float]:
+    def _claim(self, bootstrap_id: int, own: int, *, is_ready: bool) -> tuple[int, float]:
         """The last heir of the other cluster, this one if there was none and it is ready; and the longest lease of its
         leaders.
         """
         backups = self._open()
         if is_ready and self._claimed_s is None:
-            Succession(backups.store, self._cluster_id, founding_id).claim(own)
-        _, *heirs = line_of(backups.store, self._cluster_id, founding_id)
-        return heirs[-1] if heirs else 0, lease_of(backups, self._cluster_id, founding_id)
+            SuccessorRecord(backups.store, self._cluster_id, bootstrap_id).claim(own)
+        _, *heirs = successor_chain(backups.store, self._cluster_id, bootstrap_id)
+        return heirs[-1] if heirs else 0, longest_lease_s(backups, self._cluster_id, bootstrap_id)
 
     async def _run(self) -> None:
         try:
@@ -198,8 +200,8 @@ class Following:
                 index = self._replica.machine.epoch.index
                 await self._try_catch_up()
                 self._note_silence(index)
-                await rest(_INTERVAL_S, self._is_awaited)
-        except WrongBooksError as error:
+                await sleep_unless(_INTERVAL_S, self._is_awaited)
+        except DivergedLedgerError as error:
             self._problem = str(error)
             log_line(logger, logging.ERROR, "the standby has stopped following", error=str(error))
         except Exception as error:
@@ -226,7 +228,7 @@ class Following:
             if self._replica.raft.role == "leader":
                 await self._catch_up()
             self._problem, self._complete_s = "", started_s if self._replica.raft.role == "leader" else 0.0
-        except WrongBooksError:
+        except DivergedLedgerError:
             raise
         except (NotLeaderError, LeadershipLostError):
             # The next leader goes on.
@@ -241,39 +243,39 @@ class Following:
         """Apply everything that has been backed up."""
         is_all = False
         while not is_all:
-            blocks, is_all = await self._lane.run(self._blocks)
+            blocks, is_all = await self._worker.run(self._blocks)
             for block in blocks:
                 if block.last > self._replica.machine.epoch.index:
                     await self._apply(block)
                 self._time_ns = block.time_ns
 
-    async def _apply(self, block: Block) -> None:
+    async def _apply(self, block: LogBlock) -> None:
         try:
-            entries, samples = await self._lane.run(lambda: self._open().read(block))
+            entries, samples = await self._worker.run(lambda: self._open().read(block))
         except CorruptionError:
             self._damaged.add(block.name)
             raise
         index = self._replica.machine.epoch.index
         start = index + 1 - block.first
-        if self._link[0] == index and not may_be_same(self._link[1], link(block.before, entries[:start])):
-            raise WrongBooksError(
+        if self._link[0] == index and not links_agree(self._link[1], link_after(block.before, entries[:start])):
+            raise DivergedLedgerError(
                 f"the backup has two different logs at entry {index:,}: two clusters run on copies of the same disks. "
                 "Stop the wrong one, and restore this standby anew"
             )
         await self._log(entries[start:])
-        self._link = block.last, link(block.before, entries)
+        self._link = block.last, link_after(block.before, entries)
         self._compare(samples)
 
-    def _compare(self, samples: list[Sample]) -> None:
+    def _compare(self, samples: list[DigestSample]) -> None:
         """Compare the books with those of the other cluster, a part for each second."""
         own = dict(self._replica.machine.samples)
         if wrong := [index for index, digest in samples if own.get(index, digest) != digest]:
-            raise WrongBooksError(
+            raise DivergedLedgerError(
                 f"after log entry {wrong[0]:,} this ledger differs from that of the cluster that it follows. Run "
                 "`raftpay check --deep` on both, and restore this standby anew"
             )
 
-    def _blocks(self) -> tuple[list[Block], bool]:
+    def _blocks(self) -> tuple[list[LogBlock], bool]:
         """The next blocks that continue the books, or the last one if none does: it says how old they are. And whether
         there are no more.
         """
@@ -283,18 +285,18 @@ class Following:
         log = backups.log(self._cluster_id, epoch.origin_id)
         # A node of the previous release may have taken over the shipping. An heir must leave nothing out.
         is_chained = self._claimed_s is None and self._age_s() <= _AGE_S_MAX
-        blocks = log.since(epoch.index, PAGE, is_chained=is_chained)
-        if len(blocks) >= PAGE and not continuing(blocks, epoch.index):
+        blocks = log.since(epoch.index, PAGE_NAMES, is_chained=is_chained)
+        if len(blocks) >= PAGE_NAMES and not contiguous_blocks(blocks, epoch.index):
             blocks = log.since(epoch.index)
         whole = [block for block in blocks if block.name not in self._damaged]
-        if found := continuing(whole, epoch.index) or continuing(blocks, epoch.index):
-            return found, len(blocks) < PAGE and found[-1].last >= max(block.last for block in blocks)
+        if found := contiguous_blocks(whole, epoch.index) or contiguous_blocks(blocks, epoch.index):
+            return found, len(blocks) < PAGE_NAMES and found[-1].last >= max(block.last for block in blocks)
         if any(block.last > epoch.index for block in blocks):
-            own = self._replica.raft.founding_id
-            is_heir = Succession(backups.store, self._cluster_id, epoch.origin_id).heir() == own
+            own = self._replica.raft.bootstrap_id
+            is_successor = SuccessorRecord(backups.store, self._cluster_id, epoch.origin_id).successor() == own
             advice = (
                 f"this standby cannot open, and no other one can: {_by_restore(own)}"
-                if is_heir
+                if is_successor
                 else "restore this standby anew"
             )
             raise StorageError(
@@ -330,9 +332,9 @@ class Following:
             raise StorageError(f"{what} is too long: set message_bytes_max as in that cluster's file")
 
 
-def _by_restore(heir: int) -> str:
+def _by_restore(successor: int) -> str:
     """How to go on if the successor that is named cannot."""
     return (
         "stop its nodes for good, restore without [standby] and with the first cluster's target in [backup], and run "
-        f"`raftpay open --replace {heir:x}`"
+        f"`raftpay open --replace {successor:x}`"
     )

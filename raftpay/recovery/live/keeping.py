@@ -13,12 +13,12 @@ from typing import Final
 from raftpay.errors import CorruptionError, StorageError
 from raftpay.log import log_line
 from raftpay.recovery.backups import SavedState, SnapshotObject
-from raftpay.recovery.blocks import PAGE, Block, by_first, gaps, last_fork, link_at
+from raftpay.recovery.blocks import PAGE_NAMES, LogBlock, gaps, last_fork, link_at, sort_blocks
 from raftpay.recovery.expiring import expire
-from raftpay.recovery.keys import Keys
-from raftpay.recovery.live.lanes import Lane
-from raftpay.recovery.live.target import READ_BYTES_MAX, Target
-from raftpay.recovery.taking import files_of, lacking, put_files, stored_pieces
+from raftpay.recovery.keys import BackupKeys
+from raftpay.recovery.live.lanes import StoreWorker
+from raftpay.recovery.live.target import READ_BYTES_MAX, BackupTarget
+from raftpay.recovery.taking import incomplete_files, put_files, snapshot_files, stored_pieces
 from raftpay.storage.background import pause
 from raftpay.storage.snapshots import SnapshotInfo
 from raftpay.storage.state_files import StateFile
@@ -42,7 +42,7 @@ _SETTLED_S: Final = 3.0
 
 
 @dataclass(slots=True)
-class Progress:
+class LogShipperProgress:
     """What shipping.py tells about the log. next: the first entry after those in the target.
 
     since_s: since then this node ships; None if it does not. log_bytes: shipped by it since its last state.
@@ -54,7 +54,7 @@ class Progress:
     log_bytes: int = 0
 
 
-class Keeping:
+class SnapshotShipper:
     """Lives on the event loop.
 
     broken_s: since then a restore has not been known to work; infinite while it is.
@@ -64,10 +64,12 @@ class Keeping:
     _damaged: the names of such blocks. _read_back: the last object read back. _debt_bytes: read beyond the limit.
     """
 
-    def __init__(self, target: Target, name: str, progress: Progress) -> None:
+    def __init__(self, target: BackupTarget, name: str, progress: LogShipperProgress) -> None:
         self._target, self._name, self._progress, self._replica = target, name, progress, target.replica
         self._now_s = asyncio.get_running_loop().time
-        self._lane, self._expiry, self._rehearsal = (Lane(target.replica, target.outside.threads) for _ in range(3))
+        self._worker, self._expiry, self._rehearsal = (
+            StoreWorker(target.replica, target.environment.threads) for _ in range(3)
+        )
         self.broken_s = self._failing_s = math.inf
         self._state: SavedState | None = None
         self._files: Mapping[str, StateFile] = {}
@@ -77,7 +79,7 @@ class Keeping:
         self._read_back = self.damage = self._noted_cas = ""
 
     def start(self) -> None:
-        self._lane.begin(self._lane.repeat("backup cannot be restored", self._round, self._wait))
+        self._worker.begin(self._worker.repeat("backup cannot be restored", self._round, self._wait))
         self._rehearsal.begin(self._rehearsal.repeat("cannot back up", self._rehearse, partial(pause, _SETTLED_S)))
         if self._target.config.keep_days is not None:
             self._expiry.begin(self._expiry.repeat("old backups stay", self._expire, self._wait_to_expire))
@@ -90,18 +92,18 @@ class Keeping:
         await pause(_EXPIRE_RETRY_S if self._expiry.problem else _SETTLED_S)
 
     async def stop(self) -> None:
-        await self._lane.stop()
+        await self._worker.stop()
         await self._expiry.stop()
         await self._rehearsal.stop()
 
     @property
     def failure(self) -> str:
-        return self._lane.lasting_problem or self._rehearsal.lasting_problem
+        return self._worker.lasting_problem or self._rehearsal.lasting_problem
 
     @property
     def problem(self) -> str:
         waits = "a snapshot is on its way, and nothing new can be restored without it"
-        return self._lane.problem or (waits if self._now_s() - self.broken_s > _SETTLED_S else self._expiry.problem)
+        return self._worker.problem or (waits if self._now_s() - self.broken_s > _SETTLED_S else self._expiry.problem)
 
     @property
     def is_proven(self) -> bool:
@@ -151,22 +153,22 @@ class Keeping:
         target, raft, snapshot = self._target, self._replica.raft, self._replica.snapshots.newest
         start = 0 if snapshot is None else snapshot.index
         self._progress.log_bytes = self._state_due_s = 0
-        if self._state is None and not await self._lane.run(self._has_state):
+        if self._state is None and not await self._worker.run(self._has_state):
             self._note_broken()
-        files = await self._lane.run(partial(self._put_files, snapshot))
+        files = await self._worker.run(partial(self._put_files, snapshot))
         index, link = raft.applied_index, link_at(self._replica.journal, raft.applied_index)
         digest = await self._digest()
         while self._progress.next <= index:
             await pause(target.config.interval_s)
-        if self._skipped > start or await self._mend_log(start) is None:
+        if self._skipped > start or await self._repair_log(start) is None:
             # Meanwhile the journal was compacted before its entries were shipped: only a newer snapshot is of use.
             self._note_broken()
             return
         state = SavedState(
             cluster_id=target.cluster_id,
-            founding_id=raft.founding_id,
+            founding_id=raft.bootstrap_id,
             node=self._name,
-            taken_ns=target.outside.clock_ns(),
+            taken_ns=target.environment.clock_ns(),
             index=index,
             digest=digest,
             snapshot=None if snapshot is None else SnapshotObject(start, snapshot.term, snapshot.digest.hex()),
@@ -174,21 +176,21 @@ class Keeping:
             peers={name: member.peer for name, member in sorted(raft.members.items())},
             lease_s=target.config.lease_s or 0.0,
         )
-        await self._lane.run(lambda: target.open_to_write().add(state))
+        await self._worker.run(lambda: target.open_to_write().add(state))
         self._state, self._files = state, files
         if self._skipped <= start:
             self.broken_s, self._state_due_s = math.inf, self._now_s() + _STATE_INTERVAL_S
             self._check_due_s = self._now_s() + _CHECK_INTERVAL_S
 
     def _has_state(self) -> bool:
-        return bool(self._target.open().newest_states(self._target.cluster_id, self._replica.raft.founding_id, 1))
+        return bool(self._target.open().newest_states(self._target.cluster_id, self._replica.raft.bootstrap_id, 1))
 
     def _put_files(self, snapshot: SnapshotInfo | None) -> Mapping[str, StateFile]:
         backups, disk = self._target.open_to_write(), self._replica.disk
         backups.bind_key()
         if snapshot is None:
             return {}
-        files = files_of(disk, self._target.cluster_id, self._replica.raft.founding_id, snapshot)
+        files = snapshot_files(disk, self._target.cluster_id, self._replica.raft.bootstrap_id, snapshot)
         put_files(disk, backups, files)
         return files
 
@@ -207,16 +209,16 @@ class Keeping:
         """Look for everything that a restore from this node's last state needs, and read some of it back."""
         state = self._state
         assert state is not None, "until there is one, a state is due"
-        pieces, missing = await self._lane.run(partial(self._look_for_files, state))
-        blocks = None if missing else await self._mend_log(state.start)
+        pieces, missing = await self._worker.run(partial(self._look_for_files, state))
+        blocks = None if missing else await self._repair_log(state.start)
         if blocks is None:
             self._renew(missing[0] if missing else "a part of the log")
             return
         sizes = {state.name: 0, **pieces, **{block.name: block.size_bytes for block in blocks}}
-        damaged = await self._lane.run(partial(self._read_some, sizes, pieces))
+        damaged = await self._worker.run(partial(self._read_some, sizes, pieces))
         if not damaged:
             self.broken_s = math.inf if self._skipped <= state.start else self.broken_s
-            self._check_due_s = self._now_s() + _CHECK_INTERVAL_S + len(sizes) / PAGE
+            self._check_due_s = self._now_s() + _CHECK_INTERVAL_S + len(sizes) / PAGE_NAMES
         elif damaged == state.name or damaged in pieces:
             self._renew(damaged)
         else:
@@ -233,7 +235,7 @@ class Keeping:
         """The objects of the state's files, with their sizes; and the names of what is missing."""
         backups = self._target.open()
         pieces = stored_pieces(backups, self._files) if self._files else {}
-        return pieces, lacking(self._files, pieces) + ([] if backups.store.has(state.name) else [state.name])
+        return pieces, incomplete_files(self._files, pieces) + ([] if backups.store.has(state.name) else [state.name])
 
     def _read_some(self, sizes: Mapping[str, int], pieces: Mapping[str, int]) -> str:
         """The name of a damaged object among the next few, or "". A piece of a file is removed, to make room."""
@@ -255,16 +257,16 @@ class Keeping:
             self._read_back, self._debt_bytes, self.damage = name, self._debt_bytes + sizes[name], ""
         return ""
 
-    async def _mend_log(self, start: int) -> list[Block] | None:
+    async def _repair_log(self, start: int) -> list[LogBlock] | None:
         """Ship again what the log lacks after that entry, and return its blocks; None if the journal lacks it too.
 
         A standby needs earlier entries as well, so each is checked once even if a snapshot has it by now.
         """
         journal, last = self._replica.journal, self._progress.next - 1
         begin = min(start, max(self._checked or start, journal.first_index - 1))
-        found = await self._lane.run(lambda: list(self._target.log().chained(begin + 1)))
+        found = await self._worker.run(lambda: list(self._target.log().chained(begin + 1)))
         self._damaged &= {block.name for block in found}
-        blocks = by_first(block for block in found if block.name not in self._damaged)
+        blocks = sort_blocks(block for block in found if block.name not in self._damaged)
         if (fork := last_fork(block for block in blocks if block.last > start)) >= max(start, 1):
             self._pass_fork(fork)
         for index, end in gaps(blocks, begin, last):
@@ -272,7 +274,7 @@ class Keeping:
                 if index < journal.first_index:
                     return None
                 entries = journal.entries(index, min(end, last), bytes_max=READ_BYTES_MAX)
-                block = await self._target.put(self._lane, entries)
+                block = await self._target.put(self._worker, entries)
                 log_line(logger, logging.WARNING, "backup repaired", first=block.first, last=block.last)
                 index = block.last + 1
         self._checked = last
@@ -294,7 +296,7 @@ class Keeping:
         target, tls = self._target, self._replica.raft.options.tls
         if not target.is_used:
             if target.config.key is not None and not self._replica.machine.epoch.is_copy:
-                await self._rehearsal.run(partial(Keys.load, target.config.key))
+                await self._rehearsal.run(partial(BackupKeys.load, target.config.key))
         elif not self.is_proven:
             self._noted_cas = ""
             await self._rehearsal.run(target.check_writable)

@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 from raftpay.errors import ConfigError, DamagedFileError, StorageError
 from raftpay.log import log_line
 from raftpay.replica.replica import Replica
-from raftpay.storage.background import Background, StepRunnerOf, pause
+from raftpay.storage.background import BackgroundWorker, StepRunnerFactory, pause
 
 logger = logging.getLogger("raftpay.node")
 
@@ -20,7 +20,7 @@ _LASTING_S: Final = 5.0
 T = TypeVar("T")
 
 
-async def rest(seconds: float, is_awaited: Callable[[], bool]) -> None:
+async def sleep_unless(seconds: float, is_awaited: Callable[[], bool]) -> None:
     """Pause for so long, or until somebody waits for the next round."""
     loop = asyncio.get_running_loop()
     end_s = loop.time() + seconds
@@ -30,12 +30,12 @@ async def rest(seconds: float, is_awaited: Callable[[], bool]) -> None:
             return
 
 
-class Lane:
+class StoreWorker:
     """One duty of a node: a task, and a thread that waits for the store. problem: why its last round failed, or ""."""
 
-    def __init__(self, replica: Replica, threads: StepRunnerOf) -> None:
+    def __init__(self, replica: Replica, threads: StepRunnerFactory) -> None:
         self._replica, self._thread = replica, threads(asyncio.get_running_loop())
-        self._background = Background(replica.disk, self._thread, 0)
+        self._background = BackgroundWorker(replica.disk, self._thread, 0)
         self._tasks: list[asyncio.Task[None]] = []
         self.problem = ""
         self._now_s, self._failed_s = asyncio.get_running_loop().time, 0.0
@@ -80,7 +80,7 @@ class Lane:
                     self.problem = str(error)
                     if isinstance(error, DamagedFileError):
                         # The backup must not wait for the next scrub, which may be weeks away.
-                        await self._replica.scrubbing.look_at(error.name)
+                        await self._replica.scrubber.check_now(error.name)
                 await wait()
         except Exception as error:
             # A bug of ours: this duty ends, the node goes on, and `status` says so.

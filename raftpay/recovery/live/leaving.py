@@ -8,37 +8,37 @@ from functools import partial
 from typing import Final
 
 from raftpay.errors import StorageError
-from raftpay.recovery.heirs import Succession
-from raftpay.recovery.live.lanes import Lane
-from raftpay.recovery.outside import REAL
+from raftpay.recovery.heirs import SuccessorRecord
+from raftpay.recovery.live.lanes import StoreWorker
+from raftpay.recovery.outside import REAL_ENVIRONMENT
 from raftpay.recovery.timelines import STATES
 from raftpay.replica.replica import Replica
 from raftpay.storage.background import pause
-from raftpay.storage.leased_targets import NAME, forget_leased
+from raftpay.storage.leased_targets import _LEASED_TARGETS_NAME, forget_leased_target
 
 # Well within the shortest silence.
-_INTERVAL_S: Final = 5.0
+_WITHDRAW_INTERVAL_S: Final = 5.0
 
 
-def leave(replica: Replica, cluster_id: str, url: str) -> Lane:
+def withdraw_lease(replica: Replica, cluster_id: str, url: str) -> StoreWorker:
     """Returns the lane that does it, to be stopped with the node."""
-    lane, is_done = Lane(replica, REAL.threads), False
+    worker, is_done = StoreWorker(replica, REAL_ENVIRONMENT.threads), False
 
     def withdraw() -> None:
-        store = REAL.open_store(url)
+        store = REAL_ENVIRONMENT.open_store(url)
         if not store.list(STATES, limit=1):
             raise StorageError(f"{url} has no backup. Is it mounted?")
-        succession = Succession(store, cluster_id, replica.raft.founding_id)
+        succession = SuccessorRecord(store, cluster_id, replica.raft.bootstrap_id)
         if succession.leases_s():
             succession.watch(0.0)
 
     async def one_round() -> None:
         nonlocal is_done
         if not is_done:
-            await lane.run(withdraw)
+            await worker.run(withdraw)
             is_done = True
-            forget_leased(replica.disk, url)
+            forget_leased_target(replica.disk, url)
 
-    what = f"cannot withdraw the lease from an earlier target. If it is gone for good, remove {NAME} from the data"
-    lane.begin(lane.repeat(what, one_round, partial(pause, _INTERVAL_S)))
-    return lane
+    what = f"cannot withdraw the lease from an earlier target. If it is gone for good, remove {_LEASED_TARGETS_NAME} from the data"
+    worker.begin(worker.repeat(what, one_round, partial(pause, _WITHDRAW_INTERVAL_S)))
+    return worker

@@ -29,13 +29,13 @@ from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay.log import log_line
 from raftpay.operations import ArmStandby
 from raftpay.operations.recovery import ArmingInfo
-from raftpay.recovery.arming import Arming, ArmingRecord
-from raftpay.recovery.heirs import Succession
-from raftpay.recovery.live.following import Following
-from raftpay.recovery.live.lanes import Lane, rest
-from raftpay.recovery.live.stretch import Stretch
+from raftpay.recovery.arming import ArmingRecord, ArmingState
+from raftpay.recovery.heirs import SuccessorRecord
+from raftpay.recovery.live.following import StandbyFollower
+from raftpay.recovery.live.lanes import StoreWorker, sleep_unless
+from raftpay.recovery.live.stretch import SilenceTimer
 from raftpay.recovery.live.target import READ_BYTES_MAX
-from raftpay.recovery.outside import Outside
+from raftpay.recovery.outside import BackupEnvironment
 from raftpay.recovery.stores.store import part_name
 from raftpay.replica.automatic import pause_of
 from raftpay.replica.replica import Replica
@@ -57,7 +57,7 @@ _LARGE_PROBE_SHARE: Final = 0.6
 _OVERDUE_SILENCES: Final = 3
 
 
-class Promoting:
+class AutoPromoter:
     """Lives on the event loop.
 
     _number, _arming, _leases_s: as last read, which was in _term.
@@ -65,26 +65,28 @@ class Promoting:
     _waits_for: why a promotion that is decided has not ended.
     """
 
-    def __init__(self, replica: Replica, cluster_id: str, following: Following, outside: Outside) -> None:
+    def __init__(
+        self, replica: Replica, cluster_id: str, following: StandbyFollower, environment: BackupEnvironment
+    ) -> None:
         self._replica, self._raft, self._cluster_id = replica, replica.raft, cluster_id
-        self._following, self._clock_ns = following, outside.clock_ns
+        self._following, self._clock_ns = following, environment.clock_ns
         self._now_s = asyncio.get_running_loop().time
-        self._number, self._arming, self._leases_s, self._term = 0, Arming(), list[float](), 0
-        self._writing, self._waits_for = Stretch(self._now_s, outside.lease_clock().now_s), ""
+        self._number, self._arming, self._leases_s, self._term = 0, ArmingState(), list[float](), 0
+        self._writing, self._waits_for = SilenceTimer(self._now_s, environment.lease_clock().now_s), ""
         # The other cluster's last entry at the previous round, and when the count would have begun with a sound target.
         self._index, self._silent_since_s = 0, math.inf
         self._probed_s = -math.inf
         # Whether a large probe has succeeded during this silence, and why the last one failed if it did.
         self._had_room, self._room_problem = False, ""
-        self._lane = Lane(replica, outside.threads)
+        self._worker = StoreWorker(replica, environment.threads)
 
     def start(self, open_ledger: Callable[[str, bool], None]) -> None:
         """open_ledger: proposes that, given the evidence and whether to admit writes."""
         one_round = partial(self._round, open_ledger)
-        self._lane.begin(self._lane.repeat("the standby could not promote itself", one_round, self._rest))
+        self._worker.begin(self._worker.repeat("the standby could not promote itself", one_round, self._rest))
 
     async def stop(self) -> None:
-        await self._lane.stop()
+        await self._worker.stop()
 
     @property
     def info(self) -> ArmingInfo | None:
@@ -106,18 +108,18 @@ class Promoting:
 
     async def arm(self, asked: ArmStandby, by: str) -> None:
         """Raises Rejected; NotCommitted or OutcomeUnknown if the target does not answer."""
-        own, origin = self._raft.founding_id, self._replica.machine.epoch.origin_id
-        wanted = Arming()
+        own, origin = self._raft.bootstrap_id, self._replica.machine.epoch.origin_id
+        wanted = ArmingState()
         if asked.silence_s is not None:
             await self._check_may_arm()
-            wanted = Arming(standby=own, origin=origin, silence_s=asked.silence_s, admits=asked.admits, by=by)
+            wanted = ArmingState(standby=own, origin=origin, silence_s=asked.silence_s, admits=asked.admits, by=by)
 
-        def changed(old: Arming) -> Arming:
+        def changed(old: ArmingState) -> ArmingState:
             is_kept = (old.evidence and old.origin == origin) or own not in (old.standby, wanted.standby)
             return old if is_kept else self._sealed(replace(wanted, paused_until_ns=old.paused_until_ns))
 
         try:
-            before = await self._lane.run(lambda: self._record().change(changed))
+            before = await self._worker.run(lambda: self._record().change(changed))
         except StorageError as error:
             raise OutcomeUnknown(f"the backup target may have stored it: {error}") from error
         if before.evidence and before.origin == origin:
@@ -128,14 +130,14 @@ class Promoting:
         if self._raft.command_version < SETTINGS_VERSION:
             raise Rejected(f"all nodes of this standby need command version {SETTINGS_VERSION}: finish its upgrade")
         try:
-            self._leases_s = await self._lane.run(self._read_leases)
+            self._leases_s = await self._worker.run(self._read_leases)
         except StorageError as error:
             raise NotCommitted(f"it was not armed: {error}") from error
         if why := self._problem() or self._no_lease():
             raise Rejected(f"it was not armed: {why}")
 
-    def _is_named(self, arming: Arming) -> bool:
-        return arming.standby == self._raft.founding_id != 0
+    def _is_named(self, arming: ArmingState) -> bool:
+        return arming.standby == self._raft.bootstrap_id != 0
 
     # ---- the conditions
 
@@ -176,14 +178,18 @@ class Promoting:
         logged = pause_of(self._replica)
         until_ns = max(self._arming.paused_until_ns, 0 if logged is None else logged.until_ns)
         with suppress(ClockError):
-            if not until_ns or self._raft.notes.time_ns() >= until_ns:
+            if not until_ns or self._raft.cross_checks.time_ns() >= until_ns:
                 return ""
         return f"it is paused for maintenance until {utc_text(until_ns)} UTC"
 
     def _blindness(self) -> str:
         """Why the silence does not count, for the status."""
         is_slow = self._writing.is_too_slow or self._following.silence.is_too_slow
-        if why := self._room_problem or self._lane.problem or ("it is too slow, or does not answer" if is_slow else ""):
+        if (
+            why := self._room_problem
+            or self._worker.problem
+            or ("it is too slow, or does not answer" if is_slow else "")
+        ):
             return f"it cannot use the backup target: {why}"
         if (waited_s := self._now_s() - self._silent_since_s) > _OVERDUE_SILENCES * self._silence_s():
             return (
@@ -203,7 +209,7 @@ class Promoting:
     async def _rest(self) -> None:
         armed_s = _DECIDED_INTERVAL_S if self._arming.evidence else _INTERVAL_S
         interval_s = armed_s if self._is_named(self._arming) else _UNARMED_INTERVAL_S
-        await rest(interval_s, lambda: self._term != self._raft.term and self._is_due())
+        await sleep_unless(interval_s, lambda: self._term != self._raft.term and self._is_due())
 
     def _is_due(self) -> bool:
         return self._raft.is_ready and self._following.info is not None
@@ -215,7 +221,7 @@ class Promoting:
             return
         began_s, self._term = self._now_s(), self._raft.term
         try:
-            number, self._arming, self._leases_s = await self._lane.run(self._read)
+            number, self._arming, self._leases_s = await self._worker.run(self._read)
             arming, index = self._arming, self._replica.machine.epoch.index
             is_counting = self._is_named(arming) and not arming.evidence and not self._pause()
             has_new_entries = index != self._index
@@ -226,7 +232,7 @@ class Promoting:
             if is_counting:
                 self._silent_since_s = min(self._silent_since_s, began_s)
                 if not has_new_entries or began_s >= self._probed_s + _BUSY_PROBE_INTERVAL_S:
-                    await self._lane.run(partial(self._write, _SMALL_PROBE_BYTES))
+                    await self._worker.run(partial(self._write, _SMALL_PROBE_BYTES))
                     self._probed_s = began_s
                 self._writing.extend(began_s=began_s)
             is_proven = is_counting and await self._confirm_silence()
@@ -261,7 +267,7 @@ class Promoting:
         size_bytes = READ_BYTES_MAX + self._raft.options.entry_bytes_max
         try:
             with self._writing.paused():
-                await self._lane.run(partial(self._write, size_bytes))
+                await self._worker.run(partial(self._write, size_bytes))
         except StorageError as error:
             self._room_problem = (
                 f"a write of {size_bytes / MIB:.0f} MiB failed, so the first cluster may be running but unable to back "
@@ -273,14 +279,14 @@ class Promoting:
             self._room_problem = ""
             self._writing.end()
 
-    async def _decide(self, number: int, arming: Arming) -> None:
+    async def _decide(self, number: int, arming: ArmingState) -> None:
         """Unless somebody has changed the record since that one."""
         evidence = (
             f"no log entry after {self._replica.machine.epoch.index} for {self._silent_s():.0f} s while the backup "
             f"target worked; lease {max(self._leases_s, default=0.0):g} s; armed by {arming.by}"
         )
         decided = replace(arming, evidence=evidence)
-        if await self._lane.run(lambda: self._record().try_follow(number, self._sealed(decided))):
+        if await self._worker.run(lambda: self._record().try_follow(number, self._sealed(decided))):
             log_line(logger, logging.WARNING, "the standby promotes itself", evidence=evidence)
             self._arming = decided
 
@@ -296,8 +302,8 @@ class Promoting:
 
     async def _late_leader(self) -> str:
         """One without a lease may have started between the decision and the claim. Then only its last entry will do."""
-        self._leases_s, origin = await self._lane.run(self._read_leases), self._replica.machine.epoch.origin
-        if not self._no_lease() or (origin is not None and origin.heir):
+        self._leases_s, origin = await self._worker.run(self._read_leases), self._replica.machine.epoch.origin
+        if not self._no_lease() or (origin is not None and origin.successor):
             return ""
         return "the first cluster may run without a lease: stop it, and run `raftpay standby promote --accept-loss`"
 
@@ -306,23 +312,23 @@ class Promoting:
     def _record(self) -> ArmingRecord:
         return ArmingRecord(self._following.backups.store, self._cluster_id)
 
-    def _sealed(self, arming: Arming) -> Arming:
+    def _sealed(self, arming: ArmingState) -> ArmingState:
         return arming.sealed(self._following.backups.objects.keys)
 
-    def _read(self) -> tuple[int, Arming, list[float]]:
+    def _read(self) -> tuple[int, ArmingState, list[float]]:
         number, arming = self._record().read()
         if self._is_named(arming) and arming != self._sealed(arming):
             raise CorruptionError("the arming in the target was not written by this standby: find out who wrote it")
         return number, arming, self._read_leases() if self._is_named(arming) else []
 
     def _read_leases(self) -> list[float]:
-        return Succession(
+        return SuccessorRecord(
             self._following.backups.store, self._cluster_id, self._replica.machine.epoch.origin_id
         ).leases_s()
 
     def _write(self, size_bytes: int) -> None:
         """A target that is full or read-only silences a healthy cluster, and answers every read."""
-        store, name = self._following.backups.store, part_name(self._clock_ns(), f"{self._raft.founding_id:x}")
+        store, name = self._following.backups.store, part_name(self._clock_ns(), f"{self._raft.bootstrap_id:x}")
         # Random bytes need their full size even where the target compresses or deduplicates.
         store.put_new(name, os.urandom(size_bytes))
         # Without the right to remove it, it stays until the backup expires.

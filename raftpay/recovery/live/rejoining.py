@@ -15,20 +15,20 @@ from raftpay.errors import ConfigError, NotCommitted, Rejected, StorageError
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.operations import Rejoin
 from raftpay.operations.recovery import RejoinState
-from raftpay.raft.members import FOUNDING_INDEX, decode_members, founding_id
-from raftpay.recovery.backups import Backups, History, open_backups
-from raftpay.recovery.heirs import Succession, line_of
-from raftpay.recovery.keys import Keys
-from raftpay.recovery.live.lanes import Lane
-from raftpay.recovery.outside import REAL
-from raftpay.recovery.rebuilding import rebuilt
-from raftpay.recovery.restoring import fill, note_origin
+from raftpay.raft.members import BOOTSTRAP_INDEX, bootstrap_id, decode_members
+from raftpay.recovery.backups import BackupHistory, BackupRepository, open_backups
+from raftpay.recovery.heirs import SuccessorRecord, successor_chain
+from raftpay.recovery.keys import BackupKeys
+from raftpay.recovery.live.lanes import StoreWorker
+from raftpay.recovery.outside import REAL_ENVIRONMENT
+from raftpay.recovery.rebuilding import rebuild_ledger
+from raftpay.recovery.restoring import fill_disks, note_origin
 from raftpay.replica.replica import Replica
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.files import read_whole
-from raftpay.storage.standby_note import follows, note_key, note_source, noted_key
-from raftpay.storage.swap import Swap
+from raftpay.storage.standby_note import is_standby_of, save_standby_key, save_standby_source, standby_key_path
+from raftpay.storage.swap import DirectorySwap
 
 _LIVE: Final = (
     "this cluster has the live ledger: no other one has taken over from it. Name the other site's file with --config"
@@ -42,15 +42,15 @@ _SIZES: Final = WindowSizes()
 _ANSWER_S: Final = 2.0
 
 
-class Rejoining:
+class NodeRejoin:
     """Lives on the event loop. config: as in the file, with [backup] or [standby]. restart: done once that is due."""
 
     def __init__(self, replica: Replica, config: ClusterConfig, name: str) -> None:
         self._raft, self._machine, self._config, self._node = replica.raft, replica.machine, config, config.node(name)
         self._target = "" if config.backup is None else config.backup.target
         self._source = self._target if config.standby is None else config.standby.source
-        self._disk, self._swap = RealDisk(self._node.data), Swap(self._node.data)
-        self._lane = Lane(replica, REAL.threads)
+        self._disk, self._swap = RealDisk(self._node.data), DirectorySwap(self._node.data)
+        self._worker = StoreWorker(replica, REAL_ENVIRONMENT.threads)
         self._running: tuple[Rejoin, asyncio.Task[RejoinState | Exception]] | None = None
         self._has_changed = False
         self.restart: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -58,7 +58,7 @@ class Rejoining:
     async def stop(self) -> None:
         if self._running is not None:
             self._running[1].cancel()
-        await self._lane.stop()
+        await self._worker.stop()
 
     async def rejoin(self, asked: Rejoin) -> RejoinState | None:
         """None while this step or an earlier one is under way. Raises Rejected; NotCommitted if waiting may help."""
@@ -80,7 +80,7 @@ class Rejoining:
 
     async def _run(self, asked: Rejoin) -> RejoinState | Exception:
         try:
-            result = await self._lane.run(partial(self._try_step, asked))
+            result = await self._worker.run(partial(self._try_step, asked))
         except StorageError as error:
             return Rejected(str(error))
         if self._has_changed:
@@ -96,10 +96,10 @@ class Rejoining:
             return error
 
     def _step(self, asked: Rejoin) -> RejoinState:
-        own, live = self._raft.founding_id, self._live(open_backups(self._source, None))
-        is_standby = self._machine.epoch.origin_id == live.founding_id
+        own, live = self._raft.bootstrap_id, self._live(open_backups(self._source, None))
+        is_standby = self._machine.epoch.origin_id == live.bootstrap_id
         is_following = is_standby and self._has_source()
-        if asked.step != "look" and asked.live != live.founding_id:
+        if asked.step != "look" and asked.live != live.bootstrap_id:
             raise Rejected("another cluster has taken over meanwhile. Run this again")
         if asked.step == "prepare" or (asked.step == "commit" and own != asked.founding_id):
             # With a leader it could be promoted at any moment.
@@ -113,7 +113,7 @@ class Rejoining:
         return RejoinState(
             founding_id=own,
             source=self._source,
-            live=live.founding_id,
+            live=live.bootstrap_id,
             index=live.end,
             is_standby=is_standby,
             follows=is_following,
@@ -122,20 +122,24 @@ class Rejoining:
         )
 
     def _has_source(self) -> bool:
-        return self._config.standby is not None or follows(self._disk, self._target)
+        return self._config.standby is not None or is_standby_of(self._disk, self._target)
 
-    def _live(self, backups: Backups) -> History:
+    def _live(self, backups: BackupRepository) -> BackupHistory:
         """The backup of the live ledger. Raises Rejected if this node may be a part of that."""
-        cluster_id, own, epoch = self._config.cluster_id, self._raft.founding_id, self._machine.epoch
+        cluster_id, own, epoch = self._config.cluster_id, self._raft.bootstrap_id, self._machine.epoch
         if epoch.is_copy:
             raise Rejected("this is a test copy, which never follows or replaces the original")
-        if is_empty := self._raft.last_index <= FOUNDING_INDEX:
-            known = backups.history(cluster_id, is_whole=False).founding_id
+        if is_empty := self._raft.last_index <= BOOTSTRAP_INDEX:
+            known = backups.history(cluster_id, is_whole=False).bootstrap_id
         elif epoch.is_open:
-            known = Succession(REAL.open_store(self._target), cluster_id, own).heir() if self._target else 0
+            known = (
+                SuccessorRecord(REAL_ENVIRONMENT.open_store(self._target), cluster_id, own).successor()
+                if self._target
+                else 0
+            )
         else:
-            known = epoch.heir or epoch.origin_id
-        if not known or (live := line_of(backups.store, cluster_id, known)[-1]) == own:
+            known = epoch.successor or epoch.origin_id
+        if not known or (live := successor_chain(backups.store, cluster_id, known)[-1]) == own:
             raise Rejected(_LIVE)
         if live == epoch.origin_id and epoch.lineage == own:
             raise Rejected("this is a restored ledger, which waits for `raftpay open`")
@@ -158,17 +162,17 @@ class Rejoining:
             history = backups.history(cluster_id, asked.live, is_whole=False)
             if history.cut_off:
                 raise Rejected(f"{history.cut_off}. Run `raftpay backup now` at the live site, then this again")
-            with rebuilt(backups, history.recipe(asked.index), draft.path, _SIZES) as books:
-                fill({name: draft.disk}, members, books, is_standby=True)
-                note_origin(draft.disk, books)
+            with rebuild_ledger(backups, history.recipe(asked.index), draft.path, _SIZES) as state:
+                fill_disks({name: draft.disk}, members, state, is_standby=True)
+                note_origin(draft.disk, state)
             draft.assign(cluster_id, name)
-        self._swap.complete(founding_id(asked.members))
+        self._swap.complete(bootstrap_id(asked.members))
 
     def _commit(self, asked: Rejoin) -> bool:
         """Returns whether the node must start again."""
-        if self._raft.founding_id != asked.founding_id and self._swap.ready == asked.founding_id != 0:
+        if self._raft.bootstrap_id != asked.founding_id and self._swap.ready == asked.founding_id != 0:
             self._swap.decide()
-        elif self._raft.founding_id in (0, asked.founding_id):
+        elif self._raft.bootstrap_id in (0, asked.founding_id):
             # Its data comes from its peers.
             if self._has_source():
                 return False
@@ -178,12 +182,12 @@ class Rejoining:
             raise Rejected(f"the others have rejoined without it. Run `raftpay node rebuild --name {self._node.name}`")
         return True
 
-    def _note(self, disk: RealDisk, asked: Rejoin) -> Backups:
+    def _note(self, disk: RealDisk, asked: Rejoin) -> BackupRepository:
         """Note there what to follow, unless the cluster file says it. Returns that backup, with its key."""
         if self._config.standby is not None:
             return open_backups(self._source, self._config.standby.key)
         assert self._config.backup is not None
-        noted = noted_key(self._disk) if follows(self._disk, self._target) else None
+        noted = standby_key_path(self._disk) if is_standby_of(self._disk, self._target) else None
         key = asked.identity or (b"" if noted is None else read_whole(self._disk, noted.name))
         if self._config.backup.key is None and key:
             raise ConfigError("the backup is not encrypted: leave out --identity")
@@ -193,9 +197,9 @@ class Rejoining:
                 "data directory gets a copy"
             )
         if key:
-            note_key(disk, key)
-        backups = open_backups(self._source, noted_key(disk))
-        if backups.objects.keys.signed_by != Keys.load(self._config.backup.key).signed_by:
+            save_standby_key(disk, key)
+        backups = open_backups(self._source, standby_key_path(disk))
+        if backups.objects.keys.signed_by != BackupKeys.load(self._config.backup.key).signed_by:
             raise ConfigError("--identity does not belong to the key under [backup]: expected the file made with it")
-        note_source(disk, self._source)
+        save_standby_source(disk, self._source)
         return backups

@@ -18,12 +18,20 @@ from typing import Final
 
 from raftpay.errors import StorageError
 from raftpay.operations import ShippingInfo
-from raftpay.recovery.blocks import PAGE, UNKNOWN, Block, by_first, continuing, link_at, may_be_same
-from raftpay.recovery.live.keeping import Keeping, Progress
-from raftpay.recovery.live.lanes import Lane, rest
-from raftpay.recovery.live.target import READ_BYTES_MAX, Target
-from raftpay.recovery.live.verifications import Verifications
-from raftpay.recovery.taking import another_log
+from raftpay.recovery.blocks import (
+    PAGE_NAMES,
+    UNKNOWN_LINK,
+    LogBlock,
+    contiguous_blocks,
+    link_at,
+    links_agree,
+    sort_blocks,
+)
+from raftpay.recovery.live.keeping import LogShipperProgress, SnapshotShipper
+from raftpay.recovery.live.lanes import StoreWorker, sleep_unless
+from raftpay.recovery.live.target import READ_BYTES_MAX, BackupTarget
+from raftpay.recovery.live.verifications import VerificationMonitor
+from raftpay.recovery.taking import fork_message
 from raftpay.storage.journal import Entry
 
 # So many blocks, or so many bytes, are written once more as one, unless they are long already.
@@ -53,7 +61,7 @@ class _Mark:
     is_current: bool
 
 
-class Shipping:
+class LogShipper:
     """One node's part in the continuous backup. Lives on the event loop.
 
     is_confirmed: the target's log has been seen to be a part of this node's. fork: why it is not, or "".
@@ -66,7 +74,7 @@ class Shipping:
     _is_stale: others may have shipped since this node looked. _short: entries that are yet to be written as one block.
     """
 
-    def __init__(self, target: Target, name: str) -> None:
+    def __init__(self, target: BackupTarget, name: str) -> None:
         self._target, self._name, self._raft = target, name, target.replica.raft
         self._now_s = asyncio.get_running_loop().time
         self._lease_s = target.config.lease_s or math.inf
@@ -74,43 +82,48 @@ class Shipping:
         self._reach, self._complete_s, self._has_caught_up = 0, self._now_s(), False
         self._marks: list[_Mark] = []
         self._led_s = math.inf
-        self._head: Block | None = None
+        self._head: LogBlock | None = None
         self._state_index = 0
         self._is_stale, self._is_standing_in = True, False
         self._short: list[Sequence[Entry]] = []
-        self._progress = Progress()
-        self.verifications = Verifications(target)
+        self._progress = LogShipperProgress()
+        self.verifications = VerificationMonitor(target)
         # A long snapshot must not hold up the log.
-        self._lane, self._keeping = Lane(target.replica, target.outside.threads), Keeping(target, name, self._progress)
+        self._worker, self._snapshot_shipper = (
+            StoreWorker(target.replica, target.environment.threads),
+            SnapshotShipper(target, name, self._progress),
+        )
 
     def start(self) -> None:
         interval_s = min(self._target.config.interval_s, self._lease_s / _LEASE_ROUNDS)
-        self._lane.begin(self._lane.repeat("backup stalled", self._round, partial(rest, interval_s, self._is_awaited)))
-        self._keeping.start()
+        self._worker.begin(
+            self._worker.repeat("backup stalled", self._round, partial(sleep_unless, interval_s, self._is_awaited))
+        )
+        self._snapshot_shipper.start()
 
     async def stop(self) -> None:
-        await self._lane.stop()
-        await self._keeping.stop()
+        await self._worker.stop()
+        await self._snapshot_shipper.stop()
         await self.verifications.stop()
 
     @property
     def problem(self) -> str:
         """Why the log is not shipped, or ""."""
-        return self._lane.problem
+        return self._worker.problem
 
     @property
     def info(self) -> ShippingInfo:
         is_shipping = self._target.is_used and (self._place() == 0 or self._is_standing_in)
-        behind_s = self._now_s() - min(self._complete_s, self._keeping.broken_s)
-        problem = self.problem or self._keeping.problem
-        failure = self._lane.lasting_problem or self._keeping.failure
-        damage, verified_ns = self._keeping.damage, self.verifications.last_ns
+        behind_s = self._now_s() - min(self._complete_s, self._snapshot_shipper.broken_s)
+        problem = self.problem or self._snapshot_shipper.problem
+        failure = self._worker.lasting_problem or self._snapshot_shipper.failure
+        damage, verified_ns = self._snapshot_shipper.damage, self.verifications.last_ns
         return ShippingInfo(is_shipping, behind_s, problem, self._has_caught_up, damage, failure, verified_ns)
 
     @property
     def shipped_index(self) -> int:
         """Up to this entry this node knows that the ledger can be restored."""
-        return self._reach if self._keeping.is_proven else 0
+        return self._reach if self._snapshot_shipper.is_proven else 0
 
     def _place(self) -> int:
         """0 for the node that is to ship: the first by name of the followers that are up. Then the leader, and the
@@ -131,7 +144,7 @@ class Shipping:
         if not self.is_confirmed:
             return self._head is None or self._head.last <= self._raft.applied_index
         has_more = self._progress.next <= self._raft.applied_index
-        return has_more and (self._target.replica.machine.epoch.heir != 0 or self._has_no_lease())
+        return has_more and (self._target.replica.machine.epoch.successor != 0 or self._has_no_lease())
 
     def _has_no_lease(self) -> bool:
         is_over = self._lease_s < math.inf and self._target.lease_now_s() >= self.acknowledged_s + self._lease_s
@@ -161,7 +174,7 @@ class Shipping:
         """Ship everything up to that entry if it is this node's turn; else look whether somebody does."""
         progress, place = self._progress, self._place()
         # One that cannot ship snapshots makes way for the others.
-        if place == 0 and self._keeping.is_failing:
+        if place == 0 and self._snapshot_shipper.is_failing:
             place = len(self._raft.members)
         patience_s = 0.0 if self._has_no_lease() else place * min(_STUCK_S, self._lease_s / _LEASE_TAKEOVERS)
         has_gap = self._reach < progress.next - 1
@@ -201,53 +214,56 @@ class Shipping:
         """
         raft, journal = self._raft, self._target.replica.journal
         if self._head is None:
-            self._head, self._state_index = await self._lane.run(partial(self._find_head, raft.last_index))
+            self._head, self._state_index = await self._worker.run(partial(self._find_head, raft.last_index))
         head = self._head
         if head is not None:
             if head.last > raft.applied_index and not (raft.is_ready and head.last > raft.last_index):
                 return False
-            if head.last > raft.applied_index or not may_be_same(head.after, link_at(journal, head.last)):
-                self._head, self.fork = None, another_log(head.last)
+            if head.last > raft.applied_index or not links_agree(head.after, link_at(journal, head.last)):
+                self._head, self.fork = None, fork_message(head.last)
                 raise StorageError(self.fork)
         self._reach = journal.first_index - 1 if head is None else head.last
         self.is_confirmed, self.fork, self._progress.next = True, "", self._reach + 1
-        if self._lease_s < math.inf and self._state_index and head is not None and head.after != UNKNOWN:
+        if self._lease_s < math.inf and self._state_index and head is not None and head.after != UNKNOWN_LINK:
             # A gap may lie before the last block, and a lease must not be renewed over it. The next look tells.
             self._reach = min(self._reach, self._state_index)
         return True
 
-    def _find_head(self, last_index: int) -> tuple[Block | None, int]:
+    def _find_head(self, last_index: int) -> tuple[LogBlock | None, int]:
         """The target's last block, and the entry of its newest state."""
-        states = self._target.open().newest_states(self._target.cluster_id, self._raft.founding_id, 1)
+        states = self._target.open().newest_states(self._target.cluster_id, self._raft.bootstrap_id, 1)
         state_index = max((state.index for state in states), default=0)
         return self._target.log().head(max(last_index, state_index)), state_index
 
     async def _look(self) -> bool:
         """Learn what others have shipped. Returns whether they have got further than this node knew."""
         progress = self._progress
-        found, start = await self._lane.run(partial(self._list, self._reach, progress.next))
+        found, start = await self._worker.run(partial(self._list, self._reach, progress.next))
         self._is_stale = False
         blocks = [block for block in found if block.last <= self._raft.applied_index]
         head = max(blocks, key=lambda block: block.last, default=None)
-        if head is not None and not may_be_same(head.after, link_at(self._target.replica.journal, head.last)):
+        if head is not None and not links_agree(head.after, link_at(self._target.replica.journal, head.last)):
             # They are another cluster's: keeping.py reports that.
             return False
         self._reach = max(self._reach, start)
-        self._reach = max([self._reach, *(block.last for block in continuing(blocks, self._reach))])
+        self._reach = max([self._reach, *(block.last for block in contiguous_blocks(blocks, self._reach))])
         if head is None or head.last < progress.next:
             return False
         progress.next, self._short = head.last + 1, []
         return True
 
-    def _list(self, reach: int, next_index: int) -> tuple[list[Block], int]:
+    def _list(self, reach: int, next_index: int) -> tuple[list[LogBlock], int]:
         """The blocks that may continue the log, by first; and the newest snapshot, if they leave a gap."""
         log = self._target.log()
-        blocks = [*log.chained(next_index), *(islice(log.chained(reach + 1), PAGE) if reach < next_index - 1 else ())]
-        blocks = by_first(blocks)
-        end = max([reach, *(block.last for block in continuing(blocks, reach))])
+        blocks = [
+            *log.chained(next_index),
+            *(islice(log.chained(reach + 1), PAGE_NAMES) if reach < next_index - 1 else ()),
+        ]
+        blocks = sort_blocks(blocks)
+        end = max([reach, *(block.last for block in contiguous_blocks(blocks, reach))])
         if end >= max([next_index - 1, *(block.last for block in blocks)]):
             return blocks, 0
-        states = self._target.open().newest_states(self._target.cluster_id, self._raft.founding_id)
+        states = self._target.open().newest_states(self._target.cluster_id, self._raft.bootstrap_id)
         return blocks, max((state.start for state in states), default=0)
 
     async def _ship(self, last: int) -> None:
@@ -256,10 +272,10 @@ class Shipping:
             if progress.next < journal.first_index:
                 # The journal was compacted first: only a new snapshot has what is missing.
                 progress.next, self._short = journal.first_index, []
-                self._keeping.skipped(progress.next - 1)
+                self._snapshot_shipper.skipped(progress.next - 1)
                 continue
             entries = journal.entries(progress.next, last, bytes_max=READ_BYTES_MAX)
-            block = await self._target.put(self._lane, entries)
+            block = await self._target.put(self._worker, entries)
             if block.first <= self._reach + 1:
                 self._reach = max(self._reach, block.last)
                 self._settle()
@@ -274,7 +290,7 @@ class Shipping:
             return
         short, self._short = self._short, []
         if len(short) >= _SHORT_BLOCKS_MIN:
-            await self._target.put(self._lane, list(chain.from_iterable(short)))
+            await self._target.put(self._worker, list(chain.from_iterable(short)))
 
 
 def _size(entries: Sequence[Entry]) -> int:

@@ -19,7 +19,7 @@ GAP_S: Final = 5.0
 SLOW_GAP_S: Final = 30.0
 
 
-class Stretch:
+class SilenceTimer:
     """The time from the end of the first successful check to the beginning of the latest one."""
 
     def __init__(self, monotonic_s: Callable[[], float], lease_now_s: Callable[[], float]) -> None:

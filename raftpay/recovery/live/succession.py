@@ -23,9 +23,9 @@ from typing import Final
 from raftpay.errors import CorruptionError, StorageError
 from raftpay.log import log_line
 from raftpay.operations.relays import ClusterLease
-from raftpay.recovery.live.lanes import Lane, rest
-from raftpay.recovery.live.shipping import Shipping
-from raftpay.recovery.live.target import Target
+from raftpay.recovery.live.lanes import StoreWorker, sleep_unless
+from raftpay.recovery.live.shipping import LogShipper
+from raftpay.recovery.live.target import BackupTarget
 from raftpay.storage.background import pause
 
 logger = logging.getLogger("raftpay.node")
@@ -47,28 +47,28 @@ class Fence:
     _looked_s: with a lease, when the last good look began; without, when the last one ended, if any was ever good.
         It is a time of the lease clock; the others are times of the monotonic clock.
     _looking_s: when the look began that is under way. _term, _term_s: of the last look, and of the first in that term.
-    _heir: the successor, once seen. is_over: a successor has been seen, even if its name was damaged.
+    _successor: the successor, once seen. is_over: a successor has been seen, even if its name was damaged.
     """
 
-    def __init__(self, target: Target, shipping: Shipping) -> None:
+    def __init__(self, target: BackupTarget, shipping: LogShipper) -> None:
         self._target, self._shipping = target, shipping
         self._raft, self._machine = target.replica.raft, target.replica.machine
         self._lease_s = target.config.lease_s
         self._now_s, self._lease_now_s = asyncio.get_running_loop().time, target.lease_now_s
         self._looked_s, self._looking_s = -math.inf, math.inf
         self._term, self._term_s = 0, math.inf
-        self._heir, self.is_over = 0, False
-        self._lane = Lane(target.replica, target.outside.threads)
+        self._successor, self.is_over = 0, False
+        self._worker = StoreWorker(target.replica, target.environment.threads)
 
     def start(self, end: Callable[[int], None]) -> None:
         """end: closes the ledger for the successor of that founding."""
         interval_s = min(_INTERVAL_S, (self._lease_s or math.inf) / _LOOKS)
-        wait = partial(rest, interval_s, self._is_awaited)
-        self._lane.begin(self._lane.repeat("cannot look for a successor", partial(self._round, end), wait))
-        self._lane.begin(self._make_way(interval_s))
+        wait = partial(sleep_unless, interval_s, self._is_awaited)
+        self._worker.begin(self._worker.repeat("cannot look for a successor", partial(self._round, end), wait))
+        self._worker.begin(self._make_way(interval_s))
 
     async def stop(self) -> None:
-        await self._lane.stop()
+        await self._worker.stop()
 
     def may_acknowledge(self) -> bool:
         if self.is_over or not self._shipping.is_confirmed:
@@ -110,10 +110,10 @@ class Fence:
         if self.may_acknowledge():
             return ""
         if self.is_over:
-            return self._lane.problem or "another cluster has taken over this ledger: use the addresses of its nodes"
+            return self._worker.problem or "another cluster has taken over this ledger: use the addresses of its nodes"
         if self._shipping.fork:
             return self._shipping.fork
-        problem = self._lane.problem or self._shipping.problem
+        problem = self._worker.problem or self._shipping.problem
         if not problem and (self._term != self._raft.term or self._now_s() < self._term_s + _BEGIN_S):
             return ""
         why = (
@@ -136,35 +136,35 @@ class Fence:
 
     def _is_awaited(self) -> bool:
         # After a suspend or a step of the wall clock, payments should not wait for the rest of the interval.
-        is_overdue = not (self.is_over or self._lane.problem or self._is_look_recent())
+        is_overdue = not (self.is_over or self._worker.problem or self._is_look_recent())
         return self._is_due() and (self._term != self._raft.term or is_overdue)
 
     async def _round(self, end: Callable[[int], None]) -> None:
         if self._is_due():
             await self._watch(end)
         if self._lease_s and self._target.is_used and self._machine.epoch.is_open and self._has_unfenced_peer():
-            await self._lane.run(lambda: self._target.succession().watch(0.0))
+            await self._worker.run(lambda: self._target.succession().watch(0.0))
 
     def _has_unfenced_peer(self) -> bool:
-        return any(vitals.has_seen_target is None for vitals in self._raft.vitals.peers.values())
+        return any(health.has_seen_target is None for health in self._raft.health.peers.values())
 
     async def _watch(self, end: Callable[[int], None]) -> None:
         started_s, is_new = self._now_s(), self._term != self._raft.term
         if is_new:
             self._term, self._term_s = self._raft.term, started_s
-        if not self._heir:
+        if not self._successor:
             await self._look(started_s, needs_proof=is_new or bool(self._lease_s) or self._looked_s == -math.inf)
-        if self._heir:
-            end(self._heir)
+        if self._successor:
+            end(self._successor)
 
     async def _look(self, started_s: float, *, needs_proof: bool) -> None:
         def look() -> int:
             succession = self._target.succession()
-            return succession.watch(self._lease_s or 0.0) if needs_proof else succession.heir()
+            return succession.watch(self._lease_s or 0.0) if needs_proof else succession.successor()
 
         self._looking_s, lease_start_s = started_s, self._lease_now_s()
         try:
-            self._heir = await self._lane.run(look)
+            self._successor = await self._worker.run(look)
         except StorageError as error:
             self.is_over = self.is_over or isinstance(error, CorruptionError)
             if not self._lease_s and self._looked_s > -math.inf:
@@ -172,9 +172,9 @@ class Fence:
             raise
         finally:
             self._looking_s = math.inf
-        self._looked_s, self.is_over = lease_start_s if self._lease_s else self._lease_now_s(), self._heir != 0
-        if self._heir:
-            log_line(logger, logging.WARNING, "another cluster has taken over", founding=f"{self._heir:x}")
+        self._looked_s, self.is_over = lease_start_s if self._lease_s else self._lease_now_s(), self._successor != 0
+        if self._successor:
+            log_line(logger, logging.WARNING, "another cluster has taken over", founding=f"{self._successor:x}")
 
     async def _make_way(self, interval_s: float) -> None:
         """Another node may reach the target. This is a task of its own because a look may hang."""

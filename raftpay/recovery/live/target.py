@@ -7,14 +7,14 @@ from typing import Final
 
 from raftpay.config import BackupConfig
 from raftpay.errors import StorageError
-from raftpay.recovery.backups import KEY, Backups, open_backups, open_to_write
-from raftpay.recovery.blocks import Block, Log, link_at
-from raftpay.recovery.heirs import Succession
-from raftpay.recovery.live.lanes import Lane
-from raftpay.recovery.outside import Outside
-from raftpay.recovery.trust import Trust
+from raftpay.recovery.backups import KEY, BackupRepository, open_backups, open_to_write
+from raftpay.recovery.blocks import BackupLog, LogBlock, link_at
+from raftpay.recovery.heirs import SuccessorRecord
+from raftpay.recovery.live.lanes import StoreWorker
+from raftpay.recovery.outside import BackupEnvironment
+from raftpay.recovery.trust import TrustRecord
 from raftpay.replica.replica import Replica
-from raftpay.storage.files import finish, read_whole, write_file
+from raftpay.storage.files import read_whole, run_steps, write_file
 from raftpay.storage.journal import Entry
 
 # In the data directory: the URL of a folder that has been used as the target, and which folder that was.
@@ -23,16 +23,16 @@ _NOTE: Final = "backup-target"
 READ_BYTES_MAX: Final = 1 << 20
 
 
-class Target:
+class BackupTarget:
     """Only `is_used`, `put` and `lease_now_s` are for the event loop.
 
     The other methods wait for the store, and raise like `open_backups`.
     """
 
-    def __init__(self, replica: Replica, cluster_id: str, config: BackupConfig, outside: Outside) -> None:
-        self.replica, self.cluster_id, self.config, self.outside = replica, cluster_id, config, outside
-        self.lease_now_s = outside.lease_clock().now_s
-        self._backups: Backups | None = None
+    def __init__(self, replica: Replica, cluster_id: str, config: BackupConfig, environment: BackupEnvironment) -> None:
+        self.replica, self.cluster_id, self.config, self.environment = replica, cluster_id, config, environment
+        self.lease_now_s = environment.lease_clock().now_s
+        self._backups: BackupRepository | None = None
         self._may_write = False
         self._identity, self._noting = "", threading.Lock()
 
@@ -42,19 +42,19 @@ class Target:
         raft, epoch = self.replica.raft, self.replica.machine.epoch
         # A disk that is still being filled has only the first entry, and an open ledger that is not its cluster's.
         is_member = raft.is_voter or raft.is_spare
-        return is_member and raft.applied_index > 1 and not epoch.is_copy and (epoch.is_open or epoch.heir != 0)
+        return is_member and raft.applied_index > 1 and not epoch.is_copy and (epoch.is_open or epoch.successor != 0)
 
-    def open(self) -> Backups:
+    def open(self) -> BackupRepository:
         if self._backups is None:
-            self._backups = open_backups(self.config.target, self.config.key, self.outside)
+            self._backups = open_backups(self.config.target, self.config.key, self.environment)
         if (identity := self._backups.store.identity()) != self._identity:
             self._accept(self._backups, identity)
         return self._backups
 
-    def open_to_write(self) -> Backups:
+    def open_to_write(self) -> BackupRepository:
         backups = self.open()
         if not self._may_write:
-            open_to_write(self.config.target, self.config.key, self.outside)
+            open_to_write(self.config.target, self.config.key, self.environment)
             self._may_write = True
         return backups
 
@@ -63,25 +63,25 @@ class Target:
         if not self._may_write and self.open().store.has(KEY):
             self.open_to_write()
 
-    def trust(self) -> Trust:
-        return Trust(self.open().store, self.cluster_id, self.replica.raft.founding_id)
+    def trust(self) -> TrustRecord:
+        return TrustRecord(self.open().store, self.cluster_id, self.replica.raft.bootstrap_id)
 
-    def log(self) -> Log:
-        return self.open().log(self.cluster_id, self.replica.raft.founding_id)
+    def log(self) -> BackupLog:
+        return self.open().log(self.cluster_id, self.replica.raft.bootstrap_id)
 
-    def succession(self) -> Succession:
-        return Succession(self.open().store, self.cluster_id, self.replica.raft.founding_id)
+    def succession(self) -> SuccessorRecord:
+        return SuccessorRecord(self.open().store, self.cluster_id, self.replica.raft.bootstrap_id)
 
-    async def put(self, lane: Lane, entries: Sequence[Entry]) -> Block:
+    async def put(self, worker: StoreWorker, entries: Sequence[Entry]) -> LogBlock:
         """Ship entries of the journal as one block. Raises StorageError."""
-        first, last, founding = entries[0].index, entries[-1].index, self.replica.raft.founding_id
+        first, last, bootstrap = entries[0].index, entries[-1].index, self.replica.raft.bootstrap_id
         samples = [sample for sample in self.replica.machine.samples if first <= sample[0] <= last]
         before = link_at(self.replica.journal, first - 1)
-        return await lane.run(
-            lambda: self.open_to_write().put_entries(self.cluster_id, founding, entries, samples, before)
+        return await worker.run(
+            lambda: self.open_to_write().put_entries(self.cluster_id, bootstrap, entries, samples, before)
         )
 
-    def _accept(self, backups: Backups, identity: str) -> None:
+    def _accept(self, backups: BackupRepository, identity: str) -> None:
         """Raise StorageError if the URL now leads to another folder, which has nothing of this cluster.
 
         That is what a mount point looks like without its volume: it would show no successor, and take any backup.
@@ -92,11 +92,11 @@ class Target:
             found = read_whole(disk, _NOTE) if disk.exists(_NOTE) else b""
             if found != note:
                 is_known = found.startswith(f"{url}\n".encode())
-                if is_known and not backups.newest_states(self.cluster_id, self.replica.raft.founding_id, 1):
+                if is_known and not backups.newest_states(self.cluster_id, self.replica.raft.bootstrap_id, 1):
                     raise StorageError(
                         f"{url} is not the folder that it was, and has no backup of this cluster. Mount its volume. If "
                         f"that was replaced, and no other cluster has taken over, run `raftpay backup now --to {url}`"
                     )
                 with suppress(StorageError):  # A full disk is no reason to stop the backup.
-                    finish(write_file(disk, _NOTE, [note]))
+                    run_steps(write_file(disk, _NOTE, [note]))
             self._identity = identity

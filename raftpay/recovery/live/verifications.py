@@ -6,30 +6,30 @@ that never runs can report nothing.
 
 from typing import Final
 
-from raftpay.recovery.live.lanes import Lane
-from raftpay.recovery.live.target import Target
+from raftpay.recovery.live.lanes import StoreWorker
+from raftpay.recovery.live.target import BackupTarget
 from raftpay.storage.background import pause
 
 LOOK_EVERY_S: Final = 60.0
 
 
-class Verifications:
+class VerificationMonitor:
     """last_ns: the time of the last good test, 0 for never; None until the target has answered."""
 
-    def __init__(self, target: Target) -> None:
-        self._target, self._lane = target, Lane(target.replica, target.outside.threads)
+    def __init__(self, target: BackupTarget) -> None:
+        self._target, self._worker = target, StoreWorker(target.replica, target.environment.threads)
         self.last_ns: int | None = None
 
     def start(self) -> None:
-        self._lane.begin(self._lane.repeat("cannot tell when the backup was verified", self._look, self._wait))
+        self._worker.begin(self._worker.repeat("cannot tell when the backup was verified", self._look, self._wait))
 
     async def stop(self) -> None:
-        await self._lane.stop()
+        await self._worker.stop()
 
     async def _wait(self) -> None:
-        await pause(1.0 if self.last_ns is None and not self._lane.problem else LOOK_EVERY_S)
+        await pause(1.0 if self.last_ns is None and not self._worker.problem else LOOK_EVERY_S)
 
     async def _look(self) -> None:
-        target, founding_id = self._target, self._target.replica.raft.founding_id
+        target, bootstrap_id = self._target, self._target.replica.raft.bootstrap_id
         if target.is_used:
-            self.last_ns = await self._lane.run(lambda: target.open().verified_ns(target.cluster_id, founding_id))
+            self.last_ns = await self._worker.run(lambda: target.open().verified_ns(target.cluster_id, bootstrap_id))

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from raftpay.errors import Rejected
 from raftpay.ledger import (
-    ACTS,
+    AUDIT_ACCOUNT,
     QUERY_LIMIT_MAX,
     TIME_MAX,
     AccountFlag,
@@ -32,11 +32,11 @@ from raftpay.ledger import (
     TransferRecord,
 )
 from raftpay.ledger.rules.permissions import prefix_of
-from raftpay.ledger.slices import at_once
+from raftpay.ledger.slices import run_slices
 from raftpay.ledger.successors import hold_id
 from raftpay.ledger.transfers import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID
-from raftpay.payments.export import has_line
-from raftpay.payments.ids import RETRIED, next_id
+from raftpay.payments.export import fits_in_line
+from raftpay.payments.ids import RETRY_PREFIX, next_id
 from raftpay.payments.register import FILES, is_run, is_same_run, run_name, run_record
 
 # Records that `raftpay pay` writes once every payment of a file is there. Restored too early, they would hide those
@@ -58,7 +58,7 @@ _OF_A_LIMITED_MAKER: Final = "It is the hold of a limited token, which could not
 # The objections whose transfers must not be sent again as they were. The ledger would refuse the first, and spend its
 # id. The second would be paid twice if the refusal is lost as well: the first id of its line is unused then. The third
 # would pass for paid. The fourth would take effect without the rest of its chain. The rest would get another maker.
-NOT_AS_BEFORE: Final = (_ENDED_SINCE, _RETRIED_BY_PAY, _ANOTHER_RUN, _IN_A_CHAIN, _MAKER_ONLY, _OF_A_LIMITED_MAKER)
+UNSAFE_TO_RESEND: Final = (_ENDED_SINCE, _RETRIED_BY_PAY, _ANOTHER_RUN, _IN_A_CHAIN, _MAKER_ONLY, _OF_A_LIMITED_MAKER)
 # What becomes of a reservation that is not posted.
 _ENDED: Final = ("voided", "expired")
 _PLACE_BITS: Final = 30
@@ -73,7 +73,7 @@ Query = TypeVar("Query", TransferQuery, AccountsQuery)
 Item = TypeVar("Item")
 
 
-class Books(Protocol):
+class LedgerReader(Protocol):
     """The books of now: a Ledger, or the Client of a running cluster."""
 
     def lookup_accounts(self, ids: Sequence[str], /) -> list[AccountRecord | None]: ...
@@ -85,7 +85,7 @@ class Books(Protocol):
     def query_transfers(self, query: TransferQuery, /) -> Page[TransferRecord]: ...
 
 
-class Fate(StrEnum):
+class TransferFate(StrEnum):
     """What became of a transfer, and what to do about it."""
 
     AGAIN = "made again"
@@ -103,14 +103,14 @@ class Fate(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class TransferFinding:
     """then, now: the transfer in both books, None where it is missing. why: a sentence, "" if the fate says it all.
 
     hold: the pending transfer that is open now only because this post or void is missing.
     is_withheld: no command may bring it back (undoing.py).
     """
 
-    fate: Fate
+    fate: TransferFate
     then: TransferRecord | None
     now: TransferRecord | None = None
     why: str = ""
@@ -133,7 +133,7 @@ class AccountFinding:
     now: AccountRecord | None
 
 
-def compare_accounts(old: Ledger, new: Books) -> Iterator[AccountFinding]:
+def compare_accounts(old: Ledger, new: LedgerReader) -> Iterator[AccountFinding]:
     for accounts in pages(old.list_accounts, AccountsQuery(limit=QUERY_LIMIT_MAX)):
         # Those that the ledger opens by itself have a space in their ids.
         asked = [account for account in accounts if " " not in account.id]
@@ -151,7 +151,7 @@ def identity_of(account: AccountRecord) -> object:
     return account.currency, account.code, account.reference, account.flags & ~_HOW_OPENED
 
 
-def compare_transfers(old: Ledger, new: Books, *, certain_until: int, now_ns: int) -> Iterator[Finding]:
+def compare_transfers(old: Ledger, new: LedgerReader, *, certain_until: int, now_ns: int) -> Iterator[TransferFinding]:
     """First the transfers of now that the ledger refused before; then, in their order, those of before that are missing
     or were made again.
 
@@ -159,11 +159,11 @@ def compare_transfers(old: Ledger, new: Books, *, certain_until: int, now_ns: in
     """
     # What the ledger records of an operator's act has the time of the event before it.
     since = TransferQuery(time_from=max(0, shared_until(old, new) - 1), limit=QUERY_LIMIT_MAX)
-    comparison = Comparison(old, new, certain_until, now_ns)
+    comparison = LedgerComparison(old, new, certain_until, now_ns)
     for records in pages(new.query_transfers, since):
-        yield from comparison.made_since(records)
+        yield from comparison.scan_new(records)
     for records in pages(old.query_transfers, since):
-        yield from comparison.made_before(records)
+        yield from comparison.compare_old(records)
 
 
 def pages(ask: Callable[[Query], Page[Item]], query: Query) -> Iterator[list[Item]]:
@@ -175,7 +175,7 @@ def pages(ask: Callable[[Query], Page[Item]], query: Query) -> Iterator[list[Ite
         cursor = page.cursor or None
 
 
-def shared_until(old: Ledger, new: Books) -> int:
+def shared_until(old: Ledger, new: LedgerReader) -> int:
     """A time before which both have the same transfers.
 
     No two transfers have the same time, unless they were imported with it. So if a transfer has the same time in both,
@@ -197,7 +197,7 @@ def shared_until(old: Ledger, new: Books) -> int:
 
 def _is_sent(record: TransferRecord) -> bool:
     """Whether somebody sent it. The ledger itself records acts, under ids that nobody may use."""
-    return record.debit_account != ACTS
+    return record.debit_account != AUDIT_ACCOUNT
 
 
 def is_conclusion(record: TransferRecord) -> bool:
@@ -205,10 +205,10 @@ def is_conclusion(record: TransferRecord) -> bool:
 
 
 def _is_retry(record: TransferRecord) -> bool:
-    return record.id.startswith(RETRIED) and record.debit_account != FILES
+    return record.id.startswith(RETRY_PREFIX) and record.debit_account != FILES
 
 
-class Comparison:
+class LedgerComparison:
     """Judges transfers, a page at a time. _payments_since: those that the old books do not have.
 
     _retried: payments of now, by the ids with which `--retry-refused` had made them before.
@@ -219,7 +219,7 @@ class Comparison:
     _has_retries, _has_transactions: whether any were made since. If not, nobody need ask for them.
     """
 
-    def __init__(self, old: Ledger, new: Books, certain_until: int, now_ns: int) -> None:
+    def __init__(self, old: Ledger, new: LedgerReader, certain_until: int, now_ns: int) -> None:
         self._old, self._new = old, new
         self._certain_until, self._now_ns = certain_until, now_ns
         self._payments_since = _Payments(lambda one: (one.debit_account, one.credit_account, one.amount))
@@ -231,12 +231,12 @@ class Comparison:
         self._changed: dict[str, int] = {}
         # The holds of the old ledger that have a capture in the new one which the old one does not have.
         self._captured_since = set[str]()
-        # The holds of the old ledger whose last post or void `made_since` has read.
+        # The holds of the old ledger whose last post or void `scan_new` has read.
         self._seen_ending = set[str]()
         self._is_linked = self._has_retries = self._has_transactions = False
 
-    def made_since(self, records: Sequence[TransferRecord]) -> Iterator[Finding]:
-        """Must be given all transfers of the new books since they parted, before `made_before` is called."""
+    def scan_new(self, records: Sequence[TransferRecord]) -> Iterator[TransferFinding]:
+        """Must be given all transfers of the new books since they parted, before `compare_old` is called."""
         self._note_holds([record for record in records if record.flags & (POST | VOID) or record.is_successor])
         records = [record for record in records if _is_sent(record) and not record.is_successor]
         known = self._old.lookup_transfers([record.id for record in records])
@@ -245,7 +245,7 @@ class Comparison:
             self._note(now, then)
         # A refused transaction spends its own id, and not those of its legs.
         ids = [*{id_: None for now in unknown for id_ in (now.id, now.transaction_id) if id_}]
-        refused = at_once(self._old.queries.failed_among(ids))
+        refused = run_slices(self._old.queries.failed_among(ids))
         for now in unknown:
             if now.id not in refused and now.transaction_id not in refused:
                 continue
@@ -256,7 +256,7 @@ class Comparison:
                 self._retried[retry] = now
             else:
                 why = "The ledger refused it before: it may have been paid in another way since"
-                yield Finding(Fate.OTHERWISE, None, now, why)
+                yield TransferFinding(TransferFate.OTHERWISE, None, now, why)
 
     def _note_holds(self, rows: Sequence[TransferRecord]) -> None:
         """Remember what these rows of the new ledger did to holds that the old ledger knows."""
@@ -275,7 +275,7 @@ class Comparison:
         return hold.id in self._captured_since or (self._has_just_ended(hold) and hold.captured != 0)
 
     def _has_just_ended(self, hold: TransferRecord) -> bool:
-        """The new ledger is in use, so a hold can have ended after `made_since` read its rows."""
+        """The new ledger is in use, so a hold can have ended after `scan_new` read its rows."""
         return hold.pending_status in ("posted", "voided") and hold.id not in self._seen_ending
 
     def _is_repeated_too_late(self, now: TransferRecord) -> bool:
@@ -299,10 +299,10 @@ class Comparison:
 
     def _were_refused(self, ids: Sequence[str]) -> list[bool]:
         """Whether the old books had refused them."""
-        refused = at_once(self._old.queries.failed_among(ids))
+        refused = run_slices(self._old.queries.failed_among(ids))
         return [id_ in refused for id_ in ids]
 
-    def made_before(self, records: Sequence[TransferRecord]) -> Iterator[Finding]:
+    def compare_old(self, records: Sequence[TransferRecord]) -> Iterator[TransferFinding]:
         """A finding is about a request: it names the whole hold, and successors have none."""
         # Only a lookup says how the whole hold has ended.
         ids = [record.hold_id for record in records if record.flags & (PENDING | POST | VOID)]
@@ -322,22 +322,22 @@ class Comparison:
                 continue
             # The id of a retry does not tell its run.
             if self._replaced and (run_record(then.id) in self._replaced or _is_retry(then)):
-                yield Finding(Fate.DECIDE, then, now, _ANOTHER_RUN)
+                yield TransferFinding(TransferFate.DECIDE, then, now, _ANOTHER_RUN)
             elif then.id in self._replaced:
                 why = f"It was the run {run_name(then)} of `raftpay pay`, and another has its number now"
-                yield Finding(Fate.OTHERWISE, then, now, why)
+                yield TransferFinding(TransferFate.OTHERWISE, then, now, why)
             elif then.id in taken:
-                yield Finding(Fate.OTHERWISE, then, why="A transaction has its id now")
+                yield TransferFinding(TransferFate.OTHERWISE, then, why="A transaction has its id now")
             elif now is None:
                 is_in_chain = (follows_link or self._is_linked) and not then.transaction_id
                 target = targets.get(then.target_id)
                 yield (target and self._conflict(then, target)) or self.judge(then, target, is_in_chain=is_in_chain)
             elif not _is_same(then, now):
-                yield Finding(Fate.OTHERWISE, then, now)
+                yield TransferFinding(TransferFate.OTHERWISE, then, now)
             elif self._is_repeated_too_late(now):
-                yield Finding(Fate.OTHERWISE, then, now, REPEATED_TOO_LATE)
+                yield TransferFinding(TransferFate.OTHERWISE, then, now, REPEATED_TOO_LATE)
             else:
-                yield Finding(Fate.AGAIN, then, now)
+                yield TransferFinding(TransferFate.AGAIN, then, now)
 
     def _replaced_runs(self, records: Sequence[TransferRecord]) -> set[str]:
         """Those of these records, and of the runs that made these payments."""
@@ -360,7 +360,7 @@ class Comparison:
         found = self._new.lookup_transfers(asked) if asked else []
         return {id_: record for id_, record in zip(asked, found, strict=True) if record is not None}
 
-    def _conflict(self, then: TransferRecord, hold: TransferRecord) -> Finding | None:
+    def _conflict(self, then: TransferRecord, hold: TransferRecord) -> TransferFinding | None:
         """Return a finding if the hold has ended in the new ledger in a way that contradicts this lost request."""
         status = self.pending_status(hold)
         if not then.hold_id or status in ("", "pending"):
@@ -368,31 +368,33 @@ class Comparison:
         if then.flags & VOID and self._may_be_captured_since(hold):
             did = "adjusted" if then.flags & ADJUST else "voided"
             why = f"It {did} the hold {hold.id}, which was captured in the new ledger: refund what was not owed"
-            return Finding(Fate.OTHERWISE, then, why=why)
+            return TransferFinding(TransferFate.OTHERWISE, then, why=why)
         if then.flags & POST and hold.flags & _CLOSING and status != "posted":
-            return Finding(Fate.OTHERWISE, then, why="It closed an account for good, which is open now: close it again")
+            return TransferFinding(
+                TransferFate.OTHERWISE, then, why="It closed an account for good, which is open now: close it again"
+            )
         has_run_out = status == "posted" or (status == "expired" and then.timeout_s)
         is_missed = then.flags & ADJUST and has_run_out and self.pending_status(self._holds[hold.id]) == "pending"
-        return Finding(Fate.OTHERWISE, then, why=_LAPSED) if is_missed else None
+        return TransferFinding(TransferFate.OTHERWISE, then, why=_LAPSED) if is_missed else None
 
     def _is_released(self, id_: str) -> bool:
         """Whether the hold ended in the old books without moving money."""
         return self.pending_status(self._holds[id_]) in _ENDED and not self._holds[id_].captured
 
-    def judge(self, then: TransferRecord, target: TransferRecord | None, *, is_in_chain: bool) -> Finding:
+    def judge(self, then: TransferRecord, target: TransferRecord | None, *, is_in_chain: bool) -> TransferFinding:
         """What to do about a missing transfer. target: what it posts, voids or reverses, as it is now."""
         flags, target_status = then.flags, "" if target is None else self.pending_status(target)
         if is_conclusion(then):
-            return Finding(Fate.NOTHING, then, why="`raftpay pay` records it again by itself")
+            return TransferFinding(TransferFate.NOTHING, then, why="`raftpay pay` records it again by itself")
         if flags & PENDING and self._is_released(then.id):
-            return Finding(Fate.NOTHING, then, why="It held the amount and released it again")
+            return TransferFinding(TransferFate.NOTHING, then, why="It held the amount and released it again")
         if flags & VOID and (target_status != "pending" if target else self._is_released(then.target_id)):
-            return Finding(Fate.NOTHING, then, why="The hold that it voided does not exist now")
+            return TransferFinding(TransferFate.NOTHING, then, why="The hold that it voided does not exist now")
         if flags & POST and target and target_status == "posted" and self._may_be_captured_since(target):
-            return Finding(Fate.OTHERWISE, then, why="The hold was posted again, under another id")
+            return TransferFinding(TransferFate.OTHERWISE, then, why="The hold was posted again, under another id")
         why = _IN_A_CHAIN if is_in_chain else self._objection(then, target_status, target_is_there=target is not None)
         hold = target if target_status == "pending" else None
-        return Finding(Fate.DECIDE if why else Fate.LOST, then, why=why, hold=hold)
+        return TransferFinding(TransferFate.DECIDE if why else TransferFate.LOST, then, why=why, hold=hold)
 
     def pending_status(self, hold: TransferRecord) -> str:
         """As soon as the books are open: what is due expires then, before anybody can post it."""
@@ -446,7 +448,7 @@ class Comparison:
             return "It belongs to another transfer, which a file of payments cannot express"
         if then.flags & TransferFlag.MAKER_ONLY:
             return _MAKER_ONLY
-        return "" if has_line(as_sent(then)) else "No file of payments can express it"
+        return "" if fits_in_line(as_sent(then)) else "No file of payments can express it"
 
 
 def _objection_to_leg(leg: TransferRecord, *, target_is_there: bool) -> str:
@@ -455,19 +457,20 @@ def _objection_to_leg(leg: TransferRecord, *, target_is_there: bool) -> str:
     return "It depends on a transfer that is missing too" if leg.target_id and not target_is_there else ""
 
 
-def as_a_whole(legs: Sequence[Finding]) -> list[Finding]:
+def revise_transaction(legs: Sequence[TransferFinding]) -> list[TransferFinding]:
     """The findings about one transaction, revised so that it comes back with all its legs or not at all."""
-    if all(leg.fate is legs[0].fate for leg in legs) and legs[0].fate is not Fate.DECIDE:
+    if all(leg.fate is legs[0].fate for leg in legs) and legs[0].fate is not TransferFate.DECIDE:
         return list(legs)
-    odd = [leg for leg in legs if leg.fate is not Fate.LOST]
+    odd = [leg for leg in legs if leg.fate is not TransferFate.LOST]
     # Without a command, it would be wrong to send it as it was.
     worst = next(
-        (leg for leg in odd if leg.is_withheld or leg.why in NOT_AS_BEFORE or leg.fate is not Fate.DECIDE), None
+        (leg for leg in odd if leg.is_withheld or leg.why in UNSAFE_TO_RESEND or leg.fate is not TransferFate.DECIDE),
+        None,
     )
     why = (worst or odd[0]).why or f"Its leg {(worst or odd[0]).record.id} was {(worst or odd[0]).fate}"
-    missing = (Fate.LOST, Fate.DECIDE)
+    missing = (TransferFate.LOST, TransferFate.DECIDE)
     return [
-        dataclasses.replace(leg, fate=Fate.DECIDE, why=why, is_withheld=worst is not None)
+        dataclasses.replace(leg, fate=TransferFate.DECIDE, why=why, is_withheld=worst is not None)
         if leg.fate in missing
         else leg
         for leg in legs

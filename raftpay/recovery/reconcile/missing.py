@@ -23,13 +23,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftpay.archive.archive import Archive
-from raftpay.archive.shelf import Shelf
+from raftpay.archive.shelf import ChainReader
 from raftpay.ledger import (
     QUERY_LIMIT_MAX,
     Access,
     Account,
     AccountRecord,
-    Act,
+    AuditEvent,
     Change,
     Command,
     CreateAccounts,
@@ -47,11 +47,11 @@ from raftpay.ledger import (
     UpdateAccount,
 )
 from raftpay.ledger.cursors import Lineages, try_position
-from raftpay.ledger.days import DAY_MAX, PERIOD_SETTINGS, Calendar, closing, day_number, offsetting
+from raftpay.ledger.days import DAY_MAX, PERIOD_SETTINGS, Calendar, close_period_setting, day_number, day_offset_setting
 from raftpay.ledger.receipts import Refusal
 from raftpay.ledger.rules.batches import LINKED
-from raftpay.ledger.slices import at_once
-from raftpay.ledger.successors import next_id
+from raftpay.ledger.slices import run_slices
+from raftpay.ledger.successors import next_successor_id
 from raftpay.ledger.tables.books import IMPORTED
 from raftpay.ledger.transfers import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.types import SpendId, Step
@@ -59,16 +59,16 @@ from raftpay.payments.register import FILES
 from raftpay.recovery.reconcile.comparing import (
     CAPTURED_SINCE,
     REPEATED_TOO_LATE,
-    Books,
-    Comparison,
-    Fate,
-    Finding,
+    LedgerComparison,
+    LedgerReader,
+    TransferFate,
+    TransferFinding,
     as_sent,
     identity_of,
     pages,
     shared_until,
 )
-from raftpay.recovery.reconcile.undoing import Undoing
+from raftpay.recovery.reconcile.undoing import MistakeFilter
 
 # So many records fit into one reply, even if all have the most metadata.
 _ASKED_MAX: Final = 400
@@ -90,7 +90,7 @@ _Effect = Operate | UpdateAccount | Access | SetSetting
 T = TypeVar("T")
 
 
-class LiveBooks(Books, Protocol):
+class LiveLedger(LedgerReader, Protocol):
     """The Client of the new cluster."""
 
     def lookup_refusals(self, ids: Sequence[str], /) -> list[int]: ...
@@ -100,7 +100,7 @@ class LiveBooks(Books, Protocol):
     def replay(self, steps: Sequence[Step], /, *, planned_at: int) -> tuple[int, bytes]: ...
 
 
-class Verdict(Enum):
+class PlanVerdict(Enum):
     BRING = "bring back"
     LEFT = "left"
     """A person must decide. The ledgers do not agree until then."""
@@ -108,7 +108,7 @@ class Verdict(Enum):
     """It is meant to stay out."""
 
 
-class Item(Struct, frozen=True, array_like=True):
+class PlanItem(Struct, frozen=True, array_like=True):
     """Something that is missing: a chain, a transaction, a change, or a refused id.
 
     kind: a row of the summary. ids: what --include and --skip match; a transaction's own comes first.
@@ -118,17 +118,17 @@ class Item(Struct, frozen=True, array_like=True):
     kind: str
     ids: Sequence[str]
     step: Step | None
-    verdict: Verdict = Verdict.BRING
+    verdict: PlanVerdict = PlanVerdict.BRING
     why: str = ""
     records: Sequence[TransferRecord] = ()
     what: str = ""
 
-    def but(self, verdict: Verdict, why: str) -> "Item":
+    def with_verdict(self, verdict: PlanVerdict, why: str) -> "PlanItem":
         return replace(self, step=None, verdict=verdict, why=why)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Choices:
+class PlanOptions:
     """What the operator has said. A name that ends with * stands for all ids that begin so.
 
     certain_until, now_ns: as for `compare_transfers`. undoing: makes one for each plan, or None if all was lost by
@@ -137,7 +137,7 @@ class Choices:
 
     certain_until: int
     now_ns: int
-    undoing: Callable[[], Undoing | None] = lambda: None
+    mistake_filter: Callable[[], MistakeFilter | None] = lambda: None
     include: Collection[str] = ()
     skip: Collection[str] = ()
     matched: set[str] = field(default_factory=set)
@@ -155,7 +155,7 @@ class Choices:
         return bool(found)
 
 
-def all_missing(old: Ledger, archive: Archive | None, new: LiveBooks, choices: Choices) -> Iterator[Item]:
+def all_missing(old: Ledger, archive: Archive | None, new: LiveLedger, choices: PlanOptions) -> Iterator[PlanItem]:
     """A plan. Raises ConfigError at its end if a mistake was named that is not in it.
 
     old: nothing else uses it. archive: has its sealed rows, if it has dropped any.
@@ -164,28 +164,30 @@ def all_missing(old: Ledger, archive: Archive | None, new: LiveBooks, choices: C
     yield from _Planner(old, new, choices).items()
 
 
-def lost_refusals(old: Ledger, archive: Archive | None, new: LiveBooks | Ledger) -> Iterator[Item]:
+def lost_refusals(old: Ledger, archive: Archive | None, new: LiveLedger | Ledger) -> Iterator[PlanItem]:
     """The ids that the old ledger had refused, and that are unused in the new one."""
-    row = at_once(old.changes.before(max(0, shared_until(old, new) - 1))).row
+    row = run_slices(old.changes.before(max(0, shared_until(old, new) - 1))).row
     # One from before command version 4 has no result, and nobody can ask whether a ledger has it.
     refused = (pair for pair in _refused_since(old, archive, row) if pair[1].result)
     while some := dict(islice(refused, _ASKED_MAX)):
         ids = [*some]
         results = (
-            at_once(new.queries.lookup_refusals(ids, None)) if isinstance(new, Ledger) else new.lookup_refusals(ids)
+            run_slices(new.queries.lookup_refusals(ids, None)) if isinstance(new, Ledger) else new.lookup_refusals(ids)
         )
         unknown = [id_ for id_, result in zip(ids, results, strict=True) if not result]
         found = zip(unknown, new.lookup_transfers(unknown), new.lookup_transactions(unknown), strict=True)
         for id_ in (id_ for id_, transfer, transaction in found if transfer is None and transaction is None):
-            yield Item("refused ids", [id_], Step(SpendId(id_, some[id_].result, some[id_].place, some[id_].caller)))
+            yield PlanItem(
+                "refused ids", [id_], Step(SpendId(id_, some[id_].result, some[id_].place, some[id_].caller))
+            )
 
 
 def _refused_since(old: Ledger, archive: Archive | None, row: int) -> Iterator[tuple[str, Refusal]]:
     """A refusal has no time, so these are all from the segment of that row on."""
     if archive is not None:
-        for manifest in (header.manifest for header in archive.sealed.headers[: old.cuts[0].number]):
+        for manifest in (header.manifest for header in archive.sealed.headers[: old.boundaries[0].number]):
             if manifest.rows.last >= row and manifest.failed.count:
-                failed = Shelf(archive.disk, archive.store).segment(manifest).failed
+                failed = ChainReader(archive.disk, archive.store).segment(manifest).failed
                 if "caller" in failed.texts:
                     numbers = (failed.numbers[name].tolist() for name in ("result", "place"))
                     yield from zip(failed.texts["id"], map(Refusal, *numbers, failed.texts["caller"]), strict=True)
@@ -193,7 +195,7 @@ def _refused_since(old: Ledger, archive: Archive | None, row: int) -> Iterator[t
         yield from zip(rows.failed, rows.refusals, strict=True)
 
 
-class _Planner(Comparison):
+class _Planner(LedgerComparison):
     """Makes one plan. Its items may be sent while it goes on.
 
     _absent: the verdicts on the transfers, and on ("account", id), that do not come back.
@@ -201,13 +203,13 @@ class _Planner(Comparison):
     _expired: the requests of the current page after which their holds ran out.
     """
 
-    def __init__(self, old: Ledger, new: LiveBooks, choices: Choices) -> None:
+    def __init__(self, old: Ledger, new: LiveLedger, choices: PlanOptions) -> None:
         super().__init__(old, new, choices.certain_until, choices.now_ns)
         if old.changes.end is None:
             old.apply(Command(old.time + 1, []))  # Only since command version 4 is everything an event.
-        self._live, self._choices, self._undoing = new, choices, choices.undoing()
+        self._live, self._choices, self._mistake_filter = new, choices, choices.mistake_filter()
         self._since = max(0, shared_until(old, new) - 1)
-        self._absent: dict[str | tuple[str, str], Verdict] = {}
+        self._absent: dict[str | tuple[str, str], PlanVerdict] = {}
         self._calendar, self._differs_from, self._expired = Calendar.of(old.settings), DAY_MAX, set[str]()
         self._today = self._calendar.day_of(choices.now_ns)
         # The lost captures of the current page whose holds have ended in the new ledger, and those holds.
@@ -215,32 +217,34 @@ class _Planner(Comparison):
         # The transfers of the old ledger that count, or will count, on another day in the new one, with that day.
         self._new_days: dict[str, int] = {}
 
-    def items(self) -> Iterator[Item]:
+    def items(self) -> Iterator[PlanItem]:
         for records in pages(self._new.query_transfers, TransferQuery(time_from=self._since, limit=QUERY_LIMIT_MAX)):
-            for found in self.made_since(records):
-                yield self._settled(Item("transfers", [found.record.id], None, Verdict.LEFT, found.why, [found.record]))
+            for found in self.scan_new(records):
+                yield self._settled(
+                    PlanItem("transfers", [found.record.id], None, PlanVerdict.LEFT, found.why, [found.record])
+                )
         units = _units(events_since(self._old, self._since))
         while some := list(islice(units, _ASKED_MAX)):
             yield from map(self._settled, self._items_of(some))
-        if self._undoing is not None:
-            self._undoing.check_all_seen()
+        if self._mistake_filter is not None:
+            self._mistake_filter.check_all_seen()
 
-    def _settled(self, item: Item) -> Item:
-        if self._choices.is_among(self._choices.skip, item.ids) and item.verdict is not Verdict.OMITTED:
-            item = item.but(Verdict.OMITTED, "You named it with --skip")
-        if item.verdict is not Verdict.BRING and item.kind != _REPEATS:
+    def _settled(self, item: PlanItem) -> PlanItem:
+        if self._choices.is_among(self._choices.skip, item.ids) and item.verdict is not PlanVerdict.OMITTED:
+            item = item.with_verdict(PlanVerdict.OMITTED, "You named it with --skip")
+        if item.verdict is not PlanVerdict.BRING and item.kind != _REPEATS:
             self._differs_from = min([self._differs_from, *map(self._counted_on, item.records)])
             self._absent.update((record.id, item.verdict) for record in item.records)
             self._absent.update((("account", id_), item.verdict) for id_ in item.ids if item.kind == "accounts")
         return item
 
-    def _items_of(self, units: Sequence[list[Change]]) -> Iterator[Item]:
+    def _items_of(self, units: Sequence[list[Change]]) -> Iterator[PlanItem]:
         events = [event for unit in units for event in unit]
         placed = [event.transfer for event in events if event.transfer is not None]
         self._ended_holds.clear()
-        findings = {found.record.id: found for part in _parts(placed) for found in self.made_before(part)}
+        findings = {found.record.id: found for part in _parts(placed) for found in self.compare_old(part)}
         self._expired = self._last_before_expiry(placed)
-        lost = (found.record for found in findings.values() if found.fate is Fate.LOST)
+        lost = (found.record for found in findings.values() if found.fate is TransferFate.LOST)
         ids = [*{id_: None for record in lost for id_ in (record.id, record.transaction_id) if id_}]
         spent = {id_ for id_, result in _looked_up(self._live.lookup_refusals, ids).items() if result}
         accounts = _looked_up(self._new.lookup_accounts, [event.account_id for event in events if event.account_id])
@@ -249,7 +253,7 @@ class _Planner(Comparison):
                 yield from self._accounts([event.account for event in unit if event.account], accounts)
             elif unit[0].transfer is None:
                 yield from self._change(unit, accounts.get(unit[0].account_id))
-            elif self._undoing is None and len(unit) == 1 and _is_back(findings.get(unit[0].transfer.id)):
+            elif self._mistake_filter is None and len(unit) == 1 and _is_back(findings.get(unit[0].transfer.id)):
                 continue
             elif legs := [findings[one.transfer.id] for one in unit if one.transfer and one.transfer.id in findings]:
                 yield from self._transfers(legs, unit[-1].transaction, spent)
@@ -257,8 +261,8 @@ class _Planner(Comparison):
     def _last_before_expiry(self, rows: Sequence[TransferRecord]) -> set[str]:
         """A successor follows the request that made it."""
         makers = {row.id: rows[at - row.is_successor].id for at, row in enumerate(rows) if row.flags & PENDING}
-        found = _looked_up(self._old.lookup_transfers, [*makers, *map(next_id, makers)])
-        newest = (found[id_] for id_ in makers if found[next_id(id_)] is None)
+        found = _looked_up(self._old.lookup_transfers, [*makers, *map(next_successor_id, makers)])
+        newest = (found[id_] for id_ in makers if found[next_successor_id(id_)] is None)
         return {makers[row.id] for row in newest if row and self.pending_status(row) == "expired"}
 
     # ---- periods
@@ -291,38 +295,42 @@ class _Planner(Comparison):
         days = (subject.removeprefix("period ") for subject in self._decided if subject.startswith("period "))
         return max(map(day_number, map(date.fromisoformat, days)), default=0)
 
-    def _of_period(self, item: Item, change: SetSetting) -> Item:
+    def _of_period(self, item: PlanItem, change: SetSetting) -> PlanItem:
         is_lock, number = item.kind == CLOSINGS, int(change.value)
         if is_lock and number <= self._closed:
-            return item.but(Verdict.OMITTED, "That day is closed in the new ledger already")
+            return item.with_verdict(PlanVerdict.OMITTED, "That day is closed in the new ledger already")
         if not is_lock and self._closed:
-            return item.but(Verdict.OMITTED, "A period was closed in the new ledger, whose days therefore stand")
+            return item.with_verdict(
+                PlanVerdict.OMITTED, "A period was closed in the new ledger, whose days therefore stand"
+            )
         if self._choices.is_among(self._choices.include, item.ids):
             return item
         if is_lock and number >= self._differs_from:
             why = "Payments of this period are missing or new, so it would be closed with other figures than before"
-            return item.but(Verdict.LEFT, f"{why}. {_INCLUDE}")
-        return item if self._undoing is None else item.but(Verdict.LEFT, _SUSPECT)
+            return item.with_verdict(PlanVerdict.LEFT, f"{why}. {_INCLUDE}")
+        return item if self._mistake_filter is None else item.with_verdict(PlanVerdict.LEFT, _SUSPECT)
 
     # ---- accounts
 
-    def _accounts(self, chain: list[AccountRecord], found: dict[str, AccountRecord | None]) -> Iterator[Item]:
+    def _accounts(self, chain: list[AccountRecord], found: dict[str, AccountRecord | None]) -> Iterator[PlanItem]:
         missing = []
         for then in chain:
             if (now := found[then.id]) is None and self._is_mistake(then.id):
-                yield Item("accounts", [then.id], None, Verdict.OMITTED, _MISTAKE)
+                yield PlanItem("accounts", [then.id], None, PlanVerdict.OMITTED, _MISTAKE)
             elif now is None:
                 missing.append(then)
             elif identity_of(now) != identity_of(then):
                 why = "Its id belongs to an account with another currency, code, reference or flags now"
-                item = Item("accounts", [then.id], None, Verdict.LEFT, f"{why}. If it is the same, add --include")
+                item = PlanItem(
+                    "accounts", [then.id], None, PlanVerdict.LEFT, f"{why}. If it is the same, add --include"
+                )
                 yield from [] if self._choices.is_among(self._choices.include, item.ids) else [item]
             elif self._was_opened_otherwise(then, now):
                 why = "It was opened again with another limit or other metadata, and that stands"
-                yield Item("account changes", [then.id], None, Verdict.OMITTED, why)
+                yield PlanItem("account changes", [then.id], None, PlanVerdict.OMITTED, why)
         if missing:
             events = [_as_opened(one, is_last=one is missing[-1]) for one in missing]
-            yield Item("accounts", [one.id for one in missing], Step(CreateAccounts(events, chain[0].by)))
+            yield PlanItem("accounts", [one.id for one in missing], Step(CreateAccounts(events, chain[0].by)))
 
     def _was_opened_otherwise(self, then: AccountRecord, now: AccountRecord) -> bool:
         """Whether its limit or metadata differs, and no later change in the new ledger explains that."""
@@ -333,7 +341,7 @@ class _Planner(Comparison):
         return any(differs[kind] and f"account.{kind} {now.id}" not in self._decided for kind in differs)
 
     def _is_mistake(self, id_: str) -> bool:
-        return self._undoing is not None and self._undoing.is_mistake(id_)
+        return self._mistake_filter is not None and self._mistake_filter.is_mistake(id_)
 
     # ---- changes to accounts, and acts
 
@@ -346,7 +354,7 @@ class _Planner(Comparison):
                 times.setdefault(subject, set()).add(event.time)
         return times
 
-    def _change(self, unit: list[Change], now: AccountRecord | None) -> Iterator[Item]:
+    def _change(self, unit: list[Change], now: AccountRecord | None) -> Iterator[PlanItem]:
         event, act = unit[0], unit[-1].act
         times = self._decided.get(_subject(event), set())
         if event.time in times or (not event.by and now is not None and _is_in_force(event, now)):
@@ -354,23 +362,25 @@ class _Planner(Comparison):
         change, name = self._effect(event), event.account_id or _subject(event).partition(" ")[2]
         ids, kind = [name, *([f"act {event.time}"] if act else [])], "account changes" if event.account_id else "acts"
         kind = CLOSINGS if act.startswith("close_period ") else kind
-        item = Item(kind, ids, self._step(unit, change), what=act or _described(event))
+        item = PlanItem(kind, ids, self._step(unit, change), what=act or _described(event))
         if change is None:
-            yield Item(kind, ids[-1:], item.step, what=act)
+            yield PlanItem(kind, ids[-1:], item.step, what=act)
         elif self._is_mistake(name):
-            yield item.but(Verdict.OMITTED, _MISTAKE)
+            yield item.with_verdict(PlanVerdict.OMITTED, _MISTAKE)
         elif isinstance(change, SetSetting) and not change.key.startswith(PERIOD_SETTINGS):
             yield item  # With other decimals now, the ledger stops here: later amounts would mean something else.
         elif event.time < max(times, default=0):
-            yield item.but(Verdict.OMITTED, "It was changed again in the new ledger, and that stands")
+            yield item.with_verdict(PlanVerdict.OMITTED, "It was changed again in the new ledger, and that stands")
         elif isinstance(change, SetSetting):
             yield self._of_period(item, change)
         elif verdict := self._absent.get(("account", event.account_id)):
-            yield item.but(verdict, f"It needs the account {name}")
-        elif self._undoing is None or _is_revocation(change) or self._choices.is_among(self._choices.include, ids):
+            yield item.with_verdict(verdict, f"It needs the account {name}")
+        elif (
+            self._mistake_filter is None or _is_revocation(change) or self._choices.is_among(self._choices.include, ids)
+        ):
             yield item
         else:
-            yield item.but(Verdict.LEFT, _SUSPECT)
+            yield item.with_verdict(PlanVerdict.LEFT, _SUSPECT)
 
     def _effect(self, event: Change) -> _Effect | None:
         """None for an act of which only the record comes back, such as a change of members."""
@@ -382,9 +392,9 @@ class _Planner(Comparison):
             return Operate(action, event.account_id, event.overdraft_limit or 0, event.by)
         kind, _, name = _subject(event).partition(" ")
         if kind == "period":
-            return closing(date.fromisoformat(name))
+            return close_period_setting(date.fromisoformat(name))
         if kind == "offset":
-            return offsetting(int(event.act.split(" ")[1]))
+            return day_offset_setting(int(event.act.split(" ")[1]))
         if kind == "unit":
             return SetSetting(f"unit/{name}", self._old.settings.get(f"unit/{name}", b""), expected=b"")
         # As it was in the end: a token that was revoked later must not be valid for a moment.
@@ -398,25 +408,29 @@ class _Planner(Comparison):
         (record,) = self._old.lookup_transfers([f"act {last.time}"])
         assert record is not None, "the event was made from it"
         assert not isinstance(change, UpdateAccount), "that is no act"
-        return Step(Act(record.reference.removesuffix(f" {last.act}"), last.act, change), last.time)
+        return Step(AuditEvent(record.reference.removesuffix(f" {last.act}"), last.act, change), last.time)
 
     # ---- transfers
 
-    def judge(self, then: TransferRecord, target: TransferRecord | None, *, is_in_chain: bool) -> Finding:
+    def judge(self, then: TransferRecord, target: TransferRecord | None, *, is_in_chain: bool) -> TransferFinding:
         if target is not None and then.flags & POST and self.pending_status(target) not in ("", "pending"):
             self._ended_holds[then.id] = target
         if target is None or not then.hold_id or target.pending_status in ("", "pending"):
-            return Finding(Fate.LOST, then)
+            return TransferFinding(TransferFate.LOST, then)
         status = target.pending_status
         if then.flags & VOID and not (is_in_chain or then.transaction_id):
-            return Finding(
-                Fate.NOTHING, then, why=f"Its hold is {status} in the new ledger, so it would change nothing"
+            return TransferFinding(
+                TransferFate.NOTHING, then, why=f"Its hold is {status} in the new ledger, so it would change nothing"
             )
         if then.flags & POST and self._would_charge_twice(then, target):
-            return Finding(Fate.OTHERWISE, then, why=f"{CAPTURED_SINCE}, and does not allow both captures")
+            return TransferFinding(
+                TransferFate.OTHERWISE, then, why=f"{CAPTURED_SINCE}, and does not allow both captures"
+            )
         if status != "expired" and then.flags & VOID:
-            return Finding(Fate.OTHERWISE, then, why=f"Its hold was {status} in the new ledger, under another id")
-        return Finding(Fate.LOST, then)
+            return TransferFinding(
+                TransferFate.OTHERWISE, then, why=f"Its hold was {status} in the new ledger, under another id"
+            )
+        return TransferFinding(TransferFate.LOST, then)
 
     def _would_charge_twice(self, capture: TransferRecord, hold: TransferRecord) -> bool:
         """Whether the hold, which has ended in the new ledger, would get a second final capture or exceed its total."""
@@ -425,55 +439,57 @@ class _Planner(Comparison):
         if hold.pending_status == "posted" and not capture.flags & KEEP_REST:
             return True
         row = self._holds[hold.id]
-        while (successor := self._old.lookup_transfers([next_id(row.id)])[0]) is not None:
+        while (successor := self._old.lookup_transfers([next_successor_id(row.id)])[0]) is not None:
             row = successor
         return (hold.captured or 0) + capture.amount > (row.hold_total if row.is_successor else row.amount)
 
-    def _transfers(self, legs: list[Finding], whole: TransactionRecord | None, spent: set[str]) -> Iterator[Item]:
-        if legs[0].record.debit_account == FILES and any(leg.fate is Fate.LOST for leg in legs):
+    def _transfers(
+        self, legs: list[TransferFinding], whole: TransactionRecord | None, spent: set[str]
+    ) -> Iterator[PlanItem]:
+        if legs[0].record.debit_account == FILES and any(leg.fate is TransferFate.LOST for leg in legs):
             # `raftpay pay` ties its own records together, but reads each by itself.
-            legs = [leg for leg in legs if leg.fate is Fate.LOST]
-        revised = legs if self._undoing is None else self._undoing.revise_all(legs)
-        if all(leg.fate is Fate.AGAIN for leg in revised):
+            legs = [leg for leg in legs if leg.fate is TransferFate.LOST]
+        revised = legs if self._mistake_filter is None else self._mistake_filter.revise_all(legs)
+        if all(leg.fate is TransferFate.AGAIN for leg in revised):
             return
         records = [leg.record for leg in legs]
         ids = [*([whole.id] if whole else []), *(record.id for record in records)]
-        if all(leg.fate is Fate.AGAIN or leg.why == REPEATED_TOO_LATE for leg in revised):
+        if all(leg.fate is TransferFate.AGAIN or leg.why == REPEATED_TOO_LATE for leg in revised):
             # What --include has brought back looks like its sender's repeat, and has been decided.
             if not self._choices.is_among(self._choices.include, ids) or self._choices.is_among(
                 self._choices.skip, ids
             ):
                 why = f"{REPEATED_TOO_LATE}. Refund what was not owed, then add --skip"
-                yield Item(_REPEATS, ids, None, Verdict.LEFT, why, records)
+                yield PlanItem(_REPEATS, ids, None, PlanVerdict.LEFT, why, records)
             return
         kind, day = _kind_of(records, whole), min(map(self._counted_on, records))
         if moved := [record.id for record in records if self._moves_to_today(record)]:
             self._new_days.update(dict.fromkeys(ids if whole else moved, self._today))
             kind, self._differs_from = REDATED, min(self._differs_from, day)
-        item = Item(kind, ids, self._made_again(records, whole), records=records)
+        item = PlanItem(kind, ids, self._made_again(records, whole), records=records)
         verdict, why = self._obstacle(legs, revised)
-        if verdict is Verdict.BRING and not spent.isdisjoint(ids):
-            verdict, why = Verdict.LEFT, "The new ledger has refused its id: pay it anew if it is still owed"
-        yield self._unless_doubtful(item, revised) if verdict is Verdict.BRING else item.but(verdict, why)
+        if verdict is PlanVerdict.BRING and not spent.isdisjoint(ids):
+            verdict, why = PlanVerdict.LEFT, "The new ledger has refused its id: pay it anew if it is still owed"
+        yield self._unless_doubtful(item, revised) if verdict is PlanVerdict.BRING else item.with_verdict(verdict, why)
 
-    def _obstacle(self, legs: list[Finding], revised: list[Finding]) -> tuple[Verdict, str]:
+    def _obstacle(self, legs: list[TransferFinding], revised: list[TransferFinding]) -> tuple[PlanVerdict, str]:
         """What no --include can lift."""
-        if any(leg.fate is Fate.UNDONE for leg in revised):
-            return Verdict.OMITTED, _MISTAKE
-        if legs[0].fate is Fate.NOTHING:
-            return Verdict.OMITTED, legs[0].why
+        if any(leg.fate is TransferFate.UNDONE for leg in revised):
+            return PlanVerdict.OMITTED, _MISTAKE
+        if legs[0].fate is TransferFate.NOTHING:
+            return PlanVerdict.OMITTED, legs[0].why
         for leg, later in zip(legs, revised, strict=True):
-            if leg.fate is not Fate.LOST:
-                return Verdict.LEFT, leg.why or later.why or f"The new ledger has {leg.record.id} in another form"
+            if leg.fate is not TransferFate.LOST:
+                return PlanVerdict.LEFT, leg.why or later.why or f"The new ledger has {leg.record.id} in another form"
         for record in (leg.record for leg in legs):
             for account_id in (record.debit_account, record.credit_account):
                 if verdict := self._absent.get(("account", account_id)):
                     return verdict, f"It needs the account {account_id}"
             if verdict := self._absent.get(record.target_id):
                 return verdict, f"It needs the transfer {record.target_id}"
-        return Verdict.BRING, ""
+        return PlanVerdict.BRING, ""
 
-    def _unless_doubtful(self, item: Item, legs: list[Finding]) -> Item:
+    def _unless_doubtful(self, item: PlanItem, legs: list[TransferFinding]) -> PlanItem:
         include = self._choices.include
         ended = (self._ended_holds[one.id] for one in item.records if one.id in self._ended_holds)
         why = next((leg.why.rpartition(": ")[0] for leg in legs if leg.is_withheld), "")
@@ -484,7 +500,7 @@ class _Planner(Comparison):
         else:
             why = next(filter(None, map(self.doubt, filter(self._can_be_doubtful, item.records))), "")
         return (
-            item.but(Verdict.LEFT, f"{why}. {_INCLUDE}")
+            item.with_verdict(PlanVerdict.LEFT, f"{why}. {_INCLUDE}")
             if why and not self._choices.is_among(include, item.ids)
             else item
         )
@@ -504,9 +520,9 @@ class _Planner(Comparison):
 
 def events_since(ledger: Ledger, time: int) -> Iterator[Change]:
     """As `Client.changes` with "@time"."""
-    at = at_once(ledger.changes.before(time))
+    at = run_slices(ledger.changes.before(time))
     while not ledger.changes.is_end(at):
-        page = at_once(ledger.changes.page(at, limit=_ASKED_MAX, lineages=Lineages("0"), since=time))
+        page = run_slices(ledger.changes.page(at, limit=_ASKED_MAX, lineages=Lineages("0"), since=time))
         after = try_position(page.cursor) or ledger.changes.extent
         assert time or len(page.items) == sum(after) - sum(at), "an event that is skipped here would be lost for good"
         yield from page.items
@@ -531,8 +547,8 @@ def _units(events: Iterable[Change]) -> Iterator[list[Change]]:
     yield from [unit] if unit else []
 
 
-def _is_back(found: Finding | None) -> bool:
-    return found is None or found.fate is Fate.AGAIN
+def _is_back(found: TransferFinding | None) -> bool:
+    return found is None or found.fate is TransferFate.AGAIN
 
 
 def _parts(items: Sequence[T]) -> Iterator[Sequence[T]]:

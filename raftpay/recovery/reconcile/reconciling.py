@@ -19,7 +19,7 @@ from raftpay import money
 from raftpay.app.json_lines import Event, line_of
 from raftpay.errors import ConfigError, StorageError
 from raftpay.ledger import (
-    ACTS,
+    AUDIT_ACCOUNT,
     Account,
     AccountFlag,
     AccountRecord,
@@ -29,24 +29,24 @@ from raftpay.ledger import (
     TransferFlag,
     TransferRecord,
 )
-from raftpay.ledger.metadata import text_of
+from raftpay.ledger.metadata import encode_metadata
 from raftpay.money.units import NO_UNITS, Units, units_in
 from raftpay.payments import csv_out, moment
 from raftpay.payments.export import ACCOUNT_COLUMNS, PAYMENT_COLUMNS, account_line, payment_line
 from raftpay.recovery.reconcile.comparing import (
-    NOT_AS_BEFORE,
+    UNSAFE_TO_RESEND,
     AccountFinding,
-    Books,
-    Fate,
-    Finding,
-    as_a_whole,
+    LedgerReader,
+    TransferFate,
+    TransferFinding,
     as_sent,
     compare_accounts,
     compare_transfers,
     identity_of,
+    revise_transaction,
     transaction_as_sent,
 )
-from raftpay.recovery.reconcile.undoing import Undoing
+from raftpay.recovery.reconcile.undoing import MistakeFilter
 
 DECISION_COLUMNS: Final = ("why", "command", "id", "debit_account", "credit_account", "amount", "currency", "time")
 # How many of a kind a summary names.
@@ -71,7 +71,7 @@ _LIMITS: Final = {
 
 
 @dataclass(slots=True)
-class Tally:
+class FindingTotals:
     """Findings of one kind. amounts: minor units by currency. first: the ids of the first ones."""
 
     count: int = 0
@@ -90,59 +90,61 @@ class Tally:
 
 
 @dataclass(slots=True)
-class Summary:
+class ReconcileSummary:
     """open_holds: pending transfers that are open only because their post or void is missing.
 
     altered_accounts: those with another identity, status, overdraft limit or metadata than before.
     missing_refusals: ids that only the old ledger has refused. The caller adds them from `lost_refusals`.
     """
 
-    transfers: dict[Fate, Tally] = field(default_factory=lambda: {fate: Tally() for fate in Fate})
-    open_holds: Tally = field(default_factory=Tally)
-    missing_accounts: Tally = field(default_factory=Tally)
-    altered_accounts: Tally = field(default_factory=Tally)
-    missing_refusals: Tally = field(default_factory=Tally)
+    transfers: dict[TransferFate, FindingTotals] = field(
+        default_factory=lambda: {fate: FindingTotals() for fate in TransferFate}
+    )
+    open_holds: FindingTotals = field(default_factory=FindingTotals)
+    missing_accounts: FindingTotals = field(default_factory=FindingTotals)
+    altered_accounts: FindingTotals = field(default_factory=FindingTotals)
+    missing_refusals: FindingTotals = field(default_factory=FindingTotals)
 
     @property
     def is_good(self) -> bool:
         """Whether everything that was in the old books is in the new ones."""
-        missing = (Fate.OTHERWISE, Fate.LOST, Fate.DECIDE)
+        missing = (TransferFate.OTHERWISE, TransferFate.LOST, TransferFate.DECIDE)
         counts = [self.transfers[fate].count for fate in missing]
         return not any((*counts, self.missing_accounts.count, self.altered_accounts.count, self.missing_refusals.count))
 
 
 def reconcile(
     old: Ledger,
-    new: Books,
+    new: LedgerReader,
     *,
     certain_until: int,
     now_ns: int,
-    files: "LostFiles | None" = None,
-    undoing: Undoing | None = None,
-) -> Summary:
+    files: "ReportFiles | None" = None,
+    mistake_filter: MistakeFilter | None = None,
+) -> ReconcileSummary:
     """Compare the ledgers, and add what is missing to the files.
 
     undoing: None if everything was lost by accident. Other arguments as for `compare_transfers`.
     Raises ConfigError if a mistake was named that is not among the differences.
     """
-    summary, order = Summary(), _Order(old)
+    summary, order = ReconcileSummary(), _Order(old)
     if files is not None:
         files.units |= units_in(old.settings)
     for account in compare_accounts(old, new):
-        if undoing is not None and undoing.is_mistake(account.then.id):
+        if mistake_filter is not None and mistake_filter.is_mistake(account.then.id):
             continue
         tally = summary.missing_accounts if account.now is None else summary.altered_accounts
         tally.add(account.then.id, account.then.currency)
-        if files is not None and undoing is None:
+        if files is not None and mistake_filter is None:
             files.add_account(account)
-        elif files is not None and undoing is not None:
-            files.add_suspect_account(account, may_open=undoing.is_named)
+        elif files is not None and mistake_filter is not None:
+            files.add_suspect_account(account, may_open=mistake_filter.is_named)
     findings = compare_transfers(old, new, certain_until=certain_until, now_ns=now_ns)
     for (transaction_id, _), group in groupby(findings, _unit_of):
         legs = list(group)
-        legs = legs if undoing is None else undoing.revise_all(legs)
+        legs = legs if mistake_filter is None else mistake_filter.revise_all(legs)
         (whole,) = old.lookup_transactions([transaction_id]) if transaction_id else (None,)
-        legs = order.revise(legs, []) if whole is None else order.revise(as_a_whole(legs), whole.conditions)
+        legs = order.revise(legs, []) if whole is None else order.revise(revise_transaction(legs), whole.conditions)
         for found in legs:
             record = found.record
             summary.transfers[found.fate].add(record.id, record.currency, record.amount)
@@ -152,14 +154,14 @@ def reconcile(
             files.add_transaction(transaction_as_sent(whole), legs)
         elif files is not None:
             files.add_transfer(legs[0])
-    if undoing is not None:
-        undoing.check_all_seen()
+    if mistake_filter is not None:
+        mistake_filter.check_all_seen()
     if files is not None:
         files.add_restrictions()
     return summary
 
 
-def _unit_of(found: Finding) -> tuple[str, object]:
+def _unit_of(found: TransferFinding) -> tuple[str, object]:
     """The same for the legs of one transaction of the old ledger, and for nothing else."""
     if found.then is not None and found.then.transaction_id:
         return found.then.transaction_id, None
@@ -177,11 +179,13 @@ class _Order:
         self._old = old
         self._waits: dict[tuple[str, str], tuple[str, bool]] = {}
 
-    def revise(self, legs: list[Finding], conditions: Sequence[Condition]) -> list[Finding]:
+    def revise(self, legs: list[TransferFinding], conditions: Sequence[Condition]) -> list[TransferFinding]:
         """legs: a single transfer, or all of a transaction."""
         fate, records = legs[0].fate, [leg.record for leg in legs]
         # undoing.py follows the money of what it withholds, and the operator can overrule it.
-        if fate not in (Fate.LOST, Fate.DECIDE) or (legs[0].is_withheld and legs[0].why not in NOT_AS_BEFORE):
+        if fate not in (TransferFate.LOST, TransferFate.DECIDE) or (
+            legs[0].is_withheld and legs[0].why not in UNSAFE_TO_RESEND
+        ):
             return legs
         sides = [side for one in records for side in ((one.debit_account, "debit"), (one.credit_account, "credit"))]
         # These depend on the exact balance, whatever the account's limits.
@@ -192,11 +196,11 @@ class _Order:
             first, is_safe = min(earlier, key=lambda wait: wait[1])
             why = f"It must come after {first}" + ("" if is_safe else ": reconcile again when that is back")
             legs = [
-                replace(leg, fate=Fate.DECIDE, why=leg.why or why, is_withheld=leg.is_withheld or not is_safe)
+                replace(leg, fate=TransferFate.DECIDE, why=leg.why or why, is_withheld=leg.is_withheld or not is_safe)
                 for leg in legs
             ]
-        if legs[0].fate is Fate.DECIDE:
-            has_command = not legs[0].is_withheld and legs[0].why not in NOT_AS_BEFORE
+        if legs[0].fate is TransferFate.DECIDE:
+            has_command = not legs[0].is_withheld and legs[0].why not in UNSAFE_TO_RESEND
             for key in self._guarded([*(name for name, _ in sides), *exact], exact):
                 if self._waits.get(key, ("", True))[1]:
                     self._waits[key] = records[0].id, has_command
@@ -210,7 +214,7 @@ class _Order:
             )
 
 
-class LostFiles:
+class ReportFiles:
     """The files that bring back what is missing: NAME.csv, NAME.accounts.csv, NAME.jsonl and NAME.decide.csv.
 
     Used as a context. At its end the files with something in them are in their places; after an error there are none.
@@ -273,7 +277,7 @@ class LostFiles:
                 return
         limit = money.format(then.overdraft_limit, then.currency, exponent=self.units.get(then.currency))
         why = f"The account was {then.status}, with overdraft limit {limit}"
-        why += f" and the metadata {text_of(then.metadata)}" if then.metadata else ""
+        why += f" and the metadata {encode_metadata(then.metadata)}" if then.metadata else ""
         self._decide(f"{why}. The restore may have been meant to undo that", [], then.id)
         self.of_accounts = self.decisions.count
 
@@ -289,16 +293,16 @@ class LostFiles:
         self.rest.add([line_of(event)], "")
         self._in_rest.update(accounts)
 
-    def add_transaction(self, event: Transaction, legs: Sequence[Finding]) -> None:
-        """legs: from `as_a_whole`."""
-        if legs[0].fate is Fate.LOST:
+    def add_transaction(self, event: Transaction, legs: Sequence[TransferFinding]) -> None:
+        """legs: from `revise_transaction`."""
+        if legs[0].fate is TransferFate.LOST:
             used = [name for leg in legs for name in (leg.record.debit_account, leg.record.credit_account)]
             self._add_to_rest(event, [*used, *(one.account_id for one in event.conditions)])
             return
         # The command is on the line of the first leg.
         words = ["transaction", "load", "--line", line_of(event)]
         for leg in legs:
-            if leg.fate is Fate.DECIDE:
+            if leg.fate is TransferFate.DECIDE:
                 self._decide(
                     f"A leg of {event.id}. {leg.why}", [] if leg.is_withheld else words, leg.record.id, leg.record
                 )
@@ -306,17 +310,19 @@ class LostFiles:
             else:
                 self.add_transfer(leg)
 
-    def add_transfer(self, found: Finding) -> None:
+    def add_transfer(self, found: TransferFinding) -> None:
         record = found.record
         accounts = record.debit_account, record.credit_account
-        if found.fate is Fate.LOST and (record.metadata or record.value_date or not self._in_rest.isdisjoint(accounts)):
+        if found.fate is TransferFate.LOST and (
+            record.metadata or record.value_date or not self._in_rest.isdisjoint(accounts)
+        ):
             self._add_to_rest(as_sent(record), accounts)
-        elif found.fate is Fate.LOST:
+        elif found.fate is TransferFate.LOST:
             self.payments.add(payment_line(as_sent(record), self.units), record.currency)
-        elif found.fate is Fate.DECIDE:
-            words = [] if found.is_withheld or found.why in NOT_AS_BEFORE else _command(record)
+        elif found.fate is TransferFate.DECIDE:
+            words = [] if found.is_withheld or found.why in UNSAFE_TO_RESEND else _command(record)
             self._decide(found.why, words, record.id, record)
-        elif found.fate is Fate.OTHERWISE:
+        elif found.fate is TransferFate.OTHERWISE:
             self._decide(found.why or "Its id stands for another transfer now", [], record.id, record)
 
     def add_restrictions(self) -> None:
@@ -352,9 +358,9 @@ class _Table:
             if self._file is None:
                 self._file = self._partial.open("w", encoding="utf-8", newline="")
                 if self._columns:
-                    csv_out.Writer(self._file).writerow(self._columns)
+                    csv_out.CsvWriter(self._file).writerow(self._columns)
             if self._columns:
-                csv_out.Writer(self._file).writerow(line)
+                csv_out.CsvWriter(self._file).writerow(line)
             else:
                 self._file.write(f"{line[0]}\n")
         self.count += 1
@@ -391,7 +397,11 @@ def _command(record: TransferRecord) -> list[str]:
     sent = as_sent(record)
     flags = TransferFlag(sent.flags)
     metadata = _metadata_options(record.metadata)
-    if metadata is None or record.debit_account == ACTS or flags & ~TransferFlag(sum(_TARGETED) + sum(_OPTIONS)):
+    if (
+        metadata is None
+        or record.debit_account == AUDIT_ACCOUNT
+        or flags & ~TransferFlag(sum(_TARGETED) + sum(_OPTIONS))
+    ):
         return []
     target = next((option for flag, option in _TARGETED.items() if flags & flag), None)
     words = [record.debit_account, record.credit_account] if target is None else [target, record.target_id]

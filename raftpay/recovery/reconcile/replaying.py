@@ -9,7 +9,7 @@ from typing import IO, Final
 import msgspec
 
 from raftpay.errors import OutcomeUnknown
-from raftpay.ledger import Access, Act, CreateAccounts, Operate, SetSetting, UpdateAccount
+from raftpay.ledger import Access, AuditEvent, CreateAccounts, Operate, SetSetting, UpdateAccount
 from raftpay.ledger.results import (
     AccessResult,
     CreateAccountResult,
@@ -21,8 +21,8 @@ from raftpay.ledger.results import (
 from raftpay.ledger.rules.replays import AHEAD, MALFORMED, STALE
 from raftpay.ledger.types import Step
 from raftpay.recovery.reconcile.comparing import is_conclusion
-from raftpay.recovery.reconcile.missing import CLOSINGS, Item, LiveBooks, Verdict
-from raftpay.recovery.reconcile.reconciling import Tally
+from raftpay.recovery.reconcile.missing import CLOSINGS, LiveLedger, PlanItem, PlanVerdict
+from raftpay.recovery.reconcile.reconciling import FindingTotals
 
 # Of one request, unless a single chain is larger. Nodes apply it without compiled code.
 _EVENTS_MAX: Final = 1000
@@ -40,37 +40,37 @@ _OTHER_RESULTS: Final = {AHEAD: "it is dated after the nodes' clocks", MALFORMED
 
 
 @dataclass(slots=True)
-class Plan:
+class PlanSummary:
     """A plan in short. kinds: what can come back. ids: of all of that, if they were asked for."""
 
-    kinds: dict[str, Tally] = field(default_factory=lambda: defaultdict(Tally))
+    kinds: dict[str, FindingTotals] = field(default_factory=lambda: defaultdict(FindingTotals))
     ids: list[str] = field(default_factory=list)
-    left: list[Item] = field(default_factory=list)
-    omitted: list[Item] = field(default_factory=list)
+    left: list[PlanItem] = field(default_factory=list)
+    omitted: list[PlanItem] = field(default_factory=list)
 
     @property
     def count(self) -> int:
         return sum(tally.count for tally in self.kinds.values())
 
 
-def kept_in(file: IO[bytes], items: Iterator[Item]) -> Iterator[Item]:
-    """Passes a plan on, and writes it down for `read_from`: that is much faster than to make it again."""
+def spool_plan(file: IO[bytes], items: Iterator[PlanItem]) -> Iterator[PlanItem]:
+    """Passes a plan on, and writes it down for `read_spooled_plan`: that is much faster than to make it again."""
     while some := list(islice(items, _EVENTS_MAX)):
         file.write(msgspec.json.encode(some) + b"\n")
         yield from some
 
 
-def read_from(file: IO[bytes]) -> Iterator[Item]:
+def read_spooled_plan(file: IO[bytes]) -> Iterator[PlanItem]:
     file.seek(0)
     for line in file:
-        yield from msgspec.json.decode(line, type=list[Item])
+        yield from msgspec.json.decode(line, type=list[PlanItem])
 
 
-def summed_up(items: Iterable[Item], *, with_ids: bool = False) -> Plan:
-    plan = Plan()
+def summarize_plan(items: Iterable[PlanItem], *, with_ids: bool = False) -> PlanSummary:
+    plan = PlanSummary()
     for item in items:
-        if item.verdict is not Verdict.BRING:
-            (plan.left if item.verdict is Verdict.LEFT else plan.omitted).append(item)
+        if item.verdict is not PlanVerdict.BRING:
+            (plan.left if item.verdict is PlanVerdict.LEFT else plan.omitted).append(item)
         elif not (_concludes(item) and any(one.records for one in plan.left)):
             tally = plan.kinds[item.kind]
             for name in item.ids if item.kind == "accounts" else [item.what or item.ids[0]]:
@@ -81,22 +81,28 @@ def summed_up(items: Iterable[Item], *, with_ids: bool = False) -> Plan:
     return plan
 
 
-def dropped_since(plan: Plan, rest: Plan, items: Iterable[Item]) -> Plan:
+def dropped_since(plan: PlanSummary, rest: PlanSummary, items: Iterable[PlanItem]) -> PlanSummary:
     """Sum up those items of `plan` that were to come back, and that the later plan `rest` leaves out.
 
     That happens if the new ledger changes meanwhile. Only then are the items read.
     """
     before, after = ({tuple(item.ids) for item in (*one.left, *one.omitted)} for one in (plan, rest))
     dropped = after - before
-    return summed_up((item for item in items if tuple(item.ids) in dropped), with_ids=True) if dropped else Plan()
+    return (
+        summarize_plan((item for item in items if tuple(item.ids) in dropped), with_ids=True)
+        if dropped
+        else PlanSummary()
+    )
 
 
-def _concludes(item: Item) -> bool:
+def _concludes(item: PlanItem) -> bool:
     """Whether it says that a file is paid. That must not come back while one of its payments may be missing."""
     return any(map(is_conclusion, item.records))
 
 
-def bring_back(plan: Callable[[], Iterable[Item]], new: LiveBooks, *, planned_at: int, keeps_going: bool) -> list[Item]:
+def replay_plan(
+    plan: Callable[[], Iterable[PlanItem]], new: LiveLedger, *, planned_at: int, keeps_going: bool
+) -> list[PlanItem]:
     """Send what can come back. Returns what the ledger would have refused: the first only, unless it keeps going.
 
     plan: makes one from the ledgers as they are. planned_at: a time that the new ledger has reached.
@@ -110,10 +116,10 @@ def bring_back(plan: Callable[[], Iterable[Item]], new: LiveBooks, *, planned_at
     raise OutcomeUnknown("replies keep getting lost, or somebody else reconciles too", "Run the same command again")
 
 
-def _batches(items: Iterable[Item]) -> Iterator[list[Item]]:
-    batch, events, size_bytes, is_whole = list[Item](), 0, 0, True
+def _batches(items: Iterable[PlanItem]) -> Iterator[list[PlanItem]]:
+    batch, events, size_bytes, is_whole = list[PlanItem](), 0, 0, True
     for item in items:
-        is_whole = is_whole and not (item.verdict is Verdict.LEFT and item.records)
+        is_whole = is_whole and not (item.verdict is PlanVerdict.LEFT and item.records)
         if item.step is None or (_concludes(item) and not is_whole):
             continue
         own_bytes, weight = len(msgspec.msgpack.encode(item.step)), item.step.weight
@@ -128,12 +134,12 @@ def _batches(items: Iterable[Item]) -> Iterator[list[Item]]:
 class _Sender:
     """Sends one plan. is_stale: the ledger has changed so that it needs a new one."""
 
-    def __init__(self, new: LiveBooks, planned_at: int, *, keeps_going: bool) -> None:
+    def __init__(self, new: LiveLedger, planned_at: int, *, keeps_going: bool) -> None:
         self._new, self._keeps_going = new, keeps_going
         self.planned_at, self.is_stale = planned_at, False
-        self.refused: list[Item] = []
+        self.refused: list[PlanItem] = []
 
-    def send(self, batch: list[Item]) -> bool:
+    def send(self, batch: list[PlanItem]) -> bool:
         """Returns whether to go on."""
         waiting, size = deque(batch), len(batch)
         while waiting:
@@ -153,7 +159,9 @@ class _Sender:
                 self.is_stale = True
                 return False
             if reason != "exists":
-                self.refused.append(batch[place].but(Verdict.LEFT, f"The ledger would refuse it now: {reason}"))
+                self.refused.append(
+                    batch[place].with_verdict(PlanVerdict.LEFT, f"The ledger would refuse it now: {reason}")
+                )
                 if not self._keeps_going:
                     return False
             # What follows a refusal was sent in vain, so send little while they are frequent.
@@ -163,5 +171,5 @@ class _Sender:
 
 
 def _reason(step: Step, number: int) -> str:
-    asked = step.request.change if isinstance(step.request, Act) else step.request
+    asked = step.request.change if isinstance(step.request, AuditEvent) else step.request
     return _OTHER_RESULTS.get(number) or _RESULTS.get(type(asked), CreateTransferResult)(number).wire_name

@@ -13,8 +13,8 @@ from pathlib import Path
 from raftpay.errors import ConfigError, DataDirectoryError, Rejected, StorageError
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.operations.recovery import EpochInfo
-from raftpay.recovery.rebuilding import Rebuilt
-from raftpay.recovery.survivors import survey, surviving_books
+from raftpay.recovery.rebuilding import RebuiltLedger
+from raftpay.recovery.survivors import survey_disks, surviving_ledger
 from raftpay.replica.epochs import Epoch
 from raftpay.storage.directory import ASIDE_PREFIX, read_identity
 from raftpay.storage.hard_state import HardStateFile
@@ -26,7 +26,7 @@ class Ancestry:
     """Where the new ledger comes from."""
 
     cluster_id: str
-    founding_id: int
+    bootstrap_id: int
     # The bootstrap ids of the clusters that had the ledger before, the oldest first.
     ancestors: Sequence[int]
     epoch: Epoch | EpochInfo
@@ -34,7 +34,7 @@ class Ancestry:
     @property
     def lost_id(self) -> int:
         """The bootstrap id of the cluster that was lost last. Without a loss, that of the predecessor, or 0."""
-        predecessors = {after: before for before, after in pairwise([*self.ancestors, self.founding_id])}
+        predecessors = {after: before for before, after in pairwise([*self.ancestors, self.bootstrap_id])}
         return (
             predecessors.get(self.epoch.lineage, self.epoch.origin_id) if self.epoch.is_open else self.epoch.origin_id
         )
@@ -43,10 +43,10 @@ class Ancestry:
 @contextmanager
 def old_ledger_in(
     paths: Sequence[Path], new: Ancestry, *, to_index: int | None, say: Callable[[str], None]
-) -> Iterator[Rebuilt]:
+) -> Iterator[RebuiltLedger]:
     """Read the old ledger from these directories, or from the folders into which a rejoin has moved it.
 
-    Raises ConfigError if they do not have it, and otherwise like `survey`.
+    Raises ConfigError if they do not have it, and otherwise like `survey_disks`.
     """
     with ExitStack() as opened:
         try:
@@ -62,10 +62,10 @@ def old_ledger_in(
 
 
 @contextmanager
-def _read(paths: Sequence[Path], new: Ancestry, to_index: int | None) -> Iterator[Rebuilt]:
-    with surviving_books(survey(paths), WindowSizes(), to_index=to_index) as old:
+def _read(paths: Sequence[Path], new: Ancestry, to_index: int | None) -> Iterator[RebuiltLedger]:
+    with surviving_ledger(survey_disks(paths), WindowSizes(), to_index=to_index) as old:
         check_old_ledger(old, new)
-        if to_index is None and old.founding_id == new.epoch.origin_id and old.replica.ledger.time < new.epoch.time:
+        if to_index is None and old.bootstrap_id == new.epoch.origin_id and old.replica.ledger.time < new.epoch.time:
             raise ConfigError(
                 "--old ends before the point from which the new ledger was recovered, so it cannot have what was lost. "
                 "Nothing was compared. Name the latest data of all nodes of the old cluster"
@@ -77,17 +77,17 @@ def _try_find(path: Path, new: Ancestry) -> Path | None:
     """Return the directory if it is of the lost cluster, or else the newest folder set aside in it that is."""
     for folder in (path, *sorted(path.glob(f"{ASIDE_PREFIX}*"), reverse=True)):
         try:
-            founding_id = HardStateFile.open(OverlayDisk(folder), read_identity(folder)[0]).founding_id
+            bootstrap_id = HardStateFile.open(OverlayDisk(folder), read_identity(folder)[0]).bootstrap_id
         except StorageError:
             if not folder.is_dir():
                 raise
             continue  # A node that was rebuilt has set damaged data aside, too.
-        if founding_id == new.lost_id != 0:
+        if bootstrap_id == new.lost_id != 0:
             return folder
     return None
 
 
-def check_old_ledger(old: Rebuilt, new: Ancestry) -> None:
+def check_old_ledger(old: RebuiltLedger, new: Ancestry) -> None:
     """Raise ConfigError if this ledger cannot have acknowledged anything that the new one has lost."""
     if old.cluster_id != new.cluster_id:
         raise ConfigError(
@@ -95,13 +95,13 @@ def check_old_ledger(old: Rebuilt, new: Ancestry) -> None:
             "compared: every payment of one would seem to be missing from the other"
         )
     epoch = old.replica.machine.epoch
-    if old.founding_id == new.founding_id != 0:
+    if old.bootstrap_id == new.bootstrap_id != 0:
         found = "the new ledger itself"
     elif epoch.is_copy and not new.epoch.is_copy:
         found = "a test copy, whose payments were not real"
-    elif not epoch.is_open and not epoch.heir:
+    elif not epoch.is_open and not epoch.successor:
         found = "a standby or a restored ledger that never took payments"
-    elif not old.replica.ledger.time and old.founding_id not in new.ancestors:
+    elif not old.replica.ledger.time and old.bootstrap_id not in new.ancestors:
         found = "an empty ledger"
     else:
         return
@@ -112,21 +112,21 @@ def check_old_ledger(old: Rebuilt, new: Ancestry) -> None:
     )
 
 
-def unchecked(old: Rebuilt, new: Ancestry, *, is_backup: bool) -> Iterator[str]:
+def unchecked(old: RebuiltLedger, new: Ancestry, *, is_backup: bool) -> Iterator[str]:
     """Yield a sentence for each place where requests may have been lost that a comparison with `old` cannot see."""
     epoch = old.replica.machine.epoch
     # A ledger that was closed for its successor acknowledged nothing after that entry.
-    if not old.is_of_majority and not epoch.heir:
+    if not old.is_of_majority and not epoch.successor:
         source = "this backup" if is_backup else "these disks, which are not a majority of its voters"
         yield f"The old cluster may have acknowledged requests that never reached {source}."
     if old.unapplied:
         yield "The requests after --to-index were not compared."
     others = [after.origin_id for before, after in pairwise(epoch.line) if after.lineage != before.lineage]
-    if old.founding_id in new.ancestors and new.lost_id in new.ancestors:
+    if old.bootstrap_id in new.ancestors and new.lost_id in new.ancestors:
         # The new cluster does not report which of the changes in between were switches without a loss.
-        others += new.ancestors[new.ancestors.index(old.founding_id) : new.ancestors.index(new.lost_id)]
+        others += new.ancestors[new.ancestors.index(old.bootstrap_id) : new.ancestors.index(new.lost_id)]
     for other in dict.fromkeys([*others, new.lost_id]):
-        if other not in (0, old.founding_id):
+        if other not in (0, old.bootstrap_id):
             yield (
                 f"Another recovery may have lost requests of the cluster with bootstrap id {other:x}. "
                 "Reconcile with its data too, unless you have already."

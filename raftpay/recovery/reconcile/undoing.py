@@ -15,14 +15,14 @@ from typing import Final
 
 from raftpay.errors import ConfigError
 from raftpay.ledger import TransferFlag, TransferRecord
-from raftpay.recovery.reconcile.comparing import REPEATED_TOO_LATE, Fate, Finding
+from raftpay.recovery.reconcile.comparing import REPEATED_TOO_LATE, TransferFate, TransferFinding
 
 _BALANCING: Final = int(TransferFlag.BALANCING_DEBIT | TransferFlag.BALANCING_CREDIT)
 _UNNAMED: Final = "It may be what the restore was meant to undo: see --mistake and --no-mistake"
 _REPEATED: Final = "This mistake was sent again after the restore: reverse it, and stop its sender"
 
 
-class Undoing:
+class MistakeFilter:
     """Revises the findings of one comparison, which it must be given in their order.
 
     mistakes: ids of transfers, transactions or accounts; one that ends with * stands for all that begin so.
@@ -61,7 +61,7 @@ class Undoing:
                 "earlier point"
             )
 
-    def revise_all(self, legs: Sequence[Finding]) -> list[Finding]:
+    def revise_all(self, legs: Sequence[TransferFinding]) -> list[TransferFinding]:
         """legs: a single transfer, or all of a transaction. What withholds one of them withholds all."""
         if len(legs) > 1:
             records = [leg.record for leg in legs]
@@ -75,7 +75,7 @@ class Undoing:
         names = filter(None, (then.id, then.transaction_id, then.debit_account, then.credit_account))
         return sum(map(self.is_mistake, names)) > 0
 
-    def revise(self, found: Finding) -> Finding:
+    def revise(self, found: TransferFinding) -> TransferFinding:
         then = found.then
         if then is None:
             return found
@@ -87,13 +87,17 @@ class Undoing:
         if not cause:
             return found
         self._withheld[then.id] = cause
-        if found.fate is not Fate.NOTHING or named:
+        if found.fate is not TransferFate.NOTHING or named:
             self._follow(then, cause)
         if not named:
             return _withhold(found, f"It may have depended on the mistake {cause}: pay it anew only if it is owed")
-        if found.fate is Fate.AGAIN or found.why == REPEATED_TOO_LATE:
-            return replace(found, fate=Fate.OTHERWISE, why=_REPEATED)
-        return Finding(Fate.UNDONE, then) if found.fate in (Fate.LOST, Fate.DECIDE) else found
+        if found.fate is TransferFate.AGAIN or found.why == REPEATED_TOO_LATE:
+            return replace(found, fate=TransferFate.OTHERWISE, why=_REPEATED)
+        return (
+            TransferFinding(TransferFate.UNDONE, then)
+            if found.fate in (TransferFate.LOST, TransferFate.DECIDE)
+            else found
+        )
 
     def _cause(self, then: TransferRecord) -> str:
         """The mistake that the transfer may have depended on, or ""."""
@@ -119,7 +123,7 @@ class Undoing:
             self._drained.setdefault(drained, cause)
 
 
-def _withhold(found: Finding, why: str) -> Finding:
-    if found.fate not in (Fate.LOST, Fate.DECIDE):
+def _withhold(found: TransferFinding, why: str) -> TransferFinding:
+    if found.fate not in (TransferFate.LOST, TransferFate.DECIDE):
         return found
-    return replace(found, fate=Fate.DECIDE, why=why, is_withheld=True)
+    return replace(found, fate=TransferFate.DECIDE, why=why, is_withheld=True)

@@ -49,7 +49,7 @@ _NEEDS: Final = {
 }
 
 
-class ReplyError(StorageError):
+class S3ReplyError(StorageError):
     """A request failed.
 
     status: of HTTP; 0 if no reply came. code: S3's error code, such as "NoSuchKey"; "" if the reply has none.
@@ -64,8 +64,8 @@ class ReplyError(StorageError):
         return (self.status, self.code) == (HTTPStatus.NOT_FOUND, "NoSuchKey")
 
 
-class Requests(Protocol):
-    """The requests of S3, for names below a bucket's prefix. Each raises ReplyError unless it succeeds."""
+class BucketRequests(Protocol):
+    """The requests of S3, for names below a bucket's prefix. Each raises S3ReplyError unless it succeeds."""
 
     def put(self, name: str, data: bytes, *, has_checksum: bool) -> None:
         """PutObject with `If-None-Match: *`."""
@@ -84,7 +84,7 @@ class Requests(Protocol):
 class BucketStore:
     """The objects below a prefix of a bucket. url: names it in errors. pause: waits for so many seconds."""
 
-    def __init__(self, requests: Requests, url: str, pause: Callable[[float], None] = time.sleep) -> None:
+    def __init__(self, requests: BucketRequests, url: str, pause: Callable[[float], None] = time.sleep) -> None:
         self._requests, self._url, self._pause = requests, url, pause
         self._has_checksum = True
 
@@ -94,7 +94,7 @@ class BucketStore:
             while True:
                 try:
                     self._put(name, data)
-                except ReplyError as error:
+                except S3ReplyError as error:
                     if error.status == HTTPStatus.PRECONDITION_FAILED:
                         return False
                     if error.status != HTTPStatus.CONFLICT or (pause_s := next(pauses_s, None)) is None:
@@ -111,12 +111,12 @@ class BucketStore:
         has_checksum = self._has_checksum
         try:
             self._requests.put(name, data, has_checksum=has_checksum)
-        except ReplyError as error:
+        except S3ReplyError as error:
             if not _is_refused(error):
                 raise
             try:
                 self._requests.put(name, data, has_checksum=not has_checksum)
-            except ReplyError as again:
+            except S3ReplyError as again:
                 raise (error if _is_refused(again) else again) from None
             self._has_checksum = not has_checksum
 
@@ -162,7 +162,7 @@ class BucketStore:
     def _explained(self, doing: str, name: str) -> Iterator[None]:
         try:
             yield
-        except ReplyError as error:
+        except S3ReplyError as error:
             advice = _ADVICE.get(error.code) or _ADVICE.get(error.status)
             if advice is None and (error.status == HTTPStatus.FORBIDDEN or error.code == "AccessDenied"):
                 advice = f"{_NEEDS[doing]}. See {_POLICY}"
@@ -174,10 +174,10 @@ class BucketStore:
 def _unless_missing() -> Iterator[None]:
     try:
         yield
-    except ReplyError as error:
+    except S3ReplyError as error:
         if not error.is_no_such_key:
             raise
 
 
-def _is_refused(error: ReplyError) -> bool:
+def _is_refused(error: S3ReplyError) -> bool:
     return error.status in (HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_IMPLEMENTED)

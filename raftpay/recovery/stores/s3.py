@@ -16,8 +16,8 @@ from obstore.exceptions import BaseError
 from obstore.store import S3Store
 
 from raftpay.errors import ConfigError
-from raftpay.recovery.stores.bucket import NOT_S3, ReplyError
-from raftpay.recovery.threads import side_by_side
+from raftpay.recovery.stores.bucket import NOT_S3, S3ReplyError
+from raftpay.recovery.threads import parallel_map
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, S3Config
@@ -77,7 +77,7 @@ class S3Requests:
         client = self._client(is_large=is_large, has_checksum=has_checksum)
         try:
             _send(lambda: obstore.put(client, name, data, mode="create"))
-        except ReplyError as error:
+        except S3ReplyError as error:
             # The library does not repeat a write that timed out. This one replaces nothing, so it is safe to.
             if is_large or _TIMED_OUT not in str(error):
                 raise
@@ -89,7 +89,7 @@ class S3Requests:
     def peek(self, name: str) -> None:
         try:
             _send(lambda: _body(obstore.get(self._usual, name, options={"range": (0, 1)})))
-        except ReplyError as error:
+        except S3ReplyError as error:
             # An empty object has no first byte, and a server may ignore the range.
             if error.status != HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE and _NO_RANGE not in str(error):
                 raise
@@ -164,32 +164,32 @@ def _start(after: str) -> str:
 
 def _body(found: "obstore.GetResult") -> bytes:
     if found.meta["e_tag"] is None:
-        raise ReplyError(HTTPStatus.OK, message="200 OK without an ETag")
+        raise S3ReplyError(HTTPStatus.OK, message="200 OK without an ETag")
     return bytes(found.bytes())
 
 
 def _send(request: Callable[[], _Answer]) -> _Answer:
     """The answer to a request, which another thread sends: the library does not notice Ctrl-C before it has one."""
     try:
-        return side_by_side(lambda _: request(), [None])[0]
+        return parallel_map(lambda _: request(), [None])[0]
     except (BaseError, OSError) as error:
         raise _failure(error) from error
 
 
-def _failure(error: Exception) -> ReplyError:
+def _failure(error: Exception) -> S3ReplyError:
     """The reply in the library's report, and what a person needs of that."""
     report = str(error)
     reason = " ".join(report.partition("\n\n")[0].split())
     if found := _NOT_DELETED.search(reason):
-        return ReplyError(HTTPStatus.NOT_FOUND if found[1] == "NoSuchKey" else 0, found[1], found[0])
+        return S3ReplyError(HTTPStatus.NOT_FOUND if found[1] == "NoSuchKey" else 0, found[1], found[0])
     if _NO_REGION in reason:
-        return ReplyError(HTTPStatus.MOVED_PERMANENTLY, message="301 Moved Permanently")
+        return S3ReplyError(HTTPStatus.MOVED_PERMANENTLY, message="301 Moved Permanently")
     # A failed request for credentials says nothing about the object.
     if (found := _REPLY.search(report)) and "/latest/api/token" not in reason:
         code, message = (_element(found[3], tag) for tag in ("Code", "Message"))
         said = ": ".join(filter(None, (found[1], code, message if code else " ".join(found[3].split()))))
-        return ReplyError(int(found[2]), code, said[:_REASON_CHARACTERS_MAX])
-    return ReplyError(
+        return S3ReplyError(int(found[2]), code, said[:_REASON_CHARACTERS_MAX])
+    return S3ReplyError(
         0, message=reason + next((f". {advice}" for sign, advice in _ADVICE.items() if sign in report), "")
     )
 

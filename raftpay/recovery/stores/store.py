@@ -21,10 +21,10 @@ from urllib.parse import unquote, urlsplit
 
 from raftpay.errors import ConfigError, StorageError
 from raftpay.recovery.stores.bucket import BucketStore
-from raftpay.recovery.threads import side_by_side
+from raftpay.recovery.threads import parallel_map
 from raftpay.storage.disk import RealDisk, storage_error
 
-# Unfinished files, by the time of their beginning. `left_over` names those that nobody will finish.
+# Unfinished files, by the time of their beginning. `abandoned_parts` names those that nobody will finish.
 _PARTS: Final = "parts"
 _PART: Final = re.compile(r"([0-9]+)-[0-9a-f]+")
 _PART_AGE_MAX_NS: Final = 86_400 * 10**9
@@ -38,7 +38,7 @@ _ATTEMPTS_MAX: Final = 8
 T = TypeVar("T")
 
 
-class Store(Protocol):
+class ObjectStore(Protocol):
     """Objects by name: "folder/name", or "folder/12/345/name" with subfolders named by digits.
 
     An object is there completely or not at all, and never changes. An object counts as missing only if the store itself
@@ -308,7 +308,7 @@ def _keys(top: str, below: str) -> Iterator[str]:
                 yield below + entry.name
 
 
-def open_store(url: str) -> Store:
+def open_store(url: str) -> ObjectStore:
     """The store at a URL such as file:///mnt/backup or s3://bucket/prefix. Raises ConfigError."""
     parts = urlsplit(url)
     if parts.scheme == "s3" and parts.netloc:
@@ -325,11 +325,11 @@ def open_store(url: str) -> Store:
     return store
 
 
-def check_put_new(store: Store) -> None:
+def check_put_new(store: ObjectStore) -> None:
     """Raises ConfigError if several writers of one object can all succeed. Only the first probe adds an object."""
     writers = 1 if store.has(_PROBE) else _RIVALS
     # Nobody may be told that they won: another node was faster, or the winner's reply was lost.
-    created = sum(side_by_side(lambda _: store.put_new(_PROBE, b"probe"), range(writers)))
+    created = sum(parallel_map(lambda _: store.put_new(_PROBE, b"probe"), range(writers)))
     if created:
         created += store.put_new(_PROBE, b"probe")
     if created > 1:
@@ -349,7 +349,7 @@ def part_name(now_ns: int, writer: str) -> str:
     return f"{_PARTS}/{now_ns}-{writer}"
 
 
-def left_over(store: Store, now_ns: int) -> list[str]:
+def abandoned_parts(store: ObjectStore, now_ns: int) -> list[str]:
     """What writers that were killed left behind."""
     parts = filter(None, map(_PART.fullmatch, store.list(_PARTS)))
     return [f"{_PARTS}/{part[0]}" for part in parts if int(part[1]) < now_ns - _PART_AGE_MAX_NS]

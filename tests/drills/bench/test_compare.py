@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from raftpay.drills.bench.compare import Difference, differences, other_settings
-from raftpay.drills.bench.record import Percentiles, Slice
-from raftpay.drills.bench.result import Result, Run
+from raftpay.drills.bench.compare import RunDifference, differences, other_settings
+from raftpay.drills.bench.record import Percentiles, TimeSlice
+from raftpay.drills.bench.result import BenchResult, LoadResult
 from raftpay.drills.picture.latencies import step_of
 
 NONE = Percentiles(None, None, None, None, None)
@@ -14,14 +14,14 @@ NONE = Percentiles(None, None, None, None, None)
 
 def result(
     *, per_s: float = 1000, latency_ms: float = 5, scatter: float = 0.1, slices: int = 100, batch: int = 1
-) -> Result:
+) -> BenchResult:
     """One load; its slices scatter by so much, always in the same way."""
-    dice = random.Random(per_s + latency_ms)
+    rng = random.Random(per_s + latency_ms)
     parts = []
     for _ in range(slices):
-        done = round(per_s * 0.1 * dice.uniform(1 - scatter, 1 + scatter))
-        parts.append(Slice(done, {step_of(latency_ms * dice.uniform(1 - scatter, 1 + scatter) / 1000): done}))
-    run = Run(
+        done = round(per_s * 0.1 * rng.uniform(1 - scatter, 1 + scatter))
+        parts.append(TimeSlice(done, {step_of(latency_ms * rng.uniform(1 - scatter, 1 + scatter) / 1000): done}))
+    run = LoadResult(
         load="tasks",
         title="64 tasks",
         payers=64,
@@ -41,12 +41,12 @@ def result(
         slice_s=0.1,
         slices=parts,
     )
-    return Result(
+    return BenchResult(
         cluster_id="pay", version="1", members=3, accounts=9, runs=[run], left=0, is_settled=True, is_stopped=False
     )
 
 
-def found(before: Result, after: Result) -> dict[str, Difference]:
+def found(before: BenchResult, after: BenchResult) -> dict[str, RunDifference]:
     return {one.figure: one for one in differences(before, after)}
 
 

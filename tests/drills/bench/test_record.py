@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from raftpay.drills.bench.record import Record
-from raftpay.drills.load import WARM_UP_S, Schedule
+from raftpay.drills.bench.record import CallRecorder
+from raftpay.drills.load import WARM_UP_S, CallSchedule
 
 
 class Clock:
@@ -16,15 +16,15 @@ class Clock:
         return self.now_s
 
 
-def measured(*, calls_per_s: float | None, answers_s: list[float]) -> Record:
+def measured(*, calls_per_s: float | None, answers_s: list[float]) -> CallRecorder:
     """One payer, for a second after the warm-up. answers_s: how long the cluster takes for each call, the last for all
     that follow.
     """
 
-    async def run() -> Record:
+    async def run() -> CallRecorder:
         clock = Clock()
-        schedule = Schedule(1.0, calls_per_s, clock=clock)
-        record = Record(schedule)
+        schedule = CallSchedule(1.0, calls_per_s, clock=clock)
+        record = CallRecorder(schedule)
         clock.now_s = schedule.begin_s
         for number in range(1000):
             began_s = await schedule.turn()
@@ -40,7 +40,7 @@ def measured(*, calls_per_s: float | None, answers_s: list[float]) -> Record:
     return asyncio.run(run())
 
 
-def calls(record: Record) -> int:
+def calls(record: CallRecorder) -> int:
     return sum(sum(part.latencies.values()) for part in record.slices)
 
 
@@ -71,7 +71,7 @@ def test_calls_that_could_not_be_sent_count_with_the_time_they_waited() -> None:
 
 def test_nothing_begins_after_a_stop() -> None:
     async def run() -> float | None:
-        schedule = Schedule(60.0, 1000)
+        schedule = CallSchedule(60.0, 1000)
         schedule.stop()
         return await schedule.turn()
 
@@ -80,7 +80,7 @@ def test_nothing_begins_after_a_stop() -> None:
 
 def test_the_warm_up_counts_only_for_what_the_nodes_used() -> None:
     clock = Clock()
-    record = Record(Schedule(1.0, clock=clock))
+    record = CallRecorder(CallSchedule(1.0, clock=clock))
 
     record.note(clock.now_s, 7)
 

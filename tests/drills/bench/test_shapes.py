@@ -8,7 +8,16 @@ import pytest
 
 from raftpay import Account, CreateTransferResult, TransferFlag
 from raftpay.drills.bench.books import CURRENCY, SHAPE_ACCOUNTS, account_id
-from raftpay.drills.bench.shapes import CARDS, MARKETPLACE, MIXED, Batch, Orders, Shape, batches, random_uuids
+from raftpay.drills.bench.shapes import (
+    CARDS,
+    MARKETPLACE,
+    MIXED,
+    OrderSource,
+    Shape,
+    ShapedBatch,
+    batches,
+    random_uuids,
+)
 from raftpay.drills.judge import wrong_results
 from raftpay.ledger import Command, CreateAccounts, CreateTransfers, Ledger
 
@@ -16,17 +25,17 @@ SECOND = 10**9
 
 
 @pytest.fixture(scope="module")
-def orders() -> Orders:
-    return Orders(2)
+def orders() -> OrderSource:
+    return OrderSource(2)
 
 
-def send(ledger: Ledger, batch: Batch) -> bytes:
+def send(ledger: Ledger, batch: ShapedBatch) -> bytes:
     return bytes(ledger.apply(Command(ledger.time + SECOND, [CreateTransfers(batch.transfers)]))[0].results)
 
 
 @pytest.mark.parametrize("size", [2, 50, 500])
 @pytest.mark.parametrize("shape", [CARDS, MARKETPLACE, MIXED], ids=["cards", "marketplace", "mixed"])
-def test_a_ledger_gives_the_expected_results_and_keeps_no_hold(shape: Shape, size: int, orders: Orders) -> None:
+def test_a_ledger_gives_the_expected_results_and_keeps_no_hold(shape: Shape, size: int, orders: OrderSource) -> None:
     ledger = Ledger()
     ledger.apply(Command(1, [CreateAccounts([*(Account(account_id(n), CURRENCY) for n in (0, 1)), *SHAPE_ACCOUNTS])]))
     made = list(itertools.islice(batches(shape, size, orders), 3))
@@ -39,7 +48,7 @@ def test_a_ledger_gives_the_expected_results_and_keeps_no_hold(shape: Shape, siz
     assert [line.debits_pending for line in ledger.trial_balance()] == [0]
 
 
-def test_the_mixed_load_has_every_kind(orders: Orders) -> None:
+def test_the_mixed_load_has_every_kind(orders: OrderSource) -> None:
     _, batch = itertools.islice(batches(MIXED, 500, orders), 2)
 
     assert {TransferFlag(transfer.flags).name for transfer in batch.transfers} == {
@@ -49,7 +58,7 @@ def test_the_mixed_load_has_every_kind(orders: Orders) -> None:
     assert results == {"created": 465, "exceeds_credits": 15, "linked_event_failed": 10, "exists": 10}
 
 
-def test_a_repeat_that_pays_again_is_wrong(orders: Orders) -> None:
+def test_a_repeat_that_pays_again_is_wrong(orders: OrderSource) -> None:
     _, batch = itertools.islice(batches(MIXED, 50, orders), 2)
 
     paid_twice = batch.expected.replace(bytes([CreateTransferResult.EXISTS]), b"\0")

@@ -8,24 +8,24 @@ import msgspec
 import pytest
 
 from raftpay.client import TrialBalance
-from raftpay.drills.demo.books import Observed, Proof, Sheet, prove, read_refused, read_sheet
-from raftpay.drills.judge import Line
+from raftpay.drills.demo.books import ObservedLedger, PaymentFile, Proof, prove, read_payment_file, read_refused
+from raftpay.drills.judge import SentPayment
 from raftpay.ledger import AccountRecord, CurrencyTotals, TransferRecord
-from raftpay.ops.check import Check, NodeBooks
+from raftpay.ops.check import ClusterCheck, NodeCheck
 
 ACCOUNTS = ("alice", "bob", "shop")
-SHEET = Sheet(
+SHEET = PaymentFile(
     lines=[
-        Line("p1", "alice", "shop", 500, "EUR"),
-        Line("p2", "bob", "shop", 250, "EUR"),
-        Line("p3", "shop", "alice", 100, "EUR"),
+        SentPayment("p1", "alice", "shop", 500, "EUR"),
+        SentPayment("p2", "bob", "shop", 250, "EUR"),
+        SentPayment("p3", "shop", "alice", 100, "EUR"),
     ],
     flawed={"p4": "amount"},
 )
 REFUSED = {"p4": "amount_invalid"}
 
 
-def record(line: Line) -> TransferRecord:
+def record(line: SentPayment) -> TransferRecord:
     return TransferRecord(
         id=line.id,
         debit_account=line.debit_account,
@@ -59,21 +59,21 @@ def account(name: str, debits: int, credits: int, pending: int = 0) -> AccountRe
     )
 
 
-def node(name: str, *, debits: int = 850, credits: int = 850, problem: str | None = None) -> NodeBooks:
+def node(name: str, *, debits: int = 850, credits: int = 850, problem: str | None = None) -> NodeCheck:
     totals = TrialBalance(9, [CurrencyTotals("EUR", 3, 0, debits, 0, credits), CurrencyTotals("JPY", 1, 0, 0, 0, 0)])
-    return NodeBooks(name, "127.0.0.1:1", totals, {9: "d" * 64}, problem)
+    return NodeCheck(name, "127.0.0.1:1", totals, {9: "d" * 64}, problem)
 
 
-def books(*nodes: NodeBooks, digests: Sequence[str] = ("d" * 64,) * 3) -> Check:
-    return Check(list(nodes), 9, dict(zip(("n1", "n2", "n3"), digests, strict=False)))
+def ledger_check(*nodes: NodeCheck, digests: Sequence[str] = ("d" * 64,) * 3) -> ClusterCheck:
+    return ClusterCheck(list(nodes), 9, dict(zip(("n1", "n2", "n3"), digests, strict=False)))
 
 
-ALL_WELL = Observed(
+ALL_WELL = ObservedLedger(
     looked_up=[*(record(line) for line in SHEET.lines), None],
     walked=["p1", "p2", "p3"],
     accounts=[account("alice", 500, 100), account("bob", 250, 0), account("shop", 100, 750)],
     counts={"n1": 3, "n2": 3, "n3": 3},
-    books=books(node("n1"), node("n2"), node("n3")),
+    ledger_check=ledger_check(node("n1"), node("n2"), node("n3")),
 )
 
 
@@ -157,24 +157,26 @@ def test_a_balance_that_is_not_the_sum_of_the_file_is_named(accounts: list[Accou
         (node("n2", debits=849, credits=849), "1 unbalanced: n2 EUR"),
     ],
 )
-def test_a_trial_balance_that_is_off_is_named_with_its_node(wrong: NodeBooks, said: str) -> None:
-    proof = prove(SHEET, REFUSED, replace(ALL_WELL, books=books(node("n1"), wrong, node("n3"))), flawed=1)
+def test_a_trial_balance_that_is_off_is_named_with_its_node(wrong: NodeCheck, said: str) -> None:
+    proof = prove(SHEET, REFUSED, replace(ALL_WELL, ledger_check=ledger_check(node("n1"), wrong, node("n3"))), flawed=1)
 
     assert failed(proof) == {"ledger balanced on every node": said}
 
 
 def test_a_node_that_does_not_answer_proves_nothing() -> None:
-    silent = NodeBooks("n3", "127.0.0.1:1", None, {}, "no answer")
+    silent = NodeCheck("n3", "127.0.0.1:1", None, {}, "no answer")
 
-    proof = prove(SHEET, REFUSED, replace(ALL_WELL, books=books(node("n1"), node("n2"), silent)), flawed=1)
+    proof = prove(
+        SHEET, REFUSED, replace(ALL_WELL, ledger_check=ledger_check(node("n1"), node("n2"), silent)), flawed=1
+    )
 
     assert failed(proof).keys() == {"ledger balanced on every node", "digests equal on every node"}
 
 
 def test_digests_that_differ_are_shown() -> None:
-    found = books(node("n1"), node("n2"), node("n3"), digests=("d" * 64, "e" * 64, "d" * 64))
+    found = ledger_check(node("n1"), node("n2"), node("n3"), digests=("d" * 64, "e" * 64, "d" * 64))
 
-    proof = prove(SHEET, REFUSED, replace(ALL_WELL, books=found), flawed=1)
+    proof = prove(SHEET, REFUSED, replace(ALL_WELL, ledger_check=found), flawed=1)
 
     assert failed(proof) == {"digests equal on every node": f"not so: n1 {'d' * 12}, n2 {'e' * 12}, n3 {'d' * 12}"}
 
@@ -197,7 +199,7 @@ def test_refusals_other_than_those_of_the_flawed_lines_are_named(
 
 
 def test_a_flawed_line_that_is_in_the_ledger_all_the_same_is_named() -> None:
-    smuggled = record(Line("p4", "alice", "bob", 1, "EUR"))
+    smuggled = record(SentPayment("p4", "alice", "bob", 1, "EUR"))
 
     proof = prove(SHEET, REFUSED, replace(ALL_WELL, looked_up=[*ALL_WELL.looked_up[:3], smuggled]), flawed=1)
 
@@ -205,7 +207,7 @@ def test_a_flawed_line_that_is_in_the_ledger_all_the_same_is_named() -> None:
 
 
 def test_a_doctored_file_is_found_out() -> None:
-    doctored = Sheet([Line("p1", "alice", "shop", 499, "EUR"), *SHEET.lines[1:]], SHEET.flawed)
+    doctored = PaymentFile([SentPayment("p1", "alice", "shop", 499, "EUR"), *SHEET.lines[1:]], SHEET.flawed)
 
     proof = prove(doctored, REFUSED, ALL_WELL, flawed=1)
 
@@ -229,9 +231,12 @@ def test_the_file_is_read_without_the_payer_and_its_flaws_are_seen(tmp_path: Pat
         'p6,alice,shop,"1,00",EUR,1,\n'
     )
 
-    sheet = read_sheet(accounts, payments)
+    sheet = read_payment_file(accounts, payments)
 
-    assert sheet.lines == [Line("p1", "alice", "shop", 1234, "EUR"), Line("p2", "yuki", "mise", 500, "JPY")]
+    assert sheet.lines == [
+        SentPayment("p1", "alice", "shop", 1234, "EUR"),
+        SentPayment("p2", "yuki", "mise", 500, "JPY"),
+    ]
     assert sheet.flawed == {"p3": "accounts", "p4": "accounts", "p5": "accounts", "p6": "amount"}
     assert sheet.ids == ["p1", "p2", "p3", "p4", "p5", "p6"]
 

@@ -13,8 +13,8 @@ from xml.etree import ElementTree
 
 import pytest
 
-from raftpay.drills.demo.drill import PAYMENTS_MIN, Audience, DemoOptions, run_demo
-from raftpay.drills.demo.folder import MARKER_NAME, taken
+from raftpay.drills.demo.drill import PAYMENTS_MIN, DemoListener, DemoOptions, run_demo
+from raftpay.drills.demo.folder import MARKER_NAME, locked_folder
 from raftpay.errors import ConfigError
 from raftpay.local.cluster import LocalCluster
 
@@ -114,7 +114,7 @@ def test_the_last_payments_wait_for_a_kill_that_comes_late(
     monkeypatch.setattr(LocalCluster, "kill", kill_late)
     options = DemoOptions(tmp_path / "out", payments=PAYMENTS_MIN, accounts=100)
 
-    result = run_demo(options, Audience(say=print, paid=print))
+    result = run_demo(options, DemoListener(say=print, paid=print))
 
     assert result.is_good
     assert result.failover.elected_s < result.failover.paid_s
@@ -140,19 +140,19 @@ def test_a_demo_that_is_interrupted_leaves_nothing_running(processes, tmp_path: 
 def test_a_folder_of_somebody_else_is_left_alone(tmp_path: Path) -> None:
     (tmp_path / "payments.csv").write_text("mine")
 
-    with pytest.raises(ConfigError, match="is not empty, and no demo created it"), taken(tmp_path):
+    with pytest.raises(ConfigError, match="is not empty, and no demo created it"), locked_folder(tmp_path):
         pass
 
     assert [path.name for path in tmp_path.iterdir()] == ["payments.csv"]
 
 
 def test_an_earlier_demo_is_cleared_away_and_nothing_else(tmp_path: Path) -> None:
-    with taken(tmp_path / "out") as folder:
+    with locked_folder(tmp_path / "out") as folder:
         (folder / "cluster" / "n1").mkdir(parents=True)
         (folder / "result.json").write_text("{}")
         (folder / "notes.txt").write_text("mine")
 
-    with taken(tmp_path / "out") as folder:
+    with locked_folder(tmp_path / "out") as folder:
         left = {path.name for path in folder.iterdir()}
 
     assert left == {MARKER_NAME, "notes.txt"}
@@ -162,10 +162,10 @@ def test_a_link_in_the_folder_is_removed_and_not_followed(tmp_path: Path) -> Non
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir()
     (elsewhere / "precious").write_text("mine")
-    with taken(tmp_path / "out") as folder:
+    with locked_folder(tmp_path / "out") as folder:
         (folder / "cluster").symlink_to(elsewhere)
 
-    with taken(tmp_path / "out") as folder:
+    with locked_folder(tmp_path / "out") as folder:
         assert not (folder / "cluster").exists()
 
     assert (elsewhere / "precious").read_text() == "mine"
@@ -173,8 +173,8 @@ def test_a_link_in_the_folder_is_removed_and_not_followed(tmp_path: Path) -> Non
 
 def test_two_demos_do_not_share_a_folder(tmp_path: Path) -> None:
     with (
-        taken(tmp_path / "out"),
+        locked_folder(tmp_path / "out"),
         pytest.raises(ConfigError, match="a demo is running in"),
-        taken(tmp_path / "out"),
+        locked_folder(tmp_path / "out"),
     ):
         pass

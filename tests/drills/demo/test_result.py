@@ -5,14 +5,14 @@ from collections.abc import Sequence
 import pytest
 
 from raftpay.drills.demo.books import Proof
-from raftpay.drills.demo.failover import Moments
-from raftpay.drills.demo.result import Result, Setting, Story, conclude
-from raftpay.drills.judge import Finding
-from raftpay.drills.picture.timeline import Ack, MarkKind, Span
-from raftpay.ops.check import Check, NodeBooks
+from raftpay.drills.demo.failover import FailoverMoments
+from raftpay.drills.demo.result import DemoObservations, DemoResult, DemoSetting, conclude
+from raftpay.drills.judge import DrillFinding
+from raftpay.drills.picture.timeline import Ack, MarkKind, TimeSpan
+from raftpay.ops.check import ClusterCheck, NodeCheck
 
-SETTING = Setting(nodes=3, payments=60, accounts=40, seed=1, workers=2, batch=10, processors=2)
-MOMENTS = Moments(
+SETTING = DemoSetting(nodes=3, payments=60, accounts=40, seed=1, workers=2, batch=10, processors=2)
+MOMENTS = FailoverMoments(
     killed="n1",
     term_before=1,
     killed_at=101.5,
@@ -24,13 +24,17 @@ MOMENTS = Moments(
 )
 # By the monotonic clock: answers at 0, 0.5, 1, then silence from 1.25 to 2.5, and on until 5.
 ACKS = tuple(Ack(at_s, 10, 0.25) for at_s in (100.5, 101.0, 101.25, 102.5, 103.5, 105.0))
-NO_BOOKS = Check([NodeBooks("n1", "127.0.0.1:1")], 7, {"n1": "d"})
+NO_BOOKS = ClusterCheck([NodeCheck("n1", "127.0.0.1:1")], 7, {"n1": "d"})
 
 
 def concluded(
-    *, acks: Sequence[Ack] = ACKS, moments: Moments = MOMENTS, findings: Sequence[Finding] = (), refused: int = 2
-) -> Result:
-    story = Story(SETTING, "2026-01-01T00:00:00+00:00", acks, moments, refused, refused_expected=2)
+    *,
+    acks: Sequence[Ack] = ACKS,
+    moments: FailoverMoments = MOMENTS,
+    findings: Sequence[DrillFinding] = (),
+    refused: int = 2,
+) -> DemoResult:
+    story = DemoObservations(SETTING, "2026-01-01T00:00:00+00:00", acks, moments, refused, refused_expected=2)
     return conclude(story, Proof(0, 0, 0, list(findings)), NO_BOOKS)
 
 
@@ -40,7 +44,7 @@ def test_times_count_from_the_first_acknowledgement() -> None:
     happened = result.failover
     assert (happened.killed_s, happened.elected_s, happened.started_s) == (1.0, 1.75, 2.5)
     assert (happened.caught_up_s, happened.paid_s) == (3.5, 4.5)
-    assert happened.silence == Span(0.75, 2.0)
+    assert happened.silence == TimeSpan(0.75, 2.0)
     assert [(mark.kind, mark.at_s) for mark in result.marks] == [
         (MarkKind.KILLED, 1.0),
         (MarkKind.ELECTED, 1.75),
@@ -53,7 +57,7 @@ def test_times_count_from_the_first_acknowledgement() -> None:
 def test_the_longest_gap_may_lie_elsewhere_than_the_kill() -> None:
     result = concluded()
 
-    assert result.longest_gap == Span(3.0, 4.5)
+    assert result.longest_gap == TimeSpan(3.0, 4.5)
     assert result.longest_gap_ms == 1500.0
 
 
@@ -68,7 +72,7 @@ def test_rates_are_told_for_each_stretch() -> None:
 
 
 def test_nothing_is_said_of_the_time_after_when_all_was_paid_before_the_node_was_back() -> None:
-    late = Moments("n1", 1, 101.5, "n2", 2, 102.25, 103.0, 109.0)
+    late = FailoverMoments("n1", 1, 101.5, "n2", 2, 102.25, 103.0, 109.0)
 
     result = concluded(moments=late)
 
@@ -91,7 +95,7 @@ def test_refused_lines_are_not_counted_as_acknowledged() -> None:
 
 
 def test_one_finding_that_fails_fails_the_whole() -> None:
-    good, bad = Finding("this", True, "yes"), Finding("that", False, "no")
+    good, bad = DrillFinding("this", True, "yes"), DrillFinding("that", False, "no")
 
     assert concluded(findings=[good]).is_good
     assert not concluded(findings=[good, bad]).is_good
@@ -100,12 +104,12 @@ def test_one_finding_that_fails_fails_the_whole() -> None:
 @pytest.mark.parametrize(
     "moments",
     [
-        Moments("n1", 1, 101.5, "n1", 2, 102.25, 103.0, 104.0),
-        Moments("n1", 2, 101.5, "n2", 2, 102.25, 103.0, 104.0),
+        FailoverMoments("n1", 1, 101.5, "n1", 2, 102.25, 103.0, 104.0),
+        FailoverMoments("n1", 2, 101.5, "n2", 2, 102.25, 103.0, 104.0),
     ],
     ids=["the same node", "the same term"],
 )
-def test_a_failover_in_which_nobody_else_took_over_is_none(moments: Moments) -> None:
+def test_a_failover_in_which_nobody_else_took_over_is_none(moments: FailoverMoments) -> None:
     result = concluded(moments=moments)
 
     assert not result.is_good

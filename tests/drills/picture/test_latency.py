@@ -3,17 +3,19 @@
 from xml.etree import ElementTree
 
 from raftpay.drills.picture.latencies import Latencies, step_of
-from raftpay.drills.picture.latency import Row, render_latencies
+from raftpay.drills.picture.latency import LatencyRow, render_latencies
 from raftpay.drills.picture.page import WIDTH
-from raftpay.drills.picture.timeline import Mark, MarkKind
+from raftpay.drills.picture.timeline import ChartMark, MarkKind
 
 NAMESPACE = "{http://www.w3.org/2000/svg}"
 QUICK: Latencies = {step_of(0.001): 90, step_of(0.004): 10}
 SLOW: Latencies = {step_of(0.25): 10}
-FAILOVER = Row("tasks: 950/s", 0.1, [QUICK, QUICK, {}, {}, SLOW, QUICK], [Mark(MarkKind.ELECTED, 0.4, "n2 elected")])
+FAILOVER = LatencyRow(
+    "tasks: 950/s", 0.1, [QUICK, QUICK, {}, {}, SLOW, QUICK], [ChartMark(MarkKind.ELECTED, 0.4, "n2 elected")]
+)
 
 
-def drawn(*rows: Row) -> ElementTree.Element:
+def drawn(*rows: LatencyRow) -> ElementTree.Element:
     return ElementTree.fromstring(render_latencies(rows, title="<pay>"))
 
 
@@ -31,13 +33,13 @@ def test_a_failover_is_a_gap_with_its_new_leader_and_the_slow_calls_after_it() -
 
 
 def test_waiting_as_long_as_a_call_takes_is_no_gap() -> None:
-    picture = drawn(Row("bulk", 0.1, [SLOW, {}, {}, SLOW, {}, SLOW], []))
+    picture = drawn(LatencyRow("bulk", 0.1, [SLOW, {}, {}, SLOW, {}, SLOW], []))
 
     assert not [part for part in picture.iter(f"{NAMESPACE}rect") if part.get("class") == "silence"]
 
 
 def test_a_load_without_answers_is_a_row_too() -> None:
-    assert "nothing was answered" in texts_of(drawn(Row("bulk", 0.1, [], []), FAILOVER))
+    assert "nothing was answered" in texts_of(drawn(LatencyRow("bulk", 0.1, [], []), FAILOVER))
 
 
 def test_all_is_drawn_within_the_page() -> None:

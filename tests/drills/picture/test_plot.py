@@ -3,16 +3,16 @@
 import pytest
 
 from raftpay.drills.picture.axes import rate_label, ticks, ticks_within
-from raftpay.drills.picture.plot import Ink, Line, columns_of, draw
-from raftpay.drills.picture.timeline import Mark, MarkKind, Series
+from raftpay.drills.picture.plot import Ink, InkedLine, columns_of, draw
+from raftpay.drills.picture.timeline import ChartMark, MarkKind, Series
 
-KILLED = Mark(MarkKind.KILLED, 0.35, "n1 killed")
-ELECTED = Mark(MarkKind.ELECTED, 0.55, "n2 elected")
+KILLED = ChartMark(MarkKind.KILLED, 0.35, "n1 killed")
+ELECTED = ChartMark(MarkKind.ELECTED, 0.55, "n2 elected")
 # A tenth of a second each, up to 400 payments/s, with a hole from the kill to the election.
 HOLE = Series(0.1, [20, 40, 30, 10, 0, 0, 20, 40])
 
 
-def text_of(lines: list[Line]) -> str:
+def text_of(lines: list[InkedLine]) -> str:
     return "\n".join("".join(piece.text for piece in line).rstrip() for line in lines)
 
 
@@ -56,7 +56,7 @@ payments/s
 @pytest.mark.parametrize("width", [40, 80, 120])
 def test_no_line_is_wider_than_asked(width: int, is_unicode: bool) -> None:
     series = Series(0.05, [1000 + 37 * number % 600 for number in range(columns_of(width))])
-    marks = [Mark(kind, 0.5 * number, f"node-{number} {kind}") for number, kind in enumerate(MarkKind)]
+    marks = [ChartMark(kind, 0.5 * number, f"node-{number} {kind}") for number, kind in enumerate(MarkKind)]
 
     lines = text_of(draw(series, marks, width=width, is_unicode=is_unicode)).splitlines()
 
@@ -64,7 +64,7 @@ def test_no_line_is_wider_than_asked(width: int, is_unicode: bool) -> None:
 
 
 def test_plain_text_is_ascii_where_nothing_else_can_be_shown() -> None:
-    marks = [Mark(kind, 0.1, "n1") for kind in MarkKind]
+    marks = [ChartMark(kind, 0.1, "n1") for kind in MarkKind]
 
     assert text_of(draw(HOLE, marks, width=80, is_unicode=False)).isascii()
 
@@ -78,7 +78,7 @@ def test_a_run_without_a_payment_is_an_empty_plot(series: Series) -> None:
 
 
 def test_marks_in_one_bucket_stand_side_by_side() -> None:
-    marks = [Mark(MarkKind.KILLED, 0.31, "n1 killed"), Mark(MarkKind.ELECTED, 0.32, "n2 elected")]
+    marks = [ChartMark(MarkKind.KILLED, 0.31, "n1 killed"), ChartMark(MarkKind.ELECTED, 0.32, "n2 elected")]
 
     plot = text_of(draw(HOLE, marks, width=80, is_unicode=False)).splitlines()
 
@@ -86,7 +86,7 @@ def test_marks_in_one_bucket_stand_side_by_side() -> None:
 
 
 def test_a_mark_at_the_very_start_or_beyond_the_end_is_still_shown() -> None:
-    marks = [Mark(MarkKind.KILLED, 0.0, "n1 killed"), Mark(MarkKind.PAID, 9.9, "all paid")]
+    marks = [ChartMark(MarkKind.KILLED, 0.0, "n1 killed"), ChartMark(MarkKind.PAID, 9.9, "all paid")]
 
     plot = text_of(draw(HOLE, marks, width=80, is_unicode=False)).splitlines()
 

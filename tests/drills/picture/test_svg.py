@@ -8,13 +8,13 @@ import pytest
 
 from raftpay.drills.picture.page import WIDTH
 from raftpay.drills.picture.svg import HEIGHT, place_labels, render
-from raftpay.drills.picture.timeline import Band, Mark, MarkKind, Series, Span
+from raftpay.drills.picture.timeline import Band, ChartMark, MarkKind, Series, TimeSpan
 
 NAMESPACE = "{http://www.w3.org/2000/svg}"
 MARKS = [
-    Mark(MarkKind.KILLED, 0.35, "n1 killed"),
-    Mark(MarkKind.ELECTED, 0.55, "n2 elected"),
-    Mark(MarkKind.PAID, 0.79, "all paid"),
+    ChartMark(MarkKind.KILLED, 0.35, "n1 killed"),
+    ChartMark(MarkKind.ELECTED, 0.55, "n2 elected"),
+    ChartMark(MarkKind.PAID, 0.79, "all paid"),
 ]
 HOLE = Series(0.1, [20, 40, 30, 10, 0, 0, 20, 40])
 
@@ -24,7 +24,7 @@ def texts_of(svg: str) -> list[str]:
 
 
 def test_the_picture_says_what_happened_and_when() -> None:
-    svg = render(HOLE, MARKS, Span(0.33, 0.6), title="The leader is killed", subtitle="lost 0")
+    svg = render(HOLE, MARKS, TimeSpan(0.33, 0.6), title="The leader is killed", subtitle="lost 0")
 
     texts = texts_of(svg)
 
@@ -34,7 +34,7 @@ def test_the_picture_says_what_happened_and_when() -> None:
 
 
 def test_each_band_has_a_row_below_the_plot_with_a_bar_for_each_period() -> None:
-    bands = [Band("kill", [Span(0.1, 0.2), Span(0.4, 0.4)]), Band("wipe", [])]
+    bands = [Band("kill", [TimeSpan(0.1, 0.2), TimeSpan(0.4, 0.4)]), Band("wipe", [])]
     picture = ElementTree.fromstring(render(HOLE, [], None, title="t", subtitle="s", bands=bands))
 
     bars = [bar for bar in picture.iter(f"{NAMESPACE}rect") if bar.get("class") == "band"]
@@ -45,7 +45,7 @@ def test_each_band_has_a_row_below_the_plot_with_a_bar_for_each_period() -> None
 
 
 def test_names_are_escaped() -> None:
-    svg = render(HOLE, [Mark(MarkKind.KILLED, 0.1, "a<b&c")], None, title="<&>", subtitle='"')
+    svg = render(HOLE, [ChartMark(MarkKind.KILLED, 0.1, "a<b&c")], None, title="<&>", subtitle='"')
 
     assert "a<b&c · 0.10 s" in texts_of(svg)
     assert "<&>" in texts_of(svg)
@@ -59,7 +59,7 @@ def test_a_run_without_marks_or_payments_is_a_picture_too(series: Series) -> Non
 
 
 def test_all_is_drawn_within_the_page() -> None:
-    svg = render(HOLE, MARKS, Span(0.33, 0.6), title="t", subtitle="s")
+    svg = render(HOLE, MARKS, TimeSpan(0.33, 0.6), title="t", subtitle="s")
 
     for element in ElementTree.fromstring(svg).iter():
         for name, limit in (("x", WIDTH), ("x1", WIDTH), ("x2", WIDTH), ("y", HEIGHT), ("y1", HEIGHT), ("y2", HEIGHT)):
@@ -67,7 +67,7 @@ def test_all_is_drawn_within_the_page() -> None:
 
 
 def test_both_colour_schemes_give_each_class_a_colour() -> None:
-    svg = render(HOLE, MARKS, Span(0.33, 0.6), title="t", subtitle="s", bands=[Band("kill", [Span(0.1, 0.2)])])
+    svg = render(HOLE, MARKS, TimeSpan(0.33, 0.6), title="t", subtitle="s", bands=[Band("kill", [TimeSpan(0.1, 0.2)])])
     light, dark = svg.split("@media screen and (prefers-color-scheme: dark)")
 
     used = {name for part in svg.split('class="')[1:] for name in part.split('"')[0].split()}
@@ -79,8 +79,8 @@ def test_both_colour_schemes_give_each_class_a_colour() -> None:
 
 @pytest.mark.parametrize("seed", range(50))
 def test_no_label_covers_another_or_the_line_of_one(seed: int) -> None:
-    dice = random.Random(seed)
-    marks = [Mark(kind, dice.random(), f"n{number} {kind}") for number, kind in enumerate(MarkKind)]
+    rng = random.Random(seed)
+    marks = [ChartMark(kind, rng.random(), f"n{number} {kind}") for number, kind in enumerate(MarkKind)]
 
     labels = place_labels(marks, lambda at_s: 78 + at_s * 854)
 

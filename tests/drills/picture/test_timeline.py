@@ -5,7 +5,7 @@ import pytest
 from raftpay.drills.picture.timeline import (
     Ack,
     Series,
-    Span,
+    TimeSpan,
     bucket_for,
     failover_gap,
     gap_around,
@@ -26,17 +26,17 @@ def acks_at(*times: float, payments: int = 10) -> list[Ack]:
     [
         ((), None),
         ((1.0,), None),
-        ((1.0, 1.5), Span(1.0, 1.5)),
-        ((0.0, 1.0, 3.0, 3.5), Span(1.0, 3.0)),
+        ((1.0, 1.5), TimeSpan(1.0, 1.5)),
+        ((0.0, 1.0, 3.0, 3.5), TimeSpan(1.0, 3.0)),
         # Workers report beside each other: the order in which they were noted does not matter.
-        ((3.5, 0.0, 3.0, 1.0), Span(1.0, 3.0)),
+        ((3.5, 0.0, 3.0, 1.0), TimeSpan(1.0, 3.0)),
         # The first of two as long.
-        ((0.0, 1.0, 2.0), Span(0.0, 1.0)),
-        ((2.0, 2.0), Span(2.0, 2.0)),
+        ((0.0, 1.0, 2.0), TimeSpan(0.0, 1.0)),
+        ((2.0, 2.0), TimeSpan(2.0, 2.0)),
     ],
 )
 def test_the_longest_gap_lies_between_two_successive_acknowledgements(
-    times: tuple[float, ...], expected: Span | None
+    times: tuple[float, ...], expected: TimeSpan | None
 ) -> None:
     assert longest_gap(acks_at(*times)) == expected
 
@@ -45,24 +45,24 @@ def test_the_longest_gap_lies_between_two_successive_acknowledgements(
     ("times", "killed_s", "elected_s", "expected"),
     [
         # The plain case: silence from just before the kill until after the election.
-        ((0.1, 0.2, 0.9, 1.0), 0.25, 0.8, Span(0.2, 0.9)),
+        ((0.1, 0.2, 0.9, 1.0), 0.25, 0.8, TimeSpan(0.2, 0.9)),
         # An answer of the killed leader was still on its way.
-        ((0.1, 0.2, 0.26, 0.9), 0.25, 0.8, Span(0.26, 0.9)),
+        ((0.1, 0.2, 0.26, 0.9), 0.25, 0.8, TimeSpan(0.26, 0.9)),
         # A longer silence elsewhere is not the kill's.
-        ((0.1, 5.0, 5.1, 5.5, 9.0), 5.2, 5.4, Span(5.1, 5.5)),
+        ((0.1, 5.0, 5.1, 5.5, 9.0), 5.2, 5.4, TimeSpan(5.1, 5.5)),
         # Killed before anything was acknowledged: the silence began with the paying.
-        ((0.9, 1.0), 0.0, 0.7, Span(0.0, 0.9)),
-        ((0.9, 1.0), 0.3, 0.7, Span(0.0, 0.9)),
+        ((0.9, 1.0), 0.0, 0.7, TimeSpan(0.0, 0.9)),
+        ((0.9, 1.0), 0.3, 0.7, TimeSpan(0.0, 0.9)),
         # Nothing came after the election, or nothing at all.
         ((0.1, 0.2), 0.25, 0.8, None),
         ((0.1, 0.2, 0.3), 0.25, 0.8, None),
         ((), 0.25, 0.8, None),
         # Nothing was felt: acknowledgements went on all the time.
-        ((0.25, 0.5, 0.75, 1.0), 0.3, 0.6, Span(0.25, 0.5)),
+        ((0.25, 0.5, 0.75, 1.0), 0.3, 0.6, TimeSpan(0.25, 0.5)),
     ],
 )
 def test_the_failover_gap_is_the_silence_that_the_kill_caused(
-    times: tuple[float, ...], killed_s: float, elected_s: float, expected: Span | None
+    times: tuple[float, ...], killed_s: float, elected_s: float, expected: TimeSpan | None
 ) -> None:
     found = failover_gap(acks_at(*times), killed_s=killed_s, elected_s=elected_s)
 
@@ -72,22 +72,22 @@ def test_the_failover_gap_is_the_silence_that_the_kill_caused(
 @pytest.mark.parametrize(
     ("span", "expected"),
     [
-        (Span(3.2, 3.4), Span(3.0, 3.5)),
-        (Span(3.0, 3.6), Span(3.0, 3.5)),
-        (Span(0.5, 3.2), Span(1.0, 3.0)),
-        (Span(9.0, 9.0), None),
+        (TimeSpan(3.2, 3.4), TimeSpan(3.0, 3.5)),
+        (TimeSpan(3.0, 3.6), TimeSpan(3.0, 3.5)),
+        (TimeSpan(0.5, 3.2), TimeSpan(1.0, 3.0)),
+        (TimeSpan(9.0, 9.0), None),
     ],
 )
-def test_the_gap_around_a_span_overlaps_it(span: Span, expected: Span | None) -> None:
+def test_the_gap_around_a_span_overlaps_it(span: TimeSpan, expected: TimeSpan | None) -> None:
     assert gap_around(acks_at(0.0, 1.0, 3.0, 3.5, 3.6), span) == expected
 
 
 def test_a_rate_counts_what_was_acknowledged_within_the_span() -> None:
     acks = acks_at(1.0, 1.5, 2.0, 2.5)
 
-    assert rate(acks, Span(1.0, 2.0)) == 20.0
-    assert rate(acks, Span(3.0, 4.0)) == 0.0
-    assert rate(acks, Span(2.0, 2.0)) is None
+    assert rate(acks, TimeSpan(1.0, 2.0)) == 20.0
+    assert rate(acks, TimeSpan(3.0, 4.0)) == 0.0
+    assert rate(acks, TimeSpan(2.0, 2.0)) is None
 
 
 @pytest.mark.parametrize(

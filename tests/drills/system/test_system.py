@@ -6,14 +6,14 @@ from contextlib import closing
 import pytest
 from click.testing import CliRunner
 
-from raftpay.drills.load import Place
-from raftpay.drills.report import Course
+from raftpay.drills.load import LoadTarget
+from raftpay.drills.report import DrillLog
 from raftpay.drills.system import sites as sites_module
 from raftpay.drills.system.orders import order
-from raftpay.drills.system.receiver import Receiver, serving
-from raftpay.drills.system.rehearsal import Rehearsal, System, is_accepted
-from raftpay.drills.system.shop import Answer, Shop, understand
-from raftpay.drills.system.sites import Sites
+from raftpay.drills.system.receiver import WebhookReceiver, serving
+from raftpay.drills.system.rehearsal import PaymentSystem, Rehearsal, is_accepted
+from raftpay.drills.system.shop import GatewayAnswer, Shop, classify_reply
+from raftpay.drills.system.sites import DrillSites
 from raftpay.errors import LocalClusterError
 from raftpay_cli.root import root
 
@@ -47,11 +47,13 @@ def test_the_cutoff_is_not_combined_with_other_disasters():
 def test_a_site_that_never_started_fails_the_checks(full_drill, tmp_path, monkeypatch):
     monkeypatch.setitem(sites_module.wait_until.__kwdefaults__, "timeout_s", 0)
     (tmp_path / "clusters").mkdir()
-    with closing(Sites(tmp_path / "clusters", webhook_url="", secret="")) as sites:
+    with closing(DrillSites(tmp_path / "clusters", webhook_url="", secret="")) as sites:
         site = sites.other = sites.live
         site.start("relay", "missing.toml")
         site.init("--cluster=drill")
-        now = Rehearsal(System(sites, Receiver(), Course("system", "")), Shop("a", Place([]), [], ""), 1)
+        now = Rehearsal(
+            PaymentSystem(sites, WebhookReceiver(), DrillLog("system", "")), Shop("a", LoadTarget([]), [], ""), 1
+        )
 
         now.notice(site, "no_quorum")
         now.notice(site, "ledger_closed")
@@ -65,9 +67,9 @@ def test_a_site_that_never_started_fails_the_checks(full_drill, tmp_path, monkey
 
 
 def test_a_refused_token_surprises_the_shop_and_an_unsigned_webhook_is_refused():
-    with serving(Receiver()) as url:
+    with serving(WebhookReceiver()) as url:
         port = int(url.rpartition(":")[2].strip("/"))
-        shop = Shop("a", Place([]), [port], "token")
+        shop = Shop("a", LoadTarget([]), [port], "token")
 
         shop.go_on(list(order("a-1", 101))[-1:])
 
@@ -78,18 +80,18 @@ def test_a_refused_token_surprises_the_shop_and_an_unsigned_webhook_is_refused()
 @pytest.mark.parametrize(
     ("status", "body", "answer"),
     [
-        (201, "{}", Answer.MADE),
-        (200, "<TxSts>RJCT</TxSts>", Answer.REFUSED),
-        (202, "<TxSts>PDNG</TxSts>", Answer.AGAIN),
-        (0, "ConnectionResetError()", Answer.AGAIN),
-        (504, '{"retry": "same_id"}', Answer.AGAIN),
-        (409, '{"retry": "new_id"}', Answer.REFUSED),
-        (409, '{"retry": "never", "code": "restored"}', Answer.RESTORED),
-        (422, '{"retry": "look_first"}', Answer.SURPRISE),
+        (201, "{}", GatewayAnswer.MADE),
+        (200, "<TxSts>RJCT</TxSts>", GatewayAnswer.REFUSED),
+        (202, "<TxSts>PDNG</TxSts>", GatewayAnswer.AGAIN),
+        (0, "ConnectionResetError()", GatewayAnswer.AGAIN),
+        (504, '{"retry": "same_id"}', GatewayAnswer.AGAIN),
+        (409, '{"retry": "new_id"}', GatewayAnswer.REFUSED),
+        (409, '{"retry": "never", "code": "restored"}', GatewayAnswer.RESTORED),
+        (422, '{"retry": "look_first"}', GatewayAnswer.SURPRISE),
     ],
 )
 def test_the_shop_follows_the_advice_of_a_reply(status, body, answer):
-    assert understand(status, body) is answer
+    assert classify_reply(status, body) is answer
 
 
 def test_the_receiver_books_a_reconciled_payment_twice_unless_it_is_told_to_rewind():
@@ -103,7 +105,7 @@ def test_the_receiver_books_a_reconciled_payment_twice_unless_it_is_told_to_rewi
     }
     lost = {"cursor": "0-2", "sequence": 2, "kind": "transfer.made", "transfer": transfer}
     rewound, again = {"cursor": "1-r", "sequence": 1, "kind": "ledger.rewound"}, lost | {"cursor": "1-2"}
-    told, untold = Receiver(), Receiver()
+    told, untold = WebhookReceiver(), WebhookReceiver()
 
     for event in (lost, lost, rewound, again, rewound):
         told.handle(event)

@@ -6,11 +6,11 @@ from subprocess import CompletedProcess
 import pytest
 from msgspec.structs import replace
 
-from raftpay.drills.judge import Line
-from raftpay.drills.system.orders import Write
+from raftpay.drills.judge import SentPayment
+from raftpay.drills.system.orders import ShopRequest
 from raftpay.drills.system.verdict import (
-    Booking,
-    Evidence,
+    BookedTransfer,
+    SystemEvidence,
     agreement,
     copy_refused,
     few_commands,
@@ -25,7 +25,7 @@ from raftpay.ledger import AccountRecord, TransferRecord
 
 
 def write(name, amount, **more):
-    return Write(name, "PUT", "/", "", (Line(name, "ann", "bob", amount, "EUR"),), **more)
+    return ShopRequest(name, "PUT", "/", "", (SentPayment(name, "ann", "bob", amount, "EUR"),), **more)
 
 
 def transfer(name, amount, **metadata):
@@ -38,8 +38,10 @@ def account(name, debits, credits):
 
 HOLD, POST, PAYOUT = transfer("hold", 100), transfer("post", 70), transfer("iso:1", 5, end_to_end_id="payout")
 ANN, BOB = account("ann", 75, 0), account("bob", 0, 75)
-BOOKED = [Booking(name, "ann", "bob", *sums) for name, *sums in [("hold", 0, 100), ("post", 70, -100), ("iso:1", 5, 0)]]
-RIGHT = Evidence(
+BOOKED = [
+    BookedTransfer(name, "ann", "bob", *sums) for name, *sums in [("hold", 0, 100), ("post", 70, -100), ("iso:1", 5, 0)]
+]
+RIGHT = SystemEvidence(
     told=[write("hold", 100, moves=False), write("post", 70), write("payout", 5)],
     surprises=[],
     transfers=[HOLD, POST, PAYOUT],
@@ -83,7 +85,7 @@ def test_a_fault_of_the_ledger_fails_its_check(fault, claim):
         [],
         BOOKED[:2],
         [*BOOKED, BOOKED[2]],
-        [*BOOKED, Booking("only-a-test", "x", "y", 1, 0)],
+        [*BOOKED, BookedTransfer("only-a-test", "x", "y", 1, 0)],
         [*BOOKED[:2], BOOKED[2]._replace(moved=6)],
         [*BOOKED[:2], BOOKED[2]._replace(credit_account="eve")],
         [BOOKED[0], BOOKED[1]._replace(held=-70), BOOKED[2]],

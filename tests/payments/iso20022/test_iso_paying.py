@@ -18,7 +18,7 @@ from raftpay.operations import Role
 from raftpay.payments import csv_out
 from raftpay.payments.iso20022 import pay_message, status
 from raftpay.payments.iso20022.camt import camt053
-from raftpay.payments.register import FILES, RUNS, note
+from raftpay.payments.register import FILES, RUNS, register_record
 from raftpay_cli.root import run
 from tests.conftest import own_cluster
 from tests.node.cluster import run_scenario
@@ -236,7 +236,7 @@ def test_what_is_unknown_is_pending_and_never_rejected(answered, tmp_path, capsy
 
 
 def test_no_refusal_has_a_code_that_reads_as_paid_or_is_no_status_reason():
-    codes = {status.why(result).iso_reason for result in CreateTransferResult if not result.is_ok}
+    codes = {status.rejection_reason(result).iso_reason for result in CreateTransferResult if not result.is_ok}
 
     assert codes.isdisjoint({None, "AM05", "NOOR", "ARDT", "RF01"})
 
@@ -267,8 +267,8 @@ def test_a_limited_token_pays_messages_from_its_accounts_and_cannot_touch_those_
                 assert [bool((await each.lookup_transfers([record_id]))[0]) for each in (admin, shop)] == [True, False]
                 mine = record_id.replace(":a:", ":shop:") + ":9"
                 for attempt in (
-                    note(f"{record_id}:done"),
-                    note("other"),
+                    register_record(f"{record_id}:done"),
+                    register_record("other"),
                     Transfer(f"{record_id}:2", "shop", "b", 0),
                     Transfer(mine, FILES, RUNS, 1),
                     Transfer(mine, FILES, RUNS, 0, flags=2 | 64),
@@ -359,7 +359,7 @@ def test_a_csv_statement_adds_up_and_keeps_text_as_text(office):
     assert sum(Decimal(row["change"]) for row in rows) == Decimal(rows[-1]["balance"]) == Decimal(balance) / 100
     assert (rows[0]["end_to_end_id"], json.loads(rows[1]["metadata"])["order"]) == ("INV-7", "=7")
     assert rows[1]["reference"].startswith("'")
-    assert csv_out.plain(rows[1]["reference"]) == HOSTILE
+    assert csv_out.unescape_cell(rows[1]["reference"]) == HOSTILE
     for words in (["statement"], ["--json", "statement"]):
         office.run(*words, office.firm)
         assert "INV-7" in office.out

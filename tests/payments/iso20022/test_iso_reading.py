@@ -12,7 +12,7 @@ from sepaxml import SepaTransfer
 from raftpay.payments import PayOptions, check_file
 from raftpay.payments.clock import machine_clock
 from raftpay.payments.iso20022 import parsing, status
-from raftpay.payments.iso20022.message import Message
+from raftpay.payments.iso20022.message import IsoMessage
 from raftpay.payments.iso20022.parsing import MessageError, is_xml
 from raftpay.payments.sample import SampleOptions, write_sample
 from tests.payments.iso20022.messages import (
@@ -36,11 +36,11 @@ BODY = ORDER.partition(b"\n")[2]
 
 
 def read(data):
-    return [transfer for transfer, _ in Message(machine_clock()).read(io.BytesIO(data))]
+    return [transfer for transfer, _ in IsoMessage(machine_clock()).read(io.BytesIO(data))]
 
 
 def refusal(file):
-    message = Message(machine_clock())
+    message = IsoMessage(machine_clock())
     with pytest.raises(MessageError) as caught:
         list(message.read(file))
     assert statuses(status.refusal(message, caught.value)) == [f"RJCT {caught.value.code}"]
@@ -232,7 +232,7 @@ def test_what_sepaxml_writes_is_read(version):
         day = datetime.date.today()
         order.add_payment({"name": "P", "IBAN": iban, "amount": cents, "execution_date": day, "description": "<ü>"})
 
-    payments = list(Message(machine_clock()).read(io.BytesIO(order.export(validate=False))))
+    payments = list(IsoMessage(machine_clock()).read(io.BytesIO(order.export(validate=False))))
 
     assert [(each.credit_account, each.amount, each.reference, names.due) for each, names in payments] == [
         (ANN, 123456, "<ü>", ""),

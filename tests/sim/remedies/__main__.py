@@ -7,8 +7,8 @@ remedies whose lack no fault shows.
 import argparse
 import sys
 
-from tests.sim.remedies.catalogue import OUT_OF_REACH, REMOVALS
-from tests.sim.remedies.removal import Removal
+from tests.sim.remedies.catalogue import MUTANTS, UNDETECTABLE
+from tests.sim.remedies.removal import Mutant
 from tests.sim.remedies.search import Found, control, search
 
 
@@ -21,10 +21,10 @@ def main() -> int:
     parser.add_argument("--control", type=int, default=100, help="seeds with all remedies in place (100)")
     parser.add_argument("--list", action="store_true", help="print what there is, and run nothing")
     arguments = parser.parse_args()
-    known = {name for removal in REMOVALS for name in _names(removal)}
+    known = {name for removal in MUTANTS for name in _names(removal)}
     if unknown := sorted(set(arguments.names) - known):
         parser.error(f"nothing is called {unknown[0]!r}: --list shows what there is")
-    wanted = [removal for removal in REMOVALS if not arguments.names or {*arguments.names} & _names(removal)]
+    wanted = [removal for removal in MUTANTS if not arguments.names or {*arguments.names} & _names(removal)]
     if arguments.list:
         for removal in wanted:
             print(f"{removal.name:30} {removal.defects:10} {removal.taken_out}")
@@ -32,17 +32,17 @@ def main() -> int:
         _run(wanted, arguments)
     if not arguments.names:
         print("\n| defect | remedy out of reach | why | held by |\n| --- | --- | --- | --- |")
-        for beyond in OUT_OF_REACH:
+        for beyond in UNDETECTABLE:
             held_by = "<br>".join(f"`{name}`" for name in beyond.held_by)
-            print(f"| {beyond.defects} | {beyond.remedy} | {beyond.reason} | {held_by} |")
+            print(f"| {beyond.defects} | {beyond.safeguard} | {beyond.reason} | {held_by} |")
     return 0
 
 
-def _names(removal: Removal) -> set[str]:
+def _names(removal: Mutant) -> set[str]:
     return {removal.name, *removal.defects.split(", ")}
 
 
-def _run(wanted: list[Removal], arguments: argparse.Namespace) -> None:
+def _run(wanted: list[Mutant], arguments: argparse.Namespace) -> None:
     print("| name | defect | what is taken out | nodes | seeds | what failed | CPU s |")
     print("| --- | --- | --- | --- | --- | --- | --- |", flush=True)
     first, seeds = arguments.first_seed, arguments.seeds
@@ -54,7 +54,7 @@ def _run(wanted: list[Removal], arguments: argparse.Namespace) -> None:
         print(_row(removal, found), flush=True)
 
 
-def _row(removal: Removal | None, found: Found) -> str:
+def _row(removal: Mutant | None, found: Found) -> str:
     """removal: None for the control."""
     remark = "" if removal is None else removal.remark
     seeds, what = (str(found.seeds), found.describe()) if found.violation else (f"none in {found.seeds}", remark)

@@ -3,84 +3,84 @@
 from typing import Final
 
 from raftpay.operations import ShippingInfo
-from raftpay.recovery.live.inheriting import Inheriting
-from raftpay.recovery.live.keeping import Keeping
-from raftpay.recovery.live.shipping import Shipping, _Mark
-from raftpay.recovery.live.target import Target
-from raftpay.recovery.stores.bucket import BucketStore, ReplyError
+from raftpay.recovery.live.inheriting import Takeover
+from raftpay.recovery.live.keeping import SnapshotShipper
+from raftpay.recovery.live.shipping import LogShipper, _Mark
+from raftpay.recovery.live.target import BackupTarget
+from raftpay.recovery.stores.bucket import BucketStore, S3ReplyError
 from raftpay.replica.epochs import Epoch
-from raftpay.sim.story import LEASE_S, SHIPPER, STATES, Story, Trial
-from raftpay.sim.target import EVERYONE, Weather
+from raftpay.sim.story import LEASE_S, SHIPPER, STATES, BackupScenario, TrialKind
+from raftpay.sim.target import EVERYONE, StoreCondition
 from tests.sim.remedies.mutations import ReadAs, Returns, Skipped
-from tests.sim.remedies.removal import Removal
+from tests.sim.remedies.removal import Mutant
 
 
-def take_409_for_412(error: ReplyError) -> int:
+def take_409_for_412(error: S3ReplyError) -> int:
     return 412 if error.status == 409 else error.status
 
 
-REMOVALS: Final = (
-    Removal(
+MUTANTS: Final = (
+    Mutant(
         "backup-is-checked",
         "backup",
         "the node that ships never looks whether the target still has what it was given",
-        (Skipped(Keeping._check),),
+        (Skipped(SnapshotShipper._check),),
         faults=("none",),
-        story=Story(losses=((5.0, STATES),) * 3),
+        scenario=BackupScenario(losses=((5.0, STATES),) * 3),
         violation="the backup is repaired",
     ),
-    Removal(
+    Mutant(
         "409-is-not-stored",
         "backup",
         "an object counts as stored after a 409",
-        (ReadAs(ReplyError, "status", take_409_for_412, within=BucketStore.put_new),),
+        (ReadAs(S3ReplyError, "status", take_409_for_412, within=BucketStore.put_new),),
         faults=("none",),
-        story=Story(outage=EVERYONE, cut=Weather.CONFLICTS),
+        scenario=BackupScenario(outage=EVERYONE, cut=StoreCondition.CONFLICTS),
         violation="a healthy status is true",
     ),
-    Removal(
+    Mutant(
         "another-node-ships",
         "backup",
         "nobody stands in for a node that cannot reach the target",
-        (ReadAs(Shipping, "_is_standing_in", lambda _shipping: False),),
+        (ReadAs(LogShipper, "_is_standing_in", lambda _shipping: False),),
         faults=("none",),
-        story=Story(outage=SHIPPER, cut=Weather.GATEWAY),
+        scenario=BackupScenario(outage=SHIPPER, cut=StoreCondition.GATEWAY),
         violation="a node that cannot ship is replaced",
     ),
-    Removal(
+    Mutant(
         "restart-proves-nothing",
         "backup",
         "a node that has just started reports the backup as fresh",
         (ReadAs(ShippingInfo, "has_caught_up", lambda _info: True),),
         faults=("none",),
-        story=Story(outage=EVERYONE, restarts=True),
+        scenario=BackupScenario(outage=EVERYONE, restarts=True),
         violation="a healthy status is true",
     ),
-    Removal(
+    Mutant(
         "snapshot-proves-nothing",
         "backup",
         "a node that has just started calls the backup complete because that has its snapshot",
         (ReadAs(_Mark, "is_current", lambda _mark: True),),
         faults=("none",),
-        story=Story(lease_s=LEASE_S, outage=EVERYONE, cut=Weather.CONFLICTS, restarts=True),
+        scenario=BackupScenario(lease_s=LEASE_S, outage=EVERYONE, cut=StoreCondition.CONFLICTS, restarts=True),
         violation="a healthy status is true",
     ),
-    Removal(
+    Mutant(
         "copy-leaves-the-target-alone",
         "restore",
         "a copy backs up to the target in its cluster file",
-        (ReadAs(Epoch, "is_copy", lambda _epoch: False, within=Target.is_used),),
+        (ReadAs(Epoch, "is_copy", lambda _epoch: False, within=BackupTarget.is_used),),
         faults=("none",),
-        story=Story(trial=Trial.COPY),
+        scenario=BackupScenario(trial=TrialKind.COPY),
         violation="a test restore leaves production alone",
     ),
-    Removal(
+    Mutant(
         "silence-is-not-enough",
         "restore",
         "a restored cluster opens as soon as the other one's backup has paused",
-        (Returns(Inheriting._knock, ""),),
+        (Returns(Takeover._knock, ""),),
         faults=("none",),
-        story=Story(trial=Trial.CARELESS, outage=EVERYONE),
+        scenario=BackupScenario(trial=TrialKind.CARELESS, outage=EVERYONE),
         violation="a test restore leaves production alone",
     ),
 )

@@ -3,19 +3,19 @@
 from typing import Final
 
 from tests.sim.remedies import backups, clients, disk, leadership, members, replication, scrubbing, snapshots, standbys
-from tests.sim.remedies.out_of_reach import OUT_OF_REACH
-from tests.sim.remedies.removal import Removal
+from tests.sim.remedies.out_of_reach import UNDETECTABLE
+from tests.sim.remedies.removal import Mutant
 
-__all__ = ["OUT_OF_REACH", "REMOVALS"]
+__all__ = ["MUTANTS", "UNDETECTABLE"]
 
-REMOVALS: Final[tuple[Removal, ...]] = (
-    *replication.REMOVALS,
-    *leadership.REMOVALS,
-    *members.REMOVALS,
-    *snapshots.REMOVALS,
-    *disk.REMOVALS,
-    *scrubbing.REMOVALS,
-    *clients.REMOVALS,
-    *backups.REMOVALS,
-    *standbys.REMOVALS,
+MUTANTS: Final[tuple[Mutant, ...]] = (
+    *replication.MUTANTS,
+    *leadership.MUTANTS,
+    *members.MUTANTS,
+    *snapshots.MUTANTS,
+    *disk.MUTANTS,
+    *scrubbing.MUTANTS,
+    *clients.MUTANTS,
+    *backups.MUTANTS,
+    *standbys.MUTANTS,
 )

@@ -10,14 +10,14 @@ from raftpay.errors import CorruptionError
 from raftpay.storage.files import _write_temporary, put_in_place
 from raftpay.storage.hard_state import HARD_STATE_NAME, HardStateFile, _Body, _decode, draw_incarnation
 from raftpay.storage.journal import Journal
-from raftpay.storage.marks import Marks
+from raftpay.storage.marks import Superblock
 from raftpay.storage.records import decode_payload, scan_records
 from raftpay.storage.recovery import _Scan, recover
 from raftpay.storage.segment import erase
 from raftpay.storage.sim_disk import SimDisk, SimFile
 from raftpay.storage.sync_job import SyncJob
 from tests.sim.remedies.mutations import Around, Instead, ReadAs, Returns, Skipped, Unwritten
-from tests.sim.remedies.removal import Removal
+from tests.sim.remedies.removal import Mutant
 
 
 def forget_if_corrupt(
@@ -36,78 +36,78 @@ def forget_if_corrupt(
         return cls(disk, _Body(0, None, cluster_id, draw(), b""), draw)
 
 
-def announce_no_cut(store: Callable[..., None], marks: Marks, **changes: int) -> None:
+def announce_no_cut(store: Callable[..., None], superblock: Superblock, **changes: int) -> None:
     if not changes["cut_segment"]:
-        store(marks, **changes)
+        store(superblock, **changes)
 
 
-REMOVALS: Final = (
-    Removal(
+MUTANTS: Final = (
+    Mutant(
         "journal-fsync",
         "D1",
         "the journal is never fsynced",
         (Skipped(SimFile.fdatasync, within=SyncJob.run),),
     ),
-    Removal(
+    Mutant(
         "segment-name-fsync",
         "D1",
         "the names of new segments are not fsynced",
         (Skipped(SimDisk.fsync_folder, within=SyncJob.run),),
     ),
-    Removal(
+    Mutant(
         "sync-ends-at-cut",
         "D1",
         "an fsync that began before a cut counts for what was appended after it",
         (Unwritten(SyncJob, "index", within=Journal.truncate_from),),
         faults=("exile", "slow"),
     ),
-    Removal(
+    Mutant(
         "write-again",
         "D1",
         "what a killed process has left in the page cache counts as synced at the next start",
         (Skipped(_Scan.write_again),),
     ),
-    Removal(
+    Mutant(
         "file-fsync",
         "D1, D3, D6",
         "term and vote, snapshots and history are renamed into place before their bytes are fsynced",
         (Skipped(SimFile.fdatasync, within=_write_temporary),),
     ),
-    Removal(
+    Mutant(
         "file-name-fsync",
         "D1, D3, D6",
         "the rename of such a file is not fsynced",
         (Skipped(SimDisk.fsync_folder, within=put_in_place),),
     ),
-    Removal(
+    Mutant(
         "hard-state-fsync-at-start",
         "seed 5032",
         "a start relies on a rename that the killed process before it has not fsynced",
         (Skipped(SimDisk.fsync_folder, within=HardStateFile.open),),
         first=14,
     ),
-    Removal(
+    Mutant(
         "unreadable-hard-state",
         "D3",
         "an unreadable hard state is taken for no term and no vote",
         (Around(HardStateFile.open, forget_if_corrupt),),
         first=4,
     ),
-    Removal(
+    Mutant(
         "hard-state-crc",
         "D9",
         "the bytes of term and vote are not checked",
         (Returns(crc32c, ANY, within=_decode),),
         first=15,
     ),
-    Removal(
+    Mutant(
         "record-crc",
         "D9",
         "the bytes of an entry are not checked at the start",
         (Returns(crc32c, ANY, within=scan_records),),
         first=18,
     ),
-    Removal(
+    Mutant(
         "record-crc-when-read",
         "D9",
         "the bytes of an entry are not checked when it is read back",
@@ -115,14 +115,14 @@ REMOVALS: Final = (
         faults=("rot",),
         first=33,
     ),
-    Removal(
+    Mutant(
         "corruption-is-no-torn-tail",
         "D9, D12",
         "what is wrong in the journal is cut as a torn tail, synced or not",
         (Skipped(_Scan.judge),),
         first=18,
     ),
-    Removal(
+    Mutant(
         "astray-is-no-torn-tail",
         "D12",
         "a newest record that the disk wrote elsewhere passes for a torn tail",
@@ -130,29 +130,29 @@ REMOVALS: Final = (
         faults=("misdirect",),
         first=28,
     ),
-    Removal(
+    Mutant(
         "erase-at-cut",
         "D12",
         "a cut leaves the old records behind the new end",
-        (Skipped(erase, within=Journal._cut), Skipped(SimFile.fdatasync, within=Journal._cut)),
+        (Skipped(erase, within=Journal._truncate), Skipped(SimFile.fdatasync, within=Journal._truncate)),
         first=3,
     ),
-    Removal(
+    Mutant(
         "erase-torn-tail",
         "D12",
         "a start leaves the torn tail behind the new end",
-        (Skipped(Marks.store_durably, within=_Scan.cut), Skipped(_Scan.erase_cut, within=_Scan.cut)),
+        (Skipped(Superblock.store_durably, within=_Scan.cut), Skipped(_Scan.erase_truncated, within=_Scan.cut)),
         first=19,
     ),
-    Removal(
+    Mutant(
         "announce-cut",
         "D12",
         "a cut is not announced before it is made",
-        (Around(Marks.store_durably, announce_no_cut, within=Journal._cut),),
+        (Around(Superblock.store_durably, announce_no_cut, within=Journal._truncate),),
         faults=("torn", "exile"),
         first=50,
     ),
-    Removal(
+    Mutant(
         "finish-cut",
         "D12",
         "a start does not finish the cut that a crash has interrupted",
@@ -160,27 +160,27 @@ REMOVALS: Final = (
         faults=("torn", "exile"),
         first=10,
     ),
-    Removal(
+    Mutant(
         "marks-again",
         "seed 20000, seed 580",
         "a start relies on marks that the killed process before it has not fsynced",
-        (Skipped(Marks.store_durably, within=recover),),
+        (Skipped(Superblock.store_durably, within=recover),),
         remark="a kill and a power loss have to follow each other closely; held by `tests/sim/test_findings.py`",
         faults=("torn",),
     ),
-    Removal(
+    Mutant(
         "compaction-in-marks",
         "D5",
         "segments are removed before the marks durably say so",
-        (Instead(Marks.store_durably, Marks.store, within=Journal.compact_to),),
+        (Instead(Superblock.store_durably, Superblock.store, within=Journal.compact_to),),
     ),
-    Removal(
+    Mutant(
         "reset-in-marks",
         "D5, D6",
         "the log of an installed snapshot is begun before the marks durably say so",
-        (Instead(Marks.store_durably, Marks.store, within=Journal._begin_anew),),
+        (Instead(Superblock.store_durably, Superblock.store, within=Journal._begin_anew),),
     ),
-    Removal(
+    Mutant(
         "reset-fsync",
         "D5, D6",
         "the marks name the first segment of a new log before it is fsynced",
@@ -189,7 +189,7 @@ REMOVALS: Final = (
             Skipped(SimDisk.fsync_folder, within=Journal._make_reset),
         ),
     ),
-    Removal(
+    Mutant(
         "finish-reset",
         "D5, D6",
         "a start does not finish the reset that a crash has interrupted",

@@ -7,24 +7,24 @@ from typing import Final
 from pysyncobj import SyncObj
 
 from raftpay.errors import NotLeaderError
-from raftpay.raft.applying import Applier, Done
-from raftpay.raft.books import Books
+from raftpay.raft.applying import Applier, ProposalDone
+from raftpay.raft.books import DivergenceDetector
 from raftpay.raft.clocks import agreed_time
 from raftpay.raft.elections import Elections
 from raftpay.raft.engine import Engine
 from raftpay.raft.log import RaftLog
-from raftpay.raft.reads import Reads
+from raftpay.raft.reads import PendingReads
 from raftpay.raft.replication import Replication
-from raftpay.raft.stock_engine import LEADER, StockEngine
+from raftpay.raft.stock_engine import LEADER, RaftState
 from raftpay.service.calls import Call
 from raftpay.service.reads import LinearizableReads
 from tests.sim.remedies.mutations import Around, Given, Instead, ReadAs, Returns, Skipped
-from tests.sim.remedies.removal import Removal
+from tests.sim.remedies.removal import Mutant
 
 
-def believe_then_save(stock: StockEngine, term: int, voted_for: str | None) -> None:
-    stock._SyncObj__raftCurrentTerm, stock._SyncObj__votedForNodeId = term, voted_for
-    stock._log.setCurrentTerm(term, voted_for)
+def believe_then_save(state: RaftState, term: int, voted_for: str | None) -> None:
+    state._SyncObj__raftCurrentTerm, state._SyncObj__votedForNodeId = term, voted_for
+    state._log.setCurrentTerm(term, voted_for)
 
 
 def refuse_proposals(applier: Applier) -> None:
@@ -39,150 +39,150 @@ def join_round(
     if reads._has_room(call):
         (reads._waiting if reads._round is None else reads._served).append((call, steps, is_heavy))
         if reads._round is None:
-            reads._due.count_in(call, 1)
+            reads._due.update_counts(call, 1)
             reads._start_round()
 
 
-def add_through_stock(add: Callable[..., int], engine: Engine, entry: bytes, done: Done) -> int:
+def add_through_stock(add: Callable[..., int], engine: Engine, entry: bytes, done: ProposalDone) -> int:
     def enqueue(*_entry: object) -> None:
         del engine.log.add  # Stock appends to the log itself.
-        engine.stock._applyCommand(entry, None)
-        SyncObj._checkCommandsToApply(engine.stock)
+        engine.state._applyCommand(entry, None)
+        SyncObj._checkCommandsToApply(engine.state)
 
     engine.log.add = enqueue
     return add(engine, entry, done)
 
 
-REMOVALS: Final = (
-    Removal(
+MUTANTS: Final = (
+    Mutant(
         "vote-saved",
         "5.2",
         "the vote is given and not saved",
         (Instead(RaftLog.setCurrentTerm, lambda log, term, _voted_for: log.hard_state.save(term, None)),),
     ),
-    Removal(
+    Mutant(
         "term-saved",
         "5.2",
         "term and vote are not saved",
         (Skipped(RaftLog.setCurrentTerm),),
     ),
-    Removal(
+    Mutant(
         "saved-then-believed",
         "seed 9",
         "a term is believed before it is saved, and kept where the disk has no room for it",
-        (Instead(StockEngine._SyncObj__setCurrentTerm, believe_then_save),),
+        (Instead(RaftState._SyncObj__setCurrentTerm, believe_then_save),),
         faults=("full",),
         first=2,
     ),
-    Removal(
+    Mutant(
         "clocks-of-a-majority",
         "time",
         "a leader gives commands the time of its own clock",
         (Instead(agreed_time, lambda own, *_others: own),),
         faults=("clock",),
     ),
-    Removal(
+    Mutant(
         "books-compared",
         "books",
         "a node whose books are not those of a majority goes on",
-        (Skipped(Books._check),),
+        (Skipped(DivergenceDetector._check),),
         faults=("alter",),
     ),
-    Removal(
+    Mutant(
         "pre-vote",
         "S16",
         "a node that hears no leader stands for election without asking first",
-        (Instead(Elections._ask_for_pre_votes, lambda elections: elections._stand()),),
+        (Instead(Elections._ask_for_pre_votes, lambda elections: elections._campaign()),),
     ),
-    Removal(
+    Mutant(
         "pre-vote-stickiness",
         "S16",
         "a pre-vote is granted also by those who hear the leader, and by the leader",
         (Returns(Elections._has_leader, False),),
         first=7,
     ),
-    Removal(
+    Mutant(
         "sign-of-life",
         "9.6",
         "entries and files that come from the leader, with its heartbeats behind them, do not show that it lives",
         (Returns(Elections.receiving, ()),),
         first=13,
     ),
-    Removal(
+    Mutant(
         "step-down",
         "S15",
         "a leader that nobody answers stays in office for 30 s",
-        (Given(StockEngine.tick_as_leader, {"fallback_timeout_s": 30.0}),),
+        (Given(RaftState.tick_as_leader, {"fallback_timeout_s": 30.0}),),
         first=8,
     ),
-    Removal(
+    Mutant(
         "ready-with-own-entry",
         "8",
         "a leader serves before its own first entry is applied",
-        (Instead(StockEngine.is_ready, lambda stock: stock.role == LEADER),),
+        (Instead(RaftState.is_ready, lambda state: state.role == LEADER),),
         first=10,
     ),
-    Removal(
+    Mutant(
         "lost-leadership-is-unknown",
         "S11",
         "a leader that steps down calls refused what the next one may commit",
         (Instead(Applier.abandon, refuse_proposals),),
         first=8,
     ),
-    Removal(
+    Mutant(
         "proposals-end-with-leadership",
         "S11, S14",
         "proposals outlive the leadership in which they were made",
         (Skipped(Applier.abandon),),
         first=3,
     ),
-    Removal(
+    Mutant(
         "no-stock-queue",
         "seed 53",
         "proposals pass stock's queue",
         (Around(Engine._add, add_through_stock),),
         faults=("stall",),
     ),
-    Removal(
+    Mutant(
         "read-round",
         "S15",
         "a leader answers reads without asking a majority whether it still leads",
-        (Given(Reads.confirm, {"round_": 0}),),
+        (Given(PendingReads.confirm, {"round_": 0}),),
         first=46,
     ),
-    Removal(
+    Mutant(
         "read-round-begun-after",
         "S15",
         "a read is vouched for by a round that began before the read came",
         (Instead(Replication.begin_round, lambda replication: replication.round),),
         first=46,
     ),
-    Removal(
+    Mutant(
         "reads-wait-their-turn",
         "S15",
         "a read joins the round that is under way in its node",
         (Instead(LinearizableReads.submit, join_round),),
         faults=("delay",),
     ),
-    Removal(
+    Mutant(
         "follower-asks",
         "S15",
         "a follower answers reads from what it has, without asking the leader",
         (
-            Instead(Reads.ask, lambda _reads, done: done(None)),
+            Instead(PendingReads.ask, lambda _reads, done: done(None)),
             ReadAs(Engine, "_send", lambda _engine: lambda *_message: None, within=Engine.request_read),
         ),
     ),
-    Removal(
+    Mutant(
         "follower-waits",
         "S15",
         "a follower answers a read once the leader has told the index, applied or not",
-        (Given(Reads.answered, {"applied_index": inf}),),
+        (Given(PendingReads.answered, {"applied_index": inf}),),
     ),
-    Removal(
+    Mutant(
         "question-numbers",
         "S13",
         "the questions of a follower to its leader are numbered from 1 in each life",
-        (Given(Reads.__init__, {"first_number": 0}),),
+        (Given(PendingReads.__init__, {"first_number": 0}),),
     ),
 )

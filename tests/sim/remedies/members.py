@@ -3,52 +3,52 @@
 from typing import Final
 from unittest.mock import ANY
 
-from raftpay.raft.foundation import Foundation
+from raftpay.raft.foundation import Bootstrapper
 from raftpay.raft.log import RaftLog
 from raftpay.raft.member_changes import MemberChanges
 from raftpay.raft.members import Configurations
 from raftpay.raft.membership import Membership
 from raftpay.raft.messages import Hello
-from raftpay.raft.promises import Promises
-from raftpay.raft.replication import Progress, Replication
+from raftpay.raft.promises import PeerWatermarks
+from raftpay.raft.replication import FollowerProgress, Replication
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal
 from tests.sim.remedies.mutations import Instead, ReadAs, Returns, Skipped, Unwritten
-from tests.sim.remedies.removal import Removal
+from tests.sim.remedies.removal import Mutant
 
 
 def newest_version_of_any(membership: Membership) -> int:
     return max((member.command_version for member in membership.members.values()), default=0)
 
 
-REMOVALS: Final = (
-    Removal(
+MUTANTS: Final = (
+    Mutant(
         "one-change-at-a-time",
         "S10",
         "a change of the members is proposed while another is under way",
         (Returns(MemberChanges.is_under_way, False),),
         first=4,
     ),
-    Removal(
+    Mutant(
         "members-after-restart",
         "S23",
         "a start forgets the changes of the members that are in the log",
-        (Returns(Journal.beginning_with, (), within=RaftLog.__init__),),
+        (Returns(Journal.indexes_starting_with, (), within=RaftLog.__init__),),
     ),
-    Removal(
+    Mutant(
         "members-in-snapshot",
         "S23",
         "a snapshot does not say who the members are",
         (Skipped(Configurations.install),),
     ),
-    Removal(
+    Mutant(
         "members-go-with-cut",
         "S23",
         "a change of the members stays in force when it is cut from the log",
         (Skipped(Configurations.truncate_from),),
         first=3,
     ),
-    Removal(
+    Mutant(
         "heard-until-committed",
         "seed 900149",
         "a node hangs up on a member as soon as its removal is in the log, committed or not",
@@ -57,7 +57,7 @@ REMOVALS: Final = (
         "`tests/raft/test_membership_rules.py`",
         faults=("blackout", "exile", "kill", "membership", "partition"),
     ),
-    Removal(
+    Mutant(
         "empty-disks-do-not-count",
         "rebuild",
         "the votes and acknowledgements of a replaced disk count as those of the one that is gone",
@@ -67,32 +67,32 @@ REMOVALS: Final = (
         ),
         first=11,
     ),
-    Removal(
+    Mutant(
         "progress-of-a-disk",
         "S1, rebuild",
         "what a disk had acknowledged stays counted after it was replaced, and when the new one says that it has less",
-        (Skipped(Replication.met), Unwritten(Progress, "match_index", within=Progress.answered)),
+        (Skipped(Replication.met), Unwritten(FollowerProgress, "match_index", within=FollowerProgress.answered)),
         faults=("exile", "wipe"),
     ),
-    Removal(
+    Mutant(
         "found-with-empty-disks-only",
         "rebuild",
         "an operator may found the cluster anew, although others have its books",
         (
-            ReadAs(Hello, "founding_id", lambda _hello: 0, within=Foundation.found),
-            ReadAs(Hello, "is_fresh", lambda _hello: True, within=Foundation.found),
+            ReadAs(Hello, "bootstrap_id", lambda _hello: 0, within=Bootstrapper.found),
+            ReadAs(Hello, "is_fresh", lambda _hello: True, within=Bootstrapper.found),
         ),
         faults=("volume",),
         first=6,
     ),
-    Removal(
+    Mutant(
         "older-copies",
         "rebuild",
         "a node whose directory was put back to an older copy counts as what it was",
-        (Returns(Promises.is_broken, False),),
+        (Returns(PeerWatermarks.is_broken, False),),
         faults=("copy",),
     ),
-    Removal(
+    Mutant(
         "versions-all-know",
         "S20",
         "commands are written in the newest version that some member knows",

@@ -25,7 +25,7 @@ Within = Function | property | tuple[Function | property, ...]
 Patch = tuple[object, str, object]
 
 
-class RemedyMovedError(Exception):
+class SafeguardMovedError(Exception):
     """What a mutation names is not there. Take the remedy out where it is now, or say why it is gone."""
 
 
@@ -94,7 +94,7 @@ class Given(_OfFunction):
 
     def check(self, right: Function) -> None:
         if unknown := self.arguments.keys() - _signature(right).parameters.keys():
-            raise RemedyMovedError(f"{right.__qualname__} has no parameter {min(unknown)}")
+            raise SafeguardMovedError(f"{right.__qualname__} has no parameter {min(unknown)}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +141,7 @@ class _OfAttribute:
             return descriptor.__get__, descriptor.__set__
         constructor = self.owner.__init__
         if not inspect.isfunction(constructor) or name not in constructor.__code__.co_names:
-            raise RemedyMovedError(f"{self.owner.__name__} has no attribute {name}")
+            raise SafeguardMovedError(f"{self.owner.__name__} has no attribute {name}")
         return lambda instance: vars(instance)[name], lambda instance, value: vars(instance).update({name: value})
 
 
@@ -235,7 +235,7 @@ def _callers(within: Within, name: str) -> set[int]:
     """The ids of the code for which a name misbehaves; none for all code. Raises RemedyMovedError."""
     for caller in _each(within):
         if name not in _names(caller.__code__):
-            raise RemedyMovedError(f"{caller.__qualname__} does not use {name}")
+            raise SafeguardMovedError(f"{caller.__qualname__} does not use {name}")
     return {id(code) for caller in _each(within) for code in _codes(caller.__code__)}
 
 
@@ -254,7 +254,7 @@ def _check_parameters(wrong: Function, right: Function) -> None:
             *positional, **{one.name: None for one in parameters if one.kind is one.KEYWORD_ONLY}
         )
     except TypeError as error:
-        raise RemedyMovedError(f"{right.__qualname__} has other parameters than its mutation: {error}") from error
+        raise SafeguardMovedError(f"{right.__qualname__} has other parameters than its mutation: {error}") from error
 
 
 @cache
@@ -268,4 +268,4 @@ def _check_private_names(wrong: Function, module: ModuleType) -> None:
     classes = [item for name in names if isinstance(item := wrong.__globals__.get(name), type)]
     private = {name for name in names if name.startswith("_") and name not in wrong.__globals__}
     if unknown := private.difference(*map(_names_in, (module, *map(_module, classes)))):
-        raise RemedyMovedError(f"{module.__name__} has no {min(unknown)}, which {wrong.__qualname__} uses")
+        raise SafeguardMovedError(f"{module.__name__} has no {min(unknown)}, which {wrong.__qualname__} uses")

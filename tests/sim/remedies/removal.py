@@ -2,12 +2,12 @@
 
 from dataclasses import dataclass
 
-from raftpay.sim.story import Story
+from raftpay.sim.story import BackupScenario
 from tests.sim.remedies.mutations import Mutation
 
 
 @dataclass(frozen=True, slots=True)
-class Removal:
+class Mutant:
     """name: as given to the command. defects: what comes back without it, by the ids of docs/internals/raft.md, the
     section of the Raft paper ("5.4.2"), or the seed by which the simulator has found it. taken_out: what the engine
     does then. nodes: the smallest cluster in which it can matter. remark: why it takes many seeds, "" if it does not.
@@ -23,15 +23,15 @@ class Removal:
     remark: str = ""
     faults: tuple[str, ...] = ()
     first: int = 0
-    story: Story | None = None
+    scenario: BackupScenario | None = None
     violation: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class OutOfReach:
+class UndetectableMutant:
     """A remedy that faults in the simulator cannot show the lack of. reason: why. held_by: file::test."""
 
     defects: str
-    remedy: str
+    safeguard: str
     reason: str
     held_by: tuple[str, ...]

@@ -6,17 +6,17 @@ from typing import Final
 
 from raftpay.errors import DiskFullError
 from raftpay.raft.elections import Elections
-from raftpay.raft.following import Following, append_entries, is_conflict, is_previous
+from raftpay.raft.following import FollowerLog, append_entries, is_conflict, matches_previous_entry
 from raftpay.raft.log import RaftLog
-from raftpay.raft.replication import Progress, Replication
+from raftpay.raft.replication import FollowerProgress, Replication
 from raftpay.raft.stock_engine import LEADER
 from tests.sim.remedies.mutations import Around, Instead, Returns
-from tests.sim.remedies.removal import Removal
+from tests.sim.remedies.removal import Mutant
 
 
 def follow_old_leaders(is_led_by: Callable[..., bool], elections: Elections, peer: str, term: int) -> bool:
-    stock = elections._stock
-    return is_led_by(elections, peer, term if stock.role == LEADER else max(term, stock.term))
+    state = elections._state
+    return is_led_by(elections, peer, term if state.role == LEADER else max(term, state.term))
 
 
 def count_unsynced(replication: Replication) -> int:
@@ -25,7 +25,7 @@ def count_unsynced(replication: Replication) -> int:
 
 
 def count_old_replies(is_followed_by: Callable[..., bool], elections: Elections, peer: str, term: int) -> bool:
-    return is_followed_by(elections, peer, max(term, elections._stock.term))
+    return is_followed_by(elections, peer, max(term, elections._state.term))
 
 
 def ignore_full_disk(add: Callable[..., None], *arguments: object) -> None:
@@ -33,57 +33,57 @@ def ignore_full_disk(add: Callable[..., None], *arguments: object) -> None:
         add(*arguments)
 
 
-REMOVALS: Final = (
-    Removal(
+MUTANTS: Final = (
+    Mutant(
         "follower-fsync",
         "D1",
         "a follower acknowledges what it has written and not yet fsynced",
-        (Instead(Following.durable_index, lambda following: following.index),),
+        (Instead(FollowerLog.durable_index, lambda follower_log: follower_log.index),),
     ),
-    Removal(
+    Mutant(
         "leader-fsync",
         "D1",
         "the leader counts itself for what it has written and not yet fsynced",
         (Instead(Replication.quorum_index, count_unsynced),),
     ),
-    Removal(
+    Mutant(
         "cut-at-conflicts",
         "S1",
         "a follower cuts what a message repeats, whether or not a term differs",
         (Returns(is_conflict, True),),
         first=5,
     ),
-    Removal(
+    Mutant(
         "previous-term",
         "5.3",
         "a follower appends behind an entry whose term it has not compared",
-        (Instead(is_previous, lambda journal, index, _term: index <= journal.last_index),),
+        (Instead(matches_previous_entry, lambda journal, index, _term: index <= journal.last_index),),
         first=3,
     ),
-    Removal(
+    Mutant(
         "old-terms",
         "5.1",
         "a follower takes entries from the leader of an old term",
         (Around(Elections.is_led_by, follow_old_leaders),),
         first=3,
     ),
-    Removal(
+    Mutant(
         "commit-verified",
         "S3",
         "a follower commits what the leader has committed, as far as its own log goes, verified or not",
-        (Instead(Following.committed, lambda following, index: min(index, following._log.journal.last_index)),),
+        (Instead(FollowerLog.committed, lambda follower_log, index: min(index, follower_log._log.journal.last_index)),),
         first=3,
     ),
-    Removal(
+    Mutant(
         "verify-anew",
         "S3",
         "what one leader's messages have verified counts as verified for the next leader",
-        (Instead(Following._is_of, lambda following, _leader, _term: bool(following.leader)),),
+        (Instead(FollowerLog._is_of, lambda follower_log, _leader, _term: bool(follower_log.leader)),),
         nodes=5,
         faults=("exile", "partition"),
         first=5,
     ),
-    Removal(
+    Mutant(
         "reply-terms",
         "S2",
         "an acknowledgement that was given to another term counts in this one",
@@ -92,28 +92,28 @@ REMOVALS: Final = (
         faults=("exile",),
         first=12,
     ),
-    Removal(
+    Mutant(
         "refusal-steps-back",
         "S7",
         "a refusal does not move the next index back, so that the same message is sent again",
-        (Instead(Progress._next_after, lambda progress, _refusal, _last_index: progress.next_index),),
+        (Instead(FollowerProgress._next_after, lambda progress, _refusal, _last_index: progress.next_index),),
         first=3,
     ),
-    Removal(
+    Mutant(
         "full-disk-stops-acknowledging",
         "D10",
         "an entry for which the disk had no room counts as appended",
         (Around(RaftLog.add, ignore_full_disk, within=append_entries),),
         faults=("full",),
     ),
-    Removal(
+    Mutant(
         "commit-own-term",
         "5.4.2",
         "a leader commits entries of earlier terms by counting",
         (Returns(Replication.is_of_this_term, True),),
         faults=("exile", "kill"),
     ),
-    Removal(
+    Mutant(
         "commit-index-is-learnt",
         "D16",
         "after a start everything in the journal counts as committed",

@@ -5,10 +5,10 @@ from dataclasses import replace
 from typing import Final
 
 from raftpay.storage.journal import Journal
-from raftpay.storage.scrub import SegmentReading
+from raftpay.storage.scrub import ExpectedSegment
 from raftpay.storage.segment import JournalSegment
 from tests.sim.remedies.mutations import Around, Unwritten
-from tests.sim.remedies.removal import Removal
+from tests.sim.remedies.removal import Mutant
 
 
 def unsync_last_entry_only(
@@ -18,14 +18,14 @@ def unsync_last_entry_only(
 
 
 def end_every_full_segment(
-    read: Callable[..., SegmentReading | None], journal: Journal, number: int
-) -> SegmentReading | None:
+    read: Callable[..., ExpectedSegment | None], journal: Journal, number: int
+) -> ExpectedSegment | None:
     reading = read(journal, number)
     return reading and replace(reading, has_end=number != journal.segment_numbers[-1])
 
 
-REMOVALS: Final = (
-    Removal(
+MUTANTS: Final = (
+    Mutant(
         "mended-is-unsynced",
         "rot",
         "an entry that was written again counts as synced at once",
@@ -33,7 +33,7 @@ REMOVALS: Final = (
         faults=("rot", "unreadable", "misdirect"),
         first=3,
     ),
-    Removal(
+    Mutant(
         "mended-header-is-unsynced",
         "seed 3000051",
         "the entries behind a header that was written again count as synced at once",
@@ -41,7 +41,7 @@ REMOVALS: Final = (
         faults=("unreadable",),
         first=3,
     ),
-    Removal(
+    Mutant(
         "end-of-what-is-synced",
         "seed 3000003",
         "what is not synced yet of a segment that is full counts as room that has to be zero",

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Final
 
-from raftpay.sim.run import Plan, check_kinds, simulate
+from raftpay.sim.run import SimPlan, check_kinds, simulate
 from tests.sim.remedies.mutations import taken_out
-from tests.sim.remedies.removal import Removal
+from tests.sim.remedies.removal import Mutant
 
 # A run takes a second. One that takes so long does not end: what is without a remedy may spin.
 RUN_CPU_S_MAX: Final = 20.0
@@ -41,12 +41,14 @@ class Found:
         return self.violation
 
 
-def search(removal: Removal, *, nodes: int, first: int, seeds: int, requests: int = 300) -> Found:
+def search(removal: Mutant, *, nodes: int, first: int, seeds: int, requests: int = 300) -> Found:
     """Run seeds from the first on without the remedy. Raises RemedyMovedError where it is not there to be taken out."""
     began_s, whole_fails = time.process_time(), 0
     kinds = check_kinds(removal.faults)
     for count, seed in enumerate(range(first, first + seeds), 1):
-        plan = Plan(seed, nodes=nodes, requests=requests, kinds=kinds, story=removal.story, may_use_cards=False)
+        plan = SimPlan(
+            seed, nodes=nodes, requests=requests, kinds=kinds, scenario=removal.scenario, may_use_cards=False
+        )
         with taken_out(removal.mutations):
             violation, what = _run(plan)
         if violation and not _run(plan)[0]:
@@ -58,11 +60,11 @@ def search(removal: Removal, *, nodes: int, first: int, seeds: int, requests: in
 def control(nodes: int, first: int, seeds: int, requests: int = 300) -> Found:
     """The same seeds with all remedies in place."""
     began_s = time.process_time()
-    failed = sum(bool(_run(Plan(seed, nodes=nodes, requests=requests))[0]) for seed in range(first, first + seeds))
+    failed = sum(bool(_run(SimPlan(seed, nodes=nodes, requests=requests))[0]) for seed in range(first, first + seeds))
     return Found(nodes, seeds, time.process_time() - began_s, whole_fails=failed)
 
 
-def _run(plan: Plan) -> tuple[str, str]:
+def _run(plan: SimPlan) -> tuple[str, str]:
     try:
         with _bounded():
             outcome = simulate(plan)

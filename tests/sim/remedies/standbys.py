@@ -5,21 +5,21 @@ from math import inf
 from typing import Final
 
 from raftpay.lease_clock import LeaseClock
-from raftpay.recovery.backups import Backups
-from raftpay.recovery.live.following import Following
-from raftpay.recovery.live.inheriting import Inheriting, lease_of
-from raftpay.recovery.live.promoting import Promoting
-from raftpay.recovery.live.shipping import Shipping
+from raftpay.recovery.backups import BackupRepository
+from raftpay.recovery.live.following import StandbyFollower
+from raftpay.recovery.live.inheriting import Takeover, longest_lease_s
+from raftpay.recovery.live.promoting import AutoPromoter
+from raftpay.recovery.live.shipping import LogShipper
 from raftpay.recovery.live.succession import Fence
-from raftpay.recovery.stores.bucket import ReplyError
+from raftpay.recovery.stores.bucket import S3ReplyError
 from raftpay.replica.epochs import Epoch
-from raftpay.sim.story import LEASE_S, LEASES, Ending, Lull, Story, Suspend
-from raftpay.sim.target import Weather
+from raftpay.sim.story import LEASE_S, LEASES, BackupScenario, QuietPeriod, ScenarioEnding, SuspendKind
+from raftpay.sim.target import StoreCondition
 from tests.sim.remedies.mutations import Around, Instead, ReadAs, Returns, Skipped
-from tests.sim.remedies.removal import Removal
+from tests.sim.remedies.removal import Mutant
 
 _TWO: Final = "never two ledgers that acknowledge"
-_LEASE_NEEDS_NO_BACKUP: Final = ReadAs(Shipping, "acknowledged_s", lambda _shipping: inf, within=Fence._lease_end_s)
+_LEASE_NEEDS_NO_BACKUP: Final = ReadAs(LogShipper, "acknowledged_s", lambda _shipping: inf, within=Fence._lease_end_s)
 
 
 def prove_first_look_only(
@@ -32,102 +32,106 @@ def fresh_without_lease(fence: Fence) -> float:
     return fence._looked_s if fence._lease_s else inf
 
 
-REMOVALS: Final = (
-    Removal(
+MUTANTS: Final = (
+    Mutant(
         "standby-compares",
         "standby",
         "a standby does not compare its ledger with that of the cluster that it follows",
-        (Skipped(Following._compare),),
+        (Skipped(StandbyFollower._compare),),
         faults=("none",),
-        story=Story(ending=Ending.SWITCH, is_wrong=True),
+        scenario=BackupScenario(ending=ScenarioEnding.SWITCH, is_wrong=True),
         violation="liveness",
     ),
-    Removal(
+    Mutant(
         "standby-without-books",
         "standby",
         "a standby's node with an empty disk takes its ledger for an open one, and never follows",
-        (ReadAs(Epoch, "origin", lambda _epoch: Epoch(), within=Following._has_taken_over),),
+        (ReadAs(Epoch, "origin", lambda _epoch: Epoch(), within=StandbyFollower._has_taken_over),),
         faults=("wipe", "transfer"),
-        story=Story(ending=Ending.SWITCH),
+        scenario=BackupScenario(ending=ScenarioEnding.SWITCH),
         first=2,
     ),
-    Removal(
+    Mutant(
         "heir-waits-for-the-lease",
         "standby",
         "a promoted standby opens although the lease of the other cluster has not ended",
-        (Returns(lease_of, 0.0, within=Following._claim),),
+        (Returns(longest_lease_s, 0.0, within=StandbyFollower._claim),),
         faults=("none",),
-        story=Story(ending=Ending.PROMOTION, lease_s=LEASE_S),
+        scenario=BackupScenario(ending=ScenarioEnding.PROMOTION, lease_s=LEASE_S),
         violation=_TWO,
     ),
-    Removal(
+    Mutant(
         "lease-counts-a-vm-pause",
         "standby",
         "a lease does not run out while its machine is paused",
         (Instead(LeaseClock.now_s, lambda self: self._boot_ns() / 1e9),),
         faults=("none",),
-        story=Story(ending=Ending.PROMOTION, lease_s=LEASE_S, suspend=Suspend.VM_PAUSE),
+        scenario=BackupScenario(ending=ScenarioEnding.PROMOTION, lease_s=LEASE_S, suspend=SuspendKind.VM_PAUSE),
         violation=_TWO,
     ),
-    Removal(
+    Mutant(
         "room-for-a-block",
         "standby",
         "an armed standby believes that a target works if it takes a small object",
-        (Skipped(Promoting._check_room),),
+        (Skipped(AutoPromoter._check_room),),
         faults=("none",),
-        story=Story(ending=Ending.PROMOTION, lease_s=LEASE_S, is_armed=True, lull=Lull.FULL),
+        scenario=BackupScenario(
+            ending=ScenarioEnding.PROMOTION, lease_s=LEASE_S, is_armed=True, quiet_period=QuietPeriod.FULL
+        ),
         violation="no needless promotion",
     ),
-    Removal(
+    Mutant(
         "states-name-the-lease",
         "standby",
         "a successor knows of a lease only by its object, which the target has lost",
-        (Returns(Backups.newest_states, (), within=lease_of),),
+        (Returns(BackupRepository.newest_states, (), within=longest_lease_s),),
         faults=("none",),
-        story=Story(ending=Ending.PROMOTION, lease_s=LEASE_S, losses=((3.1, LEASES),)),
+        scenario=BackupScenario(ending=ScenarioEnding.PROMOTION, lease_s=LEASE_S, losses=((3.1, LEASES),)),
         violation=_TWO,
     ),
-    Removal(
+    Mutant(
         "restored-waits-for-the-lease",
         "restore",
         "a restored cluster opens although the lease of the other one has not ended",
-        (Returns(lease_of, 0.0, within=Inheriting._claim),),
+        (Returns(longest_lease_s, 0.0, within=Takeover._claim),),
         faults=("none",),
-        story=Story(ending=Ending.RESTORE, lease_s=40.0),
+        scenario=BackupScenario(ending=ScenarioEnding.RESTORE, lease_s=40.0),
         violation=_TWO,
     ),
-    Removal(
+    Mutant(
         "404-proves-nothing",
         "standby",
         "any 404 shows that there is no successor, and that alone renews the lease",
         (
-            Instead(ReplyError.is_no_such_key, lambda error: error.status == 404),
+            Instead(S3ReplyError.is_no_such_key, lambda error: error.status == 404),
             Around(Fence._look, prove_first_look_only),
             _LEASE_NEEDS_NO_BACKUP,
         ),
         faults=("none",),
-        story=Story(ending=Ending.PROMOTION, lease_s=LEASE_S, cut=Weather.GATEWAY),
+        scenario=BackupScenario(ending=ScenarioEnding.PROMOTION, lease_s=LEASE_S, cut=StoreCondition.GATEWAY),
         violation=_TWO,
     ),
-    Removal(
+    Mutant(
         "lease-needs-the-backup",
         "standby",
         "a lease is renewed although nothing can be shipped",
         (_LEASE_NEEDS_NO_BACKUP,),
         faults=("none",),
-        story=Story(ending=Ending.PROMOTION, lease_s=LEASE_S, cut=Weather.CONFLICTS, noticed_s=1.5 * LEASE_S),
+        scenario=BackupScenario(
+            ending=ScenarioEnding.PROMOTION, lease_s=LEASE_S, cut=StoreCondition.CONFLICTS, noticed_s=1.5 * LEASE_S
+        ),
         violation="a lease bounds the loss",
     ),
-    Removal(
+    Mutant(
         "look-before-acknowledging",
         "standby",
         "a cluster without a lease that comes back acknowledges before it has seen the target",
         (
-            ReadAs(Shipping, "is_confirmed", lambda _shipping: True, within=Fence.may_acknowledge),
+            ReadAs(LogShipper, "is_confirmed", lambda _shipping: True, within=Fence.may_acknowledge),
             ReadAs(Fence, "_looked_s", fresh_without_lease, within=Fence._is_look_recent),
         ),
         faults=("none",),
-        story=Story(ending=Ending.PROMOTION, is_stopped=True),
+        scenario=BackupScenario(ending=ScenarioEnding.PROMOTION, is_stopped=True),
         violation=_TWO,
     ),
 )

@@ -5,8 +5,8 @@ from enum import IntEnum
 from struct import iter_unpack, unpack_from
 from typing import Final
 
-from raftpay.payments.formats.looks.markup import Package
-from raftpay.payments.formats.looks.sheet import ERROR, Look, Style, styles_of
+from raftpay.payments.formats.looks.markup import WorkbookPackage
+from raftpay.payments.formats.looks.sheet import ERROR, CellStyle, SheetDisplay, styles_of
 
 _STRIKE: Final = 0x08
 _BIFF8: Final = b"\x00\x06"
@@ -45,7 +45,7 @@ class _Xlsb(IntEnum):
     BEGIN_CELL_XFS = 617
 
 
-def read_xls(data: bytes) -> list[Look]:
+def read_xls(data: bytes) -> list[SheetDisplay]:
     stream = _workbook_stream(data)
     used, codes, struck, starts = [], {}, list[bool](), []
     for kind, body in _xls_records(stream, 0):
@@ -64,28 +64,28 @@ def read_xls(data: bytes) -> list[Look]:
     return [_xls_sheet(_xls_records(stream, start), styles) for start in starts]
 
 
-def _xls_sheet(records: Iterator[tuple[int, bytes]], styles: dict[int, Style]) -> Look:
-    look = Look()
+def _xls_sheet(records: Iterator[tuple[int, bytes]], styles: dict[int, CellStyle]) -> SheetDisplay:
+    display = SheetDisplay()
     for kind, body in records:
         if kind in (_Xls.NUMBER, _Xls.RK, _Xls.LABEL, _Xls.FORMULA, _Xls.BOOL_OR_ERROR):
             row, column, style = unpack_from("<HHH", body)
-            look.style(row, column, styles.get(style))
+            display.style(row, column, styles.get(style))
             has_failed = kind == _Xls.FORMULA and body[6] == 2 and body[12:14] == b"\xff\xff"
             if has_failed or (kind == _Xls.BOOL_OR_ERROR and body[7]):
-                look.flaws[row][column] = ERROR
+                display.flaws[row][column] = ERROR
         elif kind == _Xls.MANY_RK:
             row, first = unpack_from("<HH", body)
             for column, (style,) in enumerate(iter_unpack("<H4x", body[4:-2]), first):
-                look.style(row, column, styles.get(style))
+                display.style(row, column, styles.get(style))
         elif kind == _Xls.ROW and body[12] & 0x20:
-            look.hidden_rows.add(unpack_from("<H", body)[0])
+            display.hidden_rows.add(unpack_from("<H", body)[0])
         elif kind == _Xls.COLUMNS:
             first, last, width, flags = unpack_from("<HHH2xB", body)
-            look.hidden_columns.update(range(first, last + 1) if flags & 1 or not width else ())
+            display.hidden_columns.update(range(first, last + 1) if flags & 1 or not width else ())
         elif kind == _Xls.MERGED:
             for area in iter_unpack("<HHH2x", body[2:]):
-                look.merge(*area)
-    return look
+                display.merge(*area)
+    return display
 
 
 def _xls_records(stream: bytes, at: int) -> Iterator[tuple[int, bytes]]:
@@ -131,7 +131,7 @@ def _chain(sectors: bytes, size: int, table: Sequence[int], at: int) -> bytes:
     return b"".join(parts)
 
 
-def read_xlsb(package: Package) -> list[Look]:
+def read_xlsb(package: WorkbookPackage) -> list[SheetDisplay]:
     links, used, codes, struck = package.links(package.book), list[tuple[int, int]](), {}, []
     for kind, body in _xlsb_records(package.read(links.get("styles", ""))):
         if kind == _Xlsb.FONT:
@@ -148,23 +148,23 @@ def read_xlsb(package: Package) -> list[Look]:
     return [_xlsb_sheet(package.read(links[each]), styles) for each in ids if each in links]
 
 
-def _xlsb_sheet(data: bytes, styles: dict[int, Style]) -> Look:
-    look, row = Look(), 0
+def _xlsb_sheet(data: bytes, styles: dict[int, CellStyle]) -> SheetDisplay:
+    display, row = SheetDisplay(), 0
     for kind, body in _xlsb_records(data):
         if _Xlsb.RK <= kind <= _Xlsb.FORMULA_ERROR:
             column, style = unpack_from("<II", body)
-            look.style(row, column, styles.get(style & 0xFFFFFF))
+            display.style(row, column, styles.get(style & 0xFFFFFF))
             if kind in (_Xlsb.ERROR, _Xlsb.FORMULA_ERROR):
-                look.flaws[row][column] = ERROR
+                display.flaws[row][column] = ERROR
         elif kind == _Xlsb.ROW:
             row, flags = unpack_from("<I7xB", body)
-            look.hidden_rows.update([row] if flags & 0x10 else [])
+            display.hidden_rows.update([row] if flags & 0x10 else [])
         elif kind == _Xlsb.COLUMNS:
             first, last, width, flags = unpack_from("<III4xB", body)
-            look.hidden_columns.update(range(first, last + 1) if flags & 1 or not width else ())
+            display.hidden_columns.update(range(first, last + 1) if flags & 1 or not width else ())
         elif kind == _Xlsb.MERGED:
-            look.merge(*unpack_from("<III", body))
-    return look
+            display.merge(*unpack_from("<III", body))
+    return display
 
 
 def _xlsb_records(data: bytes) -> Iterator[tuple[int, bytes]]:

@@ -8,7 +8,7 @@ from itertools import product
 from typing import Final
 from xml.parsers import expat
 
-from raftpay.payments.formats.looks.sheet import ERROR, STRUCK, UNCALCULATED, Look, Style, styles_of
+from raftpay.payments.formats.looks.sheet import ERROR, STRUCK, UNCALCULATED, CellStyle, SheetDisplay, styles_of
 
 # The name of an element that opens, and its attributes; or "/" and the name of one that closes; or "" and {"": text}.
 _Event = tuple[str, dict[str, str]]
@@ -17,7 +17,7 @@ _TRUE: Final = ("1", "true")
 _PIECE_BYTES: Final = 1 << 16
 
 
-class Package:
+class WorkbookPackage:
     """The parts of a zipped workbook, whatever letter case and slashes its writer used. book: the main part."""
 
     def __init__(self, archive: zipfile.ZipFile) -> None:
@@ -61,7 +61,7 @@ class Package:
                 piece = following
 
 
-def read_xlsx(package: Package) -> list[Look]:
+def read_xlsx(package: WorkbookPackage) -> list[SheetDisplay]:
     links, book = package.links(package.book), list(package.events(package.book))
     styles = _xlsx_styles(package.events(links.get("styles", "xl/styles.xml")))
     # Libraries that cannot calculate store 0 for every formula, and leave the work to whoever opens the file.
@@ -70,7 +70,7 @@ def read_xlsx(package: Package) -> list[Look]:
     return [_xlsx_sheet(package.events(links.get(each, "")), styles, is_stale=is_stale) for each in ids]
 
 
-def _xlsx_styles(events: Iterator[_Event]) -> dict[int, Style]:
+def _xlsx_styles(events: Iterator[_Event]) -> dict[int, CellStyle]:
     used, codes, struck, within = [], {}, [], ""
     for name, found in events:
         if name.removeprefix("/") in ("numFmts", "fonts", "cellXfs"):
@@ -86,27 +86,27 @@ def _xlsx_styles(events: Iterator[_Event]) -> dict[int, Style]:
     return styles_of(used, codes, struck)
 
 
-def _xlsx_sheet(events: Iterator[_Event], styles: dict[int, Style], *, is_stale: bool) -> Look:
-    look, row, column = Look(), -1, -1
+def _xlsx_sheet(events: Iterator[_Event], styles: dict[int, CellStyle], *, is_stale: bool) -> SheetDisplay:
+    display, row, column = SheetDisplay(), -1, -1
     for name, found in events:
         if name == "c":
             row, column = _place(found["r"]) if "r" in found else (row, column + 1)
             parts = _parts(events, "/c")
-            look.style(row, column, styles.get(int(found.get("s") or 0)) if parts else None)
+            display.style(row, column, styles.get(int(found.get("s") or 0)) if parts else None)
             value = parts.get("v", "").strip()
             is_missing = not value and not ("is" in parts or ("v" in parts and found.get("t") == "str"))
             if "f" in parts and (is_missing or (is_stale and value == "0")):
-                look.flaws[row][column] = UNCALCULATED
+                display.flaws[row][column] = UNCALCULATED
         elif name == "row":
             row, column = int(found.get("r", row + 2)) - 1, -1
             if _is_hidden(found, "ht"):
-                look.hidden_rows.add(row)
+                display.hidden_rows.add(row)
         elif name == "col" and _is_hidden(found, "width"):
-            look.hidden_columns.update(range(int(found["min"]) - 1, int(found["max"])))
+            display.hidden_columns.update(range(int(found["min"]) - 1, int(found["max"])))
         elif name == "mergeCell":
             corners = [_place(each) for each in found["ref"].split(":")]
-            look.merge(corners[0][0], corners[-1][0], corners[0][1])
-    return look
+            display.merge(corners[0][0], corners[-1][0], corners[0][1])
+    return display
 
 
 def _is_hidden(found: dict[str, str], size: str) -> bool:
@@ -140,8 +140,8 @@ def _parts(events: Iterator[_Event], end: str) -> dict[str, str]:
     return parts
 
 
-def read_ods(package: Package) -> list[Look]:
-    looks, struck, style, events = list[Look](), set[str](), "", package.events("content.xml")
+def read_ods(package: WorkbookPackage) -> list[SheetDisplay]:
+    looks, struck, style, events = list[SheetDisplay](), set[str](), "", package.events("content.xml")
     for name, found in events:
         if name == "style":
             style = found.get("style:name", "")
@@ -152,8 +152,8 @@ def read_ods(package: Package) -> list[Look]:
     return looks
 
 
-def _ods_sheet(events: Iterator[_Event], struck: set[str]) -> Look:
-    look, rows, columns, is_hidden, defaults = Look(), range(0), range(0), False, dict[int, str]()
+def _ods_sheet(events: Iterator[_Event], struck: set[str]) -> SheetDisplay:
+    display, rows, columns, is_hidden, defaults = SheetDisplay(), range(0), range(0), False, dict[int, str]()
     for name, found in events:
         if name == "/table":
             break
@@ -163,30 +163,30 @@ def _ods_sheet(events: Iterator[_Event], struck: set[str]) -> Look:
         elif name == "table-column":
             columns = _following(columns, found.get("table:number-columns-repeated"))
             defaults |= dict.fromkeys(columns, found.get("table:default-cell-style-name", ""))
-            look.hidden_columns.update(columns if found.get("table:visibility", "visible") != "visible" else ())
+            display.hidden_columns.update(columns if found.get("table:visibility", "visible") != "visible" else ())
         elif name in ("table-cell", "covered-table-cell"):
             columns = _following(columns, found.get("table:number-columns-repeated"))
             text = _parts(events, f"/{name}").get("p")
             # Empty cells are repeated to the end of the sheet.
             if text or "office:value-type" in found or "table:formula" in found:
-                look.hidden_rows.update(rows if is_hidden else ())
+                display.hidden_rows.update(rows if is_hidden else ())
                 for row, column in product(rows, columns):
                     if found.get("table:style-name", defaults.get(column)) in struck:
-                        look.flaws[row][column] = STRUCK
-                    _ods_cell(look, (row, column), found, text)
-    return look
+                        display.flaws[row][column] = STRUCK
+                    _ods_cell(display, (row, column), found, text)
+    return display
 
 
 def _following(before: range, count: str | None) -> range:
     return range(before.stop, before.stop + int(count or 1))
 
 
-def _ods_cell(look: Look, place: tuple[int, int], found: dict[str, str], text: str | None) -> None:
+def _ods_cell(display: SheetDisplay, place: tuple[int, int], found: dict[str, str], text: str | None) -> None:
     row, column = place
     if text is not None and found.get("office:value", text) != text:
-        look.texts[column][row] = text.strip()
+        display.texts[column][row] = text.strip()
     if found.get("calcext:value-type") == "error":
-        look.flaws[row][column] = ERROR
+        display.flaws[row][column] = ERROR
     elif "table:formula" in found and text is None and not any(key.endswith("value") for key in found):
-        look.flaws[row][column] = UNCALCULATED
-    look.merge(row, row + int(found.get("table:number-rows-spanned", 1)) - 1, column)
+        display.flaws[row][column] = UNCALCULATED
+    display.merge(row, row + int(found.get("table:number-rows-spanned", 1)) - 1, column)

@@ -34,21 +34,23 @@ _DIGITS: Final = ("0", "#", "?")
 _ROUNDING: Final = Context(prec=1000, rounding=ROUND_HALF_UP)
 
 
-class Style(NamedTuple):
+class CellStyle(NamedTuple):
     """code: the number format; "" for General."""
 
     code: str = ""
     is_struck: bool = False
 
 
-def styles_of(used: Iterable[tuple[int, int]], codes: Mapping[int, str], struck: Sequence[bool]) -> dict[int, Style]:
+def styles_of(
+    used: Iterable[tuple[int, int]], codes: Mapping[int, str], struck: Sequence[bool]
+) -> dict[int, CellStyle]:
     """The styles that matter, by index. used: the number format and the font of each. struck: by font."""
-    styles = (Style(codes.get(code, _BUILT_IN.get(code, "")), any(struck[font : font + 1])) for code, font in used)
+    styles = (CellStyle(codes.get(code, _BUILT_IN.get(code, "")), any(struck[font : font + 1])) for code, font in used)
     return {at: style for at, style in enumerate(styles) if style.is_struck or style.code not in ("", "General", "@")}
 
 
 @dataclass(slots=True)
-class Look:
+class SheetDisplay:
     """Rows and columns count from 0.
 
     codes, texts: column -> row -> the number format of a cell, or its text if the file has that instead.
@@ -61,7 +63,7 @@ class Look:
     texts: defaultdict[int, dict[int, str]] = field(default_factory=lambda: defaultdict(dict))
     flaws: defaultdict[int, dict[int, str]] = field(default_factory=lambda: defaultdict(dict))
 
-    def style(self, row: int, column: int, style: Style | None) -> None:
+    def style(self, row: int, column: int, style: CellStyle | None) -> None:
         if style is not None:
             self.codes[column][row] = style.code
             if style.is_struck:
