@@ -111,7 +111,7 @@ doctor-calm: .venv
 # Fresh seeds on all cores: of the simulator, then of the ledger against its naive twin.
 soak: .venv .venv/test
 	$(BIN)/raftpay sim --for $(SOAK_SECONDS)
-	RAFTPAY_LEDGER_EXAMPLES=$(SOAK_SECONDS) $(BIN)/python -m pytest $(SPREAD) tests/ledger/test_ledger_against_twin.py
+	RAFTPAY_LEDGER_EXAMPLES=$(SOAK_SECONDS) $(BIN)/python -m pytest $(SPREAD) tests/ledger/test_ledger_against_model.py
 
 # What strangers may send, guided by the branches that it reaches. The first run fetches atheris; ten million inputs take ten minutes of CPU.
 fuzz: .venv .venv/test
@@ -130,7 +130,7 @@ sanitize: .venv .venv/test
 	cd .venv-sanitize && CFLAGS="-g -O1 -UNDEBUG -fsanitize=address,undefined -fno-sanitize-recover=all -DRAFTPAY_HASH_MASK=0xFFFFF" ../$(BIN)/python hatch_build.py
 	cd .venv-sanitize && export LD_PRELOAD="$$(gcc -print-file-name=libasan.so) $$(gcc -print-file-name=libubsan.so)" \
 		ASAN_OPTIONS=detect_leaks=0 PYTHONMALLOC=malloc && \
-		../$(BIN)/python -m tests.ledger.both_ways --for $(SANITIZE_SECONDS) && ../$(BIN)/python -m pytest -q tests/archive/test_paging.py tests/archive/test_by_account.py tests/archive/test_history.py tests/ledger
+		../$(BIN)/python -m tests.ledger.both_ways --for $(SANITIZE_SECONDS) && ../$(BIN)/python -m pytest -q tests/history/test_account_history.py tests/history/index/test_account_index.py tests/history/test_queries.py tests/ledger
 
 # Fresh stories of a payer who follows what `raftpay pay` tells him.
 judge: .venv .venv/test
@@ -141,7 +141,7 @@ judge: .venv .venv/test
 # A real Spark computes the trial balance from an export. It needs Java 17; the first run fetches pyspark (500 MB).
 spark: .venv .venv/dev
 	test -d .venv/spark || $(INSTALL) --target .venv/spark 'pyspark>=4,<5'
-	PYTHONPATH=.venv/spark $(BIN)/python -m tests.export.spark
+	PYTHONPATH=.venv/spark $(BIN)/python -m tests.analytics.spark
 
 # Real processes under faults for so long, and after that some minutes of kills at each step of what changes the disk, and of upkeep. As root all kinds of faults.
 faults: .venv .venv/dev
@@ -163,7 +163,7 @@ check-deploy: .venv/installed
 
 # Stock PySyncObj, a defect at a time: run it when another version is to be pinned.
 museum: .venv .venv/test
-	$(BIN)/python -m pytest tests/museum/exhibits.py
+	$(BIN)/python -m pytest tests/upstream_bugs/reproductions.py
 
 # The generated pages of docs/reference. A test fails if they are out of date.
 reference: .venv .venv/test

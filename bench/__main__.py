@@ -21,10 +21,10 @@ from bench.beside import BESIDE, measure_beside
 from bench.cluster import ACCOUNTS, loaded_cluster, place_of
 from bench.failover import measure_gaps
 from raftpay.client import Client
-from raftpay.drills.bench.loads import LOADS, BenchPayers, Load, TransferSource
-from raftpay.drills.bench.record import CallRecorder
-from raftpay.drills.load import CallSchedule, LoadTarget, run_load
-from raftpay.drills.picture.timeline import percentile
+from raftpay.lab.bench.loads import LOADS, BenchPayers, Load, TransferSource
+from raftpay.lab.bench.results import CallRecorder
+from raftpay.lab.charts.timeline import percentile
+from raftpay.lab.drills.load import CallSchedule, LoadTarget, run_load
 from raftpay.local.cluster import LocalCluster
 
 FSYNCS = 300

@@ -17,17 +17,17 @@ import msgspec
 
 from bench.cluster import ACCOUNTS
 from raftpay import native
-from raftpay.archive.archive import Archive
-from raftpay.archive.history import SealedFiles
-from raftpay.drills.bench.books import CURRENCY, account_id
-from raftpay.drills.bench.loads import TransferSource
+from raftpay.history.archive import Archive
+from raftpay.history.queries import SealedFiles
+from raftpay.lab.bench.accounts import CURRENCY, account_id
+from raftpay.lab.bench.loads import TransferSource
 from raftpay.ledger import Account, Ledger
 from raftpay.ledger.types import BATCH_EVENTS_MAX
-from raftpay.node.run import tune_allocator
-from raftpay.replica.machine import LedgerStateMachine
-from raftpay.service.requests import build_command, check_create_accounts, check_create_transfers
+from raftpay.replica.state_machine import LedgerStateMachine
+from raftpay.server.process import tune_allocator
+from raftpay.server.requests import build_command, check_create_accounts, check_create_transfers
+from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.disk import RealDisk
-from raftpay.storage.files import run_steps
 
 MILLION = 1_000_000
 ROWS_MAX = 10

@@ -1,13 +1,13 @@
-"""A new cluster on this machine, with the accounts between which the loads of raftpay.drills.bench pay."""
+"""A new cluster on this machine, with the accounts between which the loads of raftpay.lab.bench pay."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from raftpay.drills.bench.books import SHAPE_ACCOUNTS, open_accounts, open_missing
-from raftpay.drills.load import LoadTarget, run_load
+from raftpay.admin.certificates import make_authorities, make_client_certificate, make_node_certificate
+from raftpay.lab.bench.accounts import SHAPE_ACCOUNTS, open_accounts, open_missing
+from raftpay.lab.drills.load import LoadTarget, run_load
 from raftpay.local.cluster import READY_TIMEOUT_S, LocalCluster
-from raftpay.ops.certificates import make_authorities, make_client_certificate, make_node_certificate
 
 ACCOUNTS = 10_000
 

@@ -1,6 +1,6 @@
 """The most expensive valid requests of each operation, and the ledger with sealed history that they are sent to.
 
-bench/costs.py repeats them beside a bystander. tests/node/test_costs.py sends each once, and fails if an operation has
+bench/costs.py repeats them beside a bystander. tests/server/test_costs.py sends each once, and fails if an operation has
 none.
 """
 
@@ -20,8 +20,8 @@ from raftpay.addresses import split_address
 from raftpay.ledger.types import BATCH_EVENTS_MAX as FULL
 from raftpay.ledger.types import LEGS_MAX, TIME_MAX, CreateTransfers, Step
 from raftpay.local.cluster import LocalCluster
-from raftpay.operations import Role
-from raftpay.service.echoes import ROWS_MAX
+from raftpay.protocol import Role
+from raftpay.server.write_replies import ROWS_MAX
 from raftpay.wire.rpc import RpcDecoder, RpcResponse, encode_request
 from raftpay.wire.tls import client_tls
 

@@ -20,7 +20,7 @@ from typing import Final
 from bench.costly_requests import BULK, CASES, Case, costly_cluster, sender, take_peak_mb
 from raftpay import AsyncClient, Client, Transfer, new_id
 from raftpay.errors import ClientError
-from raftpay.operations import Role
+from raftpay.protocol import Role
 
 _CAP_BYTES: Final = 1 << 30
 _PAYMENTS_S: Final = 100

@@ -18,27 +18,27 @@ import msgspec
 
 from bench.cluster import ACCOUNTS, loaded_cluster, place_of
 from bench.large_books import CLUSTER, LargeBooks
+from raftpay.backup.repository import BackupRepository, SavedState
+from raftpay.backup.stores.store import FolderStore
+from raftpay.backup.upload import put_snapshot
 from raftpay.client import Client
 from raftpay.config import load, render_local
-from raftpay.drills.bench.loads import BenchPayers, Load
-from raftpay.drills.bench.record import CallRecorder
-from raftpay.drills.load import run_load
+from raftpay.failover.restore import restore
+from raftpay.lab.bench.loads import BenchPayers, Load
+from raftpay.lab.bench.results import CallRecorder
+from raftpay.lab.drills.load import run_load
 from raftpay.ledger import Account, Transfer
-from raftpay.ledger.logged import read_command
+from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
-from raftpay.raft.entries import REGULAR
-from raftpay.recovery.backups import BackupRepository, SavedState
-from raftpay.recovery.restoring import restore
-from raftpay.recovery.stores.store import FolderStore
-from raftpay.recovery.taking import put_snapshot
-from raftpay.replica.machine import LedgerStateMachine
-from raftpay.service.requests import build_command, check_create_transfers
-from raftpay.storage.files import run_steps
+from raftpay.raft.log import REGULAR
+from raftpay.replica.state_machine import LedgerStateMachine
+from raftpay.server.requests import build_command, check_create_transfers
+from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.journal import Entry
-from raftpay.storage.records import cluster_hash
+from raftpay.storage.journal_format import cluster_hash
 from raftpay.storage.snapshots import SnapshotHeader, SnapshotResult, SnapshotStore
 
 LOAD: Final = Load("shops", "batches of 100", payers=8, batch=100)

@@ -15,14 +15,14 @@ from statistics import median
 from typing import Final
 
 from raftpay.config import CommitConfig, ScrubConfig
+from raftpay.lab.sim.client_history import ClientHistory
+from raftpay.lab.sim.clients import ClientProcess
+from raftpay.lab.sim.network import LinkProfile
+from raftpay.lab.sim.settings import CLUSTER, SimSettings, client_address
+from raftpay.lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
 from raftpay.ledger import Transfer
-from raftpay.raft.determinism import clock_replaced
+from raftpay.raft.timing import clock_replaced
 from raftpay.replica.replica import ReplicaOptions
-from raftpay.sim.clients import ClientProcess
-from raftpay.sim.run import SimPlan, Simulation, without_logs_and_gc
-from raftpay.sim.settings import CLUSTER, SimSettings, client_address
-from raftpay.sim.told import ClientHistory
-from raftpay.sim.wires import LinkProfile
 from raftpay.storage.journal import JournalOptions
 
 NODES: Final = (3, 5)

@@ -4,11 +4,11 @@ import random
 import time
 from dataclasses import dataclass
 
-from raftpay.drills.payers import Payers
-from raftpay.drills.picture.timeline import TimeSpan, gap_around
-from raftpay.drills.recovering import nodes_of
+from raftpay.admin.check import check_ledgers
+from raftpay.lab.charts.timeline import TimeSpan, gap_around
+from raftpay.lab.drills.cluster_loss import nodes_of
+from raftpay.lab.drills.load import Payers
 from raftpay.local.cluster import LocalCluster
-from raftpay.ops.check import check_ledgers
 
 LOAD_BEFORE_S = 1.0
 LOAD_AFTER_S = 2.0

@@ -22,13 +22,13 @@ from bench.cluster import loaded_cluster, processor_s
 from bench.history_load import ACCOUNTS, DEADLINE_S, KINDS, Batch, Payments, client_of, pay
 from bench.memory_limit import in_page_cache, leave_page_cache, limited
 from raftpay import Account, CreateTransferResult, Transfer, TransferFlag, TransferQuery
-from raftpay.drills.bench.books import CURRENCY, account_id
-from raftpay.drills.load import run_load
+from raftpay.admin.check import check_ledgers
+from raftpay.admin.node_rebuild import put_aside
+from raftpay.lab.bench.accounts import CURRENCY, account_id
+from raftpay.lab.drills.load import run_load
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay.local.cluster import LocalCluster
-from raftpay.ops.check import check_ledgers
-from raftpay.ops.rebuild import put_aside
 
 MILLION = 1_000_000
 TURN = WindowSizes().segment_entries - 100

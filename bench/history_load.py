@@ -10,7 +10,7 @@ from collections.abc import Iterable
 import numpy as np
 
 from raftpay import AsyncClient, Transfer, TransferFlag
-from raftpay.drills.bench.shapes import drawn_sides
+from raftpay.lab.bench.shapes import drawn_sides
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 
 ACCOUNTS = 10_000

@@ -20,8 +20,8 @@ import msgspec
 from bench.large_books import DORMANT, EPOCH_NS, LargeBooks, account_id, transfer_id
 from raftpay.ledger import Account, AccountQuery, AccountsQuery, Transfer, TransferFlag, TransferQuery
 from raftpay.ledger.types import BATCH_EVENTS_MAX, TIME_MAX
-from raftpay.replica.machine import LedgerStateMachine
-from raftpay.service.requests import CheckedRequest, build_command, check_create_accounts, check_create_transfers
+from raftpay.replica.state_machine import LedgerStateMachine
+from raftpay.server.requests import CheckedRequest, build_command, check_create_accounts, check_create_transfers
 from raftpay.wire.rpc import encode_response
 
 MILLION: Final = 1_000_000

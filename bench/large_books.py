@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from raftpay.archive.archive import Archive
-from raftpay.archive.history import SealedFiles
+from raftpay.history.archive import Archive
+from raftpay.history.queries import SealedFiles
 from raftpay.ledger import Account, Ledger, Transfer, TransferFlag
 from raftpay.ledger.types import BATCH_EVENTS_MAX, Command, CreateAccounts, CreateTransfers
 from raftpay.storage.disk import RealDisk

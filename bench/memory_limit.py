@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from raftpay.storage.system import drop_cached
+from raftpay.storage.syscalls import drop_cached
 
 _ROOT = Path("/sys/fs/cgroup")
 

@@ -27,7 +27,7 @@ from bench.cluster import ACCOUNTS, loaded_cluster
 from bench.gateway import _Http
 from raftpay import AsyncClient, Transfer, TransferFlag, new_id
 from raftpay.app.requests import transfer_of
-from raftpay.drills.bench.books import account_id
+from raftpay.lab.bench.accounts import account_id
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import LOOPBACK, free_ports
 

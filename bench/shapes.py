@@ -31,10 +31,10 @@ import uvloop
 
 from bench.cluster import ACCOUNTS, loaded_cluster, processor_s
 from raftpay import AsyncClient, Transaction, Transfer, TransferFlag
-from raftpay.drills.bench import shapes
-from raftpay.drills.bench.loads import PAYERS, TransferSource
-from raftpay.drills.bench.shapes import OrderSource, Shape, ShapedBatch
-from raftpay.drills.judge import wrong_results
+from raftpay.lab.bench import shapes
+from raftpay.lab.bench.loads import PAYERS, TransferSource
+from raftpay.lab.bench.shapes import OrderSource, Shape, ShapedBatch
+from raftpay.lab.drills.verification import wrong_results
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.local.cluster import LocalCluster
 

@@ -25,8 +25,8 @@ from statistics import median
 from bench.cluster import ACCOUNTS, loaded_cluster, place_of, processor_s
 from bench.history import memory_mb
 from raftpay.addresses import split_address
-from raftpay.drills.bench.loads import LOADS, BenchPayers
-from raftpay.drills.load import run_load
+from raftpay.lab.bench.loads import LOADS, BenchPayers
+from raftpay.lab.drills.load import run_load
 from raftpay.local.cluster import LocalCluster
 from raftpay.wire.sockets import connect
 from raftpay.wire.tls import OutgoingTls, client_tls

@@ -7,6 +7,8 @@ PYTEST_DONT_REWRITE: otherwise pytest warns if a program imports this package be
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
+from raftpay import former_paths
+
 # fmt: off
 # isort: off
 if TYPE_CHECKING:
@@ -23,7 +25,7 @@ if TYPE_CHECKING:
     )
     from raftpay.money.decimals import to_decimal, to_minor
     from raftpay.money import AmountError
-    from raftpay.operations import LedgerClock
+    from raftpay.protocol import LedgerClock
 
 __version__ = "0.5.0"
 
@@ -38,7 +40,7 @@ __all__ = [
     "new_id", "to_decimal", "to_minor",
 ]
 
-_ROOMS: Final = {
+_MODULES: Final = {
     "raftpay.client": {
         "AsyncClient", "Client", "NodeStatus", "Outcome", "Outcomes", "StateDigest", "TransactionOutcome",
         "TransactionOutcomes", "TrialBalance", "new_id",
@@ -48,16 +50,18 @@ _ROOMS: Final = {
     },
     "raftpay.money.decimals": {"to_decimal", "to_minor"},
     "raftpay.money": {"AmountError"},
-    "raftpay.operations": {"LedgerClock"},
+    "raftpay.protocol": {"LedgerClock"},
 }
 # fmt: on
+
+former_paths.install()
 
 
 def __getattr__(name: str) -> object:
     if name not in __all__:
         raise AttributeError(f"module 'raftpay' has no attribute {name!r}")
-    room = next((room for room, names in _ROOMS.items() if name in names), "raftpay.ledger")
-    value = getattr(import_module(room), name)
+    module = next((module for module, names in _MODULES.items() if name in names), "raftpay.ledger")
+    value = getattr(import_module(module), name)
     globals()[name] = value
     return value
 

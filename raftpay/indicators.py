@@ -1,6 +1,6 @@
 """The indicators of a node, each declared once: a field of `Sample` or `PeerSample`, with its unit and meaning.
 
-node/sampler.py measures them every second, health/ judges them, and /metrics and the bug report follow the tables at
+server/sampler.py measures them every second, health/ judges them, and /metrics and the bug report follow the tables at
 the end. Samples are stored and sent as arrays: append new fields with a default, and never reorder or remove one.
 """
 

@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, settings
 from raftpay.local.cluster import LocalCluster
 from tests.scripted_s3 import ScriptedS3, keep_s3_clients_local
 
-pytest_plugins = ["tests.tiers"]
+pytest_plugins = ["tests.tiers", "tests.server.fixtures", "tests.backup.s3_server"]
 
 # When all stop at once nobody is left to hand leadership to; the leader need not look for long.
 QUICK = "[raft]\ntransfer_timeout_s = 0.2\n"

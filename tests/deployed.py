@@ -13,13 +13,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
+from raftpay.admin.bootstrap import bootstrap_cluster
+from raftpay.admin.cluster_files import CLIENT_PORT, PEER_PORT, make_cluster
+from raftpay.admin.discovery import ClusterSurvey, survey_cluster
 from raftpay.client import Client
 from raftpay.config import load
 from raftpay.ledger import Account, Transfer
 from raftpay.local.ports import free_ports
-from raftpay.ops.found import bootstrap_cluster
-from raftpay.ops.members import ClusterSurvey, survey_cluster
-from raftpay.ops.new_cluster import CLIENT_PORT, PEER_PORT, make_cluster
 from tests.hosts import Hosts
 
 DEADLINE_S = 30.0

@@ -1,6 +1,6 @@
 """Real processes: a node that is killed while it fetches a snapshot goes on with what it has of it.
 
-That a node without data, or behind the others' logs, comes back by a snapshot at all is tested in tests/drills and
+That a node without data, or behind the others' logs, comes back by a snapshot at all is tested in tests/lab/drills and
 tests/failpoints.
 """
 
@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from raftpay.admin.check import check_ledgers
 from raftpay.client import Client
 from raftpay.ledger.types import Account, Transfer
 from raftpay.local.cluster import LocalCluster
-from raftpay.ops.check import check_ledgers
 
 DEADLINE_S = 60.0
 BATCH = 2000

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from raftpay.admin.probe import is_listening
 from raftpay.errors import StorageError
-from raftpay.ops.probe import is_listening
 from raftpay.storage.disk import RealDisk
 
 CLIENT = """
@@ -23,11 +23,11 @@ with Client(sys.argv[1:], deadline_s=60) as client:
     assert client.create_transfers([Transfer("one", "a", "b", 1)]).are_ok
 """
 SEALED = """
-from raftpay.archive.columns import TRANSFERS, Columns
-from raftpay.archive.parquet.parquet import ColumnStore
+from raftpay.history.columns import TRANSFERS, TableColumns
+from raftpay.history.parquet.store import ParquetStore
 import numpy
 numbers = {name: numpy.ones(1, kind) for name, kind in TRANSFERS.numbers.items()}
-store, row = ColumnStore(), Columns(TRANSFERS, 0, {name: ["x"] for name in TRANSFERS.texts}, numbers)
+store, row = ParquetStore(), TableColumns(TRANSFERS, 0, {name: ["x"] for name in TRANSFERS.texts}, numbers)
 assert store.about("a file", store.encode(row, {"key": "value"})) == {"key": "value"}
 store.rest()
 """

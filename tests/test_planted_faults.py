@@ -4,13 +4,13 @@ The other checks have their planted faults beside their tests:
 
 | check | where |
 | --- | --- |
-| `check`: digests; `check --deep` | ops/test_check.py, archive/, replica/test_replay.py |
-| `backup verify` | recovery/test_backups.py |
-| `statement` | ops/test_statement.py, cli/test_ledger_commands.py |
+| `check`: digests; `check --deep` | admin/test_check.py, archive/, replica/test_replay.py |
+| `backup verify` | backup/test_repository.py |
+| `statement` | app/test_statement.py, cli/payments/test_account_and_transfer.py |
 | `demo` | drills/demo/ |
 | drills: lost, altered and doubled payments; `gray`; a damaged backup | drills/ |
-| `bench`: wrong results | cli/test_bench.py |
-| `status`, `doctor`, probes, alerts | health/, node/test_health_port.py, test_prometheus.py |
+| `bench`: wrong results | cli/testing/test_bench.py |
+| `status`, `doctor`, probes, alerts | health/, server/test_monitoring.py, test_prometheus.py |
 | the simulator's invariants | sim/remedies/ |
 """
 
@@ -22,23 +22,23 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from raftpay import Account, Client, Transfer
+from raftpay.admin.discovery import ClusterSurvey
+from raftpay.backup.repository import open_backups
 from raftpay.config import load
-from raftpay.drills import faults, restore
-from raftpay.drills.bench.books import CURRENCY, account_id
-from raftpay.drills.judge import verify_ledger
-from raftpay.drills.payers import Payers
-from raftpay.drills.recovering import restore_into, wait_backed_up
 from raftpay.errors import CorruptionError
 from raftpay.gateway.gateway import GatewayOptions
+from raftpay.lab.bench.accounts import CURRENCY, account_id
+from raftpay.lab.drills import cluster_loss, faults
+from raftpay.lab.drills.cluster_loss import restore_into, wait_backed_up
+from raftpay.lab.drills.load import Payers
+from raftpay.lab.drills.verification import verify_ledger
 from raftpay.ledger import Ledger
 from raftpay.local.ports import free_ports
-from raftpay.ops.members import ClusterSurvey
-from raftpay.recovery.backups import open_backups
 from raftpay_cli.root import root
 from tests.conftest import own_cluster
 from tests.gateway.web import in_thread
-from tests.node.cluster import STEADY, Cluster, backup_to, cluster_text, run_scenario, until
-from tests.node.test_epochs import running
+from tests.server.cluster import STEADY, Cluster, backup_to, cluster_text, run_scenario, until
+from tests.server.test_recovery_operations import running
 
 cluster = own_cluster
 
@@ -92,10 +92,10 @@ def test_money_from_nowhere_fails_every_check_of_the_balances(tmp_path):
         assert [one.claim for one in verdict.findings if not one.is_good] == ["debits equal credits"]
         assert not verdict.summary("payments made after the recovery are in the ledger", "").is_good
 
-        live = restore.LiveNode(status, status.leader_address, status.leader_address, None)
+        live = cluster_loss.LiveNode(status, status.leader_address, status.leader_address, None)
         history = wait_backed_up(backups, "test", None, index=1)
         with pytest.raises(CorruptionError, match="in the memory of"):
-            restore._compare(live, backups, history.recipe(history.end))
+            cluster_loss._compare(live, backups, history.recipe(history.end))
 
         assert raftpay("backup", "now", "--to", config.backup.target, "--config", tmp_path / "cluster.toml")[0] == 0
         code, (verified,) = raftpay("backup", "verify", "--from", config.backup.target)
@@ -152,8 +152,8 @@ def test_a_restore_that_leaves_out_what_was_backed_up_fails_its_drill(tmp_path, 
     def fill_early(backups, recipe, config):
         return restore_into(backups, backups.history(recipe.cluster_id).recipe(early[0]), config)
 
-    monkeypatch.setattr(restore, "Payers", NotingPayers)
-    monkeypatch.setattr(restore, "restore_into", fill_early)
+    monkeypatch.setattr(cluster_loss, "Payers", NotingPayers)
+    monkeypatch.setattr(cluster_loss, "restore_into", fill_early)
 
     code, report = raftpay("drill", "restore", "--payments", 100, "--out", tmp_path)
 

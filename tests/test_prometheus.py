@@ -17,12 +17,12 @@ from raftpay.health.conditions import CONDITIONS
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_ports
 from raftpay.local.sickness import Sickness
-from raftpay.node.metrics import status_metrics
+from raftpay.server.monitoring import status_metrics
 from tests.conftest import QUICK
-from tests.health.story import Story
-from tests.health.test_judge import REPORTED
-from tests.node.test_health_port import get
+from tests.health.fake_indicators import Story
+from tests.health.test_diagnosis import REPORTED
 from tests.reference import conditions
+from tests.server.test_monitoring import get
 from tests.test_docs import anchors
 
 pytestmark = pytest.mark.usefixtures("outside_programs")

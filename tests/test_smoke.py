@@ -3,16 +3,16 @@
 import pytest
 
 from raftpay import Client
+from raftpay.backup.repository import BackupRepository
+from raftpay.backup.stores.store import FolderStore
 from raftpay.config import render_local
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
-from raftpay.recovery.backups import BackupRepository
-from raftpay.recovery.stores.store import FolderStore
-from tests.cli.test_ledger_commands import answer
+from tests.cli.payments.test_account_and_transfer import answer
 from tests.conftest import QUICK
 from tests.gateway.web import in_thread
-from tests.node.cluster import backup_to
+from tests.server.cluster import backup_to
 
 
 @pytest.mark.fast

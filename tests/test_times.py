@@ -9,8 +9,8 @@ import pytest
 
 from raftpay import AccountQuery, Client, Rejected, Transfer, TransferFlag
 from raftpay.times import parse_time, timestamp_of
-from raftpay_cli.periods import parse_period, parse_time_ns
 from raftpay_cli.root import root
+from raftpay_cli.times import parse_period, parse_time_ns
 
 HOUR = 3600 * 10**9
 MIDNIGHT = int(datetime(2026, 1, 31, tzinfo=UTC).timestamp()) * 10**9

@@ -31,8 +31,8 @@ FAST_SEEDS = (0, 1)
 GUARDED = (
     ("subprocess", "Popen", "_execute_child", "processes"),
     ("multiprocessing.process", "BaseProcess", "start", "processes"),
-    ("raftpay.node.node", "Node", "start", "in_process_nodes"),
-    ("raftpay.sim.cluster", "SimCluster", "start", "simulator"),
+    ("raftpay.server.node", "Node", "start", "in_process_nodes"),
+    ("raftpay.lab.sim.cluster", "SimCluster", "start", "simulator"),
 )
 TIER = pytest.StashKey[str]()
 IS_GUARDED = pytest.StashKey[bool]()

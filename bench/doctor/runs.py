@@ -21,7 +21,7 @@ from bench.doctor.ways import HELD_OUT, STRENGTHS, TRAINING, Way
 from raftpay import AsyncClient
 from raftpay.health.doctor import Doctor
 from raftpay.health.findings import Cause, Finding
-from raftpay.health.observed import ObservedNode
+from raftpay.health.observations import ObservedNode
 from raftpay.indicators import Sample
 
 # Nodes, requests a second, transfers in each.

@@ -10,8 +10,8 @@ from statistics import median
 from typing import Final
 
 from bench.doctor.runs import FADING_S, Event, Run
+from raftpay.health.diagnosis import diagnose_cluster
 from raftpay.health.findings import Finding
-from raftpay.health.judge import diagnose_cluster
 from raftpay.health.model import DecisionTree
 
 SLOWDOWN_MIN: Final = 3.0

@@ -17,7 +17,7 @@ from typing import Final
 
 from bench.doctor import wires
 from raftpay import Account, AsyncClient, ClientError, Transfer
-from raftpay.drills.network import enter_namespaces
+from raftpay.lab.drills.namespaces import enter_namespaces
 from raftpay.local.cluster import LocalCluster
 
 _ACCOUNTS: Final = [f"account-{number}" for number in range(200)]

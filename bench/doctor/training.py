@@ -7,9 +7,8 @@ import numpy as np
 
 from bench.doctor.runs import Run
 from raftpay.health.findings import Cause
-from raftpay.health.model import DecisionTree
-from raftpay.health.observed import ClusterMoment
-from raftpay.health.signals import SIGNALS, WINDOW_S, Signals, SignalWindow
+from raftpay.health.model import SIGNALS, WINDOW_S, DecisionTree, Signals, SignalWindow
+from raftpay.health.observations import ClusterMoment
 
 Row = tuple[Signals, Cause | None]
 

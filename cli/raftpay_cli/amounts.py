@@ -14,7 +14,7 @@ import click
 
 from raftpay import money
 from raftpay.ledger.types import AMOUNT_MAX
-from raftpay.money import written
+from raftpay.money import notation
 from raftpay.money.units import FIXED, NO_UNITS, Units, decimals_of
 
 MINOR_HELP: Final = "The amount is in minor units (cents): 1234 is 12.34 EUR."
@@ -59,18 +59,18 @@ def parse_account_amount(account_id: str, currency: str, text: str, *, is_minor:
 
 
 def _plain(text: str, currency: str) -> str:
-    found, places = written.split_amount(text), decimals(currency)
+    found, places = notation.split_amount(text), decimals(currency)
     # A shell makes .50 of $1.50, and 12 345 may be two arguments.
     if found is None or re.fullmatch(r"[.,].*|[0-9 ]+", text):
         return text
     if places >= 3 and re.fullmatch(r"[0-9]+\.[0-9]{3}", text):
         return text
-    if found.is_ambiguous and not written.is_grouped(text, currency):
+    if found.is_ambiguous and not notation.is_grouped(text, currency):
         raise money.AmountError(
-            f"{written.describe_ambiguity(text, found)} {currency}: write it without thousands separators, and with "
+            f"{notation.describe_ambiguity(text, found)} {currency}: write it without thousands separators, and with "
             + (f"a point and {places} decimals" if places else "no decimals")
         )
-    return written.plain_number(found, next(iter(found.readings)), currency, places)
+    return notation.plain_number(found, next(iter(found.readings)), currency, places)
 
 
 def split_currency(text: str) -> tuple[str, str]:
@@ -78,14 +78,14 @@ def split_currency(text: str) -> tuple[str, str]:
     words = text.split()
     if len(words) > 1 and words[0].upper() in money.EXPONENTS:
         return " ".join(words[1:]), words[0].upper()
-    if len(words) < 2 or (written.split_amount(text) and words[-1].upper() not in money.EXPONENTS):
+    if len(words) < 2 or (notation.split_amount(text) and words[-1].upper() not in money.EXPONENTS):
         return text.strip(), ""
-    return " ".join(words[:-1]), written.currency_code(words[-1])
+    return " ".join(words[:-1]), notation.currency_code(words[-1])
 
 
 def typed_currency(_context: object, _parameter: object, text: str | None) -> str | None:
     """A callback for click: eur and € are EUR."""
-    return text and written.currency_code(text)
+    return text and notation.currency_code(text)
 
 
 def format_amount(amount: int, currency: str) -> str:

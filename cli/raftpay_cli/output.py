@@ -20,7 +20,7 @@ from rich.console import Console, JustifyMethod
 from rich.table import Column, Table
 from rich.text import Text
 
-from raftpay.payments import csv_out
+from raftpay.payments import csv_writer
 from raftpay.times import utc_text
 from raftpay_cli.streams import printable
 
@@ -149,7 +149,7 @@ def emit_csv(columns: Iterable[str], rows: Iterable[Iterable[object]]) -> None:
     """Print a result on stdout as CSV in UTF-8, row by row."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(encoding="utf-8")
-    writer = csv_out.CsvWriter(sys.stdout)
+    writer = csv_writer.CsvWriter(sys.stdout)
     writer.writerow(columns)
     writer.writerows(rows)
 

@@ -80,6 +80,22 @@ SECTIONS: Final = {
     },
 }
 COMMANDS: Final = {name: line for section in SECTIONS.values() for name, line in section.items()}
+# A command is defined in the package of its section, and in a module of its own name unless it is listed here.
+_MODULES: Final = {
+    "holds": "transfer_lists",
+    "unit": "ledger_settings",
+    "history": "transfer_lists",
+    "statement": "reports",
+    "balances": "reports",
+    "period": "ledger_settings",
+    "search": "transfer_lists",
+    "down": "up",
+    "found": "bootstrap",
+    "upgrade": "maintenance",
+    "audit": "access",
+    "open": "write_admission",
+    "admit": "write_admission",
+}
 
 
 def run(arguments: Sequence[str] | None = None) -> int:
@@ -166,7 +182,8 @@ class RootGroup(CliGroup):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
-        module = "up" if cmd_name == "down" else cmd_name
+        section = next(title for title, commands in SECTIONS.items() if cmd_name in commands)
+        module = f"{section.lower()}.{_MODULES.get(cmd_name, cmd_name)}"
         command = getattr(importlib.import_module(f"raftpay_cli.{module}"), cmd_name)
         assert isinstance(command, click.Command), f"{module}.{cmd_name} is no command"
         return command

@@ -13,8 +13,8 @@ from raftpay.errors import ConfigError
 from raftpay_cli.exits import Done, ExitCode
 
 if TYPE_CHECKING:
+    from raftpay.admin.discovery import ClusterSurvey
     from raftpay.config import ClusterConfig
-    from raftpay.ops.members import ClusterSurvey
 
 DEADLINE_DEFAULT_S: Final = 10.0
 DEADLINE_MAX_S: Final = 86_400.0
@@ -104,13 +104,13 @@ class CliSettings:
 
         Raises ConfigError if no cluster is given, or if another cluster answers there.
         """
-        from raftpay.ops.members import reachable_addresses  # noqa: PLC0415 - as in `cluster`
+        from raftpay.admin.discovery import reachable_addresses  # noqa: PLC0415 - as in `cluster`
 
         return reachable_addresses(self.named_addresses(), cluster_id=self.cluster_id(), certificate=self.certificate())
 
     def view(self, *, timeout_s: float) -> "ClusterSurvey":
         """What all nodes of the cluster say of themselves and each other right now. Raises ConfigError."""
-        from raftpay.ops.members import survey_cluster  # noqa: PLC0415 - as in `cluster`
+        from raftpay.admin.discovery import survey_cluster  # noqa: PLC0415 - as in `cluster`
 
         return survey_cluster(
             self.named_addresses(),

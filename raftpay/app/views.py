@@ -16,8 +16,8 @@ from raftpay.ledger import (
     TransferRecord,
 )
 from raftpay.ledger.records import AccountStatus, PendingStatus
-from raftpay.ledger.successors import is_successor
-from raftpay.ledger.transfers import ADJUST, PENDING, POST, VOID
+from raftpay.ledger.row import ADJUST, PENDING, POST, VOID
+from raftpay.ledger.system_rows import is_successor
 from raftpay.money.units import NO_UNITS, Units, decimals_of
 from raftpay.times import timestamp_of
 

@@ -4,10 +4,10 @@ It speaks the client protocol of raftpay.wire.rpc to any node, finds the leader,
 reports whether anything else happened.
 """
 
-from raftpay.client.answers import Outcome, Outcomes
 from raftpay.client.async_client import AsyncClient
 from raftpay.client.ids import new_id
+from raftpay.client.outcomes import Outcome, Outcomes
 from raftpay.client.sync_client import Client
 from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown, Rejected
-from raftpay.operations import MemberInfo, MemberList, NodeStatus, PeerInfo, Read, StateDigest, TrialBalance
+from raftpay.protocol import MemberInfo, MemberList, NodeStatus, PeerInfo, Read, StateDigest, TrialBalance

@@ -4,19 +4,18 @@ import hashlib
 from collections.abc import Sequence
 from typing import Unpack, cast
 
-from raftpay import operations as rows
-from raftpay.client.answers import ACCESS_RESULTS
+from raftpay import protocol as rows
 from raftpay.client.arguments import (
     invalid,
 )
-from raftpay.client.core import ClientCore
-from raftpay.client.creating import check_known
+from raftpay.client.core import Aim, ClientCore, How
+from raftpay.client.creation import check_known
 from raftpay.client.ids import ALL_ACCOUNTS, new_token
-from raftpay.client.options import Aim, How
+from raftpay.client.outcomes import ACCESS_RESULTS
 from raftpay.errors import Rejected
 from raftpay.indicators import Samples
 from raftpay.ledger.types import ExtraRight, Right, Step
-from raftpay.operations import (
+from raftpay.protocol import (
     AccessInfo,
     MemberList,
     NodeStatus,

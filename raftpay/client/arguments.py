@@ -15,20 +15,12 @@ import msgspec
 from msgspec import Raw, Struct
 
 from raftpay.addresses import split_address
-from raftpay.client.answers import ACCOUNT_RESULTS, TRANSFER_RESULTS, ResultKind, ResultTable
+from raftpay.client.outcomes import ACCOUNT_RESULTS, TRANSFER_RESULTS, ResultKind, ResultTable
 from raftpay.errors import Rejected
-from raftpay.ledger import (
-    BATCH_EVENTS_MAX,
-    Account,
-    AccountFlag,
-    Transaction,
-    Transfer,
-    TransferFlag,
-    logged,
-)
-from raftpay.ledger.successors import successors_max
-from raftpay.ledger.transfers import CONTINUING
-from raftpay.operations import LookupRequest, Operation, Operations, RequestType
+from raftpay.ledger import BATCH_EVENTS_MAX, Account, AccountFlag, Transaction, Transfer, TransferFlag, command_codec
+from raftpay.ledger.row import CONTINUING
+from raftpay.ledger.system_rows import successors_max
+from raftpay.protocol import LookupRequest, Operation, Operations, RequestType
 from raftpay.wire.rpc import MESSAGE_BYTES_MAX
 
 # What a request adds to its events: the envelope and the headers of bin and array.
@@ -124,7 +116,7 @@ def encode_events(kind: EventKind[Event, Any], events: Sequence[Event]) -> list[
     if len(events) == 1 and type(events[0]) is kind.struct is Transfer:
         # Most calls, and those in which every step counts. All that is unusual about them is left to the rest.
         try:
-            packed = logged.pack_transfers(events)
+            packed = command_codec.pack_transfers(events)
         except _UNENCODABLE:
             packed = None
         if packed and not packed[1] & (_TIED | CONTINUING):
@@ -198,12 +190,12 @@ def _encode_checked(kind: EventKind[Any, Any], events: Sequence[Any], first: int
     Any: accounts or transfers.
     """
     try:
-        if kind.struct is Transfer and (packed := logged.pack_transfers(events)):
+        if kind.struct is Transfer and (packed := command_codec.pack_transfers(events)):
             body, all_flags, last_flags = packed
         else:
             # A struct does not check its values when built. Decoding what will be sent does, with the server's own
             # types, at 0.6 us an event.
-            encoded = logged.encode_events(events)
+            encoded = command_codec.encode_events(events)
             body, decoded = encoded[header_length(len(events)) :], kind.decoder.decode(encoded)
             all_flags, last_flags = reduce(or_, map(_flags_of, decoded)), decoded[-1].flags
     except _UNENCODABLE:

@@ -4,8 +4,7 @@ The blocking twin in sync_client.py runs this one on its own loop.
 """
 
 from raftpay.client.admin import AdminMethods
-from raftpay.client.core import CLOSED, DEADLINE_S, SILENCE_S_MAX
-from raftpay.client.options import Aim, How
+from raftpay.client.core import CLOSED, DEADLINE_S, SILENCE_S_MAX, Aim, How
 from raftpay.client.reads import ReadMethods
 from raftpay.client.reports import ReportMethods
 from raftpay.client.writes import WriteMethods

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftpay.client.connection import Connection, ConnectionPool, OnReply, ReplyOrError, TokenRefusedError
-from raftpay.client.ledgers import COPY_SKIP_REASON
+from raftpay.client.live_ledger import COPY_SKIP_REASON
 from raftpay.client.routing import Decision, GiveUp, Retry, RetryState, Router
 from raftpay.wire.rpc import Params, RpcError, RpcResponse
 

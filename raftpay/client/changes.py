@@ -2,23 +2,27 @@
 
 A long wait is a series of short ones on the node, so that a node that was cut off is soon noticed. Callers that wait at
 the same cursor share one request, so a thousand of them cost the node as much as one.
+
+A reader's place in the change stream, kept in a file. For `raftpay tail` and the relay.
 """
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from copy import copy
+from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
 
+from raftpay.atomic_file import replace_atomically
 from raftpay.client.arguments import DEADLINE_S_MAX, encode_params, invalid
 from raftpay.client.attempts import send_with_retries
 from raftpay.client.connection import ConnectionPool
-from raftpay.client.neighbours import NodeDiscovery
+from raftpay.client.read_routing import NodeDiscovery
 from raftpay.client.routing import RetryState, Router
-from raftpay.errors import ClientError, ProtocolError
+from raftpay.errors import ClientError, ConfigError, ProtocolError
 from raftpay.ledger import Change, ChangePage
-from raftpay.operations import ChangesRequest, Operations, PackedChangesRequest, RetryKind
+from raftpay.protocol import ChangesRequest, Operations, PackedChangesRequest, RetryKind
 from raftpay.wire.rpc import decode_value
 
 PAGE_EVENTS: Final = 1000
@@ -159,3 +163,27 @@ class ChangeStreamReader:
         self._discovery.refresh(for_followers=True)
         followers = self._discovery.followers.addresses
         return self._router.rng.choice(followers) if followers and self._source not in followers else self._source
+
+
+def saved_cursor(path: Path) -> str:
+    """Returns "" if there is no file. Raises ConfigError."""
+    try:
+        cursor = path.read_text(errors="replace").strip()
+    except FileNotFoundError:
+        return ""
+    except OSError as error:
+        raise ConfigError(f"the cursor file {path} cannot be read: {error.strerror}") from error
+    if not cursor:
+        raise ConfigError(f"the cursor file {path} is empty. Write into it where to begin: a cursor, start or end")
+    return cursor
+
+
+def save_cursor(path: Path, cursor: str) -> None:
+    """A crash leaves the old cursor or the new one. Raises ConfigError."""
+    try:
+        with replace_atomically(path) as file:
+            file.write(f"{cursor}\n".encode())
+    except OSError as error:
+        raise ConfigError(
+            f"the cursor file {path} cannot be written: {error.strerror}. It should say {cursor}"
+        ) from error

@@ -2,7 +2,7 @@
 
 Responses are matched by message id, so they may arrive in any order. A connection that receives nothing for
 `silence_s_max` while responses are due counts as lost: a stopped process keeps its sockets open for ever. The silence
-is reported before that, because other nodes may know what it means (inquiry.py).
+is reported before that, because other nodes may know what it means (leader_probe.py).
 """
 
 import asyncio
@@ -11,10 +11,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, cast
 
-from raftpay.client.ledgers import KnownLedger
-from raftpay.client.live import MAYBE_STALE
+from raftpay.client.live_ledger import MAYBE_STALE, KnownLedger
 from raftpay.errors import ConfigError, ProtocolError
-from raftpay.operations import EpochInfo, Greeting, Operation, Operations, Reply, Request, RequestType, Token, Welcome
+from raftpay.protocol import EpochInfo, Greeting, Operation, Operations, Reply, Request, RequestType, Token, Welcome
 from raftpay.wire.rpc import MESSAGE_ID_MAX, Params, RpcDecoder, RpcRequest, RpcResponse, decode_value, encode_request
 from raftpay.wire.sockets import dial
 from raftpay.wire.tls import OutgoingTls
@@ -290,7 +289,7 @@ class ConnectionPool:
         return dialled
 
     async def skip_reason(self, connection: Connection, *, any_would_answer: bool) -> str:
-        """Why a request should go to another cluster than this node's (live.py); "" if it should not.
+        """Why a request should go to another cluster than this node's (live_ledger.py); "" if it should not.
 
         any_would_answer: even a standby or a closed cluster would not refuse the request.
         """

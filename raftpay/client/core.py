@@ -1,16 +1,22 @@
-"""What all methods of AsyncClient share: its settings, its session, and the way a request is sent.
+"""The keyword arguments that the queries of both clients share.
 
-routing.py decides whether a request is retried and where it goes, lanes.py how events share requests.
+What a client has on one event loop in one process. core.py makes a new one after a fork.
+
+What all methods of AsyncClient share: its settings, its session, and the way a request is sent.
+
+routing.py decides whether a request is retried and where it goes, batchers.py how events share requests.
 """
 
 import asyncio
+import contextlib
 import os
 import random
-from collections.abc import Sequence
+import weakref
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Self
+from typing import Any, Final, Self, TypedDict
 
 import msgspec
 
@@ -25,17 +31,18 @@ from raftpay.client.arguments import (
     listed,
 )
 from raftpay.client.attempts import send_with_retries
-from raftpay.client.connection import ConnectionPool
-from raftpay.client.creating import EventCreation, add_reasons
-from raftpay.client.doubts import InDoubtIds
-from raftpay.client.followers import DEADLINE_S_MIN
-from raftpay.client.ledgers import KnownLedger
-from raftpay.client.lookups import LOOKUP_BATCHERS_MAX, SHARED_BYTES_MAX, LookupBatcher
+from raftpay.client.batchers import LOOKUP_BATCHERS_MAX, SHARED_BYTES_MAX, LookupBatcher
+from raftpay.client.changes import ChangeStreamReader
+from raftpay.client.connection import ConnectionPool, SilenceTimeouts
+from raftpay.client.creation import EventCreation, add_reasons
+from raftpay.client.in_doubt import InDoubtIds
+from raftpay.client.leader_probe import LeaderProbe
+from raftpay.client.live_ledger import KnownLedger
+from raftpay.client.read_routing import DEADLINE_S_MIN, NodeDiscovery
 from raftpay.client.routing import RetryState, Router
-from raftpay.client.session import ClientSession
 from raftpay.client.transactions import TransactionCreation
 from raftpay.errors import ConfigError, ProtocolError, Rejected
-from raftpay.operations import (
+from raftpay.protocol import (
     LookupRequest,
     Operation,
     Operations,
@@ -48,6 +55,104 @@ from raftpay.operations import (
 )
 from raftpay.wire.rpc import decode_value
 from raftpay.wire.tls import client_tls
+
+
+class Aim(TypedDict, total=False):
+    """Options of every query.
+
+    address: ask only this node, and only once.
+    deadline_s: the deadline of this call, instead of the client's.
+    """
+
+    address: str | None
+    deadline_s: float | None
+
+
+class How(Aim, total=False):
+    """Options of queries about the ledger, besides `address` and `deadline_s`.
+
+    read: "linearizable" (the default) sees every write that was acknowledged before the call. A number of seconds
+        allows an answer that is at most so old, which a nearby node can usually give without asking the leader.
+        "local" returns what one node knows, however old.
+    """
+
+    read: Read
+
+
+# A follower takes about as long to notice that its leader is gone.
+SUSPICION_S: Final = 0.4
+QUERIES_IN_FLIGHT_MAX: Final = 64
+
+
+class ClientSession:
+    """A client's state on one event loop in one process: connections, and a lane for each kind of event.
+
+    The loop keeps it alive, so it must not refer to the client, or a dropped client would never be collected.
+    """
+
+    def __init__(
+        self,
+        client: object,
+        router: Router,
+        connect: Callable[[SilenceTimeouts], ConnectionPool],
+        *,
+        silence_s_max: float,
+        zone: str,
+        creations: Iterable[EventCreation[Any, Any]],  # Any: differs between the kinds of events
+    ) -> None:
+        self.loop: Final = asyncio.get_running_loop()
+        self.process: Final = os.getpid()
+        timeouts = SilenceTimeouts(
+            silence_s_max, SUSPICION_S, on_silence=lambda silent: self.leader_probe.begin(silent)
+        )
+        self.connections: Final = connect(timeouts)
+        self.connections.on_greeting = partial(router.follow, self.connections.known.clusters)
+        self.connections.on_greeting()
+        self.leader_probe: Final = LeaderProbe(self.connections, router)
+        self.discovery: Final = NodeDiscovery(zone, self.connections, router)
+        self.tail: Final = ChangeStreamReader(self.connections, router, self.discovery)
+        self.batchers: Final = {
+            creation.kind.name: creation.batcher(creation.kind.operation, self.connections, router, creation.in_doubt)
+            for creation in creations
+        }
+        # By method and `read`.
+        self.lookups: Final[dict[tuple[str, Read], LookupBatcher]] = {}
+        self.query_slots: Final = asyncio.Semaphore(QUERIES_IN_FLIGHT_MAX)
+        # Weakly: finalizers are global, and would keep the loop and all that it refers to.
+        self.finalizer: Final = weakref.finalize(client, _close_soon, weakref.ref(self))
+        self.finalizer.atexit = False
+
+    async def close(self) -> None:
+        for batcher in self.batchers.values():
+            await batcher.close()
+        for lookups in list(self.lookups.values()):
+            await lookups.close()
+        await self.leader_probe.close()
+        await self.discovery.close()
+        await self.connections.close()
+        await self.tail.close()
+
+    def close_soon(self) -> None:
+        """Close it from any thread, without waiting."""
+
+        def begin() -> None:
+            self._closing = self.loop.create_task(self.close())
+
+        if self.process != os.getpid():
+            _inherited.append(self)
+            return
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self.loop.call_soon_threadsafe(begin)
+
+
+def _close_soon(reference: weakref.ref[ClientSession]) -> None:
+    if (session := reference()) is not None:
+        session.close_soon()
+
+
+# Sessions of a parent process. Freeing them would take the parent's sockets out of the epoll instance that both share.
+_inherited: Final[list[ClientSession]] = []
+
 
 DEADLINE_S: Final = 10.0
 SILENCE_S_MAX: Final = 3.0

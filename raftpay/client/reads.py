@@ -1,18 +1,21 @@
-"""The methods of AsyncClient that read the ledger."""
+"""Follows cursors: turns a query that returns pages into an iterator over all items. Used by both clients.
 
-from collections.abc import AsyncIterator, Sequence
+The methods of AsyncClient that read the ledger.
+"""
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Unpack
+from typing import TypeVar, Unpack
 
-from raftpay import operations as rows
+from msgspec.structs import replace
+
+from raftpay import protocol as rows
 from raftpay.client.arguments import (
     check_address,
     check_deadline,
 )
 from raftpay.client.changes import PAGE_EVENTS, async_changes_of
-from raftpay.client.core import ClientCore
-from raftpay.client.options import How
-from raftpay.client.paging import async_items_of
+from raftpay.client.core import ClientCore, How
 from raftpay.errors import Rejected
 from raftpay.ledger import (
     AccountQuery,
@@ -27,11 +30,31 @@ from raftpay.ledger import (
     TransferQuery,
     TransferRecord,
 )
-from raftpay.operations import (
-    Operations,
-    ReadRequest,
-    TrialBalance,
-)
+from raftpay.protocol import Operations, ReadRequest, TrialBalance
+
+Item = TypeVar("Item")
+Query = AccountQuery | AccountsQuery | HoldsQuery | TransferQuery
+
+
+def items_of(fetch: Callable[..., Page[Item]], query: Query, how: Mapping[str, object]) -> Iterator[Item]:
+    while True:
+        page = fetch(query, **how)
+        yield from page.items
+        if not page.cursor:
+            return
+        query = replace(query, cursor=page.cursor)
+
+
+async def async_items_of(
+    fetch: Callable[..., Awaitable[Page[Item]]], query: Query, how: Mapping[str, object]
+) -> AsyncIterator[Item]:
+    while True:
+        page = await fetch(query, **how)
+        for item in page.items:
+            yield item
+        if not page.cursor:
+            return
+        query = replace(query, cursor=page.cursor)
 
 
 class ReadMethods(ClientCore):

@@ -2,7 +2,7 @@
 
 One Effort is one request over all its attempts; attempts.py carries out its decisions. Rules:
 1. What was never written to a socket did not happen. What was written and not answered may have happened.
-2. `Rejected` and `NotCommitted` are raised only if no attempt of the effort may have happened. doubts.py keeps track of
+2. `Rejected` and `NotCommitted` are raised only if no attempt of the effort may have happened. in_doubt.py keeps track of
    earlier efforts for the same events.
 3. A request is retried only if that cannot make it happen twice: queries, and events, which carry ids.
 4. Within one round every known node is asked at most once; between rounds there is a pause with jitter.
@@ -20,9 +20,9 @@ from typing import Final
 from msgspec import Struct
 
 from raftpay.client.arguments import parse_address
-from raftpay.client.live import KnownClusters
+from raftpay.client.live_ledger import KnownClusters
 from raftpay.errors import BooksRestored, ClientError, CursorLost, NotCommitted, OutcomeUnknown, Rejected
-from raftpay.operations import OPERATIONS, RetryKind, Welcome
+from raftpay.protocol import OPERATIONS, RetryKind, Welcome
 from raftpay.wire.rpc import RpcError, with_reason_and_field
 
 # Addresses that one client remembers: those it was given, and those that nodes have named.
@@ -275,7 +275,7 @@ class RetryState:
         return self._elsewhere()
 
     def skip_node(self, why: str) -> Decision:
-        """The node serves the wrong ledger (ledgers.py, live.py). Nothing was sent."""
+        """The node serves the wrong ledger (live_ledger.py, live_ledger.py). Nothing was sent."""
         self._skip_reason = f"{self.address} was skipped: {why}"
         self.router.failed(self.address)
         return self._elsewhere()

@@ -12,14 +12,14 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack, cast
 
-from raftpay.client.answers import Outcome, Outcomes, ResultKind
 from raftpay.client.arguments import Event, check_deadline
 from raftpay.client.async_client import CLOSED, DEADLINE_S, SILENCE_S_MAX, AsyncClient, How
 from raftpay.client.changes import PAGE_EVENTS, changes_of, check_wait
-from raftpay.client.creating import EventCreation
-from raftpay.client.paging import items_of
+from raftpay.client.creation import EventCreation
+from raftpay.client.outcomes import Outcome, Outcomes, ResultKind
+from raftpay.client.reads import items_of
+from raftpay.client.reports import BalanceAggregator
 from raftpay.client.runner import ClientCall, LoopRunner
-from raftpay.client.sums import BalanceAggregator
 from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes
 from raftpay.errors import NotCommitted, Rejected
 from raftpay.ledger import (
@@ -39,7 +39,7 @@ from raftpay.ledger import (
     TransferQuery,
     TransferRecord,
 )
-from raftpay.operations import Operations, Read
+from raftpay.protocol import Operations, Read
 
 P = ParamSpec("P")
 T = TypeVar("T")

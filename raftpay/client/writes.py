@@ -5,15 +5,14 @@ from datetime import date
 from functools import partial
 from typing import cast
 
-from raftpay import operations as rows
-from raftpay.client.answers import OPERATOR_RESULTS, Outcome, Outcomes
+from raftpay import protocol as rows
 from raftpay.client.arguments import (
     invalid,
 )
 from raftpay.client.core import ClientCore
-from raftpay.client.creating import check_known
-from raftpay.client.endings import closing_legs, end_holds
-from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes
+from raftpay.client.creation import check_known
+from raftpay.client.outcomes import OPERATOR_RESULTS, Outcome, Outcomes
+from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes, closing_legs, end_holds
 from raftpay.errors import Rejected
 from raftpay.ledger import (
     Account,
@@ -25,10 +24,8 @@ from raftpay.ledger import (
     Transfer,
 )
 from raftpay.ledger.results import SettingResult
-from raftpay.ledger.transfers import FORCED, POST, VOID
-from raftpay.operations import (
-    Operations,
-)
+from raftpay.ledger.row import FORCED, POST, VOID
+from raftpay.protocol import Operations
 
 
 class WriteMethods(ClientCore):

@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from raftpay.client.echoes import RecordClient
-from raftpay.client.live import KnownClusters, standing_of
+from raftpay.client.live_ledger import KnownClusters, standing_of
+from raftpay.client.record_client import RecordClient
+from raftpay.gateway.authentication import Logins
 from raftpay.gateway.limits import Limits
-from raftpay.gateway.logins import Logins
 from raftpay.gateway.problems import ProblemError, problem
 from raftpay.gateway.routes import LINEAGE
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
-from raftpay.app.events import ChangeEncoder
+from raftpay.app.view_cache import ChangeEncoder
 from raftpay.client import AsyncClient
 from raftpay.errors import ClientError, CursorLost, NotCommitted
 from raftpay.ledger import Change, ChangePage, Loss

@@ -12,26 +12,24 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from raftpay.client.echoes import RecordClient
-from raftpay.client.live import standing_of
+from raftpay.client.live_ledger import standing_of
+from raftpay.client.record_client import RecordClient
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown
-from raftpay.gateway import door, reading
+from raftpay.gateway import authentication, request_parser
 from raftpay.gateway.api import ROUTES
 from raftpay.gateway.api.changes import try_outage_event
-from raftpay.gateway.asked import ApiInput
+from raftpay.gateway.authentication import ExposureWarning, Network, source_of
 from raftpay.gateway.clients import AdmittedLineage, ClientPool, restored_problem
-from raftpay.gateway.doctors import DoctorCache
+from raftpay.gateway.doctor_cache import DoctorCache
 from raftpay.gateway.feeds import Feeds
-from raftpay.gateway.limits import Limits
+from raftpay.gateway.handlers import ApiInput
+from raftpay.gateway.limits import ConnectionsByToken, Limits, TokenScheduler
 from raftpay.gateway.metrics import CONTENT_TYPE, RequestCounts
-from raftpay.gateway.paths import RouteTable, path_of
 from raftpay.gateway.problems import ProblemError, problem, problem_of
-from raftpay.gateway.proxies import ExposureWarning, Network, source_of
 from raftpay.gateway.replies import SHORT_BYTES, reply_of, reply_to_other, reply_with
-from raftpay.gateway.routes import HEADERS, LINEAGE, ApiCall, HeadAnswered, Route
-from raftpay.gateway.sharing import ConnectionsByToken, TokenScheduler
+from raftpay.gateway.routes import HEADERS, LINEAGE, ApiCall, HeadAnswered, Route, RouteTable, path_of
 from raftpay.gateway.site import StaticSite
-from raftpay.service.shares import FairShare
+from raftpay.wire.fair_share import FairShare
 
 _log: Final = logging.getLogger("raftpay.gateway")
 _encode: Final = msgspec.json.Encoder().encode
@@ -111,17 +109,17 @@ class Gateway:
         method, has_tokens = request.method, self.has_tokens
         if not has_tokens:
             self._exposure.look_at(request)
-            door.check_local(request)
+            authentication.check_local(request)
         if not path.startswith("/v1/"):
             if path == "/metrics" and method in ("GET", "HEAD"):
-                return await self._metrics(request, door.token_of(request) if has_tokens else "")
+                return await self._metrics(request, authentication.token_of(request) if has_tokens else "")
             return self._site.reply(method, path)
         methods, id_ = self._paths.find(method, path)
         if (route := methods.get(method)) is None:
             return reply_to_other(method, methods)
-        token = door.token_of(request) if has_tokens else ""
+        token = authentication.token_of(request) if has_tokens else ""
         is_write = route.method != "GET" and route.writes_ledger
-        lineage = reading.lineage_of(request, self._admission.lineage) if is_write else None
+        lineage = request_parser.lineage_of(request, self._admission.lineage) if is_write else None
         try:
             # Before the body is read, so that strangers cannot fill the memory.
             if token not in self._clients.logins.accepted:
@@ -154,7 +152,7 @@ class Gateway:
     ) -> web.StreamResponse:
         clients, limits = self._clients, self.options.limits
         client = clients.try_get(token, lineage) or clients.reader(token)
-        id_ = id_ and reading.check_path_id(id_, route.method)
+        id_ = id_ and request_parser.check_path_id(id_, route.method)
         if lineage is not None and (roles := client.known.roles) and roles.isdisjoint(route.roles):
             needed = " or ".join(route.roles)
             raise problem("role", f"{token.partition('.')[0]} may not write this: that requires the role {needed}")
@@ -245,7 +243,9 @@ class Gateway:
     def _reserve(self, call: ApiCall, route: Route) -> int:
         """Counts the body as held, and returns the most bytes that it can have."""
         limits, request = call.limits, call.request
-        length = reading.length_of(request, route, limits.bulk_bytes_max if route.is_bulk else limits.body_bytes_max)
+        length = request_parser.length_of(
+            request, route, limits.bulk_bytes_max if route.is_bulk else limits.body_bytes_max
+        )
         # Small requests go on while large ones are turned away.
         bytes_max = limits.held_bytes_max - (limits.bulk_bytes_max if route.is_bulk else 0)
         if not self._body_bytes.has_room(call.token, length, bytes_max):
@@ -257,14 +257,14 @@ class Gateway:
         """The handler's arguments. length: the most that the body can have."""
         given: dict[str, object] = {}
         if "key" in route.types:
-            given["key"] = reading.key_of(request)
+            given["key"] = request_parser.key_of(request)
         if "query" in route.types:
-            given["query"] = reading.query_of(request, route.types["query"])
+            given["query"] = request_parser.query_of(request, route.types["query"])
         elif has_query:
-            reading.query_of(request, ApiInput)
+            request_parser.query_of(request, ApiInput)
         if "body" in route.types:
-            data = await reading.read_body(request, length, self.options.limits.body_s_max)
-            given["body"] = data if route.decoder is None else reading.decode_body(data, route.decoder)
+            data = await request_parser.read_body(request, length, self.options.limits.body_s_max)
+            given["body"] = data if route.decoder is None else request_parser.decode_body(data, route.decoder)
         return given
 
     def _problem_of(self, error: ClientError, token: str, lineage: int | None) -> ProblemError:

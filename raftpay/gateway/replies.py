@@ -1,7 +1,11 @@
-"""The replies to requests, with their headers."""
+"""The replies to requests, with their headers.
 
+Replies that are files of any length.
+"""
+
+import contextlib
 import time
-from collections.abc import Iterable
+from collections.abc import AsyncGenerator, Iterable
 from email.utils import formatdate
 from functools import lru_cache
 from http import HTTPStatus
@@ -10,8 +14,10 @@ from typing import Final
 import msgspec
 from aiohttp import HttpVersion11, web
 
+from raftpay.app.periods import Finality
+from raftpay.errors import ClientError, ConfigError, QueryError
 from raftpay.gateway.problems import PROBLEM_JSON, ProblemError, problem
-from raftpay.gateway.routes import HEADERS
+from raftpay.gateway.routes import HEADERS, ApiCall
 
 # What a socket commonly takes at once. A longer reply counts as held until its reader has it.
 SHORT_BYTES: Final = 16 * 1024
@@ -75,3 +81,28 @@ class _ShortReply(web.StreamResponse):
 
     async def write_eof(self, data: bytes = b"") -> None:
         """All has been written."""
+
+
+CSV: Final = "text/csv; charset=utf-8"
+
+
+def mark_finality(call: ApiCall, finality: Finality) -> None:
+    """Say in a header whether the file has final figures, because its format has no place for that."""
+    call.headers["Raftpay-Final"] = "true" if finality.is_final else "false"
+
+
+async def download(call: ApiCall, media_type: str, pieces: AsyncGenerator[bytes]) -> web.StreamResponse:
+    """An error before the first piece is a problem. A later one cuts the connection, so that no file looks whole."""
+    async with contextlib.aclosing(pieces):
+        try:
+            first = await anext(pieces)
+        except ConfigError as error:
+            raise problem("field", str(error), field="id") from error
+        try:
+            await call.begin(media_type)
+            await call.write(first)
+            async for piece in pieces:
+                await call.write(piece)
+        except (ClientError, ConfigError, ConnectionError, QueryError):
+            call.abort()
+    return call.stream

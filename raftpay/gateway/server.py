@@ -26,8 +26,8 @@ from raftpay.gateway.metrics import RequestCounts
 from raftpay.gateway.problems import problem
 from raftpay.gateway.replies import reply_of
 from raftpay.log import BackgroundHandler, log_through
-from raftpay.wire.file_limit import raise_file_limit
-from raftpay.wire.loops import new_loop
+from raftpay.wire.limits import raise_file_limit
+from raftpay.wire.loop_thread import new_loop
 from raftpay.wire.tls import NODES_CA, client_tls
 
 _log: Final = logging.getLogger("raftpay.gateway")

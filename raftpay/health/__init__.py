@@ -1,14 +1,14 @@
 """Turns what the nodes report into findings: which node is sick, why, and what to do.
 
 `raftpay doctor`, `raftpay status` and the dashboard all show them. conditions.py is the table of what can be wrong,
-and judge.py applies the rules and the model. Only doctor.py asks the nodes; the rest is pure, and nothing needs the
+and diagnosis.py applies the rules and the model. Only doctor.py asks the nodes; the rest is pure, and nothing needs the
 server extra. The rule about the backup is here, because the simulator uses it alone.
 """
 
 from collections.abc import Sequence
 from typing import Final
 
-from raftpay.operations import NodeStatus, ShippingInfo
+from raftpay.protocol import NodeStatus, ShippingInfo
 
 # The backup is usually a second old.
 BACKUP_BEHIND_S_MAX: Final = 30.0

@@ -3,8 +3,8 @@
 To add a row:
 1. If one node can tell, put the fact into NodeStatus and give the row a `sign`. That makes the finding, the metric
    raftpay_condition{condition="NAME"} and the alert's expression. Otherwise write the expression, and a rule that
-   calls `finding` (judge.py lists the rules).
-2. Provoke it in tests/health/test_judge.py.
+   calls `finding` (diagnosis.py lists the rules).
+2. Provoke it in tests/health/test_diagnosis.py.
 3. Run `make reference`, which writes deploy/alerts.yaml and docs/reference/conditions.md.
 """
 
@@ -12,9 +12,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Final
 
-from raftpay.health import BACKUP_BEHIND_S_MAX, signs
+from raftpay.health import BACKUP_BEHIND_S_MAX, status_checks
 from raftpay.health.findings import Cause, Finding
-from raftpay.operations import NodeStatus
+from raftpay.protocol import NodeStatus
 from raftpay.wire.tls import EXPIRY_WARNING_S
 
 STOPPED: Final = "Payments have stopped."
@@ -101,7 +101,7 @@ CONDITIONS: Final = {
         effect=STOPPED,
         exit_code=3,
         is_critical=True,
-        check=signs.refusal,
+        check=status_checks.refusal,
     ),
     "ledger_closed": HealthCondition(
         "this ledger is closed for good",
@@ -111,7 +111,7 @@ CONDITIONS: Final = {
         effect=STOPPED,
         exit_code=3,
         is_critical=True,
-        check=signs.closed,
+        check=status_checks.closed,
     ),
     "ledger_unopened": HealthCondition(
         "the restored ledger has not been opened",
@@ -120,7 +120,7 @@ CONDITIONS: Final = {
         when="Standbys and test copies do not count.",
         effect=STOPPED,
         is_critical=True,
-        check=signs.unopened,
+        check=status_checks.unopened,
     ),
     "writes_not_admitted": HealthCondition(
         "writes have not been admitted since the recovery",
@@ -128,7 +128,7 @@ CONDITIONS: Final = {
         "Bring back what was lost with `raftpay reconcile --old DIR --apply`, then run `raftpay admit`.",
         effect="Gateways refuse every write, unless they or their callers name the new lineage.",
         is_critical=True,
-        check=signs.not_admitted,
+        check=status_checks.not_admitted,
     ),
     "several_ledgers": HealthCondition(
         "there are several ledgers under this name",
@@ -195,7 +195,7 @@ CONDITIONS: Final = {
         Alert("Maintenance", "5m"),
         "When the work is done, run `raftpay maintenance --end`.",
         effect="No spare replaces a voter, and no standby promotes itself.",
-        check=signs.maintenance,
+        check=status_checks.maintenance,
     ),
     "cannot_back_up": HealthCondition(
         "{node} cannot back up",
@@ -204,7 +204,7 @@ CONDITIONS: Final = {
         "restart it.",
         when="Also while another node ships the backup, and on a standby that lacks the key.",
         effect="If it is left to do so, the backup stalls, and payments may stop.",
-        check=signs.cannot_back_up,
+        check=status_checks.cannot_back_up,
     ),
     "backup_untested": HealthCondition(
         "the backup has not been restored lately",
@@ -222,7 +222,7 @@ CONDITIONS: Final = {
         when="After a restore or a recovery of the first cluster, or a switch to another standby.",
         effect="It can never take over.",
         cause=Cause.BACKUP_STALLED,
-        check=signs.standby_orphaned,
+        check=status_checks.standby_orphaned,
     ),
     "standby_stalled": HealthCondition(
         "this standby is stalled",
@@ -231,7 +231,7 @@ CONDITIONS: Final = {
         when="It cannot read or apply the backup, or nothing has arrived for a minute.",
         effect="If it takes over, it lacks all later payments.",
         cause=Cause.BACKUP_STALLED,
-        check=signs.standby_stalled,
+        check=status_checks.standby_stalled,
     ),
     "standby_unusable": HealthCondition(
         "clients could not use this standby",
@@ -240,7 +240,7 @@ CONDITIONS: Final = {
         "(`raftpay cert node NAME`), and send the nodes SIGHUP.",
         when="It trusts other CAs than the first cluster.",
         effect="After a switch, programs with the first cluster's certificates may be unable to connect.",
-        check=signs.standby_unusable,
+        check=status_checks.standby_unusable,
     ),
     "standby_uninformed": HealthCondition(
         "{node} does not know which backup to follow",
@@ -248,7 +248,7 @@ CONDITIONS: Final = {
         "Run `raftpay standby rejoin` again, or add [standby] to its cluster file and restart it.",
         when="It was rebuilt or added after `raftpay standby rejoin`.",
         effect="While it leads, this standby neither follows nor takes over.",
-        check=signs.standby_uninformed,
+        check=status_checks.standby_uninformed,
     ),
     "promotion_held_back": HealthCondition(
         "this standby is armed, but cannot promote itself",
@@ -256,7 +256,7 @@ CONDITIONS: Final = {
         "Do what it says; `raftpay standby status` shows it too. If the first cluster is gone, promote by hand.",
         when="A condition of self-promotion fails, or one that has begun is waiting. A pause does not count.",
         effect="If the first site is lost, payments wait for an operator.",
-        check=signs.promotion_held_back,
+        check=status_checks.promotion_held_back,
     ),
     "gateway_failing": HealthCondition(
         "a gateway fails its callers",
@@ -277,18 +277,18 @@ CONDITIONS: Final = {
         Alert("RelayStuck", "1m"),
         "`raftpay relay status` names the event and the error. Repair the receiver, then run `raftpay relay resume "
         "ENDPOINT`. To give up one event: `raftpay relay skip ENDPOINT EVENT`.",
-        when=f"It has stopped, or an event has waited for {signs.RELAY_LAG_S_MAX:g} s.",
+        when=f"It has stopped, or an event has waited for {status_checks.RELAY_LAG_S_MAX:g} s.",
         effect="Payments go on. The receiver's events wait, and none is lost.",
-        check=signs.relay_stuck,
+        check=status_checks.relay_stuck,
     ),
     "relay_absent": HealthCondition(
         "an endpoint has no relay",
         Alert("RelayAbsent", "1m"),
         "Start a relay with the same file and token, on any host. If the endpoint is retired: `raftpay relay forget "
         "ENDPOINT`.",
-        when=f"No relay has reported for it in {signs.RELAY_SILENT_S_MAX:g} s.",
+        when=f"No relay has reported for it in {status_checks.RELAY_SILENT_S_MAX:g} s.",
         effect="Payments go on. The receiver's events wait, and none is lost.",
-        check=signs.relay_absent,
+        check=status_checks.relay_absent,
     ),
     "damage": HealthCondition(
         "{node} has damaged files",
@@ -402,7 +402,7 @@ CONDITIONS: Final = {
         when="Most clocks were set back by more than `error_max_s`. The ledger's time never goes back.",
         effect="New payments get later times than the clocks show, and new holds last a ninth longer.",
         cause=Cause.CLOCK,
-        check=signs.ledger_time_ahead,
+        check=status_checks.ledger_time_ahead,
     ),
     "lagging": HealthCondition(
         "{node} lags behind",
@@ -469,7 +469,7 @@ CONDITIONS: Final = {
         when=f"The last one shown to the leader under that name has less than {EXPIRY_WARNING_S // 86_400} days left.",
         effect="After that, its owner cannot connect.",
         cause=Cause.CERTIFICATE_EXPIRING,
-        check=signs.client_certificates,
+        check=status_checks.client_certificates,
     ),
     "upgrade_held": HealthCondition(
         "the upgrade is held",
@@ -477,7 +477,7 @@ CONDITIONS: Final = {
         "Run `raftpay upgrade finish` once you trust the new release, or go back to the old one node by node.",
         when="A node runs with RAFTPAY_HOLD_UPGRADE. Silence the alert for as long as you plan to hold.",
         effect="Payments go on. What needs the new format is refused.",
-        check=signs.upgrade_held,
+        check=status_checks.upgrade_held,
     ),
 }
 

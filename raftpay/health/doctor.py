@@ -7,12 +7,12 @@ from dataclasses import replace
 from typing import Final
 
 from raftpay.client import AsyncClient
-from raftpay.client.live import standing_of
+from raftpay.client.live_ledger import standing_of
 from raftpay.errors import ClientError, Rejected
+from raftpay.health.diagnosis import diagnose_cluster
 from raftpay.health.findings import Diagnosis, Finding
-from raftpay.health.judge import diagnose_cluster
-from raftpay.health.observed import ObservedNode
-from raftpay.operations import MemberList
+from raftpay.health.observations import ObservedNode
+from raftpay.protocol import MemberList
 
 ANSWER_TIMEOUT_S: Final = 2.0
 

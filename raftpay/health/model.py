@@ -1,13 +1,215 @@
-"""The learned model: a decision tree over the signals of one node. `make doctor` writes model.json."""
+"""The input of the model: each node's last seconds as a few signals, by themselves and against the other nodes.
 
+Each signal is a median over the window, so a hiccup does not move it. Each ratio has a floor on both sides, so that
+next to nothing is never many times worse than nothing. Training (bench/doctor/) uses this same code.
+
+The learned model: a decision tree over the signals of one node. `make doctor` writes model.json.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from functools import cache
 from importlib.resources import files
+from itertools import combinations
+from statistics import median_high, median_low
+from typing import Final
 
 import msgspec
 from msgspec import Struct
 
 from raftpay.health.findings import Cause
-from raftpay.health.signals import SIGNALS, Signals
+from raftpay.health.observations import ClusterMoment, ObservedNode, typical
+from raftpay.indicators import SAMPLES_MAX, Sample
+
+WINDOW_S: Final = 10.0
+# A node with less of the window is not judged.
+_COVERED_S_MIN: Final = 6.0
+# A node that has just started is loading and catching up.
+_STARTING_S: Final = 2.0
+_FSYNC_FLOOR_S: Final = 0.0005
+# The thread that times an fsync waits for the processor too. That raises the floor, by this much if it always does.
+_FSYNC_STALLED_S: Final = 0.02
+_ROUND_TRIP_FLOOR_S: Final = 0.001
+_SHARE_FLOOR: Final = 0.05
+# An fsync may take as long as a modest disk needs for its bytes.
+_DISK_BYTES_S: Final = 100e6
+_TIMER_SLACK_S: Final = 0.001
+# TCP waits twice as long before it sends a lost packet again.
+_SPIKE_S: Final = 0.1
+# In a node that is stalled more, messages queue up for longer than its timers are late.
+_RUNNING_STALLED_MAX: Final = 0.35
+
+SIGNALS: Final = {
+    "fsync_ms": "fsync time, in ms",
+    "fsync_ratio": "fsync time against the other nodes'",
+    "stalled": "share of the time in which it was kept from running",
+    "stalled_ratio": "time kept from running against the other nodes'",
+    "round_trip_ms": "round trip on its best link, in ms",
+    "round_trip_ratio": "round trip on its best link against what is usual there",
+    "loss": "share of seconds with lost packets on its best link",
+    "loss_ratio": "seconds with lost packets on its best link against the other links'",
+}
+Signals = dict[str, float]
+
+
+@dataclass(frozen=True, slots=True)
+class NodeMeasurements:
+    """What a node has measured of itself. fsync_s, fsync_high_s: in a typical second and in a bad one."""
+
+    fsync_s: float | None
+    fsync_high_s: float | None
+    stalled: float
+
+
+@dataclass(frozen=True, slots=True)
+class LinkMeasurements:
+    """round_trip_s: less the delays in both nodes. usual_s: at its best. loss: the share of seconds with any."""
+
+    round_trip_s: float
+    usual_s: float
+    loss: float
+    is_local: bool
+
+
+class SignalWindow:
+    """own: by name. links: by the names of both ends. Both have only what was measured for long enough."""
+
+    def __init__(self, moment: ClusterMoment) -> None:
+        recent = {
+            node.name: [sample for sample in moment.recent(node, WINDOW_S) if sample.uptime_s > _STARTING_S]
+            for node in moment.nodes
+        }
+        self._moment = moment
+        self.own = {name: measure_node(samples) for name, samples in recent.items() if _is_covered(samples)}
+        self.links = {
+            (one.name, other.name): link
+            for one, other in combinations(moment.nodes, 2)
+            if (link := _try_link(one, other, recent)) is not None
+        }
+
+    def links_of(self, name: str) -> list[tuple[str, str]]:
+        return [ends for ends in self.links if name in ends]
+
+    def others_of(self, name: str) -> list[NodeMeasurements]:
+        """The other nodes; the node itself if there is none."""
+        return [own for other, own in self.own.items() if other != name] or [self.own[name]]
+
+    def _expected_fsync_s(self, name: str) -> float | None:
+        """A bad second of the others, since a busy machine scatters all fsyncs.
+
+        If half of the others are fast and half slow, the node's own past tells to which half it belongs.
+        """
+        if not (known := [own.fsync_high_s for own in self.others_of(name) if own.fsync_high_s is not None]):
+            return None
+        fast_s, slow_s = median_low(known), median_high(known)
+        if slow_s < 2 * fast_s:
+            return slow_s
+        node = next(node for node in self._moment.nodes if node.name == name)
+        past = sorted(one.fsync_s for one in self._moment.past(node)[-SAMPLES_MAX::3] if one.fsync_s is not None)
+        return min(slow_s, max(2 * fast_s, past[len(past) // 4] if past else 0.0))
+
+    def expected_s(self, ends: tuple[str, str]) -> float:
+        """A link between zones is far, not sick: only its own past counts. Within a zone, so do the other links."""
+        link = self.links[ends]
+        alike = [other.round_trip_s for other in self.links.values() if link.is_local and other.is_local]
+        return min([link.usual_s, *alike])
+
+    def of_node(self, name: str) -> Signals:
+        """One bad link is that link's fault. Only what all links of a node have is the node's."""
+        links = self.links_of(name)
+        signals = self.of_links(links if len(links) > 1 else [])
+        if (own := self.own.get(name)) is not None:
+            others_stalled = typical(other.stalled for other in self.others_of(name))
+            signals["fsync_ms"] = (own.fsync_s or 0.0) * 1000
+            floor_s = _FSYNC_FLOOR_S + _FSYNC_STALLED_S * own.stalled
+            signals["fsync_ratio"] = _ratio(own.fsync_s, self._expected_fsync_s(name), floor_s)
+            signals["stalled"] = own.stalled
+            signals["stalled_ratio"] = _ratio(own.stalled, others_stalled, _SHARE_FLOOR)
+        return signals
+
+    def of_links(self, chosen: Sequence[tuple[str, str]]) -> Signals:
+        """The signals of a node that is healthy but for these links."""
+        signals = {name: 1.0 if name.endswith("_ratio") else 0.0 for name in SIGNALS}
+        if chosen:
+            links = [self.links[ends] for ends in chosen]
+            other_loss = typical(link.loss for ends, link in self.links.items() if ends not in chosen)
+            signals["round_trip_ms"] = min(link.round_trip_s for link in links) * 1000
+            signals["round_trip_ratio"] = min(
+                _ratio(self.links[ends].round_trip_s, self.expected_s(ends), _ROUND_TRIP_FLOOR_S) for ends in chosen
+            )
+            signals["loss"] = min(link.loss for link in links)
+            signals["loss_ratio"] = _ratio(signals["loss"], other_loss or 0.0, 1 / WINDOW_S)
+        return signals
+
+
+def measure_node(samples: Sequence[Sample]) -> NodeMeasurements:
+    # A sample counts once for each second in it: a node that hardly runs takes few, and long ones.
+    seconds = [sample for sample in samples for _ in range(min(round(sample.span_s), int(WINDOW_S)) or 1)]
+    fsyncs = sorted(found for found in map(_fsync_s, seconds) if found is not None)
+    return NodeMeasurements(
+        typical(fsyncs),
+        fsyncs[(len(fsyncs) - 1) * 3 // 4] if fsyncs else None,
+        typical(sample.stalled for sample in seconds) or 0.0,
+    )
+
+
+def _fsync_s(sample: Sample) -> float | None:
+    """The mean, because some disks are slow only now and then; less the time for the bytes."""
+    if sample.fsync_mean_s is None:
+        return sample.fsync_max_s  # One that has not ended.
+    return max(0.0, sample.fsync_mean_s - sample.written_bytes / max(1, sample.fsyncs) / _DISK_BYTES_S)
+
+
+def _try_link(one: ObservedNode, other: ObservedNode, recent: dict[str, list[Sample]]) -> LinkMeasurements | None:
+    """Both ends measure it. The better round trip counts, and the worse loss."""
+    ends = [_try_end(one, other, recent), _try_end(other, one, recent)]
+    if not (links := [link for link in ends if link is not None]):
+        return None
+    return LinkMeasurements(
+        min(link.round_trip_s for link in links),
+        min(link.usual_s for link in links),
+        max(link.loss for link in links),
+        is_local=one.zone == other.zone,
+    )
+
+
+def _try_end(near: ObservedNode, far: ObservedNode, recent: dict[str, list[Sample]]) -> LinkMeasurements | None:
+    """Loss shows as the wait for a packet that is sent again, if no delay in either node explains that wait.
+
+    TCP's own count will not do: it misses what a proxy or tunnel resends, and counts needless ones of busy nodes.
+    """
+    connected = [one for one in recent[near.name] if (peer := one.peers.get(far.name)) and peer.is_connected]
+    if not _is_covered(connected):
+        return None
+    trips, usual, lossy = [], [], 0
+    for sample in connected:
+        peer, at_s = sample.peers[far.name], near.time_of(sample)
+        if peer.round_trip_min_s is None or peer.round_trip_max_s is None:
+            continue
+        first_s = at_s - sample.span_s - peer.round_trip_max_s
+        here = near.between(first_s, at_s + 0.001) or [sample]
+        there = [one for one in recent[far.name] if first_s < far.time_of(one) < at_s + one.span_s]
+        held_s = sum(max((one.loop_delay_max_s for one in end), default=0.0) for end in (here, there))
+        are_running = max(one.stalled for one in (*here, *there)) < _RUNNING_STALLED_MAX
+        # Between nodes that run, some message finds both awake.
+        delay_s = sample.loop_delay_s + max((one.loop_delay_s for one in there), default=0.0) if are_running else held_s
+        trips.append(max(0.0, peer.round_trip_min_s - max(0.0, delay_s - 2 * _TIMER_SLACK_S)))
+        usual += [] if peer.round_trip_usual_s is None else [peer.round_trip_usual_s]
+        if there and are_running:
+            lossy += peer.round_trip_max_s - 1.5 * peer.round_trip_min_s - 2 * held_s > _SPIKE_S
+    if (round_trip_s := typical(trips)) is None:
+        return None
+    usual_s = min(usual, default=round_trip_s)
+    # Next to a starved node too much is subtracted. That link must not become the measure of the others.
+    return LinkMeasurements(max(round_trip_s, usual_s), usual_s, min(1.0, lossy / WINDOW_S), is_local=True)
+
+
+def _is_covered(samples: Iterable[Sample]) -> bool:
+    return sum(sample.span_s for sample in samples) >= _COVERED_S_MIN
+
+
+def _ratio(own: float | None, others: float | None, floor: float) -> float:
+    return 1.0 if own is None or others is None else (own + floor) / (others + floor)
 
 
 class DecisionTree(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):

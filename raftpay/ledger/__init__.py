@@ -1,4 +1,4 @@
-"""The books: accounts, transfers, their rules and queries. Pure and deterministic; replica/machine.py applies commands.
+"""The books: accounts, transfers, their rules and queries. Pure and deterministic; replica/state_machine.py applies commands.
 
 Other packages may use only the names exported here. `Ledger` is loaded on first use: clients need only the types.
 """
@@ -6,7 +6,6 @@ Other packages may use only the names exported here. `Ledger` is loaded on first
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from raftpay.ledger.receipts import AccountBalances, MovedLeg, Receipt, Refusal
 from raftpay.ledger.records import (
     QUERY_LIMIT_MAX,
     AccountQuery,
@@ -27,9 +26,13 @@ from raftpay.ledger.records import (
 from raftpay.ledger.reports import BalanceSheet, BalancesQuery, GroupTotals, PeriodLock, ValueQuery
 from raftpay.ledger.results import (
     AccessResult,
+    AccountBalances,
     CreateAccountResult,
     CreateTransferResult,
+    MovedLeg,
     OperatorResult,
+    Receipt,
+    Refusal,
     Result,
     ResultClass,
     SettingResult,

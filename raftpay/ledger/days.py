@@ -1,7 +1,7 @@
 """Calendar days: value dates, and the lock of a period. Since command version 5.
 
 A day is stored as its number since 1970-01-01. Where the ledger's days begin, and the last one that is closed, are
-settings that only an act changes (rules/acts.py).
+settings that only an act changes (rules/admin_actions.py).
 """
 
 import re

@@ -10,7 +10,7 @@ from typing import Final, Generic, Literal, TypeVar
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from raftpay.ledger.internal import are_internal
+from raftpay.ledger.internal_accounts import are_internal
 from raftpay.ledger.types import TIME_MAX, AccountFlag, Condition, TransferFlag
 
 QUERY_LIMIT_MAX: Final = 8190

@@ -1,4 +1,4 @@
-"""The queries and answers of sums and of statements by value date. query/sums.py and query/value_dates.py answer."""
+"""The queries and answers of sums and of statements by value date. query/report_queries.py and query/report_queries.py answer."""
 
 from datetime import date
 from typing import Annotated, Final

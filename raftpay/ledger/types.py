@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final, Literal
 from msgspec import Meta, Struct, StructMeta
 
 # The newest version of commands, and the oldest that this release can still write while other nodes know no newer one.
-# A version fixes what its commands do for ever: changing a rule takes a new version (see create_transfers.py).
+# A version fixes what its commands do for ever: changing a rule takes a new version (see rules/transfers.py).
 COMMAND_VERSION: Final = 6
 COMMAND_VERSION_MIN: Final = 1
 # The first version with callers, metadata, transactions, notes and the reasons of refusals.
@@ -22,7 +22,7 @@ CALLERS_VERSION: Final = 4
 SETTINGS_VERSION: Final = 5
 # The first version with value dates and the flags from FORCED on.
 CARDS_VERSION: Final = 5
-# The first version in which a refund that was reversed can be made again. create_transfers.py lists its other rules.
+# The first version in which a refund that was reversed can be made again. rules/transfers.py lists its other rules.
 NET_REFUNDS_VERSION: Final = 6
 # The first version whose leaders all refuse to back-date for a token that lacks the right.
 BACKDATE_RIGHT_VERSION: Final = 6

@@ -27,16 +27,16 @@ from typing import Final, Self, TypeVar
 
 import msgspec
 
+from raftpay.admin.bootstrap import try_bootstrap
+from raftpay.admin.probe import is_serving, probe
 from raftpay.client import NodeStatus
 from raftpay.config import ClusterConfig, load, render_local
 from raftpay.errors import ConfigError, LocalClusterError
 from raftpay.local.ports import LOOPBACK, fixed_ports, free_pairs, free_ports
 from raftpay.local.sickness import HEALTHY, Sickness, symptoms_of
-from raftpay.operations import Founded
-from raftpay.ops.found import try_bootstrap
-from raftpay.ops.probe import is_serving, probe
+from raftpay.protocol import Founded
 from raftpay.storage.directory import IDENTITY_NAME
-from raftpay.storage.owners import make_folders, open_or_create
+from raftpay.storage.ownership import make_folders, open_or_create
 
 CONFIG_NAME: Final = "cluster.toml"
 GATEWAY_URL_NAME: Final = "gateway.url"

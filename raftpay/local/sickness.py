@@ -1,7 +1,7 @@
 """What `raftpay local slow` can do to a node, and what each process is told to bring that about.
 
 `LocalCluster` keeps a `Sickness` for each node. After every change it writes each process its `Symptoms`, one JSON
-line on the process's stdin, and slowing.py acts on them there.
+line on the process's stdin, and fault_injection.py acts on them there.
 """
 
 from collections.abc import Mapping

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Final
 
+from raftpay.admin.discovery import try_status
 from raftpay.errors import ConfigError, LocalClusterError, RaftpayError
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.control import (
@@ -24,7 +25,6 @@ from raftpay.local.control import (
     encode,
     listen,
 )
-from raftpay.ops.routes import try_status
 
 _LOOK_S: Final = 0.2
 # How long `local start` watches the new process for its first answer.

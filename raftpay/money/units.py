@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Final
 
-from raftpay.ledger.rules.forms import is_currency
+from raftpay.ledger.fields import is_currency
 from raftpay.ledger.types import SetSetting
 from raftpay.money import EXPONENTS, AmountError
 

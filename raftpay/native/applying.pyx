@@ -10,12 +10,12 @@ applying_tables.pxi    IdRows, Names and Deadlines, in place of dicts and a heap
 applying_events.pxi    reading a transfer
 applying_metadata.pxi  metadata as it is stored
 applying_commands.pxi  TransferCommand: reading a log entry
-applying_books.pxi     entering rows and taking them back, as books.py
+applying_rows.pxi     entering rows and taking them back, as books.py
 applying_sums.pxi      sums over accounts, as totals.py
 applying_receipts.pxi  the receipt of a transaction
 applying_checks.pxi    the results, and the checks that need only a row and the balances
-applying_rules.pxi     Engine: the checks, chains and transactions, as create_transfers.py, batches.py and
-                       create_transactions.py
+applying_rules.pxi     Engine: the checks, chains and transactions, as ledger/rules/transfers.py, batches.py and
+                       ledger/rules/transactions.py
 
 All memory belongs to Python objects (bytearray, array), which check every allocation and free themselves. Rows and
 times have 64 bits.
@@ -106,7 +106,7 @@ cdef enum:
     FROZEN = 32
     CLOSED = 64
 
-# The flags of a row (ledger/types.py, ledger/transfers.py).
+# The flags of a row (ledger/types.py, ledger/row.py).
 cdef enum:
     LINKED = 1
     PENDING = 2
@@ -124,7 +124,7 @@ cdef enum:
     ADJUST = 8192
     NOTE = 16384
     EXPIRY = 32768
-    HAS_METADATA = 1 << 24  # ledger/logged.py
+    HAS_METADATA = 1 << 24  # ledger/command_codec.py
     HAS_VALUE_DATE = 1 << 25
     CARD_FLAGS = FORCED | KEEP_REST | ADJUST  # TAKE_REST is left to Python.
     SUCCESSOR = PENDING | KEEP_REST
@@ -149,7 +149,7 @@ include "applying_tables.pxi"
 include "applying_events.pxi"
 include "applying_metadata.pxi"
 include "applying_commands.pxi"
-include "applying_books.pxi"
+include "applying_rows.pxi"
 include "applying_sums.pxi"
 include "applying_receipts.pxi"
 include "applying_checks.pxi"

@@ -1,4 +1,4 @@
-# The checks of ledger/rules/create_transfers.py that need only rows and balances. Part of applying.pyx.
+# The checks of ledger/rules/transfers.py that need only rows and balances. Part of applying.pyx.
 
 # The results that are given here, of CreateTransferResult. Where another one may be due, Python is asked.
 cdef enum:

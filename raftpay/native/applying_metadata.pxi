@@ -1,4 +1,4 @@
-# Metadata, from msgpack to the text of ledger/metadata.py. Part of applying.pyx.
+# Metadata, from msgpack to the text of ledger/fields.py. Part of applying.pyx.
 
 cdef struct Pair:
     Span key, value

@@ -1,4 +1,4 @@
-# The Receipt of ledger/receipts.py as msgspec encodes it. Part of applying.pyx.
+# The Receipt of ledger/results.py as msgspec encodes it. Part of applying.pyx.
 
 cdef enum:
     # For each leg: its own part, and the balances of two accounts.

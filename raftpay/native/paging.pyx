@@ -1,5 +1,5 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, auto_pickle=False
-"""The rows of an account, from lookup files into a reply. archive/paging.py is the specification.
+"""The rows of an account, from lookup files into a reply. history/account_history.py is the specification.
 
 A row becomes an object only if the query asks for objects, or if Python must make its record: a hold whose end is not
 among the rows read before it; metadata with an escaped character; a value in a column that this module does not know.
@@ -25,7 +25,7 @@ cdef enum:
     ID, DEBIT, CREDIT, AMOUNT, TIMESTAMP, CODE, FLAGS, REFERENCE, LINK, TARGET_ID, TARGET_AMOUNT, TIMEOUT_S
     CALLER, METADATA, TRANSACTION_ID, VALUE_DATE, LATER
 
-# Flags of a row (ledger/transfers.py).
+# Flags of a row (ledger/row.py).
 cdef enum:
     PENDING = 2
     NOTE = 1 << 14

@@ -1,4 +1,4 @@
-# Reads lookup files (archive/index/lookup_read.py). Part of paging.pyx.
+# Reads lookup files (history/index/lookup_reader.py). Part of paging.pyx.
 # No number in a file is trusted, whatever its crc: all bytes come through Cache.copy, which checks their bounds.
 
 cdef extern from *:

@@ -49,7 +49,7 @@ cdef class Output:
         return self.put(data, size)
 
     cdef bint try_pairs(self, const char *data, Py_ssize_t size) except -1:
-        """The map in a cell of metadata (ledger/metadata.py). False if it has an escaped character."""
+        """The map in a cell of metadata (ledger/fields.py). False if it has an escaped character."""
         cdef Py_ssize_t at, quotes = 0, start = 0
         for at in range(size):
             if data[at] == b"\\":

@@ -29,7 +29,7 @@ cdef enum:
     # A number of 64 bits may begin in the middle of a byte.
     CHECKED_BYTES = 9
     COLUMNS_MAX = 64
-    # Bits of a transfer's flags (ledger/transfers.py).
+    # Bits of a transfer's flags (ledger/row.py).
     PENDING = 2
     POST = 4
     VOID = 8

@@ -1,4 +1,4 @@
-# The inner loops of the index (archive/keys.py, filters.py, reading.py). Part of sealing.pyx.
+# The inner loops of the index (archive/keys.py, history/index/bloom_filter.py, reading.py). Part of sealing.pyx.
 # Texts come as their UTF-8, one after the other, and an array of where each ends.
 
 cdef extern from *:
@@ -36,7 +36,7 @@ cdef extern from *:
     bint read_waiting(int descriptor, char *to, size_t size, int64 offset) noexcept nogil
 
 cdef enum:
-    ID_LENGTH_MAX = 64 + 20  # with the number of a successor (ledger/successors.py)
+    ID_LENGTH_MAX = 64 + 20  # with the number of a successor (ledger/system_rows.py)
     UUID_LENGTH = 36
     UUID_VERSION_PLACE = 14
     PAGE_BYTES = 4096

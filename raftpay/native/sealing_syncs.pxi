@@ -1,4 +1,4 @@
-# The loop of the thread that syncs the journal (storage/sync_thread.py). Part of sealing.pyx.
+# The loop of the thread that syncs the journal (storage/fsync.py). Part of sealing.pyx.
 
 cdef extern from *:
     """

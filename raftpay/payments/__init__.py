@@ -2,9 +2,9 @@
 killed.
 
 A format (formats/) turns bytes into events (forms.py). They are put in batches (lines.py) and stored before the first
-is sent (kept.py). The ledger's own register says what the file means (register.py, choice.py, earlier.py, opening.py),
-what other files have paid of it (recent.py, overlap.py), and what older releases did (older.py).
-A crew of processes (crew.py, worker.py, teller.py) brings the batches into the ledger; run.py counts what became of
+is sent (spool.py). The ledger's own register says what the file means (register.py, versions.py, versions.py, intake.py),
+what other files have paid of it (overlap.py, overlap.py), and what older releases did (older_releases.py).
+A crew of processes (worker_pool.py, worker.py, submitter.py) brings the batches into the ledger; run.py counts what became of
 each line and report.py writes down the rejected ones. `raftpay pay`, `raftpay account load` and the demo use the names
 exported here. They are imported on first use, because workers and other commands need few of these modules.
 """

@@ -28,8 +28,8 @@ from raftpay.ledger import (
     ResultClass,
     Transfer,
 )
-from raftpay.ledger.metadata import is_valid_metadata
-from raftpay.payments.teller import FileResult
+from raftpay.ledger.fields import is_valid_metadata
+from raftpay.payments.submitter import FileResult
 
 # Given the transfer of a line without an id: its id.
 MakeId = Callable[[Transfer], str]

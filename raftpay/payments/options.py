@@ -1,5 +1,9 @@
-"""The options of a run."""
+"""The options of a run.
 
+The clock by which a file is checked while no node answers. Nothing is paid by it.
+"""
+
+import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
@@ -10,10 +14,10 @@ from raftpay import money
 from raftpay.errors import ConfigError
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.money.units import Units, check_agree
-from raftpay.operations import LedgerClock
-from raftpay.payments.crew import WORKERS_MAX
-from raftpay.payments.kept import is_stream
 from raftpay.payments.layout import Layout
+from raftpay.payments.spool import is_stream
+from raftpay.payments.worker_pool import WORKERS_MAX
+from raftpay.protocol import LedgerClock
 
 BATCH_DEFAULT: Final = 1000
 PATIENCE_DEFAULT_S: Final = 60.0
@@ -40,7 +44,7 @@ class PayOptions:
     skips_malformed: send the other lines even if some are malformed. may_ignore_columns: ignore unknown columns.
     exponents: units of your own that have decimals, with their number, such as {"BTC": 8}. A run adds those
         that the ledger has recorded, and refuses a contradiction.
-    is_run_empty: `run` was given, as "". is_lenient: read the file as `raftpay.ops.pay` does. Both serve programs
+    is_run_empty: `run` was given, as "". is_lenient: read the file as `raftpay.payments.legacy_api` does. Both serve programs
         written for release a4edf80.
     layout: what a table does not show about itself, such as which column is which.
     clock: by which `check_file` judges dates; None for this machine's. A run always asks the ledger.
@@ -105,3 +109,8 @@ class PayOptions:
                 raise ConfigError(
                     f"{code} is an ISO 4217 currency, with {money.EXPONENTS[code]} decimals, and not your own"
                 )
+
+
+def machine_clock() -> LedgerClock:
+    """Return this machine's time and zone, as the best guess at the ledger's."""
+    return LedgerClock(time.time_ns(), time.localtime().tm_gmtoff // 60)

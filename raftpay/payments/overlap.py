@@ -1,4 +1,11 @@
-"""Which lines of a file without ids were paid by other files of the remembered days. Called by opening.py.
+"""Finds the dates in a file's name or in a reference, so that overlap.py can tell one day's file from another's.
+
+The files of the remembered days, each with its sketch, from the history of the register's account.
+
+Two files that overlap must not begin at once, each unaware of the other. So a run takes the next turn of the day in
+the chain that begins it. If another run has taken that turn, it reads what is new and compares again.
+
+Which lines of a file without ids were paid by other files of the remembered days. Called by intake.py.
 
 A line matches a payment that has its payer, payee and amount, and each payment covers one line. Some matches are
 chance. A file is related to this one, and a person is asked, if:
@@ -15,26 +22,174 @@ Sketches select the related files. The ledger then says exactly what those have 
 """
 
 import asyncio
+import re
 import sqlite3
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Sequence
-from contextlib import closing
-from dataclasses import dataclass, field
+from contextlib import closing, suppress
+from dataclasses import dataclass, field, replace
+from datetime import date
+from functools import lru_cache
 from itertools import islice
 from typing import Final, NamedTuple, cast
 
+from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError
-from raftpay.ledger import Transfer, TransferRecord
-from raftpay.payments import csv_out
-from raftpay.payments.choice import RunChoice
-from raftpay.payments.dates import dates_in
-from raftpay.payments.earlier import SHOWN_MAX, describe_payment
-from raftpay.payments.kept import CheckedBatches
+from raftpay.ledger import AccountQuery, Transfer, TransferRecord
+from raftpay.payments import csv_writer
+from raftpay.payments.fingerprints import Sketch, normal_reference
+from raftpay.payments.ids import digest
 from raftpay.payments.options import PayOptions
-from raftpay.payments.recent import RecentFile, RecentFiles
-from raftpay.payments.register import FileRun, before_payments, register_record
-from raftpay.payments.sketch import Sketch, normal_reference
-from raftpay.payments.teller import PaymentSubmitter
+from raftpay.payments.register import (
+    DAY_NS,
+    FILES,
+    ITEMS_PER_REQUEST,
+    RECENT_DAYS,
+    FileRegister,
+    FileRun,
+    before_payments,
+    register_record,
+    run_of,
+)
+from raftpay.payments.spool import CheckedBatches
+from raftpay.payments.submitter import PaymentSubmitter, hold_status, id_probe
+from raftpay.payments.versions import SHOWN_MAX, RunChoice, describe_payment
+
+_YEAR: Final = "(?P<year>20[0-9]{2})"
+_MONTHS: Final = "january february march april may june july august september october november december"
+_MONTH_NUMBERS: Final = {form: number for number, name in enumerate(_MONTHS.split(), 1) for form in (name, name[:3])}
+_MONTH_NAME: Final = f"(?<![a-z])(?P<month>{'|'.join(_MONTH_NUMBERS)})"
+_OPTIONAL_TIME: Final = "(?:(?:[01][0-9]|2[0-3])(?:[0-5][0-9]){1,2})?"
+_FORMS: Final = [
+    re.compile(f"(?<![0-9]){form}(?![0-9])")
+    for form in (
+        _YEAR + "(?P<month>[0-9]{2})(?P<day>[0-9]{2})" + _OPTIONAL_TIME,
+        "(?P<day>[0-9]{2})(?P<month>[0-9]{2})" + _YEAR,
+        "(?P<month>[0-9]{2})(?P<day>[0-9]{2})" + _YEAR,
+        "(?<![0-9][.])(?P<day>[0-9]{2})[.](?P<month>[0-9]{2})[.](?P<year>[0-9]{2})(?![.][0-9])",
+        "(?<![0-9][.])(?P<year>[0-9]{2})[.](?P<month>[0-9]{2})[.](?P<day>[0-9]{2})(?![.][0-9])",
+        "(?P<day>[0-9]{1,2})[-_. ]{0,2}" + _MONTH_NAME + "[-_., ]{0,2}" + _YEAR,
+        _MONTH_NAME + "[-_. ]{0,2}(?P<day>[0-9]{1,2})[-_., ]{1,2}" + _YEAR,
+        _YEAR + "[-_./](?P<month>[0-9]{1,2})[-_./](?P<day>[0-9]{1,2})",
+        "(?P<day>[0-9]{1,2})[-_./](?P<month>[0-9]{1,2})[-_./]" + _YEAR,
+        "(?P<month>[0-9]{1,2})[-_/](?P<day>[0-9]{1,2})[-_/]" + _YEAR,
+    )
+]
+
+
+@lru_cache(maxsize=1024)
+def dates_in(text: str) -> frozenset[date]:
+    """Return every date that the text may name. An ambiguous one, such as 02/03/2026, gives both of its readings."""
+    dates = set()
+    for form in _FORMS:
+        for found in form.finditer(text.lower()):
+            month = _MONTH_NUMBERS.get(found["month"]) or int(found["month"])
+            with suppress(ValueError):
+                dates.add(date(2000 + int(found["year"][-2:]), month, int(found["day"])))
+    return frozenset(dates)
+
+
+_RECORD: Final = re.compile(r"(run|through|done|file):([0-9a-f]{32}):([0-9]+)(:sketch)?").fullmatch
+_TURN: Final = re.compile(r"like:([0-9]+):0{16}([0-9]{8})").fullmatch
+
+
+class RecentFile(NamedTuple):
+    """run: of its latest version, as it began. sketch: of its lines; if the run recorded none, of what it has paid."""
+
+    run: FileRun
+    sketch: Sketch
+
+
+async def lookup_payments(client: AsyncClient, ids: Sequence[str], deadline_s: float) -> list[TransferRecord | None]:
+    """The payment that each id stands for, also if it was refused at first and made by a retry."""
+    with before_payments():
+        found = list(await client.lookup_transfers(ids))
+        places = [place for place, record in enumerate(found) if record is None or hold_status(record) == "expired"]
+        if places:
+            _, living = await PaymentSubmitter(client).pay(
+                [id_probe(ids[place]) for place in places], deadline_s=deadline_s
+            )
+            for place, record in zip(places, await client.lookup_transfers(living), strict=True):
+                found[place] = record
+    return [record if record and record.debit_account != FILES else None for record in found]
+
+
+class RecentFiles:
+    """since: also the files from this ledger time on, if it is before the remembered days."""
+
+    def __init__(self, client: AsyncClient, register: FileRegister, *, deadline_s: float, since: int = 0) -> None:
+        self.client, self.register, self.deadline_s = client, register, deadline_s
+        # By history and base.
+        self.files: dict[tuple[str, int], RecentFile] = {}
+        self._today = register.today
+        first = (self._today - RECENT_DAYS + 1) * DAY_NS
+        self._unread_from = min(first, since or first)
+        # The last turn that was taken, by day.
+        self._turns = defaultdict[int, int](int)
+
+    @property
+    def turn(self) -> list[tuple[str, str]]:
+        """Notes for `FileRegister.begin`. Yesterday's turn is taken too, for a command that started before midnight."""
+        return [(f"like:{day}:{self._turns[day] + 1:024}", "") for day in (self._today - 1, self._today)]
+
+    async def read(self) -> None:
+        """Read what was recorded since the last call."""
+        runs, parts = await self._read_records()
+        for run in sorted(runs, key=lambda run: -run.number):
+            known = self.files.get(run.family)
+            if known is None or known.run.number < run.number:
+                text = "".join(parts.get(run.sketch, ()))
+                sketch = Sketch.decode(text) if digest(text) == run.sketch else await self.sketch_of(run)
+                self.files[run.family] = RecentFile(run, sketch)
+
+    async def _read_records(self) -> tuple[list[FileRun], dict[str, list[str]]]:
+        """The runs that began or ended, and the parts of sketches."""
+        begun, ended, sketches = dict[tuple[str, int], FileRun](), set[tuple[str, int]](), dict[tuple[str, int], str]()
+        parts = defaultdict[str, list[str]](list)
+        query = AccountQuery(FILES, time_from=self._unread_from, direction="debit", limit=ITEMS_PER_REQUEST)
+        with before_payments():
+            async for record in self.client.iter_account_transfers(query):
+                self._unread_from = record.timestamp + 1
+                if record.id.startswith("ids:"):
+                    if record.id.startswith(":sketch:", 36):
+                        parts[record.id[4:36]].append(record.reference)
+                elif turn := _TURN(record.id):
+                    self._turns[int(turn[1])] = max(self._turns[int(turn[1])], int(turn[2]))
+                elif found := _RECORD(record.id):
+                    which = found[2], int(found[3])
+                    if found[4]:
+                        sketches[which] = record.reference
+                    elif found[1] == "run":
+                        begun[which] = run_of(*which, record)
+                    else:
+                        ended.add(which)
+        runs = [replace(run, sketch=sketches.get(which, "")) for which, run in begun.items()]
+        for history, number in sorted(ended - begun.keys()):
+            runs += (await self.register.runs_of(history))[number - 1 : number]
+        return runs, parts
+
+    async def sketch_of(self, run: FileRun) -> Sketch:
+        """A run of an older release has none. It is made from its payments, and kept once no more can come."""
+        if sketch := await self.register.sketch(run):
+            return sketch
+        sketch, versions = Sketch(), await self.versions(run)
+        async for payments in self.payments(versions):
+            sketch.add(payments)
+        if versions[-1].done_at:
+            await self.register.record([await self.register.record_sketch(versions[-1], sketch)])
+        return sketch
+
+    async def versions(self, run: FileRun) -> list[FileRun]:
+        """The runs of all versions of its file, as they are now."""
+        return [each for each in await self.register.runs_of(run.history) if each.base == run.base] or [run]
+
+    async def payments(self, versions: Sequence[FileRun]) -> AsyncIterator[list[TransferRecord]]:
+        """What they have paid, or still hold."""
+        for run in versions:
+            async for ids in self.register.ids(run):
+                found = await lookup_payments(self.client, ids, self.deadline_s)
+                yield [record for record in found if record and hold_status(record) not in ("expired", "voided")]
+
 
 # Of rule 2. In long files it is one line in a hundred, and in short ones less than a third.
 _FEW: Final = 5
@@ -294,7 +449,7 @@ class OverlapSearch:
         path = report.with_name(f"{report.stem.removesuffix('.rejected')}.paid-before.csv")
         try:
             with path.open("w", encoding="utf-8", newline="") as file:
-                writer = csv_out.CsvWriter(file)
+                writer = csv_writer.CsvWriter(file)
                 writer.writerow(("line", "paid_by", "paid_as", "reference_now", "id"))
                 writer.writerows(rows)
         except OSError as error:

@@ -11,17 +11,17 @@ The runs of one file are its history, named by the digest of its first version:
     through:HISTORY:N                            every line of that run was answered: paid or refused
     done:HISTORY:N               -> [pending]    every line of it is paid, or reserved if it says so
     ids:CONTENT:1, 2, 3 …       -> ID ID …       the ids that a file gives its payments, recorded before its run
-    ids:CONTENT:ADOPTED:1, 2 …   -> ID ID …       the same for a run that was adopted (adopting.py) or is listed
+    ids:CONTENT:ADOPTED:1, 2 …   -> ID ID …       the same for a run that was adopted (older_releases.py) or is listed
     like:DAY:PAYMENT             -> HISTORY      a payment by which an altered copy is recognised, see Marks
-    file:PAYMENTS:same           -> CONTENT LINES JUMPS   the first file with exactly these payments, see identity.py
+    file:PAYMENTS:same           -> CONTENT LINES JUMPS   the first file with exactly these payments, see fingerprints.py
     ids:CONTENT:at:PAYMENTS:1 …  -> N LINE …     on which lines it has them, if not on 2, 3, 4 …
     file:HISTORY:N:dialects                      that run reads all dialects; without this, it reads as 0.2.0 did
-    file:HISTORY:N:sketch        -> SKETCH       the digest of that run's sketch, see sketch.py
+    file:HISTORY:N:sketch        -> SKETCH       the digest of that run's sketch, see fingerprints.py
     ids:SKETCH:sketch:1, 2 …     -> BASE64       the sketch itself
     file:HISTORY:N:replaced                      another file has taken over lines that it had not paid, see overlap.py
-    like:DAY:TURN                                one for each run without ids, see recent.py
+    like:DAY:TURN                                one for each run without ids, see overlap.py
 
-Nodes keep limited tokens from taking ids with these beginnings (service/own_accounts.py), so new records reuse them.
+Nodes keep limited tokens from taking ids with these beginnings (server/account_scope.py), so new records reuse them.
 
 A ledger accepts an id only once, so if two commands start different versions at the same time, one comes second and
 notices.
@@ -37,15 +37,14 @@ from typing import Final
 
 from raftpay.client import AsyncClient
 from raftpay.errors import BooksRestored, ClientError, ConfigError, OutcomeUnknown, Rejected
-from raftpay.ledger import REFERENCE_LENGTH_MAX, Account, Transfer, TransferFlag, TransferRecord, internal
-from raftpay.payments.identity import FileFingerprint, OriginalFile
+from raftpay.ledger import REFERENCE_LENGTH_MAX, Account, Transfer, TransferFlag, TransferRecord, internal_accounts
+from raftpay.payments.fingerprints import FileFingerprint, OriginalFile, Sketch
 from raftpay.payments.ids import digest
-from raftpay.payments.sketch import Sketch
 from raftpay.times import utc_text
 
-FILES: Final = internal.FILES_ACCOUNT
-RUNS: Final = internal.RUNS_ACCOUNT
-CURRENCY: Final = internal.NO_CURRENCY
+FILES: Final = internal_accounts.FILES_ACCOUNT
+RUNS: Final = internal_accounts.RUNS_ACCOUNT
+CURRENCY: Final = internal_accounts.NO_CURRENCY
 # Both must fit into a reference, together with the rest.
 RUN_NAME_MAX: Final = 30
 _FILE_NAME_MAX: Final = 40

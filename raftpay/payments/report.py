@@ -14,10 +14,10 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, TextIO
 
-from raftpay.drafts import replace_atomically
+from raftpay.atomic_file import replace_atomically
 from raftpay.errors import ConfigError
 from raftpay.ledger import CreateTransferResult
-from raftpay.payments import csv_out
+from raftpay.payments import csv_writer
 from raftpay.payments.lines import Rejection
 
 COLUMNS: Final = ("line", "id", "result", "iso_reason", "reason")
@@ -68,7 +68,7 @@ class RejectionReport:
             return
         try:
             file = self._file or self._open()
-            csv_out.CsvWriter(file).writerows(row._replace(iso_reason=row.iso_reason or "") for row in rows)
+            csv_writer.CsvWriter(file).writerows(row._replace(iso_reason=row.iso_reason or "") for row in rows)
             file.flush()
         except OSError as error:
             self.trouble = f"{self.partial_path} cannot be written: {error.strerror}"
@@ -79,7 +79,7 @@ class RejectionReport:
         _cut_torn_line(self.partial_path)
         self._file = self.partial_path.open("a", encoding="utf-8", newline="")
         if self._file.tell() == 0:
-            csv_out.CsvWriter(self._file).writerow(COLUMNS)
+            csv_writer.CsvWriter(self._file).writerow(COLUMNS)
             self._file.flush()
         self._start = self._file.tell()
         return self._file
@@ -135,7 +135,7 @@ class RejectionReport:
                 for row in rows:
                     # The last line may be truncated if a run was killed.
                     if len(row) == len(COLUMNS) and len(self._earlier) < EARLIER_MAX and row[2] != _FAILED_BEFORE:
-                        _, given_id, result, iso_reason, reason = map(csv_out.unescape_cell, row)
+                        _, given_id, result, iso_reason, reason = map(csv_writer.unescape_cell, row)
                         self._earlier[given_id] = Rejection(0, given_id, result, iso_reason or None, reason)
 
 

@@ -1,6 +1,6 @@
 """One run: brings a file of payments or accounts into the ledger, each line once, and summarises what became of them.
 
-The library under `raftpay pay`, `raftpay account load` and the demo. opening.py reads the file and determines what it
+The library under `raftpay pay`, `raftpay account load` and the demo. intake.py reads the file and determines what it
 means, the crew sends it, and this module counts the answers in the order of the file.
 """
 
@@ -19,21 +19,21 @@ from raftpay.client import AsyncClient
 from raftpay.errors import ClientError, ConfigError, OutcomeUnknown, Rejected
 from raftpay.ledger import TransferFlag
 from raftpay.money.units import FIXED, Units
-from raftpay.operations import LedgerClock
-from raftpay.payments.crew import NOTICE_INTERVAL_S, PoolEnding, WorkerPool, WorkerPoolOptions
 from raftpay.payments.formats import source_of
 from raftpay.payments.formats.source import LineSource
 from raftpay.payments.forms import PaymentForm
 from raftpay.payments.ids import SeenIds
+from raftpay.payments.intake import PreparedFile, copy_of, form_of, prepare_file, refuse_repeated
 from raftpay.payments.iso20022 import status
 from raftpay.payments.iso20022.source import MessageSource
 from raftpay.payments.lines import LineBatch, Rejection
-from raftpay.payments.opening import PreparedFile, copy_of, form_of, prepare_file, refuse_repeated
 from raftpay.payments.options import Noun, PayOptions
 from raftpay.payments.register import FileRegister, data_loss_error, is_restored
 from raftpay.payments.report import RejectionReport
+from raftpay.payments.submitter import MESSAGE, WorkerSetup
 from raftpay.payments.summary import Acknowledgement, Summary
-from raftpay.payments.teller import MESSAGE, WorkerSetup
+from raftpay.payments.worker_pool import NOTICE_INTERVAL_S, PoolEnding, WorkerPool, WorkerPoolOptions
+from raftpay.protocol import LedgerClock
 
 _UNITS_S_MAX: Final = 3.0
 _PENDING: Final = int(TransferFlag.PENDING)

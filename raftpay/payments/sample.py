@@ -1,4 +1,6 @@
-"""A sample town: accounts and payments as CSV files, from a seed. The same arguments give the same bytes.
+"""The payments of the sample town (payments/sample.py) as one pain.001.001.09, of any size in little memory.
+
+A sample town: accounts and payments as CSV files, from a seed. The same arguments give the same bytes.
 
 Employers pay salaries, people pay rents and shops, shops give refunds. There are four currencies, one per account, and
 account ids look like IBANs with valid check digits. Two things hold for every seed. All payments are accepted in
@@ -11,16 +13,60 @@ import filecmp
 import os
 import random
 from array import array
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from decimal import Decimal
+from itertools import count, islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from raftpay import money
 from raftpay.errors import ConfigError
 from raftpay.payments.ids import digest
+from raftpay.payments.iso20022 import values
 from raftpay.payments.iso20022.message import PAYMENTS_MAX
-from raftpay.payments.iso20022.sample import pain001_pieces
+
+# Payments that are grouped by debtor at a time.
+_GROUPED: Final = 50_000
+# Fixed, so that the same seed gives the same bytes.
+_DAY: Final = "2026-01-02"
+
+PaymentRows = Iterator[tuple[str, ...]]
+
+
+def pain001_pieces(message_id: str, rows: Callable[[], PaymentRows]) -> Iterator[str]:
+    """The message in pieces. rows: gives the rows of payments.csv. It is called twice: the totals come first."""
+    payments, total = 0, Decimal()
+    for row in rows():
+        payments, total = payments + 1, total + Decimal(row[3])
+    yield (
+        f"{values.document_start('pain.001.001.09')}<CstmrCdtTrfInitn>\n"
+        f"<GrpHdr><MsgId>{message_id}</MsgId><CreDtTm>{_DAY}T09:00:00Z</CreDtTm><NbOfTxs>{payments}</NbOfTxs>"
+        f"<CtrlSum>{total:f}</CtrlSum><InitgPty><Nm>Sample town</Nm></InitgPty></GrpHdr>\n"
+    )
+    left, numbers = rows(), count(1)
+    while some := list(islice(left, _GROUPED)):
+        blocks = defaultdict[str, list[tuple[str, ...]]](list)
+        for row in some:
+            blocks[row[1]].append(row)
+        for debtor, block in blocks.items():
+            yield (
+                f"<PmtInf><PmtInfId>block-{next(numbers)}</PmtInfId><PmtMtd>TRF</PmtMtd>"
+                f"<ReqdExctnDt><Dt>{_DAY}</Dt></ReqdExctnDt><Dbtr/><DbtrAcct>{values.account_id(debtor)}</DbtrAcct>"
+                f"<DbtrAgt><FinInstnId/></DbtrAgt>\n{''.join(map(_pain001_payment, block))}</PmtInf>\n"
+            )
+    yield "</CstmrCdtTrfInitn>\n</Document>\n"
+
+
+def _pain001_payment(row: tuple[str, ...]) -> str:
+    payment_id, _, creditor, amount, currency, _, reference = row
+    return (
+        f"  <CdtTrfTxInf><PmtId><EndToEndId>{payment_id[-values.ID_LENGTH_MAX :]}</EndToEndId></PmtId>"
+        f'<Amt><InstdAmt Ccy="{currency}">{amount}</InstdAmt></Amt><CdtrAcct>{values.account_id(creditor)}</CdtrAcct>'
+        f"<RmtInf><Ustrd>{values.text(reference, len(reference))}</Ustrd></RmtInf></CdtTrfTxInf>\n"
+    )
+
 
 ACCOUNTS_MIN: Final = 40
 ACCOUNT_COLUMNS: Final = ("id", "currency", "code", "reference", "flags", "overdraft_limit")
@@ -171,16 +217,16 @@ class SampleTown:
     def _settle(self) -> None:
         dice = random.Random(f"{self._options.seed} accounts")
         first = 0
-        for market, count in zip(_MARKETS, self._market_counts(), strict=True):
+        for market, account_count in zip(_MARKETS, self._market_counts(), strict=True):
             members: dict[int, list[int]] = {EMPLOYER: [], LANDLORD: [], SHOP: [], PERSON: []}
-            for number in range(first, first + count):
+            for number in range(first, first + account_count):
                 kind = _kind_of(number - first)
                 members[kind].append(number)
                 self._kinds.append(kind)
                 self._ids.append(_iban(market.country, dice.randrange(10**18)))
                 self._left.append(self._limit(market) if kind == PERSON else 0)
             self._quarters.append(_MarketAccounts(market, members))
-            first += count
+            first += account_count
 
     def _market_counts(self) -> list[int]:
         """How many accounts each market has; each has at least one of every kind."""

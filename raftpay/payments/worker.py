@@ -1,6 +1,6 @@
 """A worker process: takes batches from its parent, brings them into the ledger through the client, answers. No CSV.
 
-crew.py starts it as `python -m raftpay.payments.worker` with one end of a socketpair as its stdin, on which both speak
+worker_pool.py starts it as `python -m raftpay.payments.worker` with one end of a socketpair as its stdin, on which both speak
 MessagePack-RPC, as clients and nodes do. It may be killed at any moment: the parent hands its unanswered batches to
 another worker, with the same ids. When the parent dies, which ends the stream at once, the worker stops immediately:
 the next run of the file sends the same ids.
@@ -19,9 +19,9 @@ import msgspec
 from raftpay.client import AsyncClient
 from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
 from raftpay.ledger import Account, Transfer
-from raftpay.payments.iso20022 import booking
+from raftpay.payments.iso20022 import submission
 from raftpay.payments.register import is_restored
-from raftpay.payments.teller import LINK_BYTES_MAX, MESSAGE, PaymentSubmitter, WorkerSetup
+from raftpay.payments.submitter import LINK_BYTES_MAX, MESSAGE, PaymentSubmitter, WorkerSetup
 from raftpay.wire.rpc import RpcDecoder, RpcRequest, encode_error, encode_response
 
 _READ_BYTES: Final = 256 * 1024
@@ -59,7 +59,7 @@ class BatchWorker:
         if self._start.noun == "accounts":
             return (await self._client.create_accounts(_ACCOUNTS.decode(events), deadline_s=deadline_s)).numbers
         if self._start.noun == MESSAGE:
-            return await booking.send(self._client, _TRANSFERS.decode(events), deadline_s=deadline_s)
+            return await submission.send(self._client, _TRANSFERS.decode(events), deadline_s=deadline_s)
         numbers, _ = await self._submitter.pay(_TRANSFERS.decode(events), deadline_s=deadline_s)
         return bytes(numbers)
 

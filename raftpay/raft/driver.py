@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import Protocol
 
 from raftpay.errors import LeadershipLostError, RaftError, StorageError, WireError
-from raftpay.raft.determinism import now
 from raftpay.raft.engine import FOLLOWER, Engine
+from raftpay.raft.timing import now
 from raftpay.storage.journal import Journal, SyncJob
 
 logger = logging.getLogger("raftpay.raft")

@@ -1,6 +1,6 @@
 """How a node becomes leader and stops being one: pre-vote, votes counted by voter, terms, and who may stand at all.
 
-PySyncObj runs the election itself (stock_engine.py): candidacy, the up-to-date log rule, one vote per term. Owned by
+PySyncObj runs the election itself (pysyncobj_state.py): candidacy, the up-to-date log rule, one vote per term. Owned by
 the engine, which sends the messages returned here. S.. refer to the defects listed in docs/internals/raft.md.
 """
 
@@ -10,12 +10,12 @@ from collections.abc import Callable
 from typing import Final
 
 from raftpay.errors import DiskFullError, EngineStoppedError
-from raftpay.raft.determinism import now
 from raftpay.raft.log import RaftLog
 from raftpay.raft.membership import Membership
 from raftpay.raft.messages import HeartbeatReply, Outgoing, PreVote, PreVoteReply, RequestVote, TimeoutNow, Vote
-from raftpay.raft.reads import PendingReads
-from raftpay.raft.stock_engine import CANDIDATE, FOLLOWER, LEADER, RaftState
+from raftpay.raft.pysyncobj_state import CANDIDATE, FOLLOWER, LEADER, RaftState
+from raftpay.raft.read_index import PendingReads
+from raftpay.raft.timing import now
 
 # Voters have so many tries before a learner stands.
 REFUSALS_MIN: Final = 4
@@ -39,7 +39,7 @@ class Elections:
         self._wait()
         # When the leader of the current term last spoke; far in the past once it is known to be gone. After a start it
         # counts as just heard: before this node helps to elect another leader, its peers tell it whether it has
-        # forgotten something (promises.py).
+        # forgotten something (membership.py).
         self._leader_contact_s = now()
         # The term and the granters of the current pre-vote, or None.
         self._pre_vote: tuple[int, set[str]] | None = None

@@ -1,7 +1,7 @@
 """One member of the group: combines the rules of Raft, and sends the messages that they return.
 
-PySyncObj (stock_engine.py) holds role, term and votes. elections.py, following.py, replication.py, membership.py and
-reads.py decide; here their decisions meet the log, the state machine and the peers. S.. and D.. refer to PySyncObj's
+PySyncObj (pysyncobj_state.py) holds role, term and votes. elections.py, replication.py, replication.py, membership.py and
+read_index.py decide; here their decisions meet the log, the state machine and the peers. S.. and D.. refer to PySyncObj's
 defects listed in docs/internals/raft.md.
 
 No sockets, threads or event loop: messages enter through `receive` and leave through the `send` callback, and time
@@ -14,15 +14,12 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftpay.errors import EngineStoppedError, NotLeaderError
-from raftpay.raft.applying import Applier, ProposalDone
-from raftpay.raft.catch_up import holds_entry
-from raftpay.raft.determinism import now
+from raftpay.raft.applier import Applier, ProposalDone
+from raftpay.raft.bootstrap import Bootstrapper
+from raftpay.raft.cross_checks import CrossChecks
 from raftpay.raft.elections import BUSY_PATIENCE, Elections
-from raftpay.raft.entries import REGULAR
-from raftpay.raft.following import FollowerLog
-from raftpay.raft.foundation import Bootstrapper
 from raftpay.raft.full_disks import FullDisks
-from raftpay.raft.log import RaftLog
+from raftpay.raft.log import REGULAR, RaftLog, holds_entry
 from raftpay.raft.member_changes import MemberChanges
 from raftpay.raft.membership import Membership
 from raftpay.raft.messages import (
@@ -43,13 +40,13 @@ from raftpay.raft.messages import (
     TimeoutNow,
     Vote,
 )
-from raftpay.raft.notes import CrossChecks
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.reads import PendingReads, ReadDone
-from raftpay.raft.replication import Replication
+from raftpay.raft.pysyncobj_state import CANDIDATE, FOLLOWER, LEADER, RaftState
+from raftpay.raft.read_index import PendingReads, ReadDone
+from raftpay.raft.replication import FollowerLog, Replication
 from raftpay.raft.snapshots import Snapshotter
 from raftpay.raft.spares import SparePolicy
-from raftpay.raft.stock_engine import CANDIDATE, FOLLOWER, LEADER, RaftState
+from raftpay.raft.timing import now
 from raftpay.storage.snapshots import SnapshotInfo
 
 __all__ = ["CANDIDATE", "FOLLOWER", "LEADER", "Engine"]
@@ -70,7 +67,7 @@ class Engine:
     on_hello_changed: called when `hello` describes this node's directory differently: all peers must be greeted again.
     rng: draws the election timeouts. snapshots: the machine has been restored from the newest; None to keep the whole
         log.
-    clock_ns: the wall clock, used only by notes.py.
+    clock_ns: the wall clock, used only by cross_checks.py.
     """
 
     def __init__(
@@ -174,7 +171,7 @@ class Engine:
 
     @property
     def may_answer(self) -> bool:
-        """Leads, has all that was committed, and no other member's books raise a doubt (books.py)."""
+        """Leads, has all that was committed, and no other member's books raise a doubt (cross_checks.py)."""
         return (self.state.is_ready or self.full_disks.needs_no_commit) and not self.cross_checks.divergence.doubt
 
     def match_index(self, peer: str) -> int | None:
@@ -513,7 +510,7 @@ class Engine:
 
         The snapshot is durable already. The log is kept if it has the same entry, else it starts anew after the
         snapshot. Both happen before anything is acknowledged (S5). After a crash in between, the next start completes
-        it (catch_up.py).
+        it (log.py).
         """
         if self._has_applied(info.index):
             return True

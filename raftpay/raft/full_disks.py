@@ -2,7 +2,7 @@
 
 A leader answers reads once a majority has stored its no-op, and so everything before it. There must be room for that
 after any election:
-1. A full journal still takes entries, out of its reserve (storage/room.py). Its node tells the leader at once.
+1. A full journal still takes entries, out of its reserve (storage/disk_space.py). Its node tells the leader at once.
 2. A leader takes new writes only while it has room itself, and so has a majority. So the reserves have to hold only
    what was in flight, and no-ops.
 3. A follower whose disk filled earlier may lack more than its reserve holds. A leader that depends on it cannot commit
@@ -14,10 +14,10 @@ Nothing here changes what is stored, acknowledged or committed, or who is electe
 
 from typing import Final
 
-from raftpay.raft.determinism import now
-from raftpay.raft.entries import NO_OP
+from raftpay.raft.log import NO_OP
 from raftpay.raft.membership import Membership
-from raftpay.raft.stock_engine import LEADER, RaftState
+from raftpay.raft.pysyncobj_state import LEADER, RaftState
+from raftpay.raft.timing import now
 from raftpay.storage.journal import Journal
 
 _LOOK_EVERY_S: Final = 0.25

@@ -10,12 +10,11 @@ from math import inf
 from typing import Final
 
 from raftpay.errors import LeadershipLostError, MembershipError, NotLeaderError
-from raftpay.raft.determinism import now
+from raftpay.raft.configurations import voters
 from raftpay.raft.engine import LEADER, Engine
-from raftpay.raft.fitness import BULK_BYTES_S, SLOW_LINKS, HealthSurvey, StepAsidePolicy
-from raftpay.raft.members import voters
+from raftpay.raft.node_health import BULK_BYTES_S, SLOW_LINKS, HealthMonitor, HealthSurvey, StepAsidePolicy
 from raftpay.raft.state_machine import RETRY_S
-from raftpay.raft.vitals import HealthMonitor
+from raftpay.raft.timing import now
 
 logger = logging.getLogger("raftpay.raft")
 

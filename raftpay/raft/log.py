@@ -1,15 +1,40 @@
-"""The engine's log: the journal, and the configurations that come and go with its entries (members.py).
+"""The kinds of log entries, by the first byte of their payload. PySyncObj's are 0 to 3; 2 and 3 are never used here.
+
+The engine's log: the journal, and the configurations that come and go with its entries (configurations.py).
 
 It also serves PySyncObj as its journal object, and keeps term and vote for it in the hard state.
+
+Whether a data directory's journal and snapshots fit together, and how to repair them after a crash in between.
+
+Called once, when a node opens its data directory. An install first makes the snapshot durable, then restarts the
+journal after it. So a journal that lacks the newest snapshot's entry, or has another in its place, has not been reset
+yet.
 """
 
-from typing import Final
+from collections.abc import Callable, Iterable
+from typing import Final, Protocol
 
-from raftpay.raft.entries import MEMBERS
-from raftpay.raft.members import BOOTSTRAP_INDEX, Configurations, Members, bootstrap_id, decode_members, encode_members
+from raftpay.errors import CorruptionError
+from raftpay.raft.configurations import (
+    BOOTSTRAP_INDEX,
+    Configurations,
+    Members,
+    bootstrap_id,
+    decode_members,
+    encode_members,
+)
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Entry, Journal
-from raftpay.storage.snapshots import SnapshotInfo
+from raftpay.storage.journal_format import REBUILD_ADVICE, without_advice
+from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore, expand_file_lists
+
+# A command for the state machine.
+REGULAR: Final = b"\x00"
+# The first entry of a leader's term.
+NO_OP: Final = b"\x01"
+# A configuration: the members from this entry on.
+MEMBERS: Final = b"\x10"
+
 
 # Limits how much is applied in one go on the loop, or sent as one message; stock PySyncObj takes the whole rest of the
 # log.
@@ -124,3 +149,58 @@ class RaftLog:
 
     def onOneSecondTimer(self) -> None:
         """PySyncObj writes its meta file here; our hard state is written when it changes."""
+
+
+class Restorable(Protocol):
+    """The part of a state machine that loads a snapshot."""
+
+    def load(self, chunks: Iterable[bytes]) -> Callable[[], object]: ...
+
+
+def holds_entry(journal: Journal, index: int, term: int) -> bool:
+    """Whether the journal has this entry with this term, or starts right after it."""
+    return journal.first_index - 1 <= index <= journal.last_index and journal.term_at(index) == term
+
+
+def align_journal(journal: Journal, snapshots: SnapshotStore) -> SnapshotInfo | None:
+    """The snapshot to start from, None for the beginning of the log. The journal continues after it.
+
+    Raises CorruptionError if neither yields the whole state (D8): an empty state would be taken for the truth.
+    """
+    newest = snapshots.newest
+    reached = 0 if newest is None else newest.index
+    if journal.first_index - 1 > reached:
+        found = (
+            "there is no intact snapshot"
+            if newest is None
+            else f"the newest intact snapshot {newest.name} reaches only to {reached}"
+        )
+        damaged = "".join(f"; {without_advice(reason)}" for _, reason in snapshots.damaged)
+        raise CorruptionError(
+            f"the journal begins with entry {journal.first_index}, and {found}{damaged}. {REBUILD_ADVICE}"
+        )
+    if newest is not None and not holds_entry(journal, newest.index, newest.term):
+        journal.reset(newest.index, newest.term)
+    return newest
+
+
+def restore_state_machine(journal: Journal, snapshots: SnapshotStore, machine: Restorable) -> None:
+    """Restore the machine to the state at which the log continues. Raises like `align_journal`, and the machine's
+    errors.
+    """
+    info = align_journal(journal, snapshots)
+    if info is None:
+        return
+    try:
+        become = machine.load(snapshots.chunks(info))
+    except CorruptionError as error:
+        # Checked only now: a missing file does no harm if the state contains everything that was in it.
+        files = expand_file_lists(snapshots.disk, info.header.files)
+        lacking = [file.name for file, is_here in files if not is_here]
+        if not lacking:
+            raise
+        more = f" (and {len(lacking) - 1} more)" if len(lacking) > 1 else ""
+        raise CorruptionError(
+            f"{lacking[0]}{more} is missing, and {info.name} cannot be used without it. {REBUILD_ADVICE}"
+        ) from error
+    become()

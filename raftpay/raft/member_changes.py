@@ -1,7 +1,7 @@
 """Changes of the members by a leader, one at a time (Raft thesis chapter 4). Owned by the engine.
 
 An operator adds and removes members. The leader itself makes a replaced disk start over as a learner, and a learner
-vote once it has caught up. members.py has the rules for a single configuration.
+vote once it has caught up. configurations.py has the rules for a single configuration.
 
 A replacement is two changes: the new member gets a vote, then the old one loses its own. So there are never fewer
 voters than before. The first change marks the old member, and any later leader makes the second. spares.py decides when
@@ -13,11 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftpay.errors import DiskFullError, MembershipError, NotLeaderError
-from raftpay.raft.applying import ProposalDone
-from raftpay.raft.determinism import now
-from raftpay.raft.entries import MEMBERS
-from raftpay.raft.log import RaftLog
-from raftpay.raft.members import (
+from raftpay.raft.applier import ProposalDone
+from raftpay.raft.configurations import (
     SPARES_VERSION,
     Member,
     Members,
@@ -28,15 +25,17 @@ from raftpay.raft.members import (
     voters,
     with_member,
     with_replacement_begun,
+    with_upgrade_finished,
     with_voter,
     without_member,
     without_vote,
 )
+from raftpay.raft.log import MEMBERS, RaftLog
 from raftpay.raft.membership import Membership
+from raftpay.raft.pysyncobj_state import RaftState
 from raftpay.raft.replication import Replication
 from raftpay.raft.spares import SparePolicy
-from raftpay.raft.stock_engine import RaftState
-from raftpay.raft.versions import with_upgrade_finished
+from raftpay.raft.timing import now
 
 
 @dataclass(slots=True)

@@ -1,18 +1,71 @@
-"""Whose votes and acknowledgements count. Owned by the engine.
+"""What each peer's disk is known to hold, so that an older copy of it is noticed. Owned by the engine.
 
-Combines the log's configurations (members.py) with what the peers say of themselves when they connect. No sockets, no
+A data directory never goes back by itself: it keeps every term in which its node has spoken, and every committed entry
+that it has acknowledged. In its hello a node tells each peer how far that peer has been. A node that has been further
+than its own disk says is running on an older copy, restored from a backup or a snapshot of the machine. Like an empty
+disk, that copy has forgotten votes and acknowledgements, so the node takes a new incarnation and starts over as a
+learner.
+
+This knowledge is saved in the hard state whenever a leader and a follower lose touch, so it survives restarts. No
+sockets, no clock, no PySyncObj.
+
+Whose votes and acknowledgements count. Owned by the engine.
+
+Combines the log's configurations (configurations.py) with what the peers say of themselves when they connect. No sockets, no
 PySyncObj, no messages.
 """
 
+import contextlib
 from collections.abc import Iterable
 
-from raftpay.raft import versions
+import msgspec
+
+from raftpay.errors import DiskFullError
+from raftpay.raft import configurations
+from raftpay.raft.configurations import SPARES_VERSION, Members, voters
 from raftpay.raft.log import RaftLog
-from raftpay.raft.members import SPARES_VERSION, Members, voters
-from raftpay.raft.messages import PROTOCOL_VERSION, Hello
+from raftpay.raft.messages import PROTOCOL_VERSION, Hello, Watermark
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.pace import AdaptiveTimeouts
-from raftpay.raft.promises import PeerWatermarks
+from raftpay.raft.timing import AdaptiveTimeouts
+
+_decoder = msgspec.msgpack.Decoder(dict[str, Watermark])
+
+
+class PeerWatermarks:
+    """The promises of all peers that this node has met."""
+
+    def __init__(self, log: RaftLog) -> None:
+        self._log = log
+        self._known = _decoder.decode(log.hard_state.watermarks) if log.hard_state.watermarks else {}
+
+    def of(self, peer: str) -> Watermark:
+        """How far the peer has been; all 0 if it was never met."""
+        return self._known.get(peer, Watermark(0, 0, 0))
+
+    def met(self, hello: Hello) -> None:
+        """A peer has said what is on its disk."""
+        if self.of(hello.sender).incarnation != hello.incarnation:
+            self._known[hello.sender] = Watermark(hello.incarnation, 0, 0)
+        self.note(hello.sender, term=hello.term)
+
+    def note(self, peer: str, *, term: int = 0, index: int = 0) -> None:
+        """The peer has spoken in that term, or has acknowledged that committed entry."""
+        known = self._known.get(peer)
+        if known is not None and (term > known.term or index > known.index):
+            self._known[peer] = Watermark(known.incarnation, max(term, known.term), max(index, known.index))
+
+    def is_broken(self, promise: Watermark) -> bool:
+        """Whether this node has been further, according to a peer, than its own disk says."""
+        log = self._log
+        has_less = log.getCurrentTerm() < promise.term or log.journal.last_index < promise.index
+        return promise.incarnation == log.hard_state.incarnation and has_less
+
+    def save(self) -> None:
+        """Save what is known. If the disk is full, only memory keeps it."""
+        known = msgspec.msgpack.encode(self._known)
+        if known != self._log.hard_state.watermarks:
+            with contextlib.suppress(DiskFullError):
+                self._log.hard_state.save_watermarks(known)
 
 
 class Membership:
@@ -114,13 +167,15 @@ class Membership:
         """The latest hello of this node and of every peer that is connected to us."""
         met = {name: self.hellos[name] for name in sorted(self.heard) if name in self.hellos}
         met[self._name] = self.hello(self._name)
-        return {name: versions.with_effective_version(hello, self._reached_version) for name, hello in met.items()}
+        return {
+            name: configurations.with_effective_version(hello, self._reached_version) for name, hello in met.items()
+        }
 
     @property
     def holders(self) -> list[str]:
         """The members that hold an upgrade, of those that this node has met since its start."""
         hellos = self.hellos | {self._name: self.hello(self._name)}
-        return versions.upgrade_holders(
+        return configurations.upgrade_holders(
             (hellos[name] for name in self.members if name in hellos), self._reached_version
         )
 
@@ -133,11 +188,11 @@ class Membership:
 
     def _count(self) -> None:
         voting = voters(self.members)
-        self.command_version = versions.version_of(self.members)
+        self.command_version = configurations.version_of(self.members)
         if any(member.is_spare for member in self.members.values()):
             # A node that returns with an older release stops at the next command, rather than misread a spare.
             self.command_version = max(self.command_version, SPARES_VERSION)
-        earlier = map(versions.version_of, self._log.configurations.since(0))
+        earlier = map(configurations.version_of, self._log.configurations.since(0))
         self._reached_version = max([self.command_version, *earlier])
         self._voters_count = len(voting)
         self._counts_self = (

@@ -37,8 +37,8 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     address: where to dial the sender. incarnation: of its data directory. is_fresh: the directory is empty.
     members_index: of the sender's configuration, 0 for none. command_version: the newest that it can apply.
     bootstrap_id: of the founding that its data directory belongs to, 0 for none yet. term, last_index: on its disk.
-    known: what the sender knows of the receiver (promises.py). knows_pings: False in releases that cannot decode one.
-    known_version: above command_version if it holds an upgrade (versions.py); 0 in releases that cannot.
+    known: what the sender knows of the receiver (membership.py). knows_pings: False in releases that cannot decode one.
+    known_version: above command_version if it holds an upgrade (configurations.py); 0 in releases that cannot.
     """
 
     version: int
@@ -123,7 +123,7 @@ class AppendReply(Struct, frozen=True, array_like=True, tag=8):
 
 
 class LeaderCrossCheck(Struct, frozen=True, array_like=True, gc=False):
-    """What a leader tells along with a heartbeat (notes.py). time_ns: the cluster's time, 0 if unknown.
+    """What a leader tells along with a heartbeat (cross_checks.py). time_ns: the cluster's time, 0 if unknown.
 
     sample_digest: of a majority's books after entry sample_index. is_in_doubt: members differ, and no majority agrees.
     """
@@ -148,7 +148,7 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=18):
     """A leader's sign of life. Small, and never queued behind entries.
 
     round: grows with each requested confirmation of leadership. sent_us: microseconds on the leader's own clock. Both
-        are returned in the reply. round_trip_us: determines the election times of all members (pace.py). held_index:
+        are returned in the reply. round_trip_us: determines the election times of all members (timing.py). held_index:
         the last committed entry that is fsynced on the leader's own disk. is_busy: the next heartbeat may be late.
     """
 
@@ -173,7 +173,7 @@ class HeartbeatReply(Struct, frozen=True, array_like=True, tag=19):
 
 
 class LinkStats(Struct, frozen=True, array_like=True, gc=False):
-    """The round trip to a peer (vitals.py).
+    """The round trip to a peer (node_health.py).
 
     round_trip_s: the shortest recent one, which spent no time in either process. usual_s: the best that it has been.
     answer_s: three in four recent ones took no longer, with resent packets and the time in both processes.
@@ -185,12 +185,12 @@ class LinkStats(Struct, frozen=True, array_like=True, gc=False):
 
 
 class HealthStats(Struct, frozen=True, array_like=True):
-    """How well a node ran in the last second (vitals.py).
+    """How well a node ran in the last second (node_health.py).
 
     late_s: the mean delay of its timer. stalled: the share of the time for which its loop was late although the process
     used no processor. busy: the share of a processor that it used. fsync_s: the recent median, 0 if
     unknown. links: to the peers that answer. aside_s: how long ago it last stepped aside as a sick leader.
-    is_resting: it should not lead again yet (fitness.py). is_refusing: it leads, and takes no payments.
+    is_resting: it should not lead again yet (node_health.py). is_refusing: it leads, and takes no payments.
     has_seen_target: the backup target would not keep it from leading (spares.py); None if it has no target.
     """
 
@@ -260,7 +260,7 @@ class SnapshotOffer(Struct, frozen=True, array_like=True, tag=12):
 class BootstrapNotice(Struct, frozen=True, array_like=True, tag=15):
     """To a node with an empty directory: the cluster is founded with these members, and its incarnation is one of them.
 
-    members: a configuration (members.py).
+    members: a configuration (configurations.py).
     """
 
     members: bytes

@@ -19,27 +19,26 @@ from raftpay.errors import (
     NotLeaderError,
 )
 from raftpay.raft import engine as raft_engine
-from raftpay.raft.applying import ProposalDone
-from raftpay.raft.determinism import now
+from raftpay.raft.applier import ProposalDone
+from raftpay.raft.configurations import Member, Members
+from raftpay.raft.cross_checks import CrossChecks
 from raftpay.raft.driver import Driver, FsyncRunnerFactory
 from raftpay.raft.engine import Engine
-from raftpay.raft.files import FILE_MESSAGES, FileTransfers
-from raftpay.raft.fitness import StepAsidePolicy
+from raftpay.raft.file_transfer import FILE_MESSAGES, FileTransfers
 from raftpay.raft.full_disks import describe_full_disks
 from raftpay.raft.handover import Handover
 from raftpay.raft.log import RaftLog
-from raftpay.raft.members import Member, Members
 from raftpay.raft.messages import HeartbeatReply, Hello, Message, Ping, Pong
-from raftpay.raft.notes import CrossChecks
+from raftpay.raft.node_health import HealthMonitor, StepAsidePolicy
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.reads import PendingReads
+from raftpay.raft.read_index import PendingReads
 from raftpay.raft.snapshots import Snapshotter
 from raftpay.raft.state_machine import EntryConsumer, SnapshotOptions, SnapshotParts
+from raftpay.raft.timing import now
 from raftpay.raft.transport import PeerEvents, PeerNetwork, PeerTransport, version_problem
-from raftpay.raft.vitals import HealthMonitor
+from raftpay.storage.fsync import SyncThread
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal
-from raftpay.storage.sync_thread import SyncThread
 
 logger = logging.getLogger("raftpay.raft")
 
@@ -414,7 +413,7 @@ class RaftNode:
         await self._proposed(lambda done: self._engine.changes.remove(name, done))
 
     async def finish_upgrade(self) -> None:
-        """End a hold (versions.py); returns once that is committed. Raises like `add_member`."""
+        """End a hold (configurations.py); returns once that is committed. Raises like `add_member`."""
         await self._proposed(partial(self._engine.changes.finish_upgrade, self.options.command_version))
 
     async def read_barrier(self) -> None:

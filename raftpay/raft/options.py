@@ -16,16 +16,16 @@ class RaftOptions:
     clients: client addresses by name, told to the others. founders: the members of the first configuration.
     spares: the founders without a vote. replace_after_s: a spare replaces a voter that is silent for so long.
     zones: by name, from the cluster file. leader_zone: members that were added in this zone are preferred leaders too.
-    command_version: the newest that this node can apply. held_version: the one that it holds (versions.py), or 0.
+    command_version: the newest that this node can apply. held_version: the one that it holds (configurations.py), or 0.
     election_timeout_min_s, _max_s: a follower that hears nothing for a random time between them stands for election.
     heartbeat_s: how often an idle leader speaks; less than a third of election_timeout_min_s.
-    election_round_trips_min: on long links these three grow until a follower waits for so many round trips (pace.py).
+    election_round_trips_min: on long links these three grow until a follower waits for so many round trips (timing.py).
     entry_bytes_max: largest payload of one entry, inclusive.
     append_bytes_max: a message takes more entries until it is this large.
     window_bytes_max: entries in flight to one follower.
     preferred_leaders: another node hands leadership over to one of these (handover.py).
-    steps_aside: a leader that has been sick for step_aside_s hands over to a healthy node (fitness.py).
-    clock_error_max_s: the times of commands stay within half of it of the clocks of a majority (clocks.py).
+    steps_aside: a leader that has been sick for step_aside_s hands over to a healthy node (node_health.py).
+    clock_error_max_s: the times of commands stay within half of it of the clocks of a majority (cross_checks.py).
     """
 
     name: str

@@ -1,6 +1,8 @@
-"""When to take a snapshot of the state (Raft paper 7).
+"""How far to compact the log, and which snapshot a leader offers instead of what is gone (Raft paper 7).
 
-compaction.py decides what a snapshot allows to drop, fetching.py how a follower gets one. Owned by the engine.
+When to take a snapshot of the state (Raft paper 7).
+
+snapshots.py decides what a snapshot allows to drop, snapshot_fetcher.py how a follower gets one. Owned by the engine.
 
 Stock's serializer hooks are not used: PySyncObj 0.3.17 writes its dumps without fsync (serializer.py), forks, installs
 without comparing indexes (1022), acknowledges what it could not load (1023), and spins while there is none (S4-S22).
@@ -8,16 +10,55 @@ without comparing indexes (1022), acknowledges what it could not load (1023), an
 
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
-from raftpay.raft.compaction import Compaction
-from raftpay.raft.determinism import now
-from raftpay.raft.fetching import Install, SnapshotFetcher
-from raftpay.raft.files import FileTransfers
-from raftpay.raft.state_machine import RETRY_S, SnapshotParts
-from raftpay.storage.records import cluster_hash, without_advice
-from raftpay.storage.snapshots import SnapshotHeader, SnapshotInfo, SnapshotResult
+from raftpay.raft.file_transfer import FileTransfers
+from raftpay.raft.messages import SnapshotOffer
+from raftpay.raft.snapshot_fetcher import Install, SnapshotFetcher
+from raftpay.raft.state_machine import RETRY_S, Send, SnapshotOptions, SnapshotParts
+from raftpay.raft.timing import now
+from raftpay.storage.journal import Journal
+from raftpay.storage.journal_format import cluster_hash, without_advice
+from raftpay.storage.snapshots import SnapshotHeader, SnapshotInfo, SnapshotResult, SnapshotStore
+
+
+@dataclass(slots=True)
+class Compaction:
+    """pinned: the snapshot that followers are fetching; it is kept with the log after it. offered_s: when it was last
+    offered. damaged_index: entries up to here are corrupt, so no tail is kept for them.
+    """
+
+    journal: Journal
+    store: SnapshotStore
+    options: SnapshotOptions
+    pinned: SnapshotInfo | None = None
+    offered_s: float = float("-inf")
+    damaged_index: int = 0
+
+    def tick(self, now_s: float) -> None:
+        """Release a snapshot that no follower needs any more, or that holds back too much log."""
+        if self.pinned is not None and (
+            now_s - self.offered_s > self.options.pin_timeout_s
+            or self.journal.bytes_after(self.pinned.index) > self.options.pin_log_bytes_max
+        ):
+            self.pinned = None
+
+    def offer_to(self, peer: str, term: int, send: Send) -> None:
+        """Offer a snapshot to a follower that is too far behind; nothing while there is none (S21)."""
+        info = self.pinned or self.store.newest
+        if info is not None and info.index >= self.journal.first_index - 1:
+            self.pinned, self.offered_s = info, now()
+            send(peer, SnapshotOffer(term, info.index, info.term, info.size_bytes, info.digest))
+
+    def compact(self) -> None:
+        """Drop whole segments covered by the verified snapshot, except the tail."""
+        index = 0 if self.store.newest is None else self.store.newest.index
+        limit = index if self.pinned is None else min(index, self.pinned.index)
+        kept = max(self.damaged_index, self.journal.index_before(self.options.tail_bytes))
+        self.journal.compact_to(min(limit, kept))
+
 
 logger = logging.getLogger("raftpay.raft")
 

@@ -14,8 +14,8 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from raftpay.raft.clocks import ClusterClock
-from raftpay.raft.members import Members, Replaced, intended_voters, with_replacement_begun
+from raftpay.raft.configurations import Members, Replaced, intended_voters, with_replacement_begun
+from raftpay.raft.cross_checks import ClusterClock
 from raftpay.raft.membership import Membership
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.replication import FollowerProgress

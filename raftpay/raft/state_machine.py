@@ -9,8 +9,7 @@ from typing import Final, Protocol
 
 from raftpay.raft.messages import Message
 from raftpay.storage.background import BackgroundWorker, Steps
-from raftpay.storage.snapshots import SnapshotStore
-from raftpay.storage.state_files import StateFile
+from raftpay.storage.snapshots import SnapshotStore, StateFile
 
 # After a full disk.
 RETRY_S: Final = 5.0

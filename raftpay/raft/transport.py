@@ -23,7 +23,7 @@ from raftpay.raft import messages
 from raftpay.raft.messages import FileChunk, Hello, HelloReply, Message
 from raftpay.raft.options import RaftOptions
 from raftpay.wire.frames import FrameDecoder, FramePriority, Outbox, encode_frames
-from raftpay.wire.repeats import LogThrottle
+from raftpay.wire.limits import LogThrottle
 from raftpay.wire.sockets import Listener, SendBuffer, dial, listen
 
 logger = logging.getLogger("raftpay.raft")

@@ -17,7 +17,7 @@ from itertools import islice
 from typing import Final
 
 from raftpay.log import log_line
-from raftpay.operations.relays import ERROR_LENGTH_MAX
+from raftpay.protocol.relays import ERROR_LENGTH_MAX
 from raftpay.relay.endpoints import DeliveryError
 from raftpay.relay.events import RelayEvent
 from raftpay.relay.jetstream import JetStreamSender

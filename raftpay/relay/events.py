@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Struct
 
 from raftpay.ledger import Change
-from raftpay.ledger.cursors import lineage_of, try_position
+from raftpay.ledger.change_feed import lineage_of, try_position
 from raftpay.ledger.records import Loss
 from raftpay.times import timestamp_of
 

@@ -15,14 +15,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import cache, partial
 from typing import Final, TypeVar
 
-from raftpay.app.events import ChangeEncoder
+from raftpay.app.view_cache import ChangeEncoder
 from raftpay.client import AsyncClient
 from raftpay.client.changes import PAGE_EVENTS, without_internal
 from raftpay.errors import ClientError, ConfigError, CursorLost, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.ledger import ChangePage
-from raftpay.ledger.cursors import lineage_of, order_of
+from raftpay.ledger.change_feed import lineage_of, order_of
 from raftpay.log import log_line
-from raftpay.operations.relays import RelayOrders
+from raftpay.protocol.relays import RelayOrders
 from raftpay.relay.delivery import PAUSE_S_FIRST, Delivery, Sender
 from raftpay.relay.endpoints import Endpoint
 from raftpay.relay.events import RelayEvent, cursor_before

@@ -1,4 +1,4 @@
-"""An endpoint's position and lease: in the cluster (service/relays.py), with a copy in the relay's folder.
+"""An endpoint's position and lease: in the cluster (server/relay_positions.py), with a copy in the relay's folder.
 
 1. The file NAME has the cursor. NAME.state has what the relay last wrote, so an edit by hand is noticed, and obeyed.
 2. Otherwise the later report counts. That may be the folder's, because a restore takes the cluster's back.
@@ -20,14 +20,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftpay.client import AsyncClient
-from raftpay.client.cursor_file import save_cursor, saved_cursor
+from raftpay.client.changes import save_cursor, saved_cursor
 from raftpay.errors import ConfigError, NotCommitted, Rejected
 from raftpay.lease_clock import system_lease_clock
-from raftpay.ledger.cursors import lineage_of, try_position
+from raftpay.ledger.change_feed import lineage_of, try_position
 from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay.log import log_line
-from raftpay.operations import Operations, RelayRequest
-from raftpay.operations.relays import LEASE_S, WORD_LENGTH_MAX, RelayProgress, RelayRecord, RelayReply, RelayReport
+from raftpay.protocol import Operations, RelayRequest
+from raftpay.protocol.relays import LEASE_S, WORD_LENGTH_MAX, RelayProgress, RelayRecord, RelayReply, RelayReport
 from raftpay.relay.endpoints import ANSWER_S_MAX
 
 _log: Final = logging.getLogger("raftpay.relay")

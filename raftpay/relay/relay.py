@@ -1,4 +1,7 @@
-"""Runs the endpoints of one file. Each has its own position and lease, so one that is down delays no other."""
+"""A relay's /metrics, in the text format of Prometheus, and /healthz.
+
+Runs the endpoints of one file. Each has its own position and lease, so one that is down delays no other.
+"""
 
 import asyncio
 import contextlib
@@ -7,15 +10,18 @@ import logging
 import re
 import secrets
 import socket
-from collections.abc import Iterator
+import time
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
+from aiohttp import web
 from msgspec.structs import replace
 
+from raftpay.addresses import split_address
 from raftpay.client import AsyncClient
-from raftpay.client.cursor_file import save_cursor, saved_cursor
+from raftpay.client.changes import save_cursor, saved_cursor
 from raftpay.errors import ConfigError
 from raftpay.log import log_line
 from raftpay.relay.delivery import Sender
@@ -24,6 +30,52 @@ from raftpay.relay.follower import SAVE_S, EndpointFollower, EventSource, retry_
 from raftpay.relay.jetstream import JetStreamSender
 from raftpay.relay.position import EndpointPosition
 from raftpay.relay.webhook import WebhookSender
+
+
+def _lag_s(follower: EndpointFollower) -> float:
+    since = follower.position.progress.waiting_since
+    return max(0.0, round(time.time() - since / 1e9, 3)) if since else 0.0
+
+
+_METRICS: Final[dict[str, tuple[str, Callable[[EndpointFollower], float]]]] = {
+    "sending": ("1 if this relay has the endpoint's lease.", lambda one: one.position.is_held),
+    "lag_seconds": ("The age of the oldest event that is not confirmed.", _lag_s),
+    "failing": (
+        "1 while an event is retried, or the endpoint is stopped.",
+        lambda one: bool(one.position.progress.event) or one.position.progress.is_stopped,
+    ),
+    "events_total": ("Events that the endpoint has confirmed.", lambda one: one.delivery.confirmed),
+    "failures_total": ("Attempts that have failed.", lambda one: one.delivery.failures),
+}
+
+
+def _lines(followers: Sequence[EndpointFollower]) -> Iterator[str]:
+    for short, (meaning, measure) in _METRICS.items():
+        name = f"raftpay_relay_{short}"
+        yield f"# HELP {name} {meaning}\n# TYPE {name} {'counter' if name.endswith('_total') else 'gauge'}\n"
+        yield from (f'{name}{{endpoint="{one.name}"}} {float(measure(one))}\n' for one in followers)
+
+
+@contextlib.asynccontextmanager
+async def serving_metrics(address: str, followers: Sequence[EndpointFollower]) -> AsyncIterator[None]:
+    """Raises ConfigError."""
+
+    async def answer(request: web.Request) -> web.Response:
+        return web.Response(text="".join(_lines(followers)) if request.path == "/metrics" else "ok\n")
+
+    application = web.Application()
+    application.add_routes([web.get("/metrics", answer), web.get("/healthz", answer)])
+    runner = web.AppRunner(application, access_log=None, shutdown_timeout=1.0)
+    await runner.setup()
+    try:
+        try:
+            await web.TCPSite(runner, *split_address(address)).start()
+        except (OSError, ValueError) as error:
+            raise ConfigError(f"--metrics: cannot listen on {address!r} ({error}); give a free HOST:PORT") from error
+        yield
+    finally:
+        await runner.cleanup()
+
 
 _log: Final = logging.getLogger("raftpay.relay")
 

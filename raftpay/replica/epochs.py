@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from raftpay.errors import CorruptionError
 from raftpay.ledger import Loss
-from raftpay.ledger.cursors import LedgerPosition, Lineages
-from raftpay.raft.entries import REGULAR
+from raftpay.ledger.change_feed import LedgerPosition, Lineages
+from raftpay.raft.log import REGULAR
 
 # In place of a command's version. Releases that know no epochs stop at such an entry rather than skip it.
 _EPOCH_CHANGE: Final = b"\xf0"

@@ -16,10 +16,10 @@ import raftpay
 from raftpay.errors import EntryFailedError, StorageError
 from raftpay.ledger import Command, Request, Transfer
 from raftpay.log import log_line
-from raftpay.raft.entries import REGULAR
+from raftpay.raft.log import REGULAR
 from raftpay.replica.epochs import command_in
+from raftpay.storage.atomic_files import read_whole, save_durably
 from raftpay.storage.disk import Disk
-from raftpay.storage.files import read_whole, save_durably
 from raftpay.storage.journal import Entry
 
 logger = logging.getLogger("raftpay.node")

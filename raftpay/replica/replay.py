@@ -17,22 +17,21 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
-from raftpay.archive.archive import Archive
-from raftpay.archive.chain import Manifest, segments_in
-from raftpay.archive.columns import Ints, SegmentColumns, segment_of
-from raftpay.archive.deep import balance_differences
-from raftpay.archive.parquet.parquet import TableStore
 from raftpay.errors import CorruptionError, EntryFailedError, RaftpayError
+from raftpay.history.archive import Archive
+from raftpay.history.chain import Manifest, segments_in
+from raftpay.history.columns import Ints, SegmentColumns, segment_of
+from raftpay.history.parquet.store import TableStore
+from raftpay.history.verification import balance_differences
 from raftpay.ledger import Ledger
-from raftpay.ledger.sealed import BalanceColumns
+from raftpay.ledger.sealed_history import BalanceColumns
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.raft.entries import MEMBERS, NO_OP, REGULAR
-from raftpay.replica.machine import LedgerStateMachine
+from raftpay.raft.log import MEMBERS, NO_OP, REGULAR
 from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts
+from raftpay.replica.state_machine import LedgerStateMachine
 from raftpay.storage.journal import Entry, Journal, JournalOptions
 from raftpay.storage.overlay import OverlayDisk
-from raftpay.storage.snapshots import SnapshotStore
-from raftpay.storage.state_files import LIST_SUFFIX, expand_file_lists
+from raftpay.storage.snapshots import LIST_SUFFIX, SnapshotStore, expand_file_lists
 
 _READ_BYTES: Final = 4 << 20
 

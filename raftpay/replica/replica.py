@@ -1,4 +1,6 @@
-"""A data directory as living books: the only place where journal, snapshots, sealed history and ledger are put
+"""Runs the jobs of queries and commands (ledger/slices.py) in a thread, so that no read blocks the event loop.
+
+A data directory as living books: the only place where journal, snapshots, sealed history and ledger are put
 together.
 
 `Replica.open` restores the books from disk; nothing runs yet, and a check stops there. `Replica.join` makes the node a
@@ -13,29 +15,54 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Final, Self
 
-from raftpay.archive.archive import Archive
-from raftpay.archive.history import SealedFiles
 from raftpay.config import HistoryConfig, ScrubConfig
 from raftpay.errors import DiskFullError, EntryFailedError, StorageError
+from raftpay.history.archive import Archive
+from raftpay.history.queries import SealedFiles
 from raftpay.ledger import Ledger
+from raftpay.ledger.slices import DiskJob
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.raft.catch_up import restore_state_machine
+from raftpay.raft.log import restore_state_machine
 from raftpay.raft.node import RaftNode, RaftParts
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.state_machine import RETRY_S, SnapshotOptions, SnapshotParts
 from raftpay.replica.failed_entries import PAUSE_S, FailedEntry, forget_failure, record_failure, try_read_failure
-from raftpay.replica.jobs import JobRunner
-from raftpay.replica.machine import LedgerStateMachine
-from raftpay.replica.scrub_items import ScrubParts
-from raftpay.replica.scrubbing import Scrubber
-from raftpay.replica.sealing import Sealer
-from raftpay.storage.background import BackgroundWorker, StepRunnerFactory, StepThread
+from raftpay.replica.scrubber import Scrubber, ScrubParts
+from raftpay.replica.sealer import Sealer
+from raftpay.replica.state_machine import LedgerStateMachine
+from raftpay.storage.background import BackgroundWorker, StepRunner, StepRunnerFactory, StepThread
 from raftpay.storage.disk import Disk
-from raftpay.storage.distrust import check_not_diverged, mark_if_diverged
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
+from raftpay.storage.marker_files import check_not_diverged, mark_if_diverged
+from raftpay.storage.overlay import SpillDisk
 from raftpay.storage.snapshots import SnapshotStore
-from raftpay.storage.spill import SpillDisk
+
+
+class JobRunner:
+    """runner: not that of the background work, behind which a read would wait for a whole segment.
+
+    count: how many have been started.
+    """
+
+    def __init__(self, runner: StepRunner) -> None:
+        self._runner = runner
+        self.count = 0
+
+    def run(self, job: DiskJob, then: Callable[[], None]) -> None:
+        """A `RunJob`."""
+
+        def done(error: StorageError | None) -> None:
+            job.error = error
+            then()
+
+        self.count += 1
+        self._runner.submit(job.steps, done)
+
+    async def stop(self) -> None:
+        """Return when nothing runs any more."""
+        await asyncio.to_thread(self._runner.stop)
+
 
 # A leader that has to read more segments in place of its index lets another node lead.
 _SCANNED_SEGMENTS_MAX: Final = 4

@@ -1,6 +1,6 @@
 """The seam to the disk: what this package needs from folders and files, and the real implementation.
 
-Journal, hard state and data directory know only `Disk` and `DiskFile`; `SimDisk` (sim_disk.py) is the other
+Journal, hard state and data directory know only `Disk` and `DiskFile`; `SimDisk` (lab/sim/disk.py) is the other
 implementation. This module knows no records, entries or segments. Errors of the operating system are mapped here:
 `ENOSPC` and `EDQUOT` become DiskFullError, a failed read UnreadableError, a missing file and everything else
 StorageError; nothing above sees an OSError. File names are relative to the root, with `/` between folders.
@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import ClassVar, Protocol
 
 from raftpay.errors import DiskFullError, StorageError, UnreadableError
-from raftpay.storage import system
-from raftpay.storage.owners import inherit_owner
+from raftpay.storage import syscalls
+from raftpay.storage.ownership import inherit_owner
 
 SECTOR_BYTES = 512
 # The unit in which the kernel caches, reads and drops data.
@@ -154,7 +154,7 @@ class RealFile:
                 parts.append(data)
             return b"".join(parts)
         except OSError as error:
-            if error.errno in system.UNREADABLE:
+            if error.errno in syscalls.UNREADABLE:
                 raise unreadable_error(self.name, offset + done, str(error.strerror)) from error
             raise storage_error(error, f"reading {self.name} at byte {offset}") from error
 
@@ -169,17 +169,17 @@ class RealFile:
 
     def preallocate(self, size: int) -> None:
         try:
-            system.allocate(self._fd, size)
+            syscalls.allocate(self._fd, size)
         except OSError as error:
             raise storage_error(error, f"allocating {size} bytes for {self.name}") from error
 
     def begin_flush(self, size: int, offset: int) -> None:
         # On Linux this starts writing dirty pages. The next fdatasync reports any error.
-        system.drop_cached(self._fd, size, offset)
+        syscalls.drop_cached(self._fd, size, offset)
 
     def fdatasync(self) -> None:
         try:
-            system.sync_file(self._fd)
+            syscalls.sync_file(self._fd)
         except OSError as error:
             raise storage_error(error, f"syncing {self.name}") from error
 
@@ -200,7 +200,7 @@ class RealFile:
 
     def expect_random_reads(self) -> None:
         """The kernel is to read only the pages that are asked for."""
-        system.advise_random(self._fd)
+        syscalls.advise_random(self._fd)
 
     def is_at(self, path: str) -> bool:
         """Whether the path still leads to this very file."""
@@ -233,13 +233,13 @@ class UncachedFile(RealFile):
 
     def _drop(self, size: int, offset: int) -> None:
         start, stop = offset - offset % PAGE_BYTES, -(-(offset + size) // PAGE_BYTES) * PAGE_BYTES
-        system.drop_cached(self._fd, stop - start, start)
+        syscalls.drop_cached(self._fd, stop - start, start)
 
 
 class RealDisk:
     """A folder of the operating system.
 
-    root: an existing folder. Only files below it are touched. What root creates gets its owner as in owners.py.
+    root: an existing folder. Only files below it are touched. What root creates gets its owner as in ownership.py.
     """
 
     def __init__(self, root: Path) -> None:
@@ -312,7 +312,7 @@ class RealDisk:
         try:
             fd = os.open(self.root / folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
-                system.sync_folder(fd)
+                syscalls.sync_folder(fd)
             finally:
                 os.close(fd)
         except OSError as error:
@@ -371,8 +371,8 @@ class RealPreallocation:
             for offset in range(0, self._filled_bytes, ZERO_SLICE_BYTES):
                 if self._is_wanted.is_set():
                     return
-                for start in range(offset, min(offset + ZERO_SLICE_BYTES, self._size), len(system.ZEROS)):
-                    file.pwrite(system.ZEROS[: self._size - start], start)
+                for start in range(offset, min(offset + ZERO_SLICE_BYTES, self._size), len(syscalls.ZEROS)):
+                    file.pwrite(syscalls.ZEROS[: self._size - start], start)
                 file.fdatasync()
             self._disk.fsync_folder(os.path.dirname(self._name))
             self._is_linked = True

@@ -1,8 +1,8 @@
 """The journal: the file of the log. Appends, syncs and reads entries, truncates a suffix, drops a prefix.
 
 It stores bytes and knows neither ledger nor messages. One thread owns it (the node's event loop); only `SyncJob.run`
-may run in another. Used by raftpay/raft. The byte format is in records.py, a single file in segment.py, opening in
-recovery.py, the small file beside the records in marks.py.
+may run in another. Used by raftpay/raft. The byte format is in journal_format.py, a single file in segment.py, opening in
+journal_recovery.py, the small file beside the records in superblock.py.
 
 1. An append is one write to preallocated space. Only entries up to the result of `complete_sync` are durable.
 2. After the last record of each segment all is zero. A truncation is announced in the marks, carried out, and taken
@@ -23,20 +23,20 @@ import msgspec
 
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.storage.disk import PAGE_BYTES, Disk, DiskFile
-from raftpay.storage.marks import Superblock
-from raftpay.storage.payload_cache import PayloadCache
-from raftpay.storage.records import (
+from raftpay.storage.disk_space import SegmentAllocator
+from raftpay.storage.fsync import SyncGate, SyncJob
+from raftpay.storage.journal_format import (
     RECORD_HEADER_BYTES,
     SEGMENT_HEADER_BYTES,
     SegmentHeader,
     cluster_hash,
     encode_record,
 )
-from raftpay.storage.recovery import JournalRecovery, recover
-from raftpay.storage.room import SegmentAllocator
-from raftpay.storage.scrub import ExpectedSegment
+from raftpay.storage.journal_recovery import JournalRecovery, recover
+from raftpay.storage.journal_scrub import ExpectedSegment
+from raftpay.storage.payload_cache import PayloadCache
 from raftpay.storage.segment import RESET_NAME, JournalSegment, erase, first_segment, segment_name
-from raftpay.storage.sync_job import SyncGate, SyncJob
+from raftpay.storage.superblock import Superblock
 
 __all__ = ["Entry", "Journal", "JournalOptions", "SyncJob"]
 
@@ -130,7 +130,7 @@ class Journal:
 
     @property
     def is_full(self) -> bool:
-        """Whether its disk has no room for another segment. Appends then use up the reserve (room.py)."""
+        """Whether its disk has no room for another segment. Appends then use up the reserve (disk_space.py)."""
         return self._allocator.is_full
 
     def recheck_space(self) -> None:
@@ -470,7 +470,7 @@ class Journal:
             file.close()
 
     def _begin_anew(self, header: SegmentHeader) -> None:
-        """Once the marks are stored, the reset is done: opening gives the segment its name (recovery.py)."""
+        """Once the marks are stored, the reset is done: opening gives the segment its name (journal_recovery.py)."""
         self._superblock.store_durably(first_segment=header.number, synced_index=header.first_index - 1)
         name = segment_name(header.number)
         self._disk.rename(RESET_NAME, name)

@@ -1,7 +1,7 @@
 """One segment of the journal: a preallocated file of records, and the positions of its entries in memory.
 
 A segment knows bytes and positions. The journal decides which segment is written, what is synced, and what happens at
-its end; recovery judges corrupt ones. watch.py checks that the file is still there.
+its end; recovery judges corrupt ones. directory_watch.py checks that the file is still there.
 """
 
 from array import array
@@ -9,12 +9,7 @@ from bisect import bisect_right
 
 from raftpay.errors import DamagedFileError, UnreadableError
 from raftpay.storage.disk import ZERO_SLICE_BYTES, Disk, DiskFile
-from raftpay.storage.records import (
-    REBUILD_ADVICE,
-    SEGMENT_HEADER_BYTES,
-    SegmentHeader,
-    decode_payload,
-)
+from raftpay.storage.journal_format import REBUILD_ADVICE, SEGMENT_HEADER_BYTES, SegmentHeader, decode_payload
 
 _ZEROS = bytes(ZERO_SLICE_BYTES)
 _SHORT_BYTES = 64 * 1024

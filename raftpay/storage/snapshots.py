@@ -1,4 +1,9 @@
-"""Snapshots on disk: written completely or not at all, read back before they count, verified at every read.
+"""The immutable files that belong to a state, and lists of them.
+
+A snapshot names the files that its state needs. History only grows, so the older files are named in lists, which are
+immutable files as well: a snapshot names the lists and the newest files, and stays small.
+
+Snapshots on disk: written completely or not at all, read back before they count, verified at every read.
 
 Bytes only: the state machine gives them meaning, and raft/ decides when to take one. A file holds a header (whose it
 is, the last entry included, the members, the files that belong to it), blocks with a crc each, and an end with the crc
@@ -7,7 +12,7 @@ of everything. The rules:
 1. A snapshot is written under another name, synced, renamed, its folder synced, and then read back: only then is it
    `newest`.
 2. The newest two are kept. If the newest is corrupt on opening, it is skipped and reported; the caller finds out
-   whether the journal still reaches back to the previous one (raft/catch_up.py). Never start from an empty state
+   whether the journal still reaches back to the previous one (raft/log.py). Never start from an empty state
    instead.
 3. Long work is a series of steps (a generator), so that a thread can run it, or a simulation step by step.
 4. After a failed fsync the kernel may keep serving pages that it will never write, and report success the next time.
@@ -20,17 +25,69 @@ import struct
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final, Self
+from typing import Annotated, Final, Self
 
 import msgspec
 from crc32c import crc32c
 
 from raftpay.errors import CorruptionError, FormatVersionError, StorageError
+from raftpay.storage.atomic_files import put_in_place, read_whole, write_file
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk, DiskFile
-from raftpay.storage.files import put_in_place, write_file
-from raftpay.storage.records import REBUILD_ADVICE, check_cluster, cluster_hash
-from raftpay.storage.state_files import StateFile, expand_file_lists
+from raftpay.storage.journal_format import REBUILD_ADVICE, check_cluster, cluster_hash
+
+LIST_SUFFIX: Final = ".list"
+
+
+class StateFile(msgspec.Struct, frozen=True, array_like=True):
+    """An immutable file that belongs to the state, by its path in the data directory.
+
+    digest: SHA-256 of its content. Only files of the archive are accepted in a peer's list.
+    """
+
+    name: Annotated[str, msgspec.Meta(pattern=r"^archive/[0-9A-Za-z][0-9A-Za-z._-]*$")]
+    size_bytes: int
+    digest: bytes
+
+
+_decoder: Final = msgspec.msgpack.Decoder(list[StateFile])
+
+
+def encode_list(files: list[StateFile]) -> bytes:
+    body = msgspec.msgpack.encode(files)
+    return crc32c(body).to_bytes(4, "little") + body
+
+
+def decode_list(name: str, data: bytes) -> list[StateFile]:
+    """Raises CorruptionError."""
+    if crc32c(data[4:]) != int.from_bytes(data[:4], "little"):
+        raise CorruptionError(f"{name}: the crc is wrong")
+    return _decoder.decode(data[4:])
+
+
+def expand_file_lists(disk: Disk, files: Iterable[StateFile]) -> Iterator[tuple[StateFile, bool]]:
+    """The files, each list followed by those that it names, and whether they are here. A corrupt list is not.
+
+    Nor is one that another node has made of its own copies, unless they are all here: copies of the same rows may
+    differ, and those that it names can perhaps be had from nobody.
+    """
+    for file in files:
+        is_here, listed = disk.exists(file.name), list[tuple[StateFile, bool]]()
+        if is_here and file.name.endswith(LIST_SUFFIX):
+            try:
+                data = read_whole(disk, file.name)
+                listed = [(each, disk.exists(each.name)) for each in decode_list(file.name, data)]
+                is_here = hashlib.sha256(data).digest() == file.digest or all(found for _, found in listed)
+            except CorruptionError:
+                is_here = False
+        yield file, is_here
+        yield from listed if is_here else ()
+
+
+def first_to_fetch(lacking: list[StateFile]) -> list[StateFile]:
+    """The lists, if any are lacking: they name older files, and a node can use no file before it has the older ones."""
+    return [file for file in lacking if file.name.endswith(LIST_SUFFIX)] or lacking
+
 
 FORMAT_VERSION: Final = 2
 FOLDER: Final = "snapshots"
@@ -49,7 +106,7 @@ OpenFile = Callable[[str], DiskFile]
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     """index, term: of the last entry included. members: the configuration at that entry, encoded by raft/.
 
-    files: those that belong to the state (state_files.py).
+    files: those that belong to the state (snapshots.py).
     """
 
     cluster: int

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any, Final, cast
 
 from raftpay.errors import TlsError
-from raftpay.wire.file_limit import unauthenticated_max
+from raftpay.wire.limits import unauthenticated_max
 from raftpay.wire.tls import TlsContext, explain
 
 logger = logging.getLogger("raftpay.wire")

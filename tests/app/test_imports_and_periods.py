@@ -8,13 +8,13 @@ from urllib.parse import urlencode
 import pytest
 
 from raftpay import Account, Transfer, TransferFlag
+from raftpay.app.bulk_sender import batches, send
 from raftpay.app.json_lines import event_in
-from raftpay.app.sending import batches, send
 from raftpay.errors import ConfigError
 from raftpay.times import parse_time
-from raftpay_cli.transaction import load
+from raftpay_cli.payments.transaction import load
 from tests.app.entrances import json_file, run
-from tests.cli.test_ledger_commands import answer, raftpay
+from tests.cli.payments.test_account_and_transfer import answer, raftpay
 from tests.conftest import own_cluster
 
 cluster = own_cluster

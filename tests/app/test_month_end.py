@@ -6,13 +6,13 @@ from datetime import date, datetime, timedelta
 import pytest
 
 from raftpay import Account, BalancesQuery, PeriodLock, Transfer, TransferFlag, ValueQuery
+from raftpay.app.bulk_sender import send
 from raftpay.app.periods import Period
-from raftpay.app.sending import send
 from raftpay.app.statement import Statement
-from raftpay.ledger.internal import FILES_ACCOUNT, RUNS_ACCOUNT
+from raftpay.ledger.internal_accounts import FILES_ACCOUNT, RUNS_ACCOUNT
 from raftpay.payments.iso20022.camt import camt_head
 from raftpay.times import parse_time
-from tests.cli.test_ledger_commands import answer, raftpay
+from tests.cli.payments.test_account_and_transfer import answer, raftpay
 from tests.conftest import own_cluster
 
 cluster = own_cluster

@@ -5,16 +5,16 @@ from pathlib import Path
 import pytest
 
 from raftpay import AsyncClient, Rejected
-from raftpay.app import units
+from raftpay.app import view_cache
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer
 from raftpay.money.units import setting_of
-from raftpay.operations import Role
-from raftpay.recovery.reconcile.reconciling import ReportFiles, reconcile
+from raftpay.protocol import Role
+from raftpay.reconcile.report import ReportFiles, reconcile
 from tests.app.entrances import run
-from tests.cli.test_ledger_commands import answer, open_account, raftpay
+from tests.cli.payments.test_account_and_transfer import answer, open_account, raftpay
 from tests.conftest import own_cluster
-from tests.node.cluster import run_scenario
-from tests.payments.iso20022.test_iso_paying import level, running
+from tests.payments.iso20022.test_submission import level, running
+from tests.server.cluster import run_scenario
 
 cluster = own_cluster
 
@@ -70,7 +70,7 @@ def test_five_is_the_same_amount_everywhere_and_a_contradiction_is_refused(web):
 
 
 def test_a_unit_counts_in_whole_numbers_until_its_decimals_are_recorded(web, monkeypatch):
-    monkeypatch.setattr(units, "_AGE_S_MAX", 0)
+    monkeypatch.setattr(view_cache, "_AGE_S_MAX", 0)
     firm, ann = five("MILES", "--own-currency")
     assert "unit set MILES 2" in raftpay("pay", "MILES.csv", "--exponent", "MILES=2").stderr
     run("transfer", firm, ann, "7")

@@ -12,8 +12,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftpay import errors
+from raftpay_cli.command import SUBJECT_OPTIONS
 from raftpay_cli.exits import MEANINGS, ExitCode, exit_code_of
-from raftpay_cli.repeats import SUBJECT_OPTIONS
 from raftpay_cli.root import COMMANDS, root
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -103,7 +103,7 @@ def test_help_loads_no_command_and_no_table_library(processes) -> None:
     program = (
         "import sys, click.testing; from raftpay_cli.root import root;"
         "click.testing.CliRunner().invoke(root, ['--help']);"
-        "print(sorted({'rich', 'msgspec', 'pysyncobj', 'raftpay.client', 'raftpay_cli.up'} & set(sys.modules)))"
+        "print(sorted({'rich', 'msgspec', 'pysyncobj', 'raftpay.client', 'raftpay_cli.cluster.up'} & set(sys.modules)))"
     )
 
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from raftpay.ledger import Account, CreateAccountResult, CreateTransferResult, Transfer
-from raftpay.operations import EpochInfo
+from raftpay.protocol import EpochInfo
 from raftpay.wire.rpc import RpcDecoder, RpcRequest, encode_error, encode_response
 
 LIMIT_S = 10.0

@@ -1,4 +1,4 @@
-"""Programs that use the blocking client the way applications do. test_hosts.py runs each in a process of its own.
+"""Programs that use the blocking client the way applications do. test_runner.py runs each in a process of its own.
 
 python programs.py PATCH LOOP ADDRESS SILENT_ADDRESS CERTIFICATE. The second node never answers a payment.
 """

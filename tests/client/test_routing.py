@@ -4,7 +4,7 @@ from random import Random
 
 from raftpay.client import routing
 from raftpay.client.routing import Retry, RetryState, Router
-from raftpay.operations import RetryKind
+from raftpay.protocol import RetryKind
 
 
 def round_in_vain(retry_state: RetryState) -> float:

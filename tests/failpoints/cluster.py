@@ -7,17 +7,17 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Self
 
-from raftpay.archive.deep import check_archive
-from raftpay.archive.parquet.parquet import ParquetStore
+from raftpay.admin.check import check_ledgers
+from raftpay.backup.rebuild import rebuild_ledger
+from raftpay.backup.repository import BackupRepository
+from raftpay.backup.stores.store import FolderStore
 from raftpay.client import Client
+from raftpay.history.parquet.store import ParquetStore
+from raftpay.history.verification import check_archive
 from raftpay.ledger import CreateTransferResult
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import Account, Transfer
 from raftpay.local.cluster import LocalCluster
-from raftpay.ops.check import check_ledgers
-from raftpay.recovery.backups import BackupRepository
-from raftpay.recovery.rebuilding import rebuild_ledger
-from raftpay.recovery.stores.store import FolderStore
 from raftpay.storage.disk import RealDisk
 from tests.failpoints.steps import ARMED_NAME, DONE_NAME
 

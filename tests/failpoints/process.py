@@ -8,12 +8,12 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-import raftpay.node.run as run_module
-import raftpay.recovery.live.shipping as shipping_module
-import raftpay.recovery.stores.store as store_module
+import raftpay.backup.log_shipper as shipping_module
+import raftpay.backup.stores.store as store_module
+import raftpay.server.process as run_module
 import raftpay.storage.directory as directory_module
 from raftpay.config import ClusterConfig
-from raftpay.node.node import Node
+from raftpay.server.node import Node
 from raftpay_cli.root import run
 from tests.failpoints.cluster import SIZES
 from tests.failpoints.steps import Failpoints, WatchedDisk

@@ -19,20 +19,20 @@ from tempfile import TemporaryDirectory
 
 import duckdb  # noqa: F401  once, not in each process
 
-import raftpay.recovery.rebuilding as rebuilding_module
+import raftpay.backup.rebuild as rebuilding_module
 import raftpay.storage.directory as directory_module
+from raftpay.backup.repository import BackupRepository
+from raftpay.backup.stores.store import FolderStore
+from raftpay.backup.upload import AppliedState, take_backup
 from raftpay.config import ClusterConfig
 from raftpay.errors import DataDirectoryError
-from raftpay.recovery.backups import BackupRepository
-from raftpay.recovery.planning import execute_plan, make_plan
-from raftpay.recovery.restoring import restore
-from raftpay.recovery.stores.store import FolderStore
-from raftpay.recovery.taking import AppliedState, take_backup
+from raftpay.failover.quorum_loss import execute_plan, make_plan
+from raftpay.failover.restore import restore
 from raftpay.replica.replica import Replica, ReplicaOptions
 from raftpay.storage.directory import IDENTITY_NAME, LOCK_NAME, DataDirectory
 from raftpay.storage.overlay import OverlayDisk
+from tests.backup.test_repository import BOOTSTRAP_ID, cluster
 from tests.failpoints.steps import Failpoints, WatchedDisk
-from tests.recovery.test_backups import BOOTSTRAP_ID, cluster
 from tests.replica.test_replay import CLUSTER, LAST, OPTIONS, SIZES, content, node
 
 

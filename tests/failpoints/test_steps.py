@@ -30,7 +30,7 @@ STARTS_ENDED_MAX = 8
 
 
 def test_the_functions_that_stand_for_acts_are_there() -> None:
-    importlib.import_module("raftpay.node.node")  # and with it all that touches a data directory or a backup
+    importlib.import_module("raftpay.server.node")  # and with it all that touches a data directory or a backup
     modules = [module for name, module in sys.modules.items() if name.startswith("raftpay.")]
 
     assert [name for name in ACTS if not any(is_in(module, name) for module in modules)] == []

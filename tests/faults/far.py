@@ -16,13 +16,13 @@ from statistics import median
 from tempfile import TemporaryDirectory
 
 from raftpay.addresses import split_address
+from raftpay.admin.bootstrap import bootstrap_cluster
 from raftpay.client import Client
 from raftpay.config import load
-from raftpay.drills.bench.books import CURRENCY, account_id
-from raftpay.drills.bench.loads import LOADS, BenchPayers
-from raftpay.drills.load import LoadTarget, run_load
+from raftpay.lab.bench.accounts import CURRENCY, account_id
+from raftpay.lab.bench.loads import LOADS, BenchPayers
+from raftpay.lab.drills.load import LoadTarget, run_load
 from raftpay.ledger import Account
-from raftpay.ops.found import bootstrap_cluster
 from tests.deployed import DEADLINE_S, HOSTS, deployed
 from tests.hosts import Hosts, are_permitted, can_be_far, command_inside
 

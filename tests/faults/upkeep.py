@@ -14,9 +14,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from raftpay.config import load
-from raftpay.drills.judge import verify_ledger
-from raftpay.drills.payers import Payers
-from raftpay.drills.picture.timeline import TimeSpan, gap_around
+from raftpay.lab.charts.timeline import TimeSpan, gap_around
+from raftpay.lab.drills.load import Payers
+from raftpay.lab.drills.verification import verify_ledger
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_ports
 

@@ -13,20 +13,20 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from raftpay.admin import certificates
 from raftpay.client.ids import new_token
 from raftpay.errors import WireError
-from raftpay.fronts.rpc import LOG_IN_BYTES_MAX, RpcServer
-from raftpay.operations import NewAccess, Role
-from raftpay.ops import certificates
-from raftpay.raft.determinism import clock_replaced
+from raftpay.lab.sim.node import leader_of
+from raftpay.lab.sim.settings import CLUSTER, LIMITS
+from raftpay.lab.sim.simulation import SimPlan, Simulation
+from raftpay.lab.sim.sockets import ConnectedLoop
+from raftpay.protocol import NewAccess, Role
 from raftpay.raft.messages import PROTOCOL_VERSION, Hello, decode, encode
 from raftpay.raft.options import RaftOptions
+from raftpay.raft.timing import clock_replaced
 from raftpay.raft.transport import HELLO_BYTES_MAX, PeerEvents, PeerTransport
-from raftpay.service.callers import UNAUTHENTICATED, token_hash
-from raftpay.sim.node import leader_of
-from raftpay.sim.run import SimPlan, Simulation
-from raftpay.sim.settings import CLUSTER, LIMITS
-from raftpay.sim.sockets import ConnectedLoop
+from raftpay.server.callers import UNAUTHENTICATED, token_hash
+from raftpay.server.rpc_server import LOG_IN_BYTES_MAX, RpcServer
 from raftpay.wire.frames import FrameDecoder, encode_frame
 from raftpay.wire.rpc import RpcDecoder, encode_request
 from raftpay.wire.tls import ANY_NODE, NodeTls, client_name, client_tls, node_name

@@ -10,12 +10,12 @@ import pytest
 from selenium.webdriver import ActionChains, Keys
 
 from raftpay import AsyncClient, Client
-from raftpay.drills import tester
 from raftpay.gateway import server
 from raftpay.gateway.gateway import GatewayOptions
+from raftpay.lab.drills import dashboard_routes
 from raftpay.local.ports import free_ports
-from raftpay.operations import Operations, RelayRequest, Role, SteerRelayRequest
-from raftpay.operations.relays import RelayProgress, RelayReport
+from raftpay.protocol import Operations, RelayRequest, Role, SteerRelayRequest
+from raftpay.protocol.relays import RelayProgress, RelayReport
 from tests.conftest import own_cluster
 from tests.gateway.browser import Browser, raftpay_up
 from tests.gateway.card_business import fill
@@ -232,7 +232,7 @@ def test_a_cluster_with_tls_asks_for_a_token_and_has_no_buttons(page, secure_clu
             admin.remove_access("watcher")
             page.wait_for_text("#sign-in-error", "refused")
             assert page.texts("#node-list li") == []
-    assert tester.DashboardTester(secure_cluster).routes() == []
+    assert dashboard_routes.DashboardTester(secure_cluster).routes() == []
 
 
 def test_a_ledger_that_does_not_balance_is_not_called_healthy(page, tmp_path):

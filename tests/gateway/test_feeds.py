@@ -8,7 +8,7 @@ from raftpay.client.connection import Connection
 from raftpay.gateway import feeds
 from raftpay.gateway.feeds import Feeds
 from tests.conftest import own_cluster
-from tests.node.cluster import run_scenario
+from tests.server.cluster import run_scenario
 
 cluster = own_cluster
 

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from raftpay.local.ports import free_ports
-from raftpay.operations import Role
-from tests.gateway.test_processes import is_refused, wait_for
+from raftpay.protocol import Role
+from tests.gateway.test_server import is_refused, wait_for
 from tests.gateway.web import Http, certify, in_process
 
 pytestmark = pytest.mark.usefixtures("outside_programs")

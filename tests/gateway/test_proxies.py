@@ -7,13 +7,13 @@ import urllib.request
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
-from raftpay.client.echoes import RecordClient
+from raftpay.client.record_client import RecordClient
 from raftpay.errors import ConfigError, NotCommitted
+from raftpay.gateway.authentication import check_network, source_of
 from raftpay.gateway.gateway import GatewayOptions
 from raftpay.gateway.limits import Limits
-from raftpay.gateway.paths import check_prefix
-from raftpay.gateway.proxies import check_network, source_of
-from tests.gateway.test_door import nowhere
+from raftpay.gateway.routes import check_prefix
+from tests.gateway.test_authentication import nowhere
 from tests.gateway.web import in_thread
 
 

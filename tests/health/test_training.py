@@ -10,7 +10,7 @@ from bench.doctor.scoring import line, score
 from bench.doctor.training import candidates, limit_models, rows_of
 from raftpay.health.findings import Cause
 from raftpay.health.model import default_model
-from tests.health.story import START_S, Story
+from tests.health.fake_indicators import START_S, Story
 
 pytestmark = pytest.mark.medium
 

@@ -21,12 +21,12 @@ import msgspec
 from msgspec.structs import replace
 
 from raftpay import native
-from raftpay.archive.chain import file_metadata, manifest_of
-from raftpay.archive.columns import segment_of
-from raftpay.archive.index.keys import KeyHasher
-from raftpay.archive.index.lookup import encode_lookup
-from raftpay.archive.index.run_writing import segment_run, write_run
-from raftpay.archive.parquet.parquet_file import parquet_file
+from raftpay.history.chain import file_metadata, manifest_of
+from raftpay.history.columns import segment_of
+from raftpay.history.index.keys import KeyHasher
+from raftpay.history.index.lookup_format import encode_lookup
+from raftpay.history.index.runs import segment_run, write_run
+from raftpay.history.parquet.codec import parquet_file
 from raftpay.ledger import (
     AMOUNT_MAX,
     Account,
@@ -42,13 +42,14 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
+from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.days import date_of
-from raftpay.ledger.logged import read_command
-from raftpay.ledger.sealed import SegmentRows
+from raftpay.ledger.sealed_history import SegmentRows
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
-from raftpay.storage.files import run_steps
+from raftpay.storage.atomic_files import run_steps
 from raftpay.storage.overlay import file_in_memory
+from tests.ledger.model_cards import ADJUST, FORCED, KEEP_REST
 from tests.ledger.random_cards import DAY, CardMaker, DisputeMaker
 from tests.ledger.random_commands import (
     BALANCING,
@@ -63,7 +64,6 @@ from tests.ledger.random_commands import (
     VOID,
 )
 from tests.ledger.sealed_in_memory import SealedInMemory
-from tests.ledger.twin_cards import ADJUST, FORCED, KEEP_REST
 
 COMMANDS = 120
 # One odd leg takes its whole transaction to Python, and TAKE_REST is not compiled.

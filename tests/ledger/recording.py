@@ -25,7 +25,7 @@ from raftpay.ledger import (
     types,
 )
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.replica.machine import COMMAND_VERSION, LedgerStateMachine
+from raftpay.replica.state_machine import COMMAND_VERSION, LedgerStateMachine
 from tests.ledger.random_cards import CardMaker, DisputeMaker
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.real import RealState

@@ -9,8 +9,8 @@ from typing import TypeVar
 
 from msgspec.structs import astuple
 
-from raftpay.ledger.row import LedgerRow
-from raftpay.ledger.sealed import (
+from raftpay.ledger.row import EXPIRY, NOTE, POST, TARGETED, VOID, LedgerRow, balance_change
+from raftpay.ledger.sealed_history import (
     MOVES,
     AccountRow,
     AccountRows,
@@ -22,7 +22,6 @@ from raftpay.ledger.sealed import (
     TargetTotals,
 )
 from raftpay.ledger.slices import Slices
-from raftpay.ledger.transfers import EXPIRY, NOTE, POST, TARGETED, VOID, balance_change
 
 Row = TypeVar("Row")
 

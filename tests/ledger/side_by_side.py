@@ -28,16 +28,16 @@ from raftpay.ledger import (
     UpdateAccount,
 )
 from raftpay.ledger.slices import run_slices
-from raftpay.ledger.snapshot.image import LedgerSnapshot
 from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.ledger.snapshot.writer import LedgerSnapshot
 from raftpay.ledger.types import COMMAND_VERSION
-from raftpay.service.receipts import find_receipts
+from raftpay.server.write_replies import find_receipts
+from tests.ledger.model import LedgerModel
+from tests.ledger.model_cards import FORCED
+from tests.ledger.model_state import BALANCES
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.real import Real, pages
 from tests.ledger.sealed_in_memory import SealedInMemory
-from tests.ledger.twin import LedgerModel
-from tests.ledger.twin_books import BALANCES
-from tests.ledger.twin_cards import FORCED
 
 PREFIXES = {CreateAccounts: "account", CreateTransfers: "transfer", Operate: "operator"}
 PREFIXES |= {CreateTransactions: "transfer", UpdateAccount: "operator", AuditEvent: "access"}

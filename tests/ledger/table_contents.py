@@ -5,7 +5,7 @@ from collections.abc import MutableMapping
 from typing import Any
 
 from raftpay import native
-from raftpay.ledger.tables.books import LedgerTables
+from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.reversed_amounts import ReversedAmounts
 from raftpay.ledger.types import TIME_MAX
 

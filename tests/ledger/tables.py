@@ -40,7 +40,7 @@ from raftpay.ledger import (
     TransferQuery,
     UpdateAccount,
 )
-from tests.ledger.twin_books import BALANCES
+from tests.ledger.model_state import BALANCES
 
 FOLDER = Path(__file__).parent / "scenarios"
 UNITS = {"ns": 1, "ms": 10**6, "s": 10**9}

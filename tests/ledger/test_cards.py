@@ -7,6 +7,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from raftpay.lab.sim.mirror import LedgerMirror
 from raftpay.ledger import (
     TIME_MAX,
     Access,
@@ -24,11 +25,10 @@ from raftpay.ledger import (
     Transfer,
     days,
 )
-from raftpay.ledger.logged import read_command
+from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import ReplaySteps, Step
-from raftpay.sim.mirror import LedgerMirror
-from tests.archive.test_twin import OnDisk
+from tests.history.test_queries_against_model import OnDisk
 from tests.ledger.random_cards import DAY, CardMaker
 from tests.ledger.side_by_side import SideBySide
 from tests.ledger.test_changes import read

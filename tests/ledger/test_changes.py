@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from raftpay.errors import Rejected
+from raftpay.lab.sim.mirror import LedgerMirror
 from raftpay.ledger import (
     Account,
     AccountFlag,
@@ -24,10 +25,9 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.operations import ChangesRequest, Operations, PackedChangesRequest
+from raftpay.protocol import ChangesRequest, Operations, PackedChangesRequest
 from raftpay.replica.epochs import Epoch
-from raftpay.service.tails import changes_after
-from raftpay.sim.mirror import LedgerMirror
+from raftpay.server.change_feed import changes_after
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.real import Real
 from tests.ledger.sealed_in_memory import SealedInMemory

@@ -6,18 +6,18 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from raftpay.client.endings import closing_legs
+from raftpay.client.transactions import closing_legs
 from raftpay.ledger import Command, CreateAccounts, CreateTransfers, Transaction, Transfer, days
-from raftpay.ledger.logged import read_command
+from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.tables.reversed_amounts import LEVELS_MAX
-from tests.archive.test_twin import OnDisk
+from tests.history.test_queries_against_model import OnDisk
+from tests.ledger.model import LedgerModel
 from tests.ledger.real import Real
 from tests.ledger.sealed_in_memory import SealedInMemory
 from tests.ledger.test_cards import DEC_1, HOLD, NOV_30, PART, R, acts, at_midnight, dated, on, replayed
 from tests.ledger.test_transactions import ACCOUNTS, F, SealingLedger
-from tests.ledger.twin import LedgerModel
 
 ORDER = Transfer("order", "bank", "shop", 100)
 DISPUTE = on("order", "dispute", F.REVERSAL, 40)

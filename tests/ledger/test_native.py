@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from raftpay import native
-from raftpay.archive.index.lookup import put_cells, unhex_uuids
-from raftpay.archive.parquet.parquet_file import packed_deltas
+from raftpay.history.index.lookup_format import put_cells, unhex_uuids
+from raftpay.history.parquet.codec import packed_deltas
 from raftpay.ledger import (
     TIME_MAX,
     Account,
@@ -25,7 +25,7 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.ledger.logged import (
+from raftpay.ledger.command_codec import (
     encode_events,
     encode_transactions,
     pack_transfers,
@@ -35,8 +35,8 @@ from raftpay.ledger.logged import (
 )
 from raftpay.ledger.row import joined_texts
 from raftpay.ledger.rules.batches import create_batch
-from raftpay.ledger.tables.id_rows import id_rows
-from raftpay.ledger.tables.pendings import Deadlines
+from raftpay.ledger.tables.holds import Deadlines
+from raftpay.ledger.tables.row_store import id_rows
 from raftpay.ledger.types import COMMAND_VERSION
 from tests.ledger.both_ways import COMPILED_SHARE_MIN, compare
 from tests.ledger.random_commands import CommandMaker

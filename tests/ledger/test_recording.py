@@ -16,7 +16,7 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.replica.machine import COMMAND_VERSION, COMMAND_VERSION_MIN
+from raftpay.replica.state_machine import COMMAND_VERSION, COMMAND_VERSION_MIN
 from tests.ledger.recording import new_ledger, played, read
 
 VERSIONS = range(COMMAND_VERSION_MIN, COMMAND_VERSION + 1)

@@ -8,7 +8,7 @@ import re
 import pytest
 
 from raftpay.ledger import CreateAccountResult, CreateTransferResult, OperatorResult, Result, ResultClass
-from tests.ledger.twin import OVERFLOWS, RECORDED
+from tests.ledger.model import OVERFLOWS, RECORDED
 
 BATCH = """
 created linked_event_failed linked_event_chain_open imported_event_expected imported_event_not_expected

@@ -9,9 +9,9 @@ from msgspec.structs import astuple
 
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer, TransferFlag
 from raftpay.ledger.row import columns_of, joined_texts
-from raftpay.ledger.snapshot.image import _packed_rows
-from raftpay.ledger.snapshot.image_format import PART_ROWS, RetainedHoldsPart, packed_message, read_ledger_snapshot
+from raftpay.ledger.snapshot.messages import PART_ROWS, RetainedHoldsPart, packed_message, read_ledger_snapshot
 from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.ledger.snapshot.writer import _packed_rows
 from tests.ledger.sealed_in_memory import SealedInMemory
 
 

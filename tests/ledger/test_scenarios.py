@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from raftpay.ledger import CreateAccountResult, CreateTransferResult, OperatorResult, Result
+from tests.ledger.model import LedgerModel
 from tests.ledger.real import Real
 from tests.ledger.tables import Scenario, ScenarioFailure, Side, play, read_file, read_scenarios
-from tests.ledger.twin import LedgerModel
 
 SCENARIOS = read_scenarios()
 SIDES: dict[str, Callable[[], Side]] = {"ledger": Real, "twin": LedgerModel}

@@ -92,7 +92,7 @@ def test_there_is_no_answer_if_rows_came_and_left_between_two_slices(monkeypatch
 
 def test_a_snapshot_whose_debits_differ_from_its_credits_is_refused(monkeypatch) -> None:
     """Even if the replay of its rows finds nothing, as with a fault that is older than they are."""
-    monkeypatch.setattr("raftpay.ledger.snapshot.restoring._SnapshotLoader._replay", lambda _: [])
+    monkeypatch.setattr("raftpay.ledger.snapshot.loader._SnapshotLoader._replay", lambda _: [])
     ledger = ledger_of_the_rich(WindowSizes())
     ledger._tables.accounts.debits_posted[1] += 1
 

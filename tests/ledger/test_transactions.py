@@ -21,9 +21,9 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.ledger.notes import NoteKind, note_details
-from raftpay.ledger.snapshot.image_format import read_ledger_snapshot
+from raftpay.ledger.snapshot.messages import read_ledger_snapshot
 from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.ledger.system_rows import NoteKind, note_details
 from tests.ledger.real import Real
 from tests.ledger.sealed_in_memory import SealedInMemory
 

@@ -21,7 +21,7 @@ from raftpay.ledger import (
 from raftpay.ledger.query import queries
 from raftpay.ledger.slices import run_slices
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.ledger.tables.histories import CHECKPOINT_ROWS
+from raftpay.ledger.tables.accounts import CHECKPOINT_ROWS
 from tests.ledger.real import pages
 from tests.ledger.sealed_in_memory import SealedInMemory, movements
 

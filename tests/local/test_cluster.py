@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from raftpay.admin.discovery import try_status
 from raftpay.errors import ConfigError, LocalClusterError
 from raftpay.local.cluster import LocalCluster, NodeState
-from raftpay.ops.routes import try_status
 from tests.conftest import QUICK
 from tests.pidfds import pidfd_open, pidfd_send_signal
 

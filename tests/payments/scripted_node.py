@@ -24,8 +24,8 @@ from raftpay.ledger import (
     Transfer,
 )
 from raftpay.ledger.slices import run_slices
-from raftpay.operations import EpochInfo, LedgerClock
 from raftpay.payments.register import FILES
+from raftpay.protocol import EpochInfo, LedgerClock
 from raftpay.wire.rpc import RpcDecoder, RpcRequest, array_length, encode_error, encode_response
 
 WAIT_S = 20.0

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import ClassVar
 from unittest import mock
 
-from raftpay.payments import crew, worker
+from raftpay.payments import worker, worker_pool
 
 
 class ThreadWorker:
@@ -44,5 +44,5 @@ class ThreadWorker:
 def workers_on_threads() -> Iterator[None]:
     """While the block runs, all crews have such workers."""
     ThreadWorker.living.clear()
-    with mock.patch.object(crew, "launch_worker", ThreadWorker):
+    with mock.patch.object(worker_pool, "launch_worker", ThreadWorker):
         yield

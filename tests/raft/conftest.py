@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.raft.lab import Clock, Lab, simulated_clock
+from tests.raft.engine_group import Clock, Lab, simulated_clock
 
 
 @pytest.fixture

@@ -4,12 +4,12 @@ import pytest
 from pysyncobj import syncobj
 
 from raftpay.errors import NotLeaderError
+from raftpay.lab.sim.disk import SimDelays
 from raftpay.raft import replication
 from raftpay.raft.engine import FOLLOWER
 from raftpay.raft.log import SLICE_BYTES_MAX
 from raftpay.raft.messages import AppendEntries, Message, PreVote, ReadIndexReply
-from raftpay.storage.sim_disk import SimDelays
-from tests.raft.lab import Clock, Lab
+from tests.raft.engine_group import Clock, Lab
 
 
 def test_an_answer_to_a_question_of_an_earlier_life_confirms_no_read(lab: Lab) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.raft.lab import Lab, simulated_clock
+from tests.raft.engine_group import Lab, simulated_clock
 
 STEPS = 1500
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftpay.storage.sim_disk import PLENTY_BYTES
-from tests.raft.lab import FREQUENT, Lab
-from tests.raft.test_snapshot_rules import leave_behind
+from raftpay.lab.sim.disk import PLENTY_BYTES
+from tests.raft.engine_group import FREQUENT, Lab
+from tests.raft.test_snapshots import leave_behind
 
 
 def fill(lab: Lab, *names: str) -> None:

@@ -17,7 +17,7 @@ from raftpay.errors import (
     UnreadableError,
 )
 from raftpay.raft import RaftNode, RaftOptions, handover
-from raftpay.raft.files import entry_name
+from raftpay.raft.file_transfer import entry_name
 from raftpay.raft.messages import FileFetch, HealthStats
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.hard_state import HardStateFile

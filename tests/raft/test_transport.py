@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from raftpay.admin.certificates import make_authorities, make_node_certificate
 from raftpay.errors import ConfigError
 from raftpay.local.ports import free_ports
-from raftpay.ops.certificates import make_authorities, make_node_certificate
 from raftpay.raft import transport
 from raftpay.raft.messages import (
     PROTOCOL_VERSION,

@@ -19,7 +19,7 @@ from raftpay.ledger import (
     OperatorResult,
     TransferFlag,
 )
-from raftpay.operations import OPERATIONS, Operation, Read, RetryKind
+from raftpay.protocol import OPERATIONS, Operation, Read, RetryKind
 from tests.reference.markdown import members, table
 
 WORDS: Final = {

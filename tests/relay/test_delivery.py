@@ -8,8 +8,8 @@ import pytest
 from raftpay.relay.delivery import Delivery
 from raftpay.relay.events import RelayEvent
 from raftpay.relay.position import EndpointPosition
-from tests.node.cluster import run_scenario
-from tests.relay.neighbours import Receiver, sender, until
+from tests.relay.receivers import Receiver, sender, until
+from tests.server.cluster import run_scenario
 
 
 @pytest.mark.medium

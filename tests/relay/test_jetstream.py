@@ -14,8 +14,8 @@ from nats.js import JetStreamContext
 from nats.js.api import RePublish, StreamSource
 
 from raftpay.relay.endpoints import DeliveryError
-from tests.node.cluster import run_scenario
-from tests.relay.neighbours import Brokers, event, send_all, sender, until
+from tests.relay.receivers import Brokers, event, send_all, sender, until
+from tests.server.cluster import run_scenario
 
 pytestmark = pytest.mark.usefixtures("outside_programs")
 
@@ -115,7 +115,7 @@ def test_an_unanswered_question_about_the_stream_is_asked_again(tmp_path, monkey
         async with Brokers(tmp_path) as bus, sender(tmp_path, bus.table()) as to:
             await to.send_test()
             with monkeypatch.context() as patch:
-                patch.setattr("raftpay.relay.nats_connection._ASK_AGAIN_S_FIRST", 0)
+                patch.setattr("raftpay.relay.jetstream._ASK_AGAIN_S_FIRST", 0)
                 patch.setattr(JetStreamContext, "stream_info", unanswered)
                 assert await to.send([event(1), event(2)]) == 1
             assert await to.send([event(2), event(3)]) == 2

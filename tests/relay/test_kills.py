@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from raftpay import Account, AsyncClient, Transfer
 from raftpay.local.ports import free_ports
 from tests.conftest import own_cluster
-from tests.relay.neighbours import Brokers, Receiver, configured, until
+from tests.relay.receivers import Brokers, Receiver, configured, until
 
 cluster = own_cluster
 

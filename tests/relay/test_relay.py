@@ -16,8 +16,8 @@ from raftpay.relay.relay import relay
 from raftpay.times import timestamp_of
 from raftpay_cli.root import root
 from tests.conftest import own_cluster
-from tests.node.cluster import run_scenario
-from tests.relay.neighbours import SECRETS, Brokers, Receiver, pay, relaying, until
+from tests.relay.receivers import SECRETS, Brokers, Receiver, pay, relaying, until
+from tests.server.cluster import run_scenario
 
 cluster = own_cluster
 

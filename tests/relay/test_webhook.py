@@ -10,8 +10,8 @@ from aiohttp import web
 
 from raftpay.relay.endpoints import DeliveryError
 from raftpay.relay.webhook import RETRY_AFTER_S_MAX, parse_retry_after
-from tests.node.cluster import run_scenario
-from tests.relay.neighbours import Receiver, event, send_all, sender
+from tests.relay.receivers import Receiver, event, send_all, sender
+from tests.server.cluster import run_scenario
 
 
 @pytest.mark.parametrize("keys", ["", "bytes_max = 5000", "batch = 20", "batch = 20\nbytes_max = 5000"])

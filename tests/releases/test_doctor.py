@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from raftpay import AsyncClient
+from raftpay.admin.bootstrap import try_bootstrap
+from raftpay.admin.doctor import diagnose
 from raftpay.health.doctor import Doctor
-from raftpay.operations import Founded
-from raftpay.ops.doctor import diagnose
-from raftpay.ops.found import try_bootstrap
+from raftpay.protocol import Founded
 from tests.releases.table import PRESENT, RELEASES
 
 

@@ -13,8 +13,8 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.ledger import Account, AccountFlag, Command, CreateAccounts, CreateTransfers, Transfer
-from raftpay.ops import pay as first_api
-from raftpay.payments.derived import LegacyIds
+from raftpay.payments import legacy_api as first_api
+from raftpay.payments.ids import LegacyIds
 from raftpay_cli.root import run
 from tests.payments.scripted_node import Fate, ScriptedNode
 from tests.payments.thread_worker import workers_on_threads
@@ -251,7 +251,7 @@ def test_lines_that_are_skipped_now_count_as_a_sign_of_the_old_release(office: O
     assert office.has("yours", "ann") == [1, 100]
 
 
-# ---- raftpay.ops.pay ------------------------------------------------------------------------------------------------
+# ---- raftpay.payments.legacy_api ------------------------------------------------------------------------------------------------
 
 
 def test_its_python_interface_keeps_its_defaults(office: Office) -> None:

@@ -10,8 +10,12 @@ from tests.releases.table import DEADLINE_S, PRESENT, RELEASES
 PROGRAM = """
 import sys
 from pathlib import Path
-from raftpay.archive.archive import Archive
-from raftpay.archive.history import SealedFiles
+try:
+    from raftpay.history.archive import Archive
+    from raftpay.history.queries import SealedFiles
+except ImportError:
+    from raftpay.archive.archive import Archive
+    from raftpay.archive.history import SealedFiles
 from raftpay.ledger import Account, AccountQuery, Command, CreateAccounts, CreateTransfers, Ledger, Transfer
 from raftpay.ledger.ledger import WindowSizes
 from raftpay.storage.disk import RealDisk

@@ -11,10 +11,10 @@ from packaging.version import Version
 
 import raftpay
 from raftpay import Account, AccountsQuery, Change, Client, Rejected, Transaction, Transfer, TransferQuery
+from raftpay.lab.sim.mirror import LedgerMirror
 from raftpay.ledger.types import SETTINGS_VERSION
-from raftpay.sim.mirror import LedgerMirror
 from raftpay_cli.root import run
-from tests.export.ledgers import balances_of, by_duckdb, by_pyarrow
+from tests.analytics.ledgers import balances_of, by_duckdb, by_pyarrow
 from tests.releases.table import DEADLINE_S, PRESENT, RELEASES, Code, Nodes, Release, finish
 from tests.releases.user import BULK
 

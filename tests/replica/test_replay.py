@@ -9,27 +9,21 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from raftpay.archive.archive import Archive
+from raftpay.admin.deep_check import DeepCheck, StateDigests, check_deeply
+from raftpay.history.archive import Archive
 from raftpay.ledger import Account, Transfer
-from raftpay.ledger.snapshot.image_format import (
-    AccountsPart,
-    LedgerPart,
-    OpeningPart,
-    packed_message,
-    read_ledger_snapshot,
-)
+from raftpay.ledger.snapshot.messages import AccountsPart, LedgerPart, OpeningPart, packed_message, read_ledger_snapshot
 from raftpay.ledger.snapshot.window import WindowSizes
-from raftpay.ops.deep_check import DeepCheck, StateDigests, check_deeply
-from raftpay.raft.entries import NO_OP, REGULAR
-from raftpay.raft.members import encode_members
+from raftpay.raft.configurations import encode_members
+from raftpay.raft.log import NO_OP, REGULAR
 from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts
-from raftpay.service.requests import CheckedRequest, build_command, check_create_accounts, check_create_transfers
+from raftpay.server.requests import CheckedRequest, build_command, check_create_accounts, check_create_transfers
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal import Journal, JournalOptions
-from raftpay.storage.records import cluster_hash
+from raftpay.storage.journal_format import cluster_hash
 from raftpay.storage.snapshots import SnapshotHeader, SnapshotResult, SnapshotStore
 from raftpay_cli.root import root
-from tests.archive.histories import STORE, run
+from tests.history.histories import STORE, run
 
 CLUSTER = "pay-1"
 SIZES = WindowSizes(block_entries=20, segment_entries=100)

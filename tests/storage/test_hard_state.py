@@ -14,11 +14,11 @@ from raftpay.errors import (
     StorageError,
     UnreadableError,
 )
+from raftpay.lab.sim.disk import PowerLossError, SimDisk
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal
-from raftpay.storage.sim_disk import PowerLossError, SimDisk
-from tests.storage.twin import TINY
+from tests.storage.journal_model import TINY
 
 
 def opened(disk: SimDisk | RealDisk) -> HardStateFile:

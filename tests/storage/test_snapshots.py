@@ -14,20 +14,22 @@ from raftpay.errors import (
     StorageError,
     UnreadableError,
 )
+from raftpay.lab.sim.disk import PowerLossError, SimDisk
+from raftpay.storage.atomic_files import read_whole, write_file
 from raftpay.storage.disk import RealDisk, RealFile
-from raftpay.storage.files import read_whole, write_file
-from raftpay.storage.records import cluster_hash
-from raftpay.storage.sim_disk import PowerLossError, SimDisk
+from raftpay.storage.journal_format import cluster_hash
 from raftpay.storage.snapshots import (
     FOLDER,
     SnapshotHeader,
     SnapshotInfo,
     SnapshotResult,
     SnapshotStore,
+    StateFile,
+    encode_list,
+    first_to_fetch,
     part_name,
     snapshot_name,
 )
-from raftpay.storage.state_files import StateFile, encode_list, first_to_fetch
 
 CLUSTER = "pay-1"
 MEMBERS = b"whoever they are"

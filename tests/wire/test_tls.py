@@ -18,9 +18,9 @@ from cryptography.hazmat.primitives.hashes import SHA384
 from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 
 from raftpay.addresses import split_address
+from raftpay.admin import certificates
 from raftpay.errors import ConfigError, ProtocolError, TlsError
 from raftpay.local.ports import free_ports
-from raftpay.ops import certificates
 from raftpay.wire import tls_transport
 from raftpay.wire.rpc import RpcDecoder, encode_request
 from raftpay.wire.sockets import dial, listen

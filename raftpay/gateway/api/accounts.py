@@ -6,10 +6,9 @@ from msgspec import UNSET, Meta, UnsetType
 
 from raftpay.app.periods import as_of
 from raftpay.app.requests import account_of
-from raftpay.app.units import units_for, views_of
+from raftpay.app.view_cache import units_for, views_of
 from raftpay.app.views import AccountView, BalanceView, PageOf
 from raftpay.errors import OutcomeUnknown
-from raftpay.gateway.asked import ApiInput, SearchParams, check_outcome, in_zone, read_back, record_view, require_record
 from raftpay.gateway.fields import (
     AccountFlagName,
     Amount,
@@ -23,11 +22,20 @@ from raftpay.gateway.fields import (
     When,
     Zone,
 )
+from raftpay.gateway.handlers import (
+    ApiInput,
+    SearchParams,
+    check_outcome,
+    in_zone,
+    read_back,
+    record_view,
+    require_record,
+)
 from raftpay.gateway.problems import ProblemError, problem, problem_of, refusal
 from raftpay.gateway.routes import ApiCall, route
 from raftpay.ledger import TIME_MAX, AccountsQuery, OperatorAction
 from raftpay.ledger.types import METADATA_PAIRS_MAX
-from raftpay.operations import AccountUpdate, OperateRequest
+from raftpay.protocol import AccountUpdate, OperateRequest
 
 
 class NewAccount(ApiInput, frozen=True):

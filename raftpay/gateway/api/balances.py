@@ -8,21 +8,20 @@ from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import astuple, replace
 
-from raftpay.app.finality import Finality, sums_finality
-from raftpay.app.periods import sums_as_of
-from raftpay.app.units import units_for
+from raftpay.app.periods import Finality, sums_as_of, sums_finality
+from raftpay.app.view_cache import units_for
 from raftpay.app.views import BalanceView, Timestamp
 from raftpay.client.reports import period_end
 from raftpay.errors import OutcomeUnknown, Rejected
-from raftpay.gateway.asked import ApiInput, in_zone
-from raftpay.gateway.downloads import CSV, download, mark_finality
 from raftpay.gateway.fields import ByDate, Cursor, IsFinal, Limit, Notice, When, Zone
+from raftpay.gateway.handlers import ApiInput, in_zone
 from raftpay.gateway.problems import problem, problem_of
+from raftpay.gateway.replies import CSV, download, mark_finality
 from raftpay.gateway.routes import ApiCall, route
 from raftpay.ledger import ID_LENGTH_MAX, BalancesQuery, GroupTotals, PeriodLock
 from raftpay.ledger.days import OFFSET_MINUTES_MAX
 from raftpay.money.units import decimals_of
-from raftpay.payments.report_csv import GROUP_COLUMNS, encode_csv, group_cells
+from raftpay.payments.csv_export import GROUP_COLUMNS, encode_csv, group_cells
 from raftpay.times import timestamp_of
 
 # What a download has in memory. Each page is a pass over all accounts.

@@ -7,11 +7,11 @@ from msgspec import Meta, Struct
 
 from raftpay.app.requests import account_of, transfer_of
 from raftpay.client import Outcomes
-from raftpay.client.answers import ResultKind
+from raftpay.client.outcomes import ResultKind
 from raftpay.gateway.api.accounts import NewAccount
 from raftpay.gateway.api.transfers import AnyTransferBody, correct_advice
-from raftpay.gateway.asked import ApiInput
 from raftpay.gateway.fields import Id
+from raftpay.gateway.handlers import ApiInput
 from raftpay.gateway.problems import Problem, refusal
 from raftpay.gateway.routes import ApiCall, route
 from raftpay.ledger import BATCH_EVENTS_MAX

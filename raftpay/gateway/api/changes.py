@@ -13,9 +13,9 @@ from msgspec import Meta, Struct
 from raftpay.app.views import ChangeView
 from raftpay.client.changes import without_internal
 from raftpay.errors import ClientError
-from raftpay.gateway.asked import ApiInput
 from raftpay.gateway.feeds import HEARTBEAT_S, EncodedPage
 from raftpay.gateway.fields import Limit
+from raftpay.gateway.handlers import ApiInput
 from raftpay.gateway.problems import Problem, problem_of
 from raftpay.gateway.routes import HEADERS, JSON, ApiCall, route
 

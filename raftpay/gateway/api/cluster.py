@@ -4,18 +4,18 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from raftpay.app.units import units_for
+from raftpay.app.view_cache import units_for
 from raftpay.app.views import Decimals, Sum, Timestamp
-from raftpay.gateway.asked import ApiInput
+from raftpay.gateway.handlers import ApiInput
 from raftpay.gateway.routes import ApiCall, route
 from raftpay.health import best_shipper
 from raftpay.health.findings import Diagnosis
-from raftpay.health.observed import ObservedNode
-from raftpay.health.signs import takes_payments
+from raftpay.health.observations import ObservedNode
+from raftpay.health.status_checks import takes_payments
 from raftpay.indicators import SAMPLES_MAX
 from raftpay.money.units import decimals_of
-from raftpay.operations import EpochInfo
-from raftpay.operations.relays import EndpointInfo
+from raftpay.protocol import EpochInfo
+from raftpay.protocol.relays import EndpointInfo
 from raftpay.times import timestamp_of
 
 

@@ -8,20 +8,19 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from raftpay.app import statement
-from raftpay.app.finality import Finality, statement_finality
-from raftpay.app.periods import Period
-from raftpay.app.units import units_for
+from raftpay.app.periods import Finality, Period, statement_finality
+from raftpay.app.view_cache import units_for
 from raftpay.app.views import Decimals, Sum, TransferView
 from raftpay.gateway.api.transfers import PeriodParams, period_of
-from raftpay.gateway.asked import ApiInput, in_zone, require_record
-from raftpay.gateway.downloads import CSV, download, mark_finality
 from raftpay.gateway.fields import ByDate, IsFinal, Notice, Until, When, Zone
+from raftpay.gateway.handlers import ApiInput, in_zone, require_record
 from raftpay.gateway.problems import problem
+from raftpay.gateway.replies import CSV, download, mark_finality
 from raftpay.gateway.routes import XML, ApiCall, route
 from raftpay.ledger import AccountQuery, ValueQuery
 from raftpay.money.units import decimals_of
+from raftpay.payments.csv_export import encode_csv, line_cells, line_columns
 from raftpay.payments.iso20022.camt import camt053
-from raftpay.payments.report_csv import encode_csv, line_cells, line_columns
 
 # The time of the last line, the opening and closing balance, the balance so far, and the ledger's own cursor.
 _CURSOR: Final = re.compile(r"([0-9]{1,19})_(-?[0-9]{1,19})_(-?[0-9]{1,19})_(-?[0-9]{1,19})_(.+)")

@@ -4,10 +4,10 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from raftpay.app.units import views_of
+from raftpay.app.view_cache import views_of
 from raftpay.app.views import TransferView
 from raftpay.errors import Rejected
-from raftpay.gateway.asked import require_record
+from raftpay.gateway.handlers import require_record
 from raftpay.gateway.routes import ApiCall, route
 from raftpay.ledger import CreateTransferResult
 from raftpay.ledger.reports import RELATED_MAX

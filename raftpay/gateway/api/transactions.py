@@ -7,11 +7,11 @@ from msgspec import UNSET, Meta, UnsetType
 from raftpay.app.requests import transaction_of, transfer_of
 from raftpay.app.views import TransactionView
 from raftpay.client import TransactionOutcome
-from raftpay.client.echoes import returned_transaction
-from raftpay.client.endings import closing_legs
+from raftpay.client.record_client import returned_transaction
+from raftpay.client.transactions import closing_legs
 from raftpay.gateway.api.transfers import AnyTransferBody, as_first_reply
-from raftpay.gateway.asked import ApiInput, check_outcome, read_back, record_view, require_record
 from raftpay.gateway.fields import Id, Metadata, SignedAmount, ValueDate
+from raftpay.gateway.handlers import ApiInput, check_outcome, read_back, record_view, require_record
 from raftpay.gateway.problems import ProblemError
 from raftpay.gateway.routes import ApiCall, route
 from raftpay.ledger import Condition, Transaction

@@ -6,18 +6,8 @@ from msgspec import UNSET, Meta, UnsetType
 
 from raftpay.app.periods import Period
 from raftpay.app.requests import transfer_of
-from raftpay.app.units import views_of
+from raftpay.app.view_cache import views_of
 from raftpay.app.views import PageOf, TransferView
-from raftpay.gateway.asked import (
-    ApiInput,
-    PageParams,
-    SearchParams,
-    check_outcome,
-    in_zone,
-    read_back,
-    record_view,
-    require_record,
-)
 from raftpay.gateway.fields import (
     Amount,
     Code,
@@ -32,6 +22,16 @@ from raftpay.gateway.fields import (
     When,
     Whole,
     Zone,
+)
+from raftpay.gateway.handlers import (
+    ApiInput,
+    PageParams,
+    SearchParams,
+    check_outcome,
+    in_zone,
+    read_back,
+    record_view,
+    require_record,
 )
 from raftpay.gateway.problems import Problem, ProblemError, problem
 from raftpay.gateway.routes import ApiCall, route

@@ -16,7 +16,7 @@ export const time = (timestamp) => timestamp.slice(0, 19).replace("T", " ");
 export const amount = (minor, { decimals, currency }) => `${money(minor, decimals)} ${currency}`;
 export const figures = (named) =>
   element("dl", { class: "figures" }, ...Object.entries(named).map(([name, value]) => element("div", {}, element("dt", {}, name), element("dd", {}, value))));
-// Whether raftpay keeps this account or group for its audit log or its record of paid files (ledger/internal.py).
+// Whether raftpay keeps this account or group for its audit log or its record of paid files (ledger/internal_accounts.py).
 export const isInternal = (id, currency) => currency === "XXX" && /^raftpay( |:(files|runs|$))/.test(id);
 // A browser resolves these in a path, however they are encoded.
 export const fitsPath = (id) => ![".", ".."].includes(id);

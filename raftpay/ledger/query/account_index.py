@@ -8,7 +8,7 @@ from bisect import bisect_left, insort
 from collections.abc import Sequence
 from typing import Final
 
-from raftpay.ledger.metadata import decode_metadata
+from raftpay.ledger.fields import decode_metadata
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.tables.accounts import Accounts
 

@@ -1,7 +1,7 @@
 """The ledger's events in their one order: its rows, with each account at the place where it was opened.
 
 Events are made on demand, from the same rows that queries read, so they cost a payment nothing. Those of
-transfers are made column by column (packed.py); notes, acts and expiries are then put in one by one.
+transfers are made column by column (ledger/change_feed.py); notes, acts and expiries are then put in one by one.
 
 Accounts from before command version 4 have no recorded place. Such an account comes before the first row that proves it
 was there: one that names it or a later account, or one that is younger if the account was not imported. No later
@@ -15,20 +15,17 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftpay.ledger.cursors import LedgerPosition, Lineages
-from raftpay.ledger.internal import SYSTEM_PREFIX
-from raftpay.ledger.metadata import decode_metadata
-from raftpay.ledger.notes import NoteKind, note_details
-from raftpay.ledger.packed import PackedPage, TransferColumns
+from raftpay.ledger.change_feed import LedgerPosition, Lineages, PackedPage, TransferColumns
+from raftpay.ledger.fields import decode_metadata
+from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
 from raftpay.ledger.query.history import RowHistory
 from raftpay.ledger.query.queries import METADATA_PER_PAGE_MAX, Queries, is_shown, transaction_of
 from raftpay.ledger.records import AccountRecord, BalanceRecord, Change, ChangePage, PendingStatus, TransferRecord
-from raftpay.ledger.row import LedgerRow
-from raftpay.ledger.sealed import BalancedColumns, BalancedRow
+from raftpay.ledger.row import EXPIRY, KINDS, NOTE, PENDING, POST, REVERSAL, VOID, LedgerRow
+from raftpay.ledger.sealed_history import BalancedColumns, BalancedRow
 from raftpay.ledger.slices import Slices
-from raftpay.ledger.successors import has_successor
-from raftpay.ledger.tables.books import LedgerTables
-from raftpay.ledger.transfers import EXPIRY, KINDS, NOTE, PENDING, POST, REVERSAL, VOID
+from raftpay.ledger.system_rows import NoteKind, has_successor, note_details
+from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.types import AUDIT_ACCOUNT, LOCAL_CALLER, TIME_MAX, AccountFlag, TransferFlag
 
 # The work of a slice, and of a page of which its reader may see little.

@@ -12,18 +12,14 @@ from typing import Final, get_args
 
 from msgspec.structs import replace
 
-from raftpay.ledger.cursors import LedgerPosition
+from raftpay.ledger.change_feed import LedgerPosition
 from raftpay.ledger.days import date_of
-from raftpay.ledger.internal import SYSTEM_PREFIX
-from raftpay.ledger.metadata import decode_metadata
-from raftpay.ledger.notes import note_details
+from raftpay.ledger.fields import decode_metadata
+from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
 from raftpay.ledger.query.account_index import AccountIndex
 from raftpay.ledger.query.history import ROWS_PER_SLICE, RowHistory
-from raftpay.ledger.query.progress import HoldState, TransferStatusReader
-from raftpay.ledger.query.related import related_ids
-from raftpay.ledger.query.sums import PartialSum
-from raftpay.ledger.query.value_dates import value_page
-from raftpay.ledger.receipts import Refusal
+from raftpay.ledger.query.report_queries import PartialSum, value_page
+from raftpay.ledger.query.transfer_status import HoldState, TransferStatusReader, related_ids
 from raftpay.ledger.records import (
     QUERY_LIMIT_MAX,
     AccountQuery,
@@ -42,15 +38,15 @@ from raftpay.ledger.records import (
     TransferRecord,
 )
 from raftpay.ledger.reports import BalancesQuery, ValueQuery
-from raftpay.ledger.row import LedgerRow
+from raftpay.ledger.results import Refusal
+from raftpay.ledger.row import NOTE, PENDING, VOID, LedgerRow
 from raftpay.ledger.rules.permissions import prefix_of
-from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, RowQuery
+from raftpay.ledger.sealed_history import AccountRow, AccountRows, BalancedRow, RowQuery
 from raftpay.ledger.slices import Answer, Slices
-from raftpay.ledger.successors import hold_id, is_successor
-from raftpay.ledger.tables.books import LedgerTables
-from raftpay.ledger.tables.pendings import STATUS_NAMES
+from raftpay.ledger.system_rows import hold_id, is_successor, note_details
+from raftpay.ledger.tables.holds import STATUS_NAMES
+from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.totals import trial_balance
-from raftpay.ledger.transfers import NOTE, PENDING, VOID
 from raftpay.ledger.types import TIME_MAX
 
 # How many rows a page may scan, matching or not, and how many transfers it may return: a few milliseconds each.

@@ -1,7 +1,7 @@
 """A batch of events of one kind: chains, the all-or-none rule of imports, and the recording of failed ids.
 
 Shared by accounts and transfers. This module decides the order in which events are tried and what is rolled back; a
-Creator (create_accounts.py, create_transfers.py) decides what an event does. The results used here have the same
+Creator (accounts.py, transfers.py) decides what an event does. The results used here have the same
 numbers in both enums, so they are written as those of transfers.
 """
 

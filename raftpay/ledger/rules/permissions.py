@@ -1,7 +1,7 @@
 """Who may post, void or reverse a transfer, and what a caller learns that is limited to the accounts of a prefix.
 
 These are rules of the ledger, since command version 4, because only here can nothing come between the check and the
-entry. What needs no rows, such as whose account is debited, the leader checks before the log (service/own_accounts.py).
+entry. What needs no rows, such as whose account is debited, the leader checks before the log (server/account_scope.py).
 
 1. Only its maker may end a MAKER_ONLY hold. Once the maker's access is revoked, others may void it.
 2. A limited caller may end a hold on its own account only if that was placed with the same prefix.
@@ -9,19 +9,18 @@ entry. What needs no rows, such as whose account is debited, the leader checks b
    capture is withheld from it.
 4. It may reverse what it was paid.
 5. A hold from before version 4 has no caller. Rule 3 does not apply to it, and the leader checks rule 2
-   (service/hold_owners.py).
+   (server/limited_writes.py).
 6. Whoever may post a hold may lower or shorten it. To raise or extend it, the debit account must be theirs too.
 """
 
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from raftpay.ledger.internal import SYSTEM_PREFIX
+from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
 from raftpay.ledger.records import TransferRecord
 from raftpay.ledger.results import CreateTransferResult
-from raftpay.ledger.row import LedgerRow
-from raftpay.ledger.tables.books import CLOSING, LedgerTables
-from raftpay.ledger.transfers import REVERSAL, VOID
+from raftpay.ledger.row import REVERSAL, VOID, LedgerRow
+from raftpay.ledger.tables.ledger_tables import CLOSING, LedgerTables
 from raftpay.ledger.types import Access, TransferFlag
 
 MAKER_ONLY: Final = int(TransferFlag.MAKER_ONLY)

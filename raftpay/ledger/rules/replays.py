@@ -1,6 +1,6 @@
 """Replays: making again what a recovery has lost, in the names of those who made it. Since command version 5.
 
-reconcile/replaying.py plans the steps, and ledger.py calls this. Every step obeys the rules of its request, except:
+reconcile/replay.py plans the steps, and ledger.py calls this. Every step obeys the rules of its request, except:
 
 1. A step takes effect whole or not at all. A refusal spends no id, and no later step is tried.
 2. A balancing transfer moves its whole amount, or is refused.
@@ -20,22 +20,19 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftpay.ledger.days import DAY_MAX, PERIOD_SETTINGS, date_of, day_number
-from raftpay.ledger.metadata import decode_metadata, encode_metadata
-from raftpay.ledger.notes import NoteDetails, NoteKind
+from raftpay.ledger.fields import decode_metadata, encode_metadata, is_id
 from raftpay.ledger.results import CreateAccountResult, CreateTransferResult
-from raftpay.ledger.row import LedgerRow
-from raftpay.ledger.rules.acts import apply_audit_event
+from raftpay.ledger.row import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID, LedgerRow
+from raftpay.ledger.rules.accounts import AccountOpener
+from raftpay.ledger.rules.admin_actions import apply_audit_event, operate, update_account
 from raftpay.ledger.rules.batches import LINKED, EventCreator, EventT
-from raftpay.ledger.rules.create_accounts import AccountOpener
-from raftpay.ledger.rules.create_transactions import TransactionCreator
-from raftpay.ledger.rules.create_transfers import CREATED, TransferCreator
-from raftpay.ledger.rules.forms import is_id
-from raftpay.ledger.rules.operate import operate, update_account
-from raftpay.ledger.rules.redated import note_redated
-from raftpay.ledger.rules.transfer_form import BALANCING
-from raftpay.ledger.tables.books import IMPORTED, LedgerTables
-from raftpay.ledger.tables.pendings import expiry_of
-from raftpay.ledger.transfers import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID
+from raftpay.ledger.rules.transactions import TransactionCreator
+from raftpay.ledger.rules.transfer_validation import BALANCING
+from raftpay.ledger.rules.transfers import CREATED, TransferCreator
+from raftpay.ledger.system_rows import NoteDetails, NoteKind
+from raftpay.ledger.tables.holds import expiry_of
+from raftpay.ledger.tables.ledger_tables import IMPORTED, LedgerTables
+from raftpay.ledger.tables.settings import note_redated
 from raftpay.ledger.types import (
     ID_LENGTH_MAX,
     LEGS_MAX,

@@ -21,10 +21,9 @@ from typing import Final
 from msgspec import Struct, msgpack
 
 from raftpay import native
-from raftpay.ledger.row import COLUMNS, FIRST_VERSION, TEXT, Column
+from raftpay.ledger.row import COLUMNS, FIRST_VERSION, TEXT, Column, RowBlock
 from raftpay.ledger.slices import Slices
-from raftpay.ledger.tables.books import LedgerTables
-from raftpay.ledger.transfers import RowBlock
+from raftpay.ledger.tables.ledger_tables import LedgerTables
 
 # Accounts per block.
 ACCOUNTS_FOLDED: Final = 4096

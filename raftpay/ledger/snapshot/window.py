@@ -17,14 +17,13 @@ from typing import Final
 
 from msgspec import Struct
 
-from raftpay.ledger.row import join_columns, selected
-from raftpay.ledger.sealed import BalanceColumns, SegmentAccounts, SegmentRows
+from raftpay.ledger.row import RowBlock, join_columns, selected
+from raftpay.ledger.sealed_history import BalanceColumns, SegmentAccounts, SegmentRows
 from raftpay.ledger.snapshot.digest import StateHasher
 from raftpay.ledger.tables.accounts import Accounts
-from raftpay.ledger.tables.books import LedgerTables
-from raftpay.ledger.tables.id_rows import forget, forget_successors, rows_of
-from raftpay.ledger.tables.remains import RetainedPart
-from raftpay.ledger.transfers import RowBlock
+from raftpay.ledger.tables.holds import RetainedPart
+from raftpay.ledger.tables.ledger_tables import LedgerTables
+from raftpay.ledger.tables.row_store import forget, forget_successors, rows_of
 
 # While there are histories to trim, each command trims this many, plus one for every few rows that it entered.
 _TRIMMED_PER_COMMAND: Final = 256

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Final
 
-from raftpay.ledger.transfers import REVERSAL, RowBlock
+from raftpay.ledger.row import REVERSAL, RowBlock
 
 # Rows per part. Copying a full part takes a few tenths of a millisecond.
 _PART_ROWS: Final = 1 << 14

@@ -2,7 +2,7 @@
 
 Nothing is copied. The present balances are added a slice at a time, and the rows entered since are subtracted for the
 accounts that are yet to be added. Running totals would cost every write something, and could not show a wrong balance.
-The trial balance and query/sums.py both work so.
+The trial balance and ledger/query/report_queries.py both work so.
 """
 
 from collections.abc import Iterator, Sequence
@@ -11,11 +11,11 @@ from typing import Final, NamedTuple
 from raftpay import native
 from raftpay.errors import NotCommitted
 from raftpay.ledger.records import CurrencyTotals
-from raftpay.ledger.sealed import Moves
+from raftpay.ledger.row import balance_change
+from raftpay.ledger.sealed_history import Moves
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.tables.accounts import Accounts
-from raftpay.ledger.tables.movements import RowStore
-from raftpay.ledger.transfers import balance_change
+from raftpay.ledger.tables.row_store import RowStore
 
 # Either takes a millisecond or two.
 _ACCOUNTS_AT_ONCE: Final = 65_536 if native.IS_COMPILED else 2048

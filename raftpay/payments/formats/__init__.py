@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 from raftpay.payments.formats.source import LineSource
 from raftpay.payments.formats.table import open_text
 from raftpay.payments.formats.workbook import is_workbook, open_workbook
-from raftpay.payments.iso20022.parsing import is_xml
 from raftpay.payments.iso20022.source import MessageSource
-from raftpay.payments.kept import FileCopy
+from raftpay.payments.iso20022.xml_parser import is_xml
 from raftpay.payments.options import PayOptions
+from raftpay.payments.spool import FileCopy
 
 HEAD_BYTES: Final = 4096
 

@@ -1,20 +1,152 @@
-"""Finds the header of a table, and decides which of its columns is which of ours."""
+"""What other programs call our columns: PayPal Payouts, Wise, Revolut, Stripe, and lists in several languages.
 
+Finds the header of a table, and decides which of its columns is which of ours.
+
+Looks into the columns that are not read, for a cell that speaks against paying its line now, as it is read.
+
+--map and --set say which columns are used. They do not vouch for the others: only --ignore does, by name.
+"""
+
+import datetime
 import difflib
 import re
 import shlex
+import unicodedata
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
+from raftpay import money
 from raftpay.errors import ConfigError
-from raftpay.money import written
-from raftpay.payments.formats import headers
-from raftpay.payments.formats.headers import column_key
-from raftpay.payments.formats.records import TableRow
+from raftpay.money import notation
+from raftpay.payments.formats.csv_reader import TableRow
 from raftpay.payments.forms import AccountForm, Form, PaymentForm, is_metadata_column
-from raftpay.payments.options import Noun, PayOptions
+from raftpay.payments.options import Noun, PayOptions, machine_clock
+
+
+def column_key(name: str) -> str:
+    """One spelling for Debit Account, debit_account and DEBIT-ACCOUNT, and for Währung and Waehrung."""
+    folded = unicodedata.normalize("NFKC", name).casefold().replace("ä", "ae").replace("ö", "oe").replace("ü", "ue")
+    return re.sub(r"[\W_]", "", unicodedata.normalize("NFKD", folded))
+
+
+def _keys(names: str) -> tuple[str, ...]:
+    return tuple(map(column_key, names.split(",")))
+
+
+_CURRENCY: Final = _keys(
+    "currency code, ccy, target currency, payment currency, Währung, Whg, devise, monnaie, moneda, divisa, "
+    "币种, 货币, 币别"
+)
+# If a header has several names for one column, the first in this order counts.
+PAYMENT_ALIASES: Final = {
+    "debit_account": _keys(
+        "debtor account, debtor IBAN, payer account, payer IBAN, from account, source account, sender account, "
+        "Auftraggeber IBAN, IBAN Auftraggeber, Auftraggeberkonto, Auftragskonto, Belastungskonto, Sollkonto, "
+        "compte à débiter, 付款账号, 付款账户, 付款人账号, 付款方账号, "
+        "nameOrig, payer, debtor, from, sender, Auftraggeber, von"
+    ),
+    "credit_account": _keys(
+        "creditor account, creditor IBAN, payee account, payee IBAN, recipient account, recipient IBAN, to account, "
+        "beneficiary account, beneficiary IBAN, destination account, Empfänger IBAN, IBAN Empfänger, Empfängerkonto, "
+        "IBAN des Empfängers, Begünstigtenkonto, Gutschriftskonto, Habenkonto, compte à créditer, 收款账号, 收款账户, "
+        "收款人账号, 收款方账号, 收款卡号, IBAN, account number, account no, Kontonummer, Konto, "
+        "银行卡号, 银行账号, 卡号, 账号, "
+        "nameDest, destination, recipient id, Email/Phone, recipient identifier, recipient email, payee, creditor, "
+        "to, recipient, beneficiary, receiver, Empfänger, Begünstigter, an, email"
+    ),
+    "amount": _keys(
+        "payment amount, transfer amount, payout amount, net pay, Betrag, Zahlbetrag, Überweisungsbetrag, "
+        "Auszahlungsbetrag, montant, importo, importe, bedrag, 金额, 付款金额, 转账金额, 代发金额, 实发金额, 实发工资"
+    ),
+    "currency": _CURRENCY,
+    "reference": _keys(
+        "payment reference, remittance information, Verwendungszweck, Zahlungszweck, Zahlungsgrund, Mitteilung, "
+        "Referenz, note to recipient, purpose, description, memo, message, note, notes, communication, libellé, "
+        "causale, concepto, omschrijving, 用途, 附言, 摘要, 备注"
+    ),
+    "id": _keys("payment id, transfer id, reference id"),
+    # Not a column of ours: it only has to agree with the currency.
+    "source_currency": _keys("source currency"),
+}
+ACCOUNT_ALIASES: Final = {
+    "id": _keys("account id, account, IBAN, account number, Konto, Kontonummer, 账号, 账户"),
+    "currency": _CURRENCY,
+    "reference": _keys("name, description, Bezeichnung, 户名, 姓名"),
+    "overdraft_limit": _keys("overdraft, credit limit, Dispo, Kreditlimit, 透支额度"),
+}
+# They describe the payee or the route, and never change what is paid.
+HARMLESS_COLUMNS: Final = frozenset(
+    _keys(
+        "name, first name, last name, recipient name, payee name, beneficiary name, account holder, recipient type, "
+        "receiver type, recipient detail, amount currency, BIC, SWIFT, BIC/SWIFT, sort code, routing number, bank, "
+        "bank name, recipient bank country, recipient country, country, address, address line 1, address line 2, "
+        "city, state or province, postal code, recipient wallet, social feed privacy, holler URL, logo URL, no, nr, "
+        "transfer group, Vorname, Nachname, Empfängername, Name des Empfängers, Kontoinhaber, BLZ, Personalnummer, "
+        "Strasse, PLZ, Ort, Land, 序号, 姓名, 户名, 收款人, 收款户名, 收款人姓名, 收款人名称, "
+        "开户行, 开户银行, 收款银行, 工号, 部门, "
+        "身份证号, 手机号, reference number"
+    )
+)
+# Only a list of payments that have been made has these.
+STATEMENT_COLUMNS: Final = frozenset(
+    _keys(
+        "balance, running balance, balance after, status, date completed, completed date, date completed (UTC), "
+        "created (UTC), created date (UTC), arrival date (UTC), booking date, posting date, debit/credit, Saldo, "
+        "Saldo nach Buchung, Kontostand, Buchungstag, Buchungsdatum, Wertstellung, Soll/Haben, solde, 余额, 账户余额, "
+        "交易时间, 交易状态, 借贷标志, 收/支"
+    )
+)
+# `pay` pays at once, so a person has to say that such a column may be ignored.
+SCHEDULE_COLUMN: Final = re.compile("execut|schedul|due|ausfuehr|faellig|termin|预约")
+# For columns.py. Columns that may have the day of payment, and those that may set some lines apart from the others.
+PAY_DAY_COLUMN: Final = re.compile(
+    "^(date|datum|fecha|日期)$|pay|value|valuta|transfer|zahl|ueberweis|paiement|付款|发放"
+)
+STATUS_COLUMN: Final = re.compile(
+    "status|statut|estado|状态|sollhaben|debitcredit|creditdebit|借贷|收支|direction|richtung|approved$|freigabe$|freigegeben$"
+    "|^(sh|dc|drcr|crdr|pay|paid|bezahlt|done|erledigt|hold|onhold|skip|blocked|gesperrt|cancell?ed|storno|storniert)$"
+)
+NOT_TO_PAY: Final = frozenset(
+    [
+        "paid",
+        "already paid",
+        "cancelled",
+        "canceled",
+        "void",
+        "voided",
+        "rejected",
+        "declined",
+        "blocked",
+        "on hold",
+        "do not pay",
+        "bezahlt",
+        "storniert",
+        "storno",
+        "gesperrt",
+        "abgelehnt",
+        "nicht zahlen",
+        "payé",
+        "annulé",
+        "pagado",
+        "anulado",
+        "已付款",
+        "已支付",
+        "已取消",
+        "作废",
+    ]
+)
+# A file of PayPal Payouts may have no header.
+PAYPAL_COLUMNS: Final = (
+    "Email/Phone",
+    "Amount",
+    "Currency code",
+    "Reference ID",
+    "Note to recipient",
+    "Recipient wallet",
+)
+
 
 # The header is among the first rows that are not empty.
 TITLE_ROWS_MAX: Final = 50
@@ -96,7 +228,7 @@ def find_header(tables: Iterable[Iterable[TableRow]], options: PayOptions) -> Co
 def _has_number(columns: ColumnMapping) -> bool:
     """Whether the row has an amount where the name of that column should be."""
     place = columns.places.get(columns.amount)
-    return place is not None and written.split_amount(columns.names[place]) is not None
+    return place is not None and notation.split_amount(columns.names[place]) is not None
 
 
 def _implied_header(cells: Sequence[str], options: PayOptions) -> list[str]:
@@ -107,11 +239,11 @@ def _implied_header(cells: Sequence[str], options: PayOptions) -> list[str]:
         found = {name: cells[int(place) - 1] for name, place in given.items() if 0 < int(place[:9]) <= len(cells)}
         cell = found.get("amount") or found.get(MINOR) or found.get("currency", "")
         # An amount that is mistyped, missing or a spreadsheet's #REF! must not turn its line into a header.
-        is_amount = any(map(str.isdigit, cell)) or cell.startswith("#") or written.currencies_of(cell)
+        is_amount = any(map(str.isdigit, cell)) or cell.startswith("#") or notation.currencies_of(cell)
         is_account = _LIKE_ACCOUNT.search(found.get("credit_account", "").replace(" ", ""))
-        return numbers if is_amount or is_account or written.currencies_of(found.get("currency", "")) else []
-    if len(cells) > 2 and "@" in cells[0] and written.split_amount(cells[1]) and written.currencies_of(cells[2]):
-        return [*headers.PAYPAL_COLUMNS, "Social feed privacy", "Holler URL", "Logo URL"]
+        return numbers if is_amount or is_account or notation.currencies_of(found.get("currency", "")) else []
+    if len(cells) > 2 and "@" in cells[0] and notation.split_amount(cells[1]) and notation.currencies_of(cells[2]):
+        return [*PAYPAL_COLUMNS, "Social feed privacy", "Holler URL", "Logo URL"]
     return []
 
 
@@ -158,7 +290,7 @@ def _match(columns: ColumnMapping, options: PayOptions) -> None:
     for place, name in enumerate(columns.names):
         if is_metadata_column(exact[place]):
             take(exact[place].partition(".")[0] + "." + name.strip().partition(".")[2], [place])
-    aliases = headers.ACCOUNT_ALIASES if options.noun is Noun.ACCOUNTS else headers.PAYMENT_ALIASES
+    aliases = ACCOUNT_ALIASES if options.noun is Noun.ACCOUNTS else PAYMENT_ALIASES
     units = _take_off_units(columns.names, keys, aliases)
     for name in dict.fromkeys([*_known(form), *aliases]):
         # Under our own header another column was always unknown, and --ignore-columns still ignores it.
@@ -174,7 +306,7 @@ def _name_and_unit(name: str) -> tuple[str, str]:
     """Splits "Amount (EUR)". Other brackets stay in the name: "Amount (cents)" is not the amount."""
     found = _UNIT_IN_NAME.fullmatch(name.strip()[:100])
     unit = found and (found[2] or found[3])
-    return (found[1], unit) if found and unit and written.currencies_of(unit) else (name, "")
+    return (found[1], unit) if found and unit and notation.currencies_of(unit) else (name, "")
 
 
 def _take_off_units(names: Sequence[str], keys: list[str], aliases: dict[str, tuple[str, ...]]) -> dict[int, str]:
@@ -202,7 +334,7 @@ def check_header(columns: ColumnMapping, options: PayOptions) -> None:
         if name not in columns.places:
             raise ConfigError(f"{where}: --map {name}={theirs}, but the header has only {_listed(columns)}")
     unused = [name for name in columns.unused if column_key(name) not in map(column_key, layout.ignore)]
-    told = [name for name in unused if column_key(_name_and_unit(name)[0]) in headers.STATEMENT_COLUMNS]
+    told = [name for name in unused if column_key(_name_and_unit(name)[0]) in STATEMENT_COLUMNS]
     is_vouched = columns.is_documented or columns.amount in layout.map or options.noun is Noun.ACCOUNTS
     if told and not is_vouched:
         raise ConfigError(
@@ -244,8 +376,8 @@ def _listed(columns: ColumnMapping) -> str:
 def _check_unused_names(columns: ColumnMapping, unused: Sequence[str], options: PayOptions, where: str) -> None:
     """A column that is ignored by mistake, such as a misspelt `pending`, changes what is paid."""
     form = columns.form
-    aliases = headers.ACCOUNT_ALIASES if options.noun is Noun.ACCOUNTS else headers.PAYMENT_ALIASES
-    # With --map and no list of what to ignore, other columns are judged by their cells: see unused.py.
+    aliases = ACCOUNT_ALIASES if options.noun is Noun.ACCOUNTS else PAYMENT_ALIASES
+    # With --map and no list of what to ignore, other columns are judged by their cells: see columns.py.
     is_mapped = options.layout.map and not options.layout.ignore
     for name in unused:
         its = column_key(_OPTIONAL.sub("", name))
@@ -254,11 +386,7 @@ def _check_unused_names(columns: ColumnMapping, unused: Sequence[str], options: 
             name.lower(), [each for each in _known(form) if each not in columns.places], 1, 0.75
         )
         is_spare = bool(meant) and not columns.is_documented
-        if (
-            its in headers.HARMLESS_COLUMNS
-            or is_spare
-            or (is_mapped and not (close or headers.SCHEDULE_COLUMN.search(its)))
-        ):
+        if its in HARMLESS_COLUMNS or is_spare or (is_mapped and not (close or SCHEDULE_COLUMN.search(its))):
             continue
         hint = f"did you mean {close[0]}? " if close else ""
         use = f"To use it: --map {shlex.quote(f'{meant[0]}={name}')}. " if meant else ""
@@ -267,3 +395,56 @@ def _check_unused_names(columns: ColumnMapping, unused: Sequence[str], options: 
             f"{', '.join(form.required)}, optionally {', '.join(form.optional)}. {use}To ignore it: "
             f"--ignore {shlex.quote(name)}. To ignore all such columns: --ignore-columns"
         )
+
+
+_DATE: Final = re.compile(r"([0-9]{1,4})([-./年]) ?([0-9]{1,2})[-./月] ?([0-9]{1,4})").match
+_NAMES_ACCOUNT: Final = re.compile("account|iban|konto|compte|账").search
+
+
+def check_unused_cells(columns: ColumnMapping, rows: Iterable[TableRow], options: PayOptions) -> None:
+    """rows: the payments. Raises ConfigError."""
+    waived = HARMLESS_COLUMNS | {"", *map(column_key, options.layout.ignore)}
+    names = {at: column_key(name) for at, name in enumerate(columns.names) if name.strip() in columns.unused}
+    names = {at: name for at, name in names.items() if name not in waived and at not in columns.places.values()}
+    if not names or options.may_ignore_columns or options.layout.ignore_columns:
+        return
+    first: dict[int, str] = {}
+    today = (options.clock or machine_clock()).now.date()
+    for line, cells, _, _ in rows:
+        for at, name in names.items():
+            cell = "".join(cells[at : at + 1]).strip()
+            if cell != first.get(at) and (why := _objection(columns, name, cell, first.setdefault(at, cell), today)):
+                shown = columns.names[at].strip()
+                raise ConfigError(
+                    f"{options.path}, line {line}: the column {shown[:40]!r} is not read, and has {cell[:40]!r}{why}. "
+                    "Nothing was sent. Remove the lines that are not to be paid now, or use the column with --map. If "
+                    f"it makes no difference: --ignore {shlex.quote(shown)}"
+                )
+
+
+def _objection(columns: ColumnMapping, name: str, cell: str, first: str, today: datetime.date) -> str:
+    """name: the key of the column. first: its cell in the first line."""
+    if cell.casefold() in NOT_TO_PAY:
+        return ", which speaks against paying the line"
+    if PAY_DAY_COLUMN.search(name) and _is_future_date(cell, today):
+        return ", but pay pays at once"
+    currency = "" if "currency" in columns.places else columns.values.get("currency", columns.unit)
+    if currency and cell in money.EXPONENTS and cell not in notation.currencies_of(currency):
+        return f", but all lines are paid in {currency}"
+    parties = [ours for ours in columns.values if ours.endswith("_account") and name in PAYMENT_ALIASES.get(ours, ())]
+    if parties and _NAMES_ACCOUNT(name):
+        given = columns.values[parties[0]]
+        return "" if column_key(cell) in ("", column_key(given)) else f", but --set says {given!r}"
+    is_telling = parties or STATUS_COLUMN.search(name)
+    return f" where the first line has {first[:40]!r}" if is_telling and column_key(cell) != column_key(first) else ""
+
+
+def _is_future_date(cell: str, today: datetime.date) -> bool:
+    """With slashes, day and month may be in either order: then both must be."""
+    found = _DATE(cell)
+    if found is None:
+        return False
+    one, two, three = int(found[1]), int(found[3]), int(found[4])
+    year = three + 2000 * (three < 100)
+    days = [(one, two, three)] if one > 31 else [(year, two, one), (year, one, two)][: 1 + (found[2] == "/")]
+    return min((day for day in days if day[1] <= 12), default=()) > today.timetuple()[:3]

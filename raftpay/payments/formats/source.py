@@ -4,9 +4,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator
 
 from raftpay.payments.forms import Form
-from raftpay.payments.kept import FileCopy
 from raftpay.payments.lines import LineBatch, ParsedLine, batches
 from raftpay.payments.options import PayOptions
+from raftpay.payments.spool import FileCopy
 
 
 class LineSource(ABC):

@@ -12,23 +12,26 @@ from typing import Final
 
 from raftpay import money
 from raftpay.errors import ConfigError
-from raftpay.money import written
-from raftpay.payments import csv_out
-from raftpay.payments.formats.amounts import AmountReader
-from raftpay.payments.formats.columns import MINOR, ColumnMapping, check_header, find_header, missing_columns_error
-from raftpay.payments.formats.encodings import encoding_of
-from raftpay.payments.formats.headers import column_key
-from raftpay.payments.formats.records import CsvReader, TableRow
-from raftpay.payments.formats.shown import text_of
+from raftpay.money import notation
+from raftpay.payments import csv_writer
+from raftpay.payments.formats.amounts import AmountReader, TableSurvey, check_totals, find_subtotals
+from raftpay.payments.formats.cell_display import text_of
+from raftpay.payments.formats.columns import (
+    MINOR,
+    ColumnMapping,
+    check_header,
+    check_unused_cells,
+    column_key,
+    find_header,
+    missing_columns_error,
+)
+from raftpay.payments.formats.csv_reader import CsvReader, TableRow, encoding_of
 from raftpay.payments.formats.source import LineSource
-from raftpay.payments.formats.survey import TableSurvey
-from raftpay.payments.formats.totals import check_totals, find_subtotals
-from raftpay.payments.formats.unused import check_unused_cells
 from raftpay.payments.forms import Form, LineError, is_metadata_column, malformed
 from raftpay.payments.ids import digest
-from raftpay.payments.kept import FileCopy
 from raftpay.payments.lines import ParsedLine, Rejection
 from raftpay.payments.options import Noun, PayOptions
+from raftpay.payments.spool import FileCopy
 
 _SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
 _IDS: Final = ("id", "debit_account", "credit_account")
@@ -62,7 +65,9 @@ class TableSource(LineSource):
         self._line = 0
         survey = self._survey = TableSurvey(columns, self._rows())
         self._amounts = AmountReader(columns, survey, options, self._text.separator if self._text else "")
-        if columns.missing and not (survey.has_units or len(written.currencies_of(columns.unit)) == 1 or self._is_yuan):
+        if columns.missing and not (
+            survey.has_units or len(notation.currencies_of(columns.unit)) == 1 or self._is_yuan
+        ):
             raise missing_columns_error(columns, options)
         place = columns.places.get("id")
         if place is not None and not survey.has_ids and column_key(columns.names[place]) != "id":
@@ -168,7 +173,7 @@ class TableSource(LineSource):
         return cells
 
     def _is_misplaced(self, cell: str) -> bool:
-        is_limit = "overdraft_limit" in self._columns.places and written.split_amount(cell) is not None
+        is_limit = "overdraft_limit" in self._columns.places and notation.split_amount(cell) is not None
         return is_limit or cell.strip().lower() in ("true", "yes", "1", "closed") or "_must_not_" in cell
 
     def _undress(self, fields: dict[str, str], cells: list[str]) -> None:
@@ -180,22 +185,22 @@ class TableSource(LineSource):
                     "field. If the quotes are ditto marks, write the text out"
                 )
         for name, cell in fields.items():
-            if (name in _IDS or name == "reference") and csv_out.SCIENTIFIC.fullmatch(cell.strip()):
+            if (name in _IDS or name == "reference") and csv_writer.SCIENTIFIC.fullmatch(cell.strip()):
                 raise malformed(
                     f"{name} is {cell.strip()}: a spreadsheet has rounded a long number. Export the file again with "
                     "this column as text"
                 )
             if not self._is_plain and cell.startswith(("'", '="')):
                 formula = _TEXT_FORMULA.fullmatch(cell)
-                fields[name] = formula[1] if formula else csv_out.unescape_cell(cell)
+                fields[name] = formula[1] if formula else csv_writer.unescape_cell(cell)
                 self.is_read_differently |= fields[name] != cell
 
     def _has_payment(self, cell: str, separator: str) -> bool:
         places, pieces = self._columns.places, re.split(f"[\r\n{separator}]", cell)
         needed = sum(name in places for name in (*self._columns.form.required, MINOR))
-        has_amount = "credit_account" not in places or any(map(written.split_amount, pieces))
+        has_amount = "credit_account" not in places or any(map(notation.split_amount, pieces))
         has_currency = "currency" not in places or any(
-            written.currencies_of(piece) or piece.strip() in (*self.options.own_currencies, *self.options.exponents)
+            notation.currencies_of(piece) or piece.strip() in (*self.options.own_currencies, *self.options.exponents)
             for piece in pieces
         )
         return cell.count(separator) >= needed and has_amount and has_currency
@@ -231,19 +236,19 @@ class TableSource(LineSource):
             if name in fields:
                 fields[name] = fields[name].strip().removesuffix(".0")
         if "currency" in fields:
-            fields["currency"] = written.currency_code(fields["currency"])
+            fields["currency"] = notation.currency_code(fields["currency"])
         for name, given in self._columns.values.items():
-            value = written.currency_code(given) if name == "currency" else given
+            value = notation.currency_code(given) if name == "currency" else given
             if fields.get(name, "").strip() not in ("", value):
                 raise malformed(f"{name} is {fields[name].strip()[:64]!r}, but --set says {value!r}")
             fields[name] = value
         if "currency" not in fields:
-            found = written.split_amount(amount)
+            found = notation.split_amount(amount)
             unit = self._columns.unit or (found.unit if found else "")
-            fields["currency"] = "CNY" if self._is_yuan else written.currency_code(unit.lower())
+            fields["currency"] = "CNY" if self._is_yuan else notation.currency_code(unit.lower())
             if fields["currency"] not in money.EXPONENTS:
                 raise malformed(f"{amount[:40]!r} does not say which currency it is in: give --set currency=CODE")
-        source = written.currency_code(fields.get("source_currency", ""))
+        source = notation.currency_code(fields.get("source_currency", ""))
         if source not in ("", fields["currency"]):
             raise malformed(f"it asks for an exchange from {source[:12]} to {fields['currency'][:12]}: pay makes none")
 
@@ -254,7 +259,7 @@ class TableSource(LineSource):
         telling = places.get(self._columns.amount if "credit_account" in places else "currency", 0)
         for line, cells, problem, _ in self._columns.titles:
             is_filled = all(place < len(cells) and cells[place].strip() for place in needed)
-            is_data = is_filled and (written.split_amount(cells[telling]) or written.currencies_of(cells[telling]))
+            is_data = is_filled and (notation.split_amount(cells[telling]) or notation.currencies_of(cells[telling]))
             if problem or (is_data and not any(cell.strip().endswith(":") for cell in cells)):
                 raise ConfigError(
                     f"{self.options.path}, line {line} is above the header (line {self._columns.line}), and "
@@ -290,7 +295,7 @@ class TableSource(LineSource):
         """Whether the last cell ends like 12.34, in a file whose other amounts show that this is the decimal mark."""
         mark, place = self._amounts.mark, self._columns.places.get("currency")
         currency = self._columns.values.get("currency", "") if place is None else "".join(cells[place : place + 1])
-        is_cents = self._amounts.places(written.currency_code(currency)) == 2 and self._survey.marks[mark] > 1
+        is_cents = self._amounts.places(notation.currency_code(currency)) == 2 and self._survey.marks[mark] > 1
         return is_cents and re.search(rf"[{mark}][0-9]{{2}}$", cells[-1].strip()) is not None
 
     def _check_units(self) -> None:
@@ -311,7 +316,7 @@ class TableSource(LineSource):
         if text:
             yield f"{text.encoding}, separated by {_SEPARATORS[text.separator]}"
         if self._amounts.mark:
-            yield f"decimal {written.MARKS[self._amounts.mark]}"
+            yield f"decimal {notation.MARKS[self._amounts.mark]}"
         if columns.titles or not columns.line:
             yield f"header in line {columns.line}" if columns.line else "no header"
         for name, place in columns.places.items():

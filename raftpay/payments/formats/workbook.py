@@ -1,4 +1,4 @@
-"""A workbook (xlsx, xlsb, xls, ods) as a table. cells.py reads it, within limits, into a temporary file."""
+"""A workbook (xlsx, xlsb, xls, ods) as a table. workbook_process.py reads it, within limits, into a temporary file."""
 
 import subprocess
 import sys
@@ -11,15 +11,14 @@ from typing import BinaryIO, Final
 import msgspec
 
 from raftpay.errors import ConfigError
-from raftpay.money import written
-from raftpay.payments.formats import cells
+from raftpay.money import notation
+from raftpay.payments.formats import workbook_process
+from raftpay.payments.formats.cell_display import UNCALCULATED, NumberCell, WorkbookCell
 from raftpay.payments.formats.columns import TITLE_ROWS_MAX, ColumnMapping, find_header
-from raftpay.payments.formats.looks.sheet import UNCALCULATED
-from raftpay.payments.formats.records import TableRow
-from raftpay.payments.formats.shown import NumberCell, WorkbookCell
+from raftpay.payments.formats.csv_reader import TableRow
 from raftpay.payments.formats.table import TableSource
-from raftpay.payments.kept import FileCopy
 from raftpay.payments.options import PayOptions
+from raftpay.payments.spool import FileCopy
 
 UNPACKED_BYTES_MAX: Final = 256 * 2**20
 
@@ -103,7 +102,7 @@ def _continues(sheet: _Sheet, columns: ColumnMapping) -> bool:
     places = [columns.places.get(name, sys.maxsize) for name in ("credit_account", columns.amount, "currency")]
     rows = ([row.fields[at] for at in places] for row in islice(sheet, TITLE_ROWS_MAX) if len(row.fields) > max(places))
     return any(
-        payee and written.split_amount(amount) and written.currencies_of(currency) for payee, amount, currency in rows
+        payee and notation.split_amount(amount) and notation.currencies_of(currency) for payee, amount, currency in rows
     )
 
 
@@ -149,19 +148,23 @@ def _sheets(copy: FileCopy, name: str) -> list[_Sheet]:
         )
     rows = copy.scratch()
     done = subprocess.run(
-        [sys.executable, "-P", cells.__file__], stdin=copy.file, stdout=rows, stderr=subprocess.PIPE, check=False
+        [sys.executable, "-P", workbook_process.__file__],
+        stdin=copy.file,
+        stdout=rows,
+        stderr=subprocess.PIPE,
+        check=False,
     )
     if done.returncode:
         cause = done.stderr.decode(errors="replace").strip().rpartition("\n")[2][:200]
         if done.returncode < 0 or "MemoryError" in cause:
-            cause = f"it needs more than {cells.MEMORY_BYTES_MAX >> 20} MiB of memory or {cells.CPU_S_MAX} s"
+            cause = f"it needs more than {workbook_process.MEMORY_BYTES_MAX >> 20} MiB of memory or {workbook_process.CPU_S_MAX} s"
         raise ConfigError(f"{name} cannot be read as a workbook ({cause}): save it as CSV, or without a password")
     rows.seek(0)
     return [_Sheet(rows, rows.tell(), **msgspec.json.decode(line)) for line in rows if line.startswith(b"{")]
 
 
 def _unpacked_size(copy: FileCopy, name: str) -> int:
-    """As the file declares it. If that is a lie, the limits of cells.py apply."""
+    """As the file declares it. If that is a lie, the limits of workbook_process.py apply."""
     if copy.size > UNPACKED_BYTES_MAX or copy.file.read(len(_ZIP)) != _ZIP:
         return copy.size
     try:

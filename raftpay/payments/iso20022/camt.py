@@ -14,7 +14,7 @@ from typing import Final
 from raftpay import money
 from raftpay.app.periods import Period
 from raftpay.app.statement import AsyncStatement, StatementLine, StatementState
-from raftpay.app.units import units_for
+from raftpay.app.view_cache import units_for
 from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError
 from raftpay.ledger import REFERENCE_LENGTH_MAX, AccountRecord, TransferFlag, TransferRecord

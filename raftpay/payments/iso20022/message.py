@@ -26,12 +26,20 @@ from raftpay import money
 from raftpay.app.requests import transfer_of
 from raftpay.ledger import REFERENCE_LENGTH_MAX, TIME_MAX, Transfer, TransferFlag
 from raftpay.ledger.types import METADATA_VALUE_LENGTH_MAX
-from raftpay.operations import LedgerClock
 from raftpay.payments.ids import SeenIds, digest
 from raftpay.payments.iso20022 import values
-from raftpay.payments.iso20022.layouts import ORDER, REMITTANCE, RETURN, MessageLayout
-from raftpay.payments.iso20022.parsing import Fields, MessageError, MessageParser, MessagePart
 from raftpay.payments.iso20022.values import read_account, read_agent, read_amount, read_id, read_uetr, refuse
+from raftpay.payments.iso20022.xml_parser import (
+    ORDER,
+    REMITTANCE,
+    RETURN,
+    Fields,
+    MessageError,
+    MessageLayout,
+    MessageParser,
+    MessagePart,
+)
+from raftpay.protocol import LedgerClock
 
 # The number of a payment has to fit into its id.
 PAYMENTS_MAX: Final = 99_999_999
@@ -245,7 +253,7 @@ class IsoMessage:
                 "nothing identifies the original payment: expected OrgnlUETR, or OrgnlTxId and the debtor's bank, or "
                 "OrgnlMsgId and OrgnlEndToEndId",
             )
-        # booking.py looks further if there is no such payment.
+        # submission.py looks further if there is no such payment.
         target = target or "order:" + digest(f"{message_id}\0{end_to_end_id}")
         if not self.record_ids:
             sender = read_agent(header, "GrpHdr/InstgAgt") or target

@@ -5,21 +5,20 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
+from raftpay.atomic_file import replace_atomically
 from raftpay.client import AsyncClient
-from raftpay.drafts import replace_atomically
 from raftpay.errors import ConfigError, OutcomeUnknown
-from raftpay.operations import LedgerClock
-from raftpay.payments.clock import machine_clock
 from raftpay.payments.formats.source import LineSource
 from raftpay.payments.forms import Form
-from raftpay.payments.iso20022 import booking, status
+from raftpay.payments.iso20022 import status, submission
 from raftpay.payments.iso20022.message import IsoMessage
-from raftpay.payments.iso20022.parsing import MessageError
-from raftpay.payments.kept import FileCopy
+from raftpay.payments.iso20022.xml_parser import MessageError
 from raftpay.payments.lines import ParsedLine, Rejection
-from raftpay.payments.options import Noun, PayOptions
+from raftpay.payments.options import Noun, PayOptions, machine_clock
 from raftpay.payments.register import before_payments
+from raftpay.payments.spool import FileCopy
 from raftpay.payments.summary import CurrencyTotal, Summary
+from raftpay.protocol import LedgerClock
 
 
 class MessageSource(LineSource):
@@ -34,7 +33,7 @@ class MessageSource(LineSource):
         super().__init__(copy, options)
         _check_options(options)
         self.message = IsoMessage(options.clock or machine_clock())
-        self.record = booking.MessageRecord()
+        self.record = submission.MessageRecord()
         self.not_due: dict[str, CurrencyTotal] = {}
         # None if it is only checked.
         self._statuses: status.PaymentStatuses | None = None
@@ -93,7 +92,7 @@ class MessageSource(LineSource):
         """Record the message. Raises ConfigError if its MsgId is taken, and as `Register` does."""
         try:
             with before_payments():
-                self.record = await booking.begin(client, self.message)
+                self.record = await submission.begin(client, self.message)
         except MessageError as error:
             raise self._refused(error) from error
 
@@ -105,10 +104,10 @@ class MessageSource(LineSource):
         """After the last payment. Raises ClientError: the ledger may have lost some."""
         assert self._statuses is not None
         if self._statuses.is_final:
-            self.record = self.record._replace(done_at=await booking.finish(client, self.message))
+            self.record = self.record._replace(done_at=await submission.finish(client, self.message))
         else:
             # Any write tells whether the ledger was restored.
-            await booking.open_register(client)
+            await submission.open_register(client)
 
     def _refused(self, error: MessageError) -> ConfigError:
         """Write the refusal of the whole message, unless it is only checked. Returns the error to show."""

@@ -17,11 +17,10 @@ from raftpay.ledger import CreateTransferResult
 from raftpay.payments.forms import RejectionReason
 from raftpay.payments.ids import digest
 from raftpay.payments.iso20022 import values
-from raftpay.payments.iso20022.booking import EXPIRED
-from raftpay.payments.iso20022.layouts import ORDER
 from raftpay.payments.iso20022.message import IsoMessage, PaymentIdentifiers
-from raftpay.payments.iso20022.parsing import MessageError
+from raftpay.payments.iso20022.submission import EXPIRED
 from raftpay.payments.iso20022.values import optional
+from raftpay.payments.iso20022.xml_parser import ORDER, MessageError
 
 PAID: Final = "ACSC"
 REFUSED: Final = "RJCT"

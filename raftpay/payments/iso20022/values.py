@@ -8,8 +8,7 @@ from typing import Final, NoReturn
 
 from raftpay import money
 from raftpay.payments.ids import digest
-from raftpay.payments.iso20022.layouts import agent_paths
-from raftpay.payments.iso20022.parsing import Fields, MessageError
+from raftpay.payments.iso20022.xml_parser import Fields, MessageError, agent_paths
 from raftpay.times import utc_text
 
 ID_LENGTH_MAX: Final = 35

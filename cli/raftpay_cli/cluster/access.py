@@ -1,0 +1,234 @@
+"""`raftpay access …`: who may do what, changed while the cluster runs.
+
+`raftpay audit`: what controllers and admins have done.
+"""
+
+import io
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import get_args
+
+import click
+import msgspec
+from rich.table import Table
+
+from raftpay.client.ids import ALL_ACCOUNTS, new_token
+from raftpay.config import name_complaint
+from raftpay.errors import ConfigError, NotCommitted, Rejected
+from raftpay.ledger import AUDIT_ACCOUNT, AccountQuery, TransferRecord
+from raftpay.ledger.fields import is_id
+from raftpay.ledger.query.changes import AuditRecord
+from raftpay.ledger.types import ExtraRight, Right
+from raftpay.protocol import AccessInfo, Role
+from raftpay.storage.ownership import inherit_owner
+from raftpay_cli.command import CliCommand, CliGroup, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.ledger_client import fetch_up_to, open_client
+from raftpay_cli.output import emit, format_time_s, say, table
+from raftpay_cli.settings import CliSettings
+from raftpay_cli.streams import error_text, write_error_of
+from raftpay_cli.times import in_zone, parse_period, period_options
+
+
+@click.group(cls=CliGroup)
+def access() -> None:
+    """Give people and programs a role in a cluster with TLS, and revoke it. Requires the role admin.
+
+    Nobody can grant a role that allows more than their own.
+    """
+
+
+@access.command("list")
+@pass_settings
+def list_access(settings: CliSettings) -> int:
+    """Show the access list. Certificates are not in it unless revoked: see `raftpay cert show`."""
+    with open_client(settings) as client:
+        found = client.list_access()
+    emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [_access_table(found)])
+    return ExitCode.OK
+
+
+@access.command()
+@click.argument("name")
+@click.option("--role", type=click.Choice([role.value for role in Role]), required=True, help="What it may do.")
+@click.option("--accounts", metavar="PREFIX", help="Only accounts whose ids begin with this.  [default: all]")
+@click.option(
+    "--without",
+    type=click.Choice(get_args(Right)),
+    multiple=True,
+    help="Withhold a right from a payer with --accounts: to post or void holds in its favour (capture), or to change "
+    "the metadata of its accounts. From any payer: to send value dates and imports (backdate). May be repeated.",
+)
+@click.option(
+    "--with",
+    "extra",
+    type=click.Choice(get_args(ExtraRight)),
+    multiple=True,
+    help="Add a right. force, for a payer for all accounts: to send transfers that no limit or freeze declines. relay, "
+    "for a reader: to keep a relay's positions in the cluster.",
+)
+@click.option(
+    "--output",
+    type=click.Path(path_type=Path, dir_okay=False),
+    metavar="FILE",
+    help="Write the token to this new file instead of printing it. An existing file is never replaced.",
+)
+@pass_settings
+def add(
+    settings: CliSettings,
+    name: str,
+    role: str,
+    accounts: str | None,
+    output: Path | None,
+    *,
+    without: tuple[Right, ...],
+    extra: tuple[ExtraRight, ...],
+) -> int:
+    """Give NAME, a person or a program, a role, and print its token. Nobody else keeps the token.
+
+    A refused command prints none. After exit code 5 the token is printed, but may not be valid: try it. A name can be
+    used only once. The token's file needs nodes-ca.crt beside it:
+
+    \b
+    raftpay access add shop --role payer --output tls/shop.token
+    raftpay --certificate tls/shop.token status
+    """
+    if complaint := name_complaint(name):
+        raise ConfigError(f"the name: {complaint}")
+    if accounts is not None and not is_id(accounts):
+        raise click.UsageError(
+            f"--accounts: found {accounts!r}, expected the start of account ids, such as shop:. Is a variable not set? "
+            "For all accounts, leave the option out"
+        )
+    if set(without) - {"backdate"} and (role != "payer" or not accounts):
+        raise click.UsageError("--without needs --role payer and --accounts to withhold capture or metadata")
+    if without and role != "payer":
+        raise click.UsageError("--without backdate needs --role payer")
+    if "relay" in extra and role != "reader":
+        raise click.UsageError("--with relay needs --role reader")
+    if "force" in extra and (role != "payer" or accounts):
+        raise click.UsageError("--with force needs --role payer without --accounts: a forced debit can make money")
+    token = new_token(name)
+    value = {"name": name, "role": role, "token": token}
+    if output is not None:
+        _write_token_file(output, token)
+    elif (problem := _probe_stdout()) is not None:
+        raise ConfigError(f"the token could not be written ({error_text(problem)}). Nobody was given access: try again")
+    try:
+        with open_client(settings) as client:
+            client.add_access(
+                name, Role(role), accounts=accounts or ALL_ACCOUNTS, without=without, extra=extra, token=token
+            )
+    except (ConfigError, NotCommitted, Rejected):
+        if output is not None:
+            output.unlink()
+        raise
+    except BaseException:
+        # It may be valid, and its name cannot be used again.
+        if output is None:
+            emit(value, is_json=settings.is_json, table=lambda: [token])
+        raise
+    if output is not None:
+        settings.mark_done(told := f"{name} has the role {role}. Its token is in {output}.")
+        emit({"name": name, "role": role, "file": str(output)}, is_json=settings.is_json, table=lambda: [told])
+        return ExitCode.OK
+    emit(value, is_json=settings.is_json, table=lambda: [token])
+    if (problem := write_error_of(sys.stdout)) is not None:
+        raise Rejected(
+            f"{name} was added, but its token could not be written ({error_text(problem)}) and is lost. Run "
+            f"`raftpay access remove {name}`, then add another name"
+        )
+    settings.mark_done(f"{name} has the role {role}.")
+    return ExitCode.OK
+
+
+def _probe_stdout() -> OSError | None:
+    """Why stdout will not take the token, as far as that can be known without printing anything."""
+    try:
+        os.write(sys.stdout.fileno(), b"")
+    except io.UnsupportedOperation:
+        return None
+    except OSError as error:
+        return error
+    return None
+
+
+def _write_token_file(path: Path, token: str) -> None:
+    """Before the cluster knows the token, so that it cannot get lost."""
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        inherit_owner(descriptor, path.parent)
+        with os.fdopen(descriptor, "w") as file:
+            file.write(f"{token}\n")
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be created: {error.strerror}. Nobody was given access") from error
+
+
+@access.command()
+@click.argument("name")
+@pass_settings
+def remove(settings: CliSettings, name: str) -> int:
+    """Revoke the token and all certificates of NAME, at once and for good. The name cannot be used again."""
+    with open_client(settings) as client:
+        is_listed = any(entry.name == name for entry in client.list_access())
+        client.remove_access(name)
+        settings.mark_done(f"{name} has no access any more.")
+    if not is_listed:
+        say(f"{name} was not in the list, so it had no token. Check the spelling unless it had a certificate.")
+    say(f"{name} has no access any more.")
+    return ExitCode.OK
+
+
+def _access_table(found: list[AccessInfo]) -> Table:
+    shown = table("name", "role", "accounts", whole=["name"])
+    for entry in found:
+        role = ", without ".join((entry.role or "none (revoked)", *entry.without))
+        shown.add_row(entry.name, ", with ".join((role, *entry.extra)), entry.accounts and f"{entry.accounts}…")
+    return shown
+
+
+class AuditRow(msgspec.Struct, frozen=True):
+    """An act. timestamp: ledger time."""
+
+    timestamp: int
+    by: str
+    act: str
+
+
+@click.command(cls=CliCommand)
+@period_options
+@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
+@pass_settings
+def audit(settings: CliSettings, begin: str | None, end: str | None, limit: int, *, zone: str) -> int:
+    """Show who froze accounts, set limits, granted or revoked access, or changed the members; newest first.
+
+    A member change is recorded before it is made, so one that then failed is listed too. Without TLS callers
+    have no names, and are not listed here. `raftpay tail` shows every change, with who made it.
+    """
+    time_range = parse_period(*in_zone(settings, zone, begin, end))
+    with open_client(settings) as client:
+
+        def within(query: AccountQuery) -> Iterator[AuditRow]:
+            entries = map(_audit_row, client.iter_account_transfers(query))
+            # Those that `raftpay reconcile --apply` has brought back are older than their place.
+            return (entry for entry in entries if time_range.first <= entry.timestamp <= time_range.last)
+
+        entries, has_more = fetch_up_to(within, AccountQuery(AUDIT_ACCOUNT, newest_first=True), limit)
+    value = {"acts": msgspec.to_builtins(entries), "has_more": has_more}
+    emit(value, is_json=settings.is_json, table=lambda: [_audit_table(entries)])
+    if has_more:
+        say(f"There are more than {limit}: narrow it down with --from, --to, or raise --limit.")
+    return ExitCode.OK
+
+
+def _audit_row(record: TransferRecord) -> AuditRow:
+    return AuditRow(*AuditRecord.of(record.id, record.reference))
+
+
+def _audit_table(entries: list[AuditRow]) -> Table:
+    shown = table("time (UTC)", "by", "act", whole=["time (UTC)", "by"])
+    for entry in entries:
+        shown.add_row(format_time_s(entry.timestamp), entry.by, entry.act)
+    return shown

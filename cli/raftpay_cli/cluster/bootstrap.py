@@ -1,0 +1,27 @@
+"""`raftpay found`: starts a new cluster's ledger."""
+
+import click
+import msgspec
+
+from raftpay.admin.bootstrap import bootstrap_cluster as found_cluster
+from raftpay_cli.command import CliCommand, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import emit
+from raftpay_cli.settings import CliSettings
+
+
+@click.command(cls=CliCommand)
+@pass_settings
+def found(settings: CliSettings) -> int:
+    """Bootstrap a new cluster with an empty ledger: once, when all its nodes are running for the first time.
+
+    Repeating it changes nothing, and exits with 0. Exits with 4 if not all nodes are up within --deadline, and with 1
+    if it is refused, for example because a reachable node already has this cluster's data. `raftpay up` and `raftpay
+    demo` bootstrap their own clusters.
+    """
+    founded = found_cluster(settings.cluster(), deadline_s=settings.deadline_s)
+    members = ", ".join(founded.members)
+    told = f"bootstrapped with {members}" if founded.is_new else f"already bootstrapped, nothing changed: {members}"
+    settings.mark_done(f"{told}.")
+    emit(msgspec.to_builtins(founded), is_json=settings.is_json, table=lambda: [told])
+    return ExitCode.OK

@@ -1,0 +1,188 @@
+"""`raftpay cert …`: the certificates by which nodes and clients on different machines identify each other."""
+
+import math
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import click
+from rich.table import Table
+from rich.text import Text
+
+from raftpay.admin import certificates
+from raftpay.admin.certificates import ALL_ROLES, CertificateFile
+from raftpay.config import TlsConfig, name_complaint
+from raftpay.errors import ConfigError
+from raftpay.health.resource_rules import EXPIRY_WARNING_S
+from raftpay.protocol import Role
+from raftpay.wire.tls import CLIENTS_CA, NODES_CA
+from raftpay_cli.command import CliGroup, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import emit, say, table
+from raftpay_cli.settings import CliSettings
+
+days_option = click.option(
+    "--days",
+    type=click.IntRange(1, certificates.CA_DAYS),
+    default=certificates.DAYS,
+    show_default=True,
+    help="How many days from now it is valid.",
+)
+
+
+@click.group(cls=CliGroup)
+def cert() -> None:
+    """Create the certificates of a cluster, and show when they expire. They are in the folder named by [tls]."""
+
+
+@cert.command()
+@click.option("--replace", is_flag=True, help="Create new CAs; certificates of the old ones are accepted too.")
+@click.option("--drop-old", is_flag=True, help="Accept only certificates of the newest CAs.")
+@pass_settings
+def ca(settings: CliSettings, replace: bool, drop_old: bool) -> int:
+    """Create the two CAs of the cluster: one signs for nodes, one for clients.
+
+    \b
+    To replace them without downtime, finish each step everywhere before the next:
+      1. raftpay cert ca --replace     copy the two *-ca.crt to every host and client; SIGHUP to the nodes
+      2. raftpay cert node / client    for all; copy each to its host or client; SIGHUP
+      3. raftpay cert ca --drop-old    copy the two *-ca.crt again; SIGHUP
+    """
+    if replace and drop_old:
+        raise click.UsageError("--replace starts the change of a CA, --drop-old ends it: give one of them")
+    folder = _tls(settings).folder
+    if drop_old:
+        written = certificates.drop_old_authorities(folder)
+    else:
+        written = certificates.make_authorities(settings.cluster().cluster_id, folder, replace=replace)
+    _refresh_hosts(settings)
+    return _tell(
+        settings, written, "Keep the two *-ca.key safe, and on no node: anyone who has them can be any node or client."
+    )
+
+
+@cert.command()
+@click.argument("names", metavar="NAME...", nargs=-1, required=True)
+@days_option
+@pass_settings
+def node(settings: CliSettings, names: Sequence[str], days: int) -> int:
+    """Create the certificate of each node NAME of the cluster.toml. It is tied to the name, not the address."""
+    config, folder = settings.cluster(), _tls(settings).folder
+    for name in names:
+        config.node(name)
+    written = [
+        path
+        for name in names
+        for path in certificates.make_node_certificate(config.cluster_id, folder, name, days=days)
+    ]
+    _refresh_hosts(settings)
+    _warn_if_cut_short(folder, NODES_CA, days)
+    return _tell(settings, written, "Copy each to its node, into the same folder. A running node reads it on SIGHUP.")
+
+
+@cert.command()
+@click.argument("name")
+@click.option(
+    "--role",
+    type=click.Choice([*(role.value for role in Role), ALL_ROLES]),
+    help="What it may do.  [default: as its last certificate; for a new name, all]",
+)
+@days_option
+@pass_settings
+def client(settings: CliSettings, name: str, role: str | None, days: int) -> int:
+    """Create or renew the certificate of the client NAME: a person or a program.
+
+    A renewal keeps the role. Earlier certificates stay valid until they expire, or until `raftpay access remove NAME`.
+
+    \b
+    monitor     watches the nodes; sees no accounts
+    reader      reads the ledger
+    payer       opens accounts and moves money
+    controller  freezes accounts and sets their limits; moves no money
+    admin       manages members and access; moves no money
+    all         everything, and can grant any role
+    """
+    if complaint := name_complaint(name):
+        raise ConfigError(f"the client's name: {complaint}")
+    folder = _tls(settings).folder
+    written = certificates.make_client_certificate(
+        settings.cluster().cluster_id, folder, name, role=role or "", days=days
+    )
+    role = certificates.last_role(folder, name)
+    rights = "may do everything; --role limits that" if role == ALL_ROLES else f"has the role {role}"
+    _warn_if_cut_short(folder, CLIENTS_CA, days)
+    return _tell(settings, written, f"{name} {rights}. It needs both files, and nodes-ca.crt beside them.")
+
+
+@cert.command()
+@pass_settings
+def show(settings: CliSettings) -> int:
+    """Show all certificates in the folder: their owners and roles, who signed them, when they expire."""
+    found = certificates.read_certificates(_tls(settings).folder)
+    rows = [
+        {
+            "file": str(one.path),
+            "names": [*one.names],
+            "role": one.role,
+            "subject": one.subject,
+            "issuer": one.issuer,
+            "expires": one.expires.isoformat(),
+            "days_left": _days_left(one),
+            "has_key": one.has_key,
+        }
+        for one in found
+    ]
+    emit(rows, is_json=settings.is_json, table=lambda: [_table(found)])
+    return ExitCode.OK
+
+
+def _table(found: Sequence[CertificateFile]) -> Table:
+    shown = table("file", "for", "role", "signed by", "expires", "days left", right=["days left"], whole=["file"])
+    for one in found:
+        left = _days_left(one)
+        days = Text(str(left), style="bold red" if left * 86_400 < EXPIRY_WARNING_S else "")
+        shown.add_row(
+            one.path.name,
+            ", ".join(one.names) or one.subject,
+            one.role or "",
+            one.issuer,
+            f"{one.expires:%Y-%m-%d}",
+            days,
+        )
+    return shown
+
+
+def _days_left(one: CertificateFile) -> int:
+    return math.floor((one.expires - datetime.now(UTC)).total_seconds() / 86_400)
+
+
+def _refresh_hosts(settings: CliSettings) -> None:
+    """Outdated copies in the folders that `raftpay init` made would give a new host the old CAs."""
+    config, folder = settings.cluster(), _tls(settings).folder
+    hosts = {name: config.path.parent / name / "tls" for name in config.nodes}
+    if changed := [f"{name}/tls" for name, host in hosts.items() if certificates.refresh_host(folder, host, name)]:
+        say(f"Also updated the copies in {', '.join(changed)}.")
+
+
+def _warn_if_cut_short(folder: Path, authority: str, days: int) -> None:
+    expires = certificates.authority_expires(folder, authority)
+    if expires < datetime.now(UTC) + timedelta(days=days):
+        say(
+            f"It is valid only until {expires:%Y-%m-%d %H:%M} UTC, not for {days} days: its CA expires then. "
+            "`raftpay cert ca --help` says how to replace the CAs."
+        )
+
+
+def _tls(settings: CliSettings) -> TlsConfig:
+    config = settings.cluster()
+    if config.tls is None:
+        raise ConfigError(f"{config.path} has no section [tls], which names the folder of the certificates: add one")
+    return config.tls
+
+
+def _tell(settings: CliSettings, written: Sequence[Path], advice: str) -> int:
+    told = f"written: {', '.join(path.name for path in written)}"
+    settings.mark_done(f"{told}.")
+    emit([str(path) for path in written], is_json=settings.is_json, table=lambda: [Text(told)])
+    say(advice)
+    return ExitCode.OK

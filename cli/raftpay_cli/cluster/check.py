@@ -1,0 +1,281 @@
+"""Shows the outcome of `raftpay check --deep`.
+
+`raftpay check`: the trial balance of every node, and whether all keep the same books.
+"""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+import msgspec
+from rich.table import Table
+from rich.text import Text
+
+from raftpay.admin.check import ANSWER_TIMEOUT_S, ClusterCheck, NodeCheck, check_ledgers
+from raftpay.client import Client
+from raftpay.errors import CorruptionError, FormatVersionError
+from raftpay_cli.amounts import format_amount, use_units
+from raftpay_cli.command import CliCommand, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import emit, say, styled_word, table
+from raftpay_cli.settings import CliSettings
+
+if TYPE_CHECKING:
+    from raftpay.admin.deep_check import DeepCheck
+    from raftpay.replica.replay import ReplayResult
+
+
+def _history_json(checked: "DeepCheck") -> dict[str, Any]:  # Any: what json carries
+    return {
+        "is_good": checked.is_good,
+        "differences": checked.differences,
+        "elsewhere": checked.elsewhere,
+        "common_index": checked.common.index,
+        "nodes": [
+            {
+                "name": archive.node,
+                "path": str(archive.path),
+                "segments": len(archive.findings),
+                "rows": archive.rows,
+                "digest": archive.findings[-1].manifest.digest.hex() if archive.findings else None,
+                "replay": _replay_value(archive.replay),
+                "problems": archive.problems,
+            }
+            for archive in checked.archives
+        ],
+    }
+
+
+def _replay_value(made: "ReplayResult | None") -> dict[str, int | bool] | None:
+    if made is None:
+        return None
+    return {
+        "snapshot_index": made.snapshot_index,
+        "last_index": made.last_index,
+        "committed_index": made.committed_index,
+        "segments_compared": made.compared,
+        "has_common_entry": made.common is not None,
+    }
+
+
+def _history_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
+    yield ""
+    if not checked.archives:
+        yield Text("No history was checked: no node has its data on this machine. Run this on a node's host.", "yellow")
+        return
+    yield "History, every row read"
+    shown = table("node", "segments", "rows", "digest", "", right=["segments", "rows"])
+    for archive in checked.archives:
+        digest = archive.findings[-1].manifest.digest.hex()[:16] if archive.findings else "-"
+        verdict = styled_word("differs" if archive.problems else "ok")
+        shown.add_row(archive.node, f"{len(archive.findings):,}", f"{archive.rows:,}", digest, verdict)
+    yield shown
+    yield ""
+    yield from _replay_tables(checked)
+    for problem in (
+        *checked.differences,
+        *(f"{one.node}: {each}" for one in checked.archives for each in one.problems),
+    ):
+        yield Text(problem, style="bold red")
+    if checked.elsewhere:
+        names = ", ".join(checked.elsewhere)
+        yield Text(f"Not read, because their directories are not on this machine: {names}.", style="yellow")
+    if checked.is_good:
+        yield Text("Sealed history is intact, and its balances follow from its rows.", style="green")
+    else:
+        yield Text(
+            "The history has changed: a disk has damaged it, or somebody has altered it. Keep the data directories as "
+            "they are until you know which. A running node repairs damage on its disk when it scrubs; "
+            "`raftpay node rebuild` rebuilds a node from the others.",
+            style="bold red",
+        )
+
+
+def _replay_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
+    replays = [(archive.node, archive.replay) for archive in checked.archives if archive.replay is not None]
+    if not replays:
+        return
+    yield "Ledger rebuilt from snapshot and journal"
+    numbers = ["from entry", "to entry", "known to be\ncommitted to", "segments\ncompared", "compared\nat entry"]
+    shown = table("node", *numbers, "", right=numbers)
+    for node, made in replays:
+        cells = (made.snapshot_index + 1, made.last_index, made.committed_index, made.compared)
+        books_at = "-" if made.common is None else f"{checked.common.index:,}"
+        shown.add_row(
+            node, *(f"{cell:,}" for cell in cells), books_at, styled_word("differs" if made.problems else "ok")
+        )
+    yield shown
+    yield ""
+
+
+if TYPE_CHECKING:
+    from raftpay.admin.deep_check import DeepCheck
+
+DIGEST_SHOWN: int = 16
+
+
+@click.command(cls=CliCommand)
+@click.option("--deep", is_flag=True, help="Also read every row of the sealed history of the nodes on this machine.")
+@click.option(
+    "--data",
+    type=click.Path(path_type=Path, file_okay=False, exists=True),
+    multiple=True,
+    metavar="DIR",
+    help="With --deep: check only these data directories or copies of them, and ask no node; repeatable.",
+)
+@pass_settings
+def check(settings: CliSettings, deep: bool, data: tuple[Path, ...]) -> int:
+    """Check that the ledger balances on every node, and is the same on all of them.
+
+    Every node sums its own accounts; then the digests of their whole states are compared at the same applied index,
+    waiting for one up to --deadline. Exits with 1 on any difference. Nodes that do not answer are named and left out;
+    if only one answers there is nothing to compare, and the exit code is 4.
+
+    --deep also reads the data directories on this machine. It checks each sealed segment against its digest and the
+    one before, recomputes all balances, checks the targets of posts, voids and reversals, and looks for repeated ids.
+    It then rebuilds the ledger from snapshot and journal, and compares it with the sealed rows, the other directories
+    and the running node. That takes as much memory as a node. Nothing on disk changes, but a stopped node cannot start
+    meanwhile. If no directory is on this machine, the exit code is 4.
+
+    Recent entries that are in only one journal are compared with nothing, so give the directories of all nodes. Entries
+    that may be uncommitted are replayed too: a node that was stopped while fetching history, with a segment's worth of
+    them, may report a false difference. History forged identically on all disks passes; `raftpay drill restore --live`
+    compares the ledger with its backup.
+    """
+    if data and not deep:
+        raise click.UsageError("--data goes with --deep: it names the directories to read")
+    outcome, directories = None, {str(path): path for path in data}
+    if not data:
+        view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
+        outcome = check_ledgers(
+            view.member_addresses, deadline_s=settings.deadline_s, certificate=settings.certificate()
+        )
+        use_units(partial(_units, settings, outcome))
+        directories = view.data_directories(settings.data_directories()) if deep else {}
+    history = _check_history(directories, outcome) if deep else None
+    value = {} if outcome is None else _value(outcome)
+    if history is not None:
+        value["history"] = _history_json(history)
+        value["is_good"] = value.get("is_good", True) and history.is_good
+    emit(value, is_json=settings.is_json, table=lambda: _all_tables(outcome, history))
+    is_unread = history is not None and not history.archives
+    if (outcome is not None and not outcome.is_good) or not (history is None or history.is_good or is_unread):
+        return ExitCode.REFUSED
+    # One node's books are balanced, but they could not be compared with any others.
+    is_alone = outcome is not None and len(outcome.nodes) > 1 == len(outcome.digests)
+    return ExitCode.NOT_COMMITTED if is_alone or is_unread else ExitCode.OK
+
+
+def _units(settings: CliSettings, outcome: ClusterCheck) -> dict[str, int]:
+    """Like the sums, they come from a node's own copy, and need no leader."""
+    with Client([node.address for node in outcome.nodes], certificate=settings.certificate(), read="local") as client:
+        return client.units()
+
+
+def _check_history(directories: dict[str, Path], outcome: ClusterCheck | None) -> "DeepCheck":
+    # Only --deep needs a server's packages, which take half a second to load.
+    from raftpay.admin import deep_check  # noqa: PLC0415
+    from raftpay.storage.directory import read_identity  # noqa: PLC0415
+
+    if outcome is None:
+        for path in directories.values():
+            # A path that is no data directory at all is a usage error; a damaged one is a finding.
+            with suppress(CorruptionError, FormatVersionError):
+                read_identity(path)
+    running = None if outcome is None else deep_check.StateDigests(outcome.index, outcome.digests)
+    checked: DeepCheck = deep_check.check_deeply(directories, told=say, running=running)
+    return checked
+
+
+def _all_tables(outcome: ClusterCheck | None, history: "DeepCheck | None") -> Iterator[Table | Text | str]:
+    if outcome is not None:
+        yield from _tables(outcome)
+    if history is not None:
+        yield from _history_tables(history)
+
+
+def _value(outcome: ClusterCheck) -> dict[str, Any]:  # Any: what json carries
+    return {
+        "is_good": outcome.is_good,
+        "is_balanced": outcome.is_balanced,
+        "has_equal_digests": outcome.has_equal_digests,
+        "index": outcome.index,
+        "unreachable": outcome.unreachable,
+        "nodes": [_node_value(node, outcome) for node in outcome.nodes],
+    }
+
+
+def _node_value(node: NodeCheck, outcome: ClusterCheck) -> dict[str, Any]:  # Any: what json carries
+    if node.problem is not None:
+        return {"name": node.name, "address": node.address, "is_up": False, "problem": node.problem}
+    assert node.totals is not None
+    totals = [{**msgspec.structs.asdict(line), "is_balanced": line.is_balanced} for line in node.totals.totals]
+    return {
+        "name": node.name,
+        "address": node.address,
+        "is_up": True,
+        "digest": outcome.digests[node.name],
+        "totals_index": node.totals.index,
+        "totals": totals,
+    }
+
+
+def _tables(outcome: ClusterCheck) -> Iterator[Table | Text | str]:
+    yield "Trial balance, as each node sums its own accounts"
+    yield (
+        _totals_table(outcome)
+        if any(node.totals and node.totals.totals for node in outcome.nodes)
+        else "no accounts yet"
+    )
+    yield ""
+    yield f"State at applied index {outcome.index:,}"
+    yield _digest_table(outcome)
+    yield ""
+    yield from _verdict(outcome)
+
+
+def _totals_table(outcome: ClusterCheck) -> Table:
+    numbers = ["accounts", "debits\nposted", "credits\nposted", "debits\npending", "credits\npending"]
+    shown = table("node", "currency", *numbers, "", right=numbers, whole=["node", "currency", ""])
+    for node in outcome.nodes:
+        for line in node.totals.totals if node.problem is None and node.totals is not None else ():
+            sums = (line.debits_posted, line.credits_posted, line.debits_pending, line.credits_pending)
+            amounts = [format_amount(amount, line.currency) for amount in sums]
+            verdict = styled_word("ok" if line.is_balanced else "differs")
+            shown.add_row(node.name, line.currency, f"{line.accounts:,}", *amounts, verdict)
+    return shown
+
+
+def _digest_table(outcome: ClusterCheck) -> Table:
+    shown = table("node", "digest", "")
+    # The digest that most nodes have. If there are two, no digest can tell which is right.
+    usual = max(outcome.digests.values(), key=list(outcome.digests.values()).count)
+    for node in outcome.nodes:
+        if node.problem is not None:
+            shown.add_row(node.name, Text(node.problem, style="dim"), styled_word("down"))
+            continue
+        digest = outcome.digests[node.name]
+        shown.add_row(node.name, digest[:DIGEST_SHOWN], styled_word("ok" if digest == usual else "differs"))
+    return shown
+
+
+def _verdict(outcome: ClusterCheck) -> Iterator[Text]:
+    if not outcome.is_balanced:
+        yield Text(
+            "The ledger does not balance: stop payments, and keep the data directories as they are.", style="bold red"
+        )
+    if not outcome.has_equal_digests:
+        yield Text(
+            "The nodes' ledgers differ: stop payments, and keep the data directories as they are.", style="bold red"
+        )
+    if outcome.unreachable:
+        yield Text(f"Not checked (no answer): {', '.join(outcome.unreachable)}.", style="yellow")
+    if outcome.is_good:
+        count = len(outcome.digests)
+        if count == 1:
+            yield Text("Ledger balanced; one node answered, so there was nothing to compare it with.", style="yellow")
+        else:
+            yield Text(f"Ledger balanced; {count} nodes compared, digests equal.", style="green")

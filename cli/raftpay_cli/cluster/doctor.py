@@ -1,0 +1,202 @@
+"""`raftpay doctor`: which node is sick, why, since when, and what to do."""
+
+import datetime
+import gzip
+import json
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import nullcontext, suppress
+from pathlib import Path
+from typing import Final
+
+import click
+import msgspec
+from rich.table import Table
+from rich.text import Text
+
+from raftpay.admin.discovery import live_addresses, survey_cluster
+from raftpay.admin.doctor import ANSWER_TIMEOUT_S, automatic_steps, bundle, observe
+from raftpay.errors import ConfigError
+from raftpay.health.diagnosis import diagnose_cluster, diagnose_past, known_since, past_findings
+from raftpay.health.findings import Diagnosis, Finding, figure, span
+from raftpay.health.model import SIGNALS, SignalWindow
+from raftpay.health.observations import FRESH_S, ClusterMoment, ObservedNode
+from raftpay.protocol.status import AutomaticStep
+from raftpay_cli.command import CliCommand, Duration, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import console, emit, format_time_s, json_text, key_value_table, say, table
+from raftpay_cli.settings import CliSettings
+from raftpay_cli.streams import write_error_of
+
+INTERVAL_S: Final = 1.0
+
+
+@click.command(cls=CliCommand)
+@click.option("--watch", is_flag=True, help="Examine every second until Ctrl-C. Piped, or with --json: each change.")
+@click.option("--explain", is_flag=True, help="Also show the comparisons behind each finding, and each node's signals.")
+@click.option("--history", is_flag=True, help="List the findings of the last 15 minutes, and the last automatic steps.")
+@click.option("--ago", type=Duration(min=0), metavar="SECONDS", help="Examine the cluster as it was so long ago.")
+@click.option(
+    "--bundle",
+    "bundle_path",
+    is_flag=False,
+    flag_value="",
+    metavar="[FILE]",
+    help="Also write a file for a bug report, without payments or secrets. Default: raftpay-doctor-TIME.json.",
+)
+@pass_settings
+def doctor(
+    settings: CliSettings, watch: bool, explain: bool, history: bool, ago: float | None, bundle_path: str | None
+) -> int:
+    """Find out which node is sick, why, and what to do.
+
+    Judges the indicators that each node keeps for 15 minutes. Works without a leader, and with nodes down. If a node or
+    the leader has been missing for under 10 seconds, it first waits to see whether that is a restart or an election.
+    Exits with 0 if the cluster is healthy, and with 1 if there are findings.
+    """
+    if watch + history + (ago is not None) > 1 or (watch and bundle_path is not None):
+        raise click.UsageError("use only one of --watch, --history and --ago, and --bundle without --watch")
+    if watch:
+        return _watch(settings, is_explained=explain)
+    nodes, present = _settled(settings)
+    diagnosis = present
+    if ago:
+        diagnosis = _earlier(nodes, present.time_s - ago)
+    elif history:
+        found = past_findings(nodes, present.time_s)
+        oldest_s = known_since(nodes) or present.time_s
+        summary = f"Findings in the last {span(present.time_s - oldest_s)}: {len(found) or 'none'}."
+        diagnosis = msgspec.structs.replace(present, summary=summary, findings=found)
+    value = msgspec.to_builtins(diagnosis)
+    steps = automatic_steps(nodes) if history else []
+    if history:
+        value["automatic"] = msgspec.to_builtins(steps)
+    if bundle_path is not None:
+        value["bundle"] = str(path := _write_bundle(bundle_path, nodes, present))
+        say(f"Wrote {path}: indicators and findings, without payments, secrets or logs.")
+    emit(
+        value, is_json=settings.is_json, table=lambda: [*_shown(diagnosis, nodes, is_explained=explain), *_steps(steps)]
+    )
+    return ExitCode.REFUSED if diagnosis.findings else ExitCode.OK
+
+
+def _examinations(settings: CliSettings) -> Iterator[tuple[list[ObservedNode], Diagnosis]]:
+    """One at once, then one each second."""
+    addresses, cluster_id, certificate = settings.named_addresses(), settings.cluster_id(), settings.certificate()
+    timeout_s = min(ANSWER_TIMEOUT_S, settings.deadline_s)
+    nodes: list[ObservedNode] = []
+    findings: list[Finding] = []
+    given = list(addresses.values()) if len(settings.given_addresses) > 1 else []
+    while True:
+        if given and (live := live_addresses(given, certificate=certificate)):
+            if all(node.address not in live for node in nodes):
+                nodes, findings = [], []
+            addresses = {address: address for address in live}
+        view = survey_cluster(addresses, cluster_id=cluster_id, timeout_s=timeout_s, certificate=certificate)
+        nodes = observe(view, certificate, nodes)
+        diagnosis = diagnose_cluster(nodes, time.time(), lasting=findings)
+        yield nodes, diagnosis
+        # The node that has told who the members are may go down.
+        addresses, findings = (
+            addresses | {node.name: node.address for node in nodes if node.address},
+            diagnosis.findings,
+        )
+        time.sleep(INTERVAL_S)
+
+
+def _settled(settings: CliSettings) -> tuple[list[ObservedNode], Diagnosis]:
+    """A cluster with a node missing is never called healthy: the node comes back in time, or it is a finding."""
+    deadline_s = time.monotonic() + settings.deadline_s
+    examinations = _examinations(settings)
+    nodes, diagnosis = next(examinations)
+    if diagnosis.pending and not settings.is_json:
+        say(f"Waiting a few seconds: {diagnosis.pending[0].title}, which may be a restart or an election.")
+    while diagnosis.pending and time.monotonic() + INTERVAL_S < deadline_s:
+        nodes, diagnosis = next(examinations)
+    return nodes, diagnose_cluster(nodes, time.time(), grace_s=0) if diagnosis.pending else diagnosis
+
+
+def _earlier(nodes: Sequence[ObservedNode], time_s: float) -> Diagnosis:
+    oldest_s = known_since(nodes)
+    if oldest_s is None:
+        raise ConfigError("--ago: no node has sent indicators. Start the nodes; older releases keep none")
+    if time_s < oldest_s + FRESH_S:
+        raise ConfigError(
+            f"--ago: the indicators reach back {max(0, time.time() - oldest_s - FRESH_S):.0f} seconds, no further"
+        )
+    diagnosis = diagnose_past(nodes, time_s, time.time())
+    return msgspec.structs.replace(diagnosis, summary=f"At {_clock(time_s)}: {diagnosis.summary}")
+
+
+def _watch(settings: CliSettings, *, is_explained: bool) -> int:
+    screen = console()
+    is_redrawn = screen.is_terminal and not settings.is_json
+    findings: list[Finding] = []
+    shown: object = None
+    with suppress(KeyboardInterrupt), screen.screen() if is_redrawn else nullcontext():
+        for nodes, diagnosis in _examinations(settings):
+            findings = diagnosis.findings
+            state = diagnosis.summary, [one.title for one in diagnosis.findings]
+            if settings.is_json and state != shown:
+                sys.stdout.write(json_text(msgspec.to_builtins(diagnosis)) + "\n")
+            elif is_redrawn or state != shown:
+                screen.clear() if is_redrawn else screen.print(f"--- {_clock(diagnosis.time_s)}")
+                parts = _shown(diagnosis, nodes, is_explained=is_explained)
+                emit(None, is_json=False, table=lambda: parts)  # noqa: B023 - called at once
+            sys.stdout.flush()
+            shown = state
+            if write_error_of(sys.stdout) is not None:
+                break
+    return ExitCode.REFUSED if findings else ExitCode.OK
+
+
+def _write_bundle(name: str, nodes: Sequence[ObservedNode], diagnosis: Diagnosis) -> Path:
+    path = Path(name or time.strftime("raftpay-doctor-%Y%m%dT%H%M%SZ.json", time.gmtime()))
+    data = json.dumps(bundle(nodes, diagnosis), separators=(",", ":")).encode()
+    try:
+        with path.open("xb") as file:
+            file.write(gzip.compress(data) if path.suffix == ".gz" else data)
+    except OSError as error:
+        raise ConfigError(f"--bundle: cannot write {path} ({error.strerror}). Name a new file") from error
+    return path
+
+
+def _shown(diagnosis: Diagnosis, nodes: Sequence[ObservedNode], *, is_explained: bool) -> Iterator[Table | Text]:
+    yield Text(
+        diagnosis.summary, style="bold red" if diagnosis.findings else "yellow" if diagnosis.pending else "green"
+    )
+    for finding in diagnosis.findings:
+        yield Text.assemble("\n", (finding.title, "bold"), f" [{finding.condition}]")
+        rows = [("when", when(finding, diagnosis.time_s))] if finding.since_s is not None else []
+        rows += [("evidence", finding.evidence), ("effect", finding.effect), ("what to do", finding.advice)]
+        if is_explained:
+            rows += [("" if number else "why", step) for number, step in enumerate(finding.explanation)]
+        yield key_value_table((f"  {name}", text) for name, text in rows)
+    for note in diagnosis.notes:
+        yield Text(note, style="dim")
+    if is_explained:
+        window = SignalWindow(ClusterMoment(nodes, diagnosis.time_s))
+        signals = {name: window.of_node(name) for name in window.own}
+        shown = table("signal", *signals, right=signals)
+        for name, meaning in SIGNALS.items():
+            shown.add_row(meaning, *(figure(found[name]) for found in signals.values()))
+        yield from (Text(), shown) if signals else ()
+
+
+def _steps(steps: Sequence[AutomaticStep]) -> Iterator[Table | Text]:
+    shown = table("time (UTC)", "automatic step", "evidence", whole=["time (UTC)"])
+    for step in steps:
+        shown.add_row(format_time_s(step.time_ns), step.step, step.evidence)
+    yield from (Text(), shown) if steps else ()
+
+
+def when(finding: Finding, now_s: float) -> str:
+    assert finding.since_s is not None
+    if finding.until_s is not None:
+        return f"{_clock(finding.since_s)} to {_clock(finding.until_s)}, for {span(finding.until_s - finding.since_s)}"
+    return f"since {_clock(finding.since_s)}, for {span(max(1, now_s - finding.since_s))}"
+
+
+def _clock(time_s: float) -> str:
+    return f"{datetime.datetime.fromtimestamp(time_s, tz=datetime.UTC):%H:%M:%S}Z"

@@ -1,0 +1,150 @@
+"""`raftpay maintenance`: the one pause for all that a cluster or its standby would do unasked.
+
+`raftpay upgrade`: ends the hold that lets an upgrade be taken back.
+"""
+
+import re
+import time
+from typing import Final
+
+import click
+
+from raftpay.client import Client
+from raftpay.errors import ClientError, ConfigError, NotCommitted, Rejected, StorageError
+from raftpay.ledger.types import COMMAND_VERSION
+from raftpay.protocol import PAUSE_REASON_LENGTH_MAX, PAUSE_S_MAX
+from raftpay_cli.command import CliCommand, CliGroup, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.ledger_client import open_client
+from raftpay_cli.output import emit, format_time_s, is_confirmed, say
+from raftpay_cli.settings import CliSettings
+
+_UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
+# The wait is short, because a standby may be about to take over from nodes that are stopped already.
+_CLOCK_WAIT_S: Final = 1.0
+
+
+@click.command(cls=CliCommand)
+@click.option("--for", "length", metavar="TIME", help="From now, such as 30m, 2h or 1d; at most 7d.")
+@click.option("--reason", default="", metavar="TEXT", help="Shown by `raftpay status`, and logged.")
+@click.option("--end", is_flag=True, help="End the pause now.")
+@pass_settings
+def maintenance(settings: CliSettings, length: str | None, reason: str, end: bool) -> int:
+    """Let no spare replace a voter, and no standby promote itself, for a time. Payments go on.
+
+    The pause ends by itself, and a new one replaces it. Begin it before you stop nodes, with the file of the cluster
+    that takes payments. It is recorded there, which requires the role admin, and in the backup target. If all nodes are
+    stopped already, only the standby is held back, and the time is counted from this machine's clock.
+
+    \b
+    raftpay maintenance --for 2h --reason "new kernel"
+    raftpay maintenance --end
+    """
+    if end == (length is not None):
+        raise click.UsageError("give either --for TIME or --end. `raftpay status` shows the pause in force")
+    if len(reason) > PAUSE_REASON_LENGTH_MAX or not reason.isprintable():
+        raise click.UsageError(f"--reason: expected one line of at most {PAUSE_REASON_LENGTH_MAX} characters")
+    seconds = 0 if length is None else _seconds(length)
+    until_ns = seconds and _now_ns(settings) + seconds * 10**9
+    in_target, problem = _tell_target(settings, until_ns)
+    in_cluster = _tell_cluster(settings, seconds, reason, in_target=in_target)
+    if problem:
+        raise NotCommitted(f"the cluster has recorded it, but a standby may not know: {problem}")
+    what = "Automatic steps are" if in_cluster else "A standby's self-promotion is"
+    ended = f"{what} no longer paused." if in_cluster else "The backup target has no pause any more."
+    told = f"{what} paused until {format_time_s(until_ns)} UTC." if seconds else ended
+    settings.mark_done(told)
+    value = {"until": until_ns or None, "in_cluster": in_cluster, "in_target": in_target}
+    emit(value, is_json=settings.is_json, table=lambda: [told])
+    return ExitCode.OK
+
+
+def _seconds(text: str) -> int:
+    found = re.fullmatch("([1-9][0-9]{0,6})([smhd])", text)
+    if found is None or (seconds := int(found[1]) * _UNITS_S[found[2]]) > PAUSE_S_MAX:
+        raise click.UsageError(f"--for: found {text!r}, expected a time such as 90s, 30m, 2h or 1d, at most 7d")
+    return seconds
+
+
+def _now_ns(settings: CliSettings) -> int:
+    """Return the ledger's time, or this machine's if the cluster does not answer promptly."""
+    addresses = list(settings.named_addresses().values())
+    try:
+        with Client(addresses, deadline_s=_CLOCK_WAIT_S, certificate=settings.certificate()) as client:
+            return client.clock().time
+    except (ClientError, ConfigError):
+        say("The cluster did not tell its time, so the end of the pause is computed from this machine's clock.")
+        return time.time_ns()
+
+
+def _tell_target(settings: CliSettings, until_ns: int) -> tuple[bool, str]:
+    """Whether the backup target has recorded it, and what went wrong."""
+    if settings.given_addresses and settings.config is None:
+        say("Without --config the backup target is not told: a standby learns of this only through the log.")
+        return False, ""
+    config = settings.cluster()
+    if config.backup is None and config.standby is None:
+        return False, ""
+    from raftpay.failover.auto_promotion import pause_promotion  # noqa: PLC0415 - needs the server's packages
+
+    try:
+        if warning := pause_promotion(config, until_ns):
+            say(warning)
+    except (StorageError, ConfigError) as error:
+        return False, str(error)
+    return True, ""
+
+
+def _tell_cluster(settings: CliSettings, seconds: int, reason: str, *, in_target: bool) -> bool:
+    """Whether the cluster has recorded it. One that runs must, or its spares would not be held back."""
+    if in_target:
+        say("The backup target has recorded it.")
+        statuses = [node.status for node in settings.view(timeout_s=2.0).nodes if not node.is_down]
+        if all(status is not None and not status.epoch.is_open for status in statuses):
+            say("No node of an open ledger answers, so nothing changes for spares. Repeat this once one does.")
+            say("A pause that the cluster has logged still holds the standby back: see `raftpay standby status`.")
+            return False
+    with open_client(settings, follows_switch=True) as client:
+        client.pause_automation(seconds, reason)
+    return True
+
+
+@click.group(cls=CliGroup)
+def upgrade() -> None:
+    """Finish an upgrade that is held.
+
+    A cluster switches to the new format when its last node is upgraded, and cannot go back. To keep the way back open,
+    start the upgraded nodes with RAFTPAY_HOLD_UPGRADE=0.4.0 in their environment. `raftpay status` shows the hold.
+    Release 0.4.0 itself does not start with that value: set it when you upgrade a node, and remove it if you go back.
+    """
+
+
+@upgrade.command()
+@click.option("--yes", is_flag=True, help="Finish without asking.")
+@pass_settings
+def finish(settings: CliSettings, yes: bool) -> int:
+    """Switch to the new format, for good. No node restarts, and payments go on.
+
+    Every member must be up, with the new release. Finish standbys first. Requires the role admin. Exits with 6 if the
+    cluster has the new format already.
+    """
+    with open_client(settings) as client:
+        version = client.status().command_version
+        is_done = version >= COMMAND_VERSION
+        told = f"The cluster has command version {version} already; nothing was changed."
+        if not is_done:
+            say("After this no node can go back to the old release, and a standby that is old or held stops following.")
+            if not yes and not is_confirmed("Finish the upgrade?"):
+                say("Nothing was changed.")
+                return ExitCode.NOT_COMMITTED
+            before, version = version, client.finish_upgrade()
+            # A leader of an older release confirms the newest version that it knows.
+            if version == before:
+                raise Rejected(
+                    f"the cluster still has command version {version}, because its leader runs an older release: "
+                    "upgrade all nodes first. Nothing was changed"
+                )
+            told = f"The cluster has command version {version}. Remove RAFTPAY_HOLD_UPGRADE; that needs no restart."
+            settings.mark_done(told)
+    emit({"command_version": version}, is_json=settings.is_json, table=lambda: [told])
+    return ExitCode.DONE_BEFORE if is_done else ExitCode.OK

@@ -1,0 +1,209 @@
+"""`raftpay member …`: the members of the cluster, and changing them while it runs."""
+
+import os
+import shutil
+import time
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import click
+import msgspec
+from rich.table import Table
+from rich.text import Text
+
+from raftpay.admin.check import ANSWER_TIMEOUT_S
+from raftpay.client import MemberInfo, MemberList
+from raftpay.errors import ConfigError, NotCommitted, Rejected
+from raftpay.ledger.types import SETTINGS_VERSION
+from raftpay_cli.command import CliGroup, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.ledger_client import open_client
+from raftpay_cli.output import emit, say, styled_word, table
+from raftpay_cli.settings import CliSettings
+
+# Only `replace` needs the server's packages.
+if TYPE_CHECKING:
+    from raftpay.admin.cluster_files import NewHost, ReplacementNode
+
+_PORT = click.IntRange(1, 65_535)
+
+
+@click.group(cls=CliGroup)
+def member() -> None:
+    """List the members of the cluster, add, replace or remove one, or choose the leader, while it serves."""
+
+
+@member.command("list")
+@pass_settings
+def list_members(settings: CliSettings) -> int:
+    """Show the members: voters count for majorities, learners are catching up, spares wait for a voter to fail."""
+    _show(settings)
+    return ExitCode.OK
+
+
+@member.command()
+@click.argument("name")
+@click.option("--peer", required=True, metavar="HOST:PORT", help="Where the other nodes reach it.")
+@click.option("--client", "client_address", required=True, metavar="HOST:PORT", help="Where clients reach it.")
+@click.option("--spare", is_flag=True, help="It votes only in place of a voter that is gone.")
+@click.option("--zone", default="", metavar="ZONE", help="Where it stands, for nodes whose file lacks its section.")
+@pass_settings
+def add(settings: CliSettings, *, name: str, peer: str, client_address: str, spare: bool, zone: str) -> int:
+    """Add the node NAME. It receives the log, and votes once it has caught up.
+
+    Start it before or after this, with a cluster.toml that has a section for it with `joins = true`. If your file
+    has `spare = true` or a zone there, they count as --spare and --zone.
+
+    \b
+    raftpay member add n4 --peer 127.0.0.1:7104 --client 127.0.0.1:7204
+    raftpay node run --config cluster.toml --name n4
+    """
+    in_file = None if settings.given_addresses else settings.cluster().nodes.get(name)
+    spare = spare or (in_file is not None and in_file.spare)
+    with open_client(settings) as client:
+        # The files of the other hosts may lack its section. An older cluster cannot record a zone.
+        if in_file is not None and in_file.zone and client.status().command_version >= SETTINGS_VERSION:
+            zone = zone or in_file.zone
+        client.add_member(name, peer=peer, client=client_address, is_spare=spare, zone=zone)
+        settings.mark_done(f"{name} is a member.")
+    _show(settings)
+    then = "waits as a spare" if spare else "votes by itself"
+    say(f"Once {name} runs, it catches up and then {then}: watch it with `raftpay member list`.")
+    return ExitCode.OK
+
+
+@member.command()
+@click.argument("old")
+@click.option("--with", "new", metavar="NAME=HOST", help="The new node. Leave it out if the address stays the same.")
+@click.option("--zone", metavar="ZONE", help="[default: that of OLD]")
+@click.option("--peer-port", type=_PORT, help="[default: that of OLD]")
+@click.option("--client-port", type=_PORT, help="[default: that of OLD]")
+@click.option("--metrics-port", type=click.IntRange(0, 65_535), help="0 for none.  [default: that of OLD]")
+@pass_settings
+def replace(settings: CliSettings, /, *, old: str, new: str | None, zone: str | None, **given: int | None) -> int:
+    """Replace the machine of the node OLD, alive or dead, by a new one.
+
+    Run it in the folder that `raftpay init` made. It makes a folder with all that the new host needs, secret keys
+    included. Once the node runs there and has caught up, it takes the place of OLD, as a voter or as a spare, and the
+    cluster removes OLD. Other hosts and running clients need no change. Until then it is safe to repeat.
+
+    \b
+    raftpay member replace n2 --with n4=host4
+    raftpay node run --config n4/cluster.toml --name n4    # on host4
+    """
+    from raftpay.admin.cluster_files import ReplacementNode  # noqa: PLC0415
+    from raftpay_cli.cluster.init import named_hosts  # noqa: PLC0415
+
+    ports, successor = tuple(given[f"{kind}_port"] for kind in ("peer", "client", "metrics")), None
+    if new is not None:
+        successor = ReplacementNode(*named_hosts({"--with": (new,)}).popitem(), zone, ports)
+    elif any(value is not None for value in (zone, *ports)):
+        raise click.UsageError("another zone or port needs a new name: add --with NAME=HOST")
+    host = _make_host(settings, old, successor)
+    name, folder = host.node.name, os.path.relpath(host.folder)
+    told = f"Made the folder {folder}. It holds secret keys: copy it only over a safe channel."
+    before = None if successor is None else host.update_own_file()
+    settings.mark_done(told)
+    value = {"name": name, "replaces": old, "folder": str(host.folder), "client": host.node.client}
+    emit(value, is_json=settings.is_json, table=lambda: [told])
+    say(f"Start the node on its host: raftpay node run --config {name}/cluster.toml --name {name}")
+    if (config := settings.cluster()).backup or config.standby:
+        say("Like the other hosts, it needs the mount or the credentials of the backup target.")
+    if before is not None:
+        say(f"Once it has caught up, the cluster removes {old}: watch it with `raftpay member list`.")
+        say(f"{config.path.name} here now has {name} in place of {old}; {before.name} is the file as it was.")
+    return ExitCode.OK
+
+
+def _make_host(settings: CliSettings, old: str, successor: "ReplacementNode | None") -> "NewHost":
+    from raftpay.admin.cluster_files import NewHost  # noqa: PLC0415
+
+    config, view = settings.cluster(), settings.view(timeout_s=ANSWER_TIMEOUT_S)
+    deadline_s = time.monotonic() + settings.deadline_s
+    while view.leader is None or view.members is None:
+        if time.monotonic() > deadline_s:
+            raise NotCommitted("no node leads, so none could fill a new one. `raftpay doctor` says what to do")
+        time.sleep(0.2)
+        view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
+    if view.leader.shipping is not None and config.backup is None:
+        raise ConfigError(f"{config.path} lacks the section [backup] that {view.leader.name} has: add it there first")
+    host = NewHost(config, view.members.members, old, successor)
+    node, is_new = host.node, not host.folder.exists()
+    host.write_folder()
+    if not host.is_member:
+        try:
+            with open_client(settings) as client:
+                client.add_member(node.name, peer=node.peer, client=node.client, zone=node.zone, replaces=old)
+        except (Rejected, NotCommitted):
+            if is_new:
+                shutil.rmtree(host.folder)
+            raise
+    return host
+
+
+@member.command()
+@click.argument("name")
+@pass_settings
+def remove(settings: CliSettings, name: str) -> int:
+    """Remove the node NAME, alive or dead. Its data may be deleted afterwards.
+
+    Add its replacement first: with fewer members, fewer may fail. A leader hands over first.
+    """
+    with open_client(settings) as client:
+        client.remove_member(name)
+        settings.mark_done(f"{name} is no longer a member.")
+    _show(settings)
+    say(f"{name} is no longer a member: stop it, and remove its section from the cluster files.")
+    return ExitCode.OK
+
+
+@member.command()
+@click.argument("name")
+@pass_settings
+def lead(settings: CliSettings, name: str) -> int:
+    """Make the node NAME the leader, for example before work on the present leader's machine.
+
+    Payments wait for a moment, and none is lost. Leadership moves on by itself if NAME is sick, or outside the
+    cluster's `leader_zone`.
+    """
+    with open_client(settings) as client:
+        term = client.hand_over(name)
+        settings.mark_done(f"{name} leads.")
+    _show(settings)
+    say(f"{name} leads, in term {term}.")
+    return ExitCode.OK
+
+
+def _show(settings: CliSettings) -> None:
+    """The members according to the leader if there is one: only it knows how far the others are."""
+    view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
+    if view.members is None:
+        seen = "; ".join(f"{node.name} ({node.address}): {node.problem or 'has no list yet'}" for node in view.nodes)
+        raise NotCommitted(f"no node knows the members. {seen}")
+    if view.leader is None:
+        say("There is no leader. This is the newest list that any node has; its last change may still be undone.")
+    found = view.members
+    emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: _tables(found))
+
+
+def _tables(found: MemberList) -> Iterator[Table | Text]:
+    shown = table(
+        "member", "peer", "client", "counts as", "reached", "log up to", right=["log up to"], whole=["member"]
+    )
+    for one in found.members:
+        reached = styled_word("yes" if one.connected else "no")
+        # A leader assumes entry 1 until the member has answered it.
+        is_unknown = one.match_index is None or (one.match_index <= 1 and not one.connected)
+        log_up_to = "" if is_unknown else f"{one.match_index:,}"
+        shown.add_row(one.name, one.peer, one.client, _standing(one, found), reached, log_up_to)
+    yield shown
+
+
+def _standing(one: MemberInfo, found: MemberList) -> str:
+    if one.name == found.leader:
+        return "leader"
+    if one.is_spare and one.replaces:
+        return f"successor of {one.replaces}"
+    if one.is_spare:
+        return f"spare (replaced by {one.replaced_by})" if one.replaced_by else "spare"
+    return "voter" if one.is_voter else "learner"

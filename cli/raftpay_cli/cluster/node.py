@@ -1,0 +1,145 @@
+"""`raftpay node …`: one member of a cluster, as a process."""
+
+import os
+import signal
+from collections.abc import Callable
+from pathlib import Path
+
+import click
+
+from raftpay.admin.probe import liveness_problem, readiness_problem, wait_for
+from raftpay.errors import ConfigError
+from raftpay_cli.command import CliGroup, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.root import print_error
+from raftpay_cli.settings import CliSettings
+
+# Supervisors call `ready` and `live` all day, so the other commands import for themselves what these do not need.
+
+
+@click.group(cls=CliGroup)
+def node() -> None:
+    """Run one node of a cluster, ask whether it is ready, or rebuild it. `raftpay up` runs a whole cluster here."""
+
+
+@node.command()
+@click.option("--name", required=True, metavar="NAME", help="Which node of the cluster.toml this is, such as n1.")
+@click.option("--metrics", metavar="HOST:PORT", help="Serve metrics and health checks here, whatever the file says.")
+@click.option(
+    "--log-format",
+    type=click.Choice(["text", "json"]),
+    default="text",
+    envvar="RAFTPAY_LOG_FORMAT",
+    help="json: one object a line.  [default: $RAFTPAY_LOG_FORMAT, or text]",
+)
+# Only for `raftpay up`: the process that must not be outlived, and the end of a pipe to confirm that.
+@click.option("--die-with-parent", type=int, nargs=2, hidden=True)
+@pass_settings
+def run(
+    settings: CliSettings, name: str, *, metrics: str | None, log_format: str, die_with_parent: tuple[int, int] | None
+) -> int:
+    """Run a node until SIGTERM or Ctrl-C, logging to stderr.
+
+    It then hands over leadership and stops cleanly; a second signal ends it at once, which loses nothing. SIGHUP
+    reloads the certificates. A node whose data directory is deleted, replaced or unmounted stops with exit code 3.
+    """
+    # Until the node handles them: the imports below take a while.
+    for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, signal.SIG_IGN)
+    # numpy would start a thread on each core for matrices, of which a node has none.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+    from raftpay.local.parent import die_with_parent as tie_to_parent  # noqa: PLC0415
+    from raftpay.server.process import run_node_process  # noqa: PLC0415
+
+    on_start = None
+    if die_with_parent is not None:
+        tie_to_parent(*die_with_parent)
+        from raftpay.local.fault_injection import listen_for_faults  # noqa: PLC0415
+
+        on_start = listen_for_faults
+    run_node_process(settings.cluster(), name, on_start=on_start, metrics=metrics or "", logs_json=log_format == "json")
+    return ExitCode.OK
+
+
+@node.command()
+@click.option("--name", required=True, metavar="NAME", help="Which node of the cluster.toml to ask, such as n1.")
+@pass_settings
+def ready(settings: CliSettings, name: str) -> int:
+    """Wait until a node is ready: it votes or is a spare, has caught up with the leader, and the leader takes payments.
+
+    A read-only ledger, such as a standby's, need not take payments. Exits with 0 once the node is ready, or with 3
+    after --deadline, saying what is missing. Before you stop a node, wait until the others are ready. Never restart a
+    node because it is not ready.
+    """
+    return _wait(settings, name, readiness_problem, *_target(settings, name))
+
+
+@node.command()
+@click.option("--name", required=True, metavar="NAME", help="Which node of the cluster.toml to ask, such as n1.")
+@pass_settings
+def live(settings: CliSettings, name: str) -> int:
+    """Wait until a node answers at all, with or without a leader: if it does not, a restart may help.
+
+    Exits with 0 once it does, or with 3 after --deadline. It needs no valid certificate, and with --address no valid
+    cluster.toml: a running node does not need them either.
+    """
+    try:
+        address, certificate = _target(settings, name)
+    except ConfigError:
+        if not settings.given_addresses:
+            raise
+        address, certificate = next(iter(settings.named_addresses())), settings.given_certificate
+    return _wait(settings, name, liveness_problem, address, certificate)
+
+
+def _target(settings: CliSettings, name: str) -> tuple[str, Path | None]:
+    """The node's address, and the certificate to ask with: never another node's if this one's is here."""
+    config = settings.cluster()
+    address = config.node(name).client
+    if settings.given_addresses:
+        address = next(iter(settings.named_addresses()))
+    certificate = config.certificate
+    if config.tls is not None and certificate is not None and certificate.name.startswith("node-"):
+        own = config.tls.of_node(name)
+        certificate = own if own.exists() else certificate
+    return address, settings.given_certificate or certificate
+
+
+def _wait(
+    settings: CliSettings, name: str, problem_of: Callable[..., str], address: str, certificate: Path | None
+) -> ExitCode:
+    problem = wait_for(problem_of, address, deadline_s=settings.deadline_s, certificate=certificate)
+    if problem:
+        print_error(f"{name}, {address}: {problem}")
+    return ExitCode.NODE_FAILED if problem else ExitCode.OK
+
+
+@node.command()
+@click.option("--name", required=True, metavar="NAME", help="Which node of the cluster.toml it is, such as n1.")
+@click.option("--force", is_flag=True, help="Do it even if the other nodes have no leader.")
+@pass_settings
+def rebuild(settings: CliSettings, name: str, force: bool) -> int:
+    """Rebuild a stopped node from its peers: for a damaged disk or data directory.
+
+    Its data is moved aside, not deleted: next to the data directory, or into a folder inside it if that is a mount
+    point. When you start the node again, it fetches everything from its peers, and votes only after that. Delete the
+    old data once `raftpay node ready` succeeds.
+    """
+    from rich.text import Text  # noqa: PLC0415
+
+    from raftpay.admin.node_rebuild import put_aside  # noqa: PLC0415
+    from raftpay.local.control import SOCKET_NAME  # noqa: PLC0415
+    from raftpay_cli.output import emit, say  # noqa: PLC0415
+
+    config = settings.cluster()
+    aside = put_aside(config, name, leader_within_s=None if force else settings.deadline_s)
+    value = {"node": name, "aside": None if aside is None else str(aside)}
+    told = f"{name} has no data: start it, and it fetches everything" if aside is None else f"{name}: moved to {aside}"
+    settings.mark_done(f"{told}.")
+    emit(value, is_json=settings.is_json, table=lambda: [Text(told)])
+    start = f"node run --config {config.path} --name {name}"
+    if (config.path.parent / SOCKET_NAME).exists():
+        # A node that `raftpay up` has not started would outlive it.
+        start = f"local start {name} --data {config.path.parent}"
+    say(f"Start it now: raftpay {start}")
+    return ExitCode.OK

@@ -1,0 +1,218 @@
+"""`raftpay relay`: the ledger's events to webhooks and NATS. raftpay.relay does the work."""
+
+import asyncio
+import contextlib
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+import msgspec
+from rich.table import Table
+
+from raftpay.client import AsyncClient
+from raftpay.errors import ConfigError, NotCommitted
+from raftpay.log import BackgroundHandler, log_through
+from raftpay.protocol import Operations, SteerRelayRequest
+from raftpay.protocol.relays import EndpointInfo
+from raftpay.relay import endpoints
+from raftpay.relay.relay import Relay, send_test, sender_of, serving_metrics
+from raftpay_cli.command import DefaultCommandGroup, global_options, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.ledger_client import open_client
+from raftpay_cli.output import emit, format_duration, format_time_s, say, table
+from raftpay_cli.settings import CliSettings
+from raftpay_cli.times import parse_time_ns
+
+_file = click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+_endpoint = click.argument("endpoint")
+
+
+class RelayGroup(DefaultCommandGroup):
+    default_command = "run"
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Global options may come first, and a relay's file may be called like a command."""
+        sizes = {one.opts[0]: 1 if getattr(one, "is_flag", False) else 2 for one in self.params}
+        at = 0
+        while at < len(args) and args[at].partition("=")[0] in sizes:
+            at += sizes.get(args[at], 1)
+        args = args[at:] + args[:at]
+        if args and args[0] in self.commands and args[0] not in args[1:]:
+            with contextlib.suppress(ConfigError):
+                endpoints.load(Path(args[0]))
+                args = [self.default_command, *args]
+        return super().parse_args(ctx, args)
+
+
+@click.group(cls=RelayGroup, params=global_options(), subcommand_metavar="FILE | COMMAND …")
+def relay() -> None:
+    """Send the ledger's events to the webhooks and NATS streams in FILE: in order, and at least once.
+
+    \b
+    [webhook.shop]
+    url = "https://shop.example/raftpay"
+    secret_file = "shop.secret"
+    after = "end"  # or "start", for the whole history
+    kinds = ["transfer.*", "hold.posted"]
+
+    `raftpay relay FILE` is short for `raftpay relay run FILE`. The commands that steer an endpoint work from any host,
+    need the role `admin`, and are logged in the ledger.
+    """
+
+
+def _client(settings: CliSettings) -> AsyncClient:
+    addresses = list(settings.named_addresses().values())
+    return AsyncClient(addresses, deadline_s=settings.deadline_s, certificate=settings.certificate())
+
+
+@relay.command()
+@_file
+@click.option("--metrics", metavar="HOST:PORT", help="Serve /metrics and /healthz here, without TLS or a token.")
+@click.option("--allow-copy", is_flag=True, help="Also send from a test copy. Receivers cannot tell the difference.")
+@pass_settings
+def run(settings: CliSettings, file: Path, metrics: str | None, allow_copy: bool) -> int:
+    """Run a relay for the endpoints in FILE.
+
+    It needs the role `reader`, and retries for ever. If its token was added `--with relay`, the cluster keeps its
+    positions, and a second relay with the same file and token stands by. SIGHUP reloads secrets and certificates.
+    SIGTERM or Ctrl-C stops it once the requests in flight are answered. It exits with 1 if its token is refused, or if
+    no endpoint can go on after a restore.
+    """
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    configured = endpoints.load(file)
+
+    async def serve() -> None:
+        async with _client(settings) as client:
+            running = Relay(client, configured, file.parent, allows_copy=allow_copy)
+            async with serving_metrics(metrics, running.followers) if metrics else contextlib.nullcontext():
+                task, loop = asyncio.create_task(running.run()), asyncio.get_running_loop()
+                loop.add_signal_handler(signal.SIGHUP, running.reload)
+                for number in (signal.SIGINT, signal.SIGTERM):
+                    loop.add_signal_handler(number, task.cancel)
+                with contextlib.suppress(asyncio.CancelledError):
+                    await task
+
+    handler = BackgroundHandler(2)
+    log_through(handler)
+    try:
+        asyncio.run(serve())
+    finally:
+        handler.wait_written()
+    return ExitCode.OK
+
+
+@relay.command()
+@pass_settings
+def status(settings: CliSettings) -> int:
+    """Show each endpoint's lag and last error.
+
+    Exits with 1 if one is failing, stopped or without a relay.
+    """
+    with open_client(settings) as client:
+        seen = client.status()
+        if not seen.is_ready and seen.leader_address and not settings.is_local:
+            # A follower may lack the last report. Better that than nothing, if the leader is out of reach.
+            with contextlib.suppress(NotCommitted):
+                seen = client.status(address=seen.leader_address)
+    if not seen.is_ready:
+        say(f"This is from {seen.name}, which does not lead: it may lack the latest reports.")
+    found = seen.relays
+    emit({"endpoints": msgspec.to_builtins(found)}, is_json=settings.is_json, table=lambda: _shown(found))
+    return ExitCode.OK if all(one.state == "ok" for one in found) else ExitCode.REFUSED
+
+
+def _shown(found: list[EndpointInfo]) -> Iterator[Table | str]:
+    if not found:
+        yield "No relay has reported to this cluster. That needs a token added `--with relay`, and all nodes upgraded."
+        return
+    names = {one.id: one.name if sum(other.name == one.name for other in found) == 1 else one.id for one in found}
+    numbers = "events behind", "lag", "reported"
+    shown = table("endpoint", "state", *numbers, "host", "token", right=numbers, whole=["endpoint"])
+    for one in found:
+        lags = f"{one.lag_events:,}", format_duration(one.lag_s), f"{format_duration(one.silent_s)} ago"
+        shown.add_row(names[one.id], one.state, *lags, one.host, one.owner)
+    yield shown
+    for one in found:
+        if one.error:
+            what = f"event {one.event}" if one.event else "last error"
+            yield f"{names[one.id]}: {what} at {format_time_s(one.error_time)} UTC: {one.error}"
+
+
+def _steer(settings: CliSettings, act: SteerRelayRequest, result: str) -> int:
+    async def ask() -> str:
+        async with _client(settings) as client:
+            return await client._ask(Operations.steer_relay, act)
+
+    id_ = asyncio.run(ask())
+    settings.mark_done(done := f"{id_.partition('@')[0]} {result}.")
+    emit({"endpoint": id_, "action": act.action}, is_json=settings.is_json, table=lambda: [done])
+    return ExitCode.OK
+
+
+@relay.command()
+@_endpoint
+@click.argument("event")
+@pass_settings
+def skip(settings: CliSettings, endpoint: str, event: str) -> int:
+    """Leave out one event, and go on with the next.
+
+    EVENT is its cursor, as `raftpay relay status` shows it. ENDPOINT will not get it, unless you replay it.
+    """
+    return _steer(settings, SteerRelayRequest("skip", endpoint, event), f"will go on without {event}")
+
+
+@relay.command()
+@_endpoint
+@click.option("--from", "begin", required=True, metavar="DATE", help="A day or an instant: 2026-01-01T09:00+01:00.")
+@pass_settings
+def replay(settings: CliSettings, endpoint: str, begin: str) -> int:
+    """Send the events since a time again.
+
+    They keep their ids: a receiver that does not drop repeats handles them twice. An endpoint that has not got as far
+    stays where it is.
+    """
+    since = parse_time_ns(begin)
+    result = f"will get the events since {format_time_s(since)} UTC again"
+    return _steer(settings, SteerRelayRequest("replay", endpoint, time=since), result)
+
+
+@relay.command()
+@_endpoint
+@pass_settings
+def resume(settings: CliSettings, endpoint: str) -> int:
+    """Try an endpoint again now, also after a 410."""
+    return _steer(settings, SteerRelayRequest("resume", endpoint), "will be tried again")
+
+
+@relay.command()
+@_endpoint
+@pass_settings
+def forget(settings: CliSettings, endpoint: str) -> int:
+    """Remove a retired endpoint from the cluster.
+
+    Its position is gone then: a relay without a copy in its folder would begin at `after` again.
+    """
+    return _steer(settings, SteerRelayRequest("forget", endpoint), "is forgotten")
+
+
+@relay.command()
+@_file
+@_endpoint
+@pass_settings
+def test(settings: CliSettings, file: Path, endpoint: str) -> int:
+    """Send a `relay.test` event to an endpoint of FILE.
+
+    It needs no cluster, and moves no position. Exits with 1 if the event is not confirmed.
+    """
+    configured = endpoints.load(file)
+    names = [name for name in configured.by_name if endpoint in (name, name.partition(".")[2])]
+    if len(names) != 1:
+        raise ConfigError(f"endpoint: found {endpoint!r}, expected one of {', '.join(configured.by_name)}")
+    try:
+        asyncio.run(send_test(sender_of(configured, names[0], file.parent)))
+    except endpoints.DeliveryError as error:
+        say(f"{names[0]} has not confirmed the test event: {error}")
+        return ExitCode.REFUSED
+    emit({"endpoint": names[0]}, is_json=settings.is_json, table=lambda: [f"{names[0]} has confirmed the test event."])
+    return ExitCode.OK

@@ -1,0 +1,93 @@
+"""`raftpay serve`: the HTTP gateway. raftpay.gateway does the work."""
+
+import signal
+import sys
+from functools import partial
+from pathlib import Path
+
+import click
+
+from raftpay.addresses import split_address
+from raftpay.gateway import server
+from raftpay.gateway.authentication import check_network
+from raftpay.gateway.gateway import GatewayOptions
+from raftpay.gateway.limits import Limits
+from raftpay.gateway.routes import check_prefix
+from raftpay_cli.command import CliCommand, lineage_option, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import emit
+from raftpay_cli.settings import CliSettings
+
+_FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
+
+
+@click.command(cls=CliCommand)
+@click.option("--listen", default="127.0.0.1:7300", show_default=True, metavar="HOST:PORT", help="Where to serve.")
+@click.option(
+    "--workers", type=click.IntRange(1, 256), default=1, show_default=True, help="Processes; one uses a core."
+)
+@click.option("--tls-cert", type=_FILE, help="The certificate chain for HTTPS, in PEM. Required off loopback.")
+@click.option("--tls-key", type=_FILE, help="Its key.")
+@click.option("--path-prefix", default="", metavar="/PATH", help="Also serve under this path, as a proxy sends it.")
+@click.option(
+    "--trusted-proxy", multiple=True, metavar="IP[/BITS]", help="Believe this proxy's X-Forwarded-For. Repeatable."
+)
+@click.option(
+    "--idle-timeout",
+    type=click.IntRange(1, 86_400),
+    default=int(Limits().idle_s_max),
+    show_default=True,
+    metavar="SECONDS",
+    help="Close a connection that is unused for so long. Choose more than your proxy does.",
+)
+@click.option(
+    "--wait-max",
+    type=click.IntRange(1, 60),
+    default=int(Limits().wait_s_max),
+    show_default=True,
+    metavar="SECONDS",
+    help="End a long poll after this time. Choose less than your proxy's timeout.",
+)
+@lineage_option
+@pass_settings
+def serve(
+    settings: CliSettings,
+    *,
+    listen: str,
+    workers: int,
+    tls_cert: Path | None,
+    tls_key: Path | None,
+    path_prefix: str,
+    trusted_proxy: tuple[str, ...],
+    idle_timeout: int,
+    wait_max: int,
+    lineage: int,
+) -> int:
+    """Serve the HTTP API under /v1, its description at /docs, and the dashboard at /.
+
+    The gateway has no state and no rights: callers send bearer tokens, and the nodes judge them. Of the cluster's
+    certificates it needs only nodes-ca.crt (`--certificate PATH/nodes-ca.crt`). A cluster without TLS has no tokens,
+    and is served on loopback only. Run as many gateways as you like. SIGTERM or Ctrl-C stops it once the requests
+    in progress have their answers. SIGHUP reloads --tls-cert and --tls-key.
+    """
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    prefix, proxies = check_prefix(path_prefix), [*map(check_network, trusted_proxy)]
+    try:
+        host, port = split_address(listen)
+    except ValueError as error:
+        raise click.BadParameter(
+            f"found {listen!r}, expected HOST:PORT, such as 127.0.0.1:7300", param_hint="--listen"
+        ) from error
+    if (tls_cert is None) != (tls_key is None):
+        raise click.UsageError("--tls-cert and --tls-key go together: give both")
+    tls = server.tls_context(tls_cert, tls_key) if tls_cert and tls_key else None
+    reload = partial(server.reload_tls, tls, tls_cert, tls_key) if tls and tls_cert and tls_key else None
+    addresses = list(settings.named_addresses().values())
+    limits = Limits(deadline_s=settings.deadline_s, idle_s_max=idle_timeout, wait_s_max=wait_max)
+    options = GatewayOptions(addresses, server.nodes_ca_of(settings.certificate()), lineage, limits, prefix, proxies)
+    with server.listen(host, port, options, has_https=tls is not None) as listener:
+        url = server.url_of(listener, has_https=tls is not None)
+        emit({"url": url}, is_json=settings.is_json, table=lambda: [f"serving {url} (API: {url}/docs)"])
+        sys.stdout.flush()
+        server.serve(options, listener, tls, workers=workers, reload=reload)
+    return ExitCode.OK

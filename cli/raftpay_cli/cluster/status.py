@@ -1,0 +1,239 @@
+"""`raftpay status`: every node as it is now, each asked directly."""
+
+import datetime
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, Final
+
+import click
+import msgspec
+from rich.table import Table
+from rich.text import Text
+
+from raftpay.admin.discovery import ClusterSurvey, SurveyedNode
+from raftpay.admin.doctor import observe
+from raftpay.admin.drill_history import FOLDER_NAME, PastDrill, read_drill_history
+from raftpay.client import NodeStatus
+from raftpay.errors import ConfigError
+from raftpay.health import backup_problem
+from raftpay.health.conditions import CONDITIONS
+from raftpay.health.diagnosis import diagnose_cluster
+from raftpay.health.findings import Finding
+from raftpay.health.observations import ObservedNode
+from raftpay_cli.command import CliCommand, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import console, emit, format_duration, format_time, styled_word, table
+from raftpay_cli.settings import CliSettings
+from raftpay_cli.streams import write_error_of
+
+WATCH_INTERVAL_S: Final = 1.0
+ANSWER_TIMEOUT_S: Final = 1.5
+# Standards ask for a drill every year.
+DRILL_WARNING_S: Final = 365 * 86_400
+
+
+@click.command(cls=CliCommand)
+@click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
+@pass_settings
+def status(settings: CliSettings, watch: bool) -> int:
+    """Show every node: role, term, committed and applied index, lag, up or down.
+
+    The members are those named by the nodes, whatever the cluster file says. Exits with 3 if there is no leader, an
+    open ledger cannot take payments, or another cluster has taken over; with 1 if the backup has been stalled for 30
+    seconds or is damaged; otherwise with 0, even if a minority of the nodes is down, or the ledger is yet to be opened.
+    It prints all findings of `raftpay doctor`, which exits with 1 on any of them.
+    """
+    if watch:
+        if settings.is_json:
+            raise click.UsageError("--watch and --json cannot be combined")
+        _watch(settings)
+    view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
+    findings = _findings(observe(view, settings.certificate()))
+    value = {**_value(settings, view), "findings": msgspec.to_builtins(findings)}
+    emit(value, is_json=settings.is_json, table=lambda: tables(settings, view, findings))
+    # Also if it is only we who cannot see a leader.
+    names = ["no_quorum"] if view.leader is None else [finding.condition for finding in findings]
+    return max((CONDITIONS[name].exit_code for name in names), default=ExitCode.OK)
+
+
+def _findings(nodes: list[ObservedNode]) -> list[Finding]:
+    """This is a picture of the moment: a node that is down is a finding, however briefly."""
+    return diagnose_cluster(nodes, time.time(), grace_s=0).findings
+
+
+def _watch(settings: CliSettings) -> None:
+    screen = console()
+    nodes: list[ObservedNode] = []
+    with screen.screen():
+        try:
+            while write_error_of(sys.stdout) is None:
+                view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
+                nodes = observe(view, settings.certificate(), nodes)
+                parts = tables(settings, view, _findings(nodes))
+                screen.clear()
+                emit(None, is_json=False, table=lambda: parts)  # noqa: B023 - called at once
+                time.sleep(WATCH_INTERVAL_S)
+        except KeyboardInterrupt:
+            return
+
+
+def _value(settings: CliSettings, view: ClusterSurvey) -> dict[str, Any]:  # Any: what json carries
+    nodes, offsets, last = [], _clock_offsets(view), None
+    for node in view.nodes:
+        place = {"address": node.address, "is_member": node.is_member}
+        if node.status is None:
+            nodes.append({"is_up": False, "name": node.name, **place, "problem": node.problem})
+        else:
+            told = {**msgspec.to_builtins(node.status), "clock_offset_s": offsets.get(node.name)}
+            nodes.append({"is_up": True, **place, "lag": _lag(node.status, view), **told})
+    with suppress(ConfigError):
+        last = _last_restore(settings, view)
+    statuses = [node.status for node in view.nodes if node.status is not None]
+    return {
+        "leader": None if view.leader is None else view.leader.name,
+        "refusal": "" if view.leader is None else view.leader.refusal,
+        "backup_problem": "" if view.leader is None else backup_problem(view.leader, statuses),
+        "last_restore_drill": None if last is None else last.began_at,
+        "nodes": nodes,
+    }
+
+
+def _lag(status: NodeStatus, view: ClusterSurvey) -> int:
+    """How many entries, known to be committed anywhere, this node has not applied."""
+    committed = max(node.status.commit_index for node in view.nodes if node.status is not None)
+    # Nodes answer one after another, so one may have applied entries that an earlier one did not know yet.
+    return max(0, committed - status.applied_index)
+
+
+def tables(settings: CliSettings, view: ClusterSurvey, findings: list[Finding]) -> Iterator[Table | Text]:
+    yield _headline(settings, view)
+    # More does not fit into 80 columns; the JSON has the rest.
+    numbers = ["term", "commit", "applied", "lag", "transfers", "uptime"]
+    shown = table("node", "address", "role", *numbers, right=numbers, whole=["node", "address", "role"])
+    for node in view.nodes:
+        if node.status is None:
+            shown.add_row(node.name, node.address, styled_word("down" if node.is_down else "unknown"))
+            continue
+        found = node.status
+        counts = [found.term, found.commit_index, found.applied_index, _lag(found, view), found.transfers]
+        numbers = [f"{count:,}" for count in counts]
+        shown.add_row(
+            node.name, node.address, styled_word(_role(node, found)), *numbers, format_duration(found.uptime_s)
+        )
+    yield shown
+    yield from _remarks(settings, view)
+    for finding in findings:
+        style = "bold red" if finding.is_critical else "yellow"
+        yield Text(f"Finding: {finding.title} [{finding.condition}]", style=style)
+        yield Text(f"  {finding.evidence} {finding.advice}")
+
+
+def _role(node: SurveyedNode, found: NodeStatus) -> str:
+    if not node.is_member:
+        return "no member"
+    return found.role if found.is_voter else "spare" if found.is_spare else "learner"
+
+
+def _remarks(settings: CliSettings, view: ClusterSurvey) -> Iterator[Text]:
+    """What is worth knowing, and no finding."""
+    if view.leader is not None and (following := view.leader.following) is not None and not following.problem:
+        age = f", {format_duration(time.time() - following.time / 1e9)} behind" if following.time else ""
+        yield Text(f"This standby follows {following.source}{age}. It takes no payments")
+        if (arming := following.arming) is not None:
+            plan = "is promoting itself" if arming.state == "promoting" else "is armed to promote itself"
+            yield Text(f"It {plan}" + (f", but {arming.held_back}" if arming.held_back else ""))
+    if view.leader is not None and view.leader.epoch.is_copy and not view.leader.epoch.is_open:
+        yield Text(f"This copy is as of {format_time(view.leader.epoch.time)}. It takes payments after `raftpay open`")
+    for node in view.nodes:
+        if node.status is not None and node.status.waits_for:
+            yield Text(f"{node.name} waits: {node.status.waits_for}", style="yellow")
+        if node.status is not None and (shipping := node.status.shipping) and shipping.problem and not shipping.failure:
+            yield Text(f"{node.name}, backup: {shipping.problem}", style="yellow")
+    slow = [node.name for node in view.nodes if node.status is not None and not node.status.is_compiled]
+    if slow:
+        told = (
+            f"{', '.join(slow)}: the ledger runs in Python, several times slower. Install raftpay where a C compiler is"
+        )
+        yield Text(told, style="dim")
+    holders = sorted({name for node in view.nodes if node.status for name in node.status.upgrade_held_by})
+    # A leader of the old release does not report it.
+    if holders and not (view.leader and view.leader.upgrade_held_by):
+        yield Text(f"The upgrade is held by {', '.join(holders)}", style="yellow")
+    if view.leader and view.leader.shipping and (verified_ns := view.leader.shipping.verified_ns) is not None:
+        when = f"{format_duration(max(0, time.time() - verified_ns / 1e9))} ago" if verified_ns else "never"
+        yield Text(f"Last good `raftpay backup verify`: {when}", style="dim")
+    yield from _old_drill(settings, view)
+    if view.members is None or settings.given_addresses:
+        return
+    in_file, members = set(settings.named_addresses()), set(view.member_addresses)
+    if missing := members - in_file:
+        yield Text(
+            f"Not in {settings.config_path()}: {', '.join(sorted(missing))}. Its address is in the log", style="dim"
+        )
+    if gone := in_file - members:
+        yield Text(f"In {settings.config_path()}, but not a member: {', '.join(sorted(gone))}", style="dim")
+
+
+def _last_restore(settings: CliSettings, view: ClusterSurvey) -> PastDrill | None:
+    """The last good drill that restored the backup of this cluster, of those whose reports are beside the cluster.toml.
+
+    Raises ConfigError if a report cannot be read.
+    """
+    if settings.given_addresses:
+        return None
+    clusters = {node.status.cluster_id for node in view.nodes if node.status is not None}
+    found = [
+        one
+        for one in read_drill_history(settings.config_path().parent / FOLDER_NAME).values()
+        if one.drill == "restore" and one.is_live and one.is_good and one.cluster_id in clusters
+    ]
+    return found[-1] if found else None
+
+
+def _old_drill(settings: CliSettings, view: ClusterSurvey) -> Iterator[Text]:
+    try:
+        last = _last_restore(settings, view)
+    except ConfigError as error:
+        yield Text(str(error), style="yellow")
+        return
+    if last is not None:
+        age_s = time.time() - datetime.datetime.fromisoformat(last.began_at).timestamp()
+        told = f"The backup was last restored in a drill {format_duration(age_s)} ago"
+        yield Text(told, style="yellow" if age_s > DRILL_WARNING_S else "dim")
+    elif not settings.given_addresses and any(node.status and node.status.shipping for node in view.nodes):
+        told = (
+            "No drill has restored the backup yet. To test it without affecting the cluster: raftpay drill restore "
+            "--live"
+        )
+        yield Text(told, style="yellow")
+
+
+def _clock_offsets(view: ClusterSurvey) -> dict[str, float]:
+    """How far the nodes' clocks are ahead of the cluster's time, in seconds, according to the leader."""
+    found = {node.name: node.status.clock_offset_s for node in view.nodes if node.status is not None}
+    if view.leader is not None:
+        found |= {peer.name: peer.clock_offset_s for peer in view.leader.peers}
+    return {name: offset_s for name, offset_s in found.items() if offset_s is not None}
+
+
+def _headline(settings: CliSettings, view: ClusterSurvey) -> Text:
+    members = [node for node in view.nodes if node.is_member]
+    up = [node.status for node in members if node.status is not None]
+    clusters = sorted({status.cluster_id for status in up})
+    kind = "TEST COPY of cluster " if any(status.epoch.is_copy for status in up) else "cluster "
+    waiting = sum(bool(status.waits_for) for status in up)
+    count = f": {len(up)} of {len(members)} nodes up, " + (f"{waiting} of them waiting, " if waiting else "")
+    line = Text.assemble(kind, (", ".join(clusters) or settings.cluster_id() or "?", "bold"), count)
+    if view.leader is not None:
+        epoch = f" in epoch {view.leader.epoch.number}" if view.leader.epoch.number > 1 else ""
+        if view.leader.refusal:
+            return line.append_text(Text(f"{view.leader.name} leads{epoch} but takes no payments", style="bold red"))
+        return line.append_text(Text(f"{view.leader.name} leads{epoch}", style="green"))
+    why = "no leader: payments are stopped"
+    if not up and any(not node.is_down for node in members):
+        return Text("No node tells us its state. That does not mean that they are down: see below", style="bold red")
+    if up and not any(status.members_index for status in up):
+        why = "no node has data: payments are stopped"
+    return line.append_text(Text(why, style="bold red"))

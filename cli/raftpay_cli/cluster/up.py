@@ -1,0 +1,221 @@
+"""`raftpay up` and `raftpay down`: a local cluster in the foreground or detached. raftpay.local does the work."""
+
+import asyncio
+import contextlib
+import os
+import shlex
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import click
+from rich.table import Table
+from rich.text import Text
+
+from raftpay.admin.discovery import try_status
+from raftpay.errors import LocalClusterError
+from raftpay.local.cluster import CONFIG_NAME, LocalCluster, NodeState, create_owned
+from raftpay.local.control import ControlRequest, send
+from raftpay.local.supervisor import Supervisor, SupervisorExit
+from raftpay_cli.command import CliCommand, data_option, lineage_option, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import emit, say, styled_word, table
+from raftpay_cli.settings import DATA_DEFAULT, CliSettings
+
+LOG_NAME: Final = "up.log"
+_POLL_S: Final = 0.05
+
+EXIT_CODES: Final = {
+    SupervisorExit.STOPPED: ExitCode.OK,
+    SupervisorExit.EARLY: ExitCode.INTERRUPTED,
+    SupervisorExit.KILLED: ExitCode.INTERRUPTED,
+}
+
+
+@click.command(cls=CliCommand)
+@click.option("--nodes", type=click.Choice(["3", "5"]), help="Size of a new cluster.  [default: 3]")
+@click.option("--spares", type=click.IntRange(0, 2), help="Further nodes that replace a dead voter.  [default: 0]")
+@data_option
+@click.option(
+    "--base-port",
+    type=click.IntRange(1, 65_000),
+    metavar="PORT",
+    help="Ports of a new cluster: peers on PORT+1 …, clients on PORT+101 ….  [default: free ones]",
+)
+@click.option("--found", is_flag=True, help="Start a new ledger even if DIR/cluster.toml existed before.")
+@click.option("--detach", is_flag=True, help="Leave it running in the background; `raftpay down` stops it.")
+@click.option(
+    "--http-port",
+    type=click.IntRange(1, 65_535),
+    metavar="PORT",
+    help="Of the HTTP API and the dashboard.  [default: as last time, or a free one]",
+)
+@lineage_option
+@pass_settings
+def up(
+    settings: CliSettings,
+    *,
+    nodes: str | None,
+    spares: int | None,
+    data: Path | None,
+    base_port: int | None,
+    found: bool,
+    detach: bool,
+    http_port: int | None,
+    lineage: int,
+) -> int:
+    """Run a local cluster: three or five node processes, their data and logs in one directory.
+
+    The first time, DIR/cluster.toml is written with free ports and a new cluster id, and the cluster is bootstrapped.
+    After that the file is used as it is, and missing data is an error, never the start of a new ledger.
+
+    It also serves the HTTP API and the dashboard, as `raftpay serve` does; DIR/gateway.url has the address.
+    Without TLS the dashboard has buttons that start a load, and kill, pause or slow a node.
+
+    Each node appends its log to DIR/n1.log … Ctrl-C stops the nodes cleanly, a second one kills them; they never
+    outlive this command. A node that dies by itself is reported, and stays down until `raftpay local start`.
+    Exits with 0 after a clean stop, with 130 after a kill, and with 3 if a node dies during the start.
+    """
+    directory = settings.directory(data)
+    _check_not_running(directory)
+    cluster = LocalCluster(
+        directory, nodes=int(nodes) if nodes else None, spares=spares, base_port=base_port, is_new=found
+    )
+    if detach:
+        return _detach(
+            settings, cluster, [f"--lineage={lineage}", *([f"--http-port={http_port}"] if http_port else [])]
+        )
+    # Not at the top, because `down` and `--detach` need no HTTP server.
+    from raftpay.lab.drills.dashboard_routes import DashboardTester  # noqa: PLC0415
+    from raftpay.local.gateway import LocalGateway  # noqa: PLC0415
+
+    gateway, tester = LocalGateway(cluster, port=http_port, lineage=lineage), DashboardTester(cluster)
+
+    def on_ready(leader: str) -> None:
+        gateway.start(tester.routes())
+        _show_ready(settings, cluster, leader, {name: cluster.pid(name) for name in cluster.names})
+        say(_what_next(cluster.directory, ending="Ctrl-C here stops the cluster."))
+
+    async def supervise() -> SupervisorExit:
+        async with contextlib.aclosing(tester), contextlib.aclosing(gateway):
+            return await Supervisor(cluster, say=say, on_ready=on_ready).run()
+
+    return settings.mark_done("The local cluster has run, and was stopped.", EXIT_CODES[asyncio.run(supervise())])
+
+
+@click.command(cls=CliCommand)
+@data_option
+@pass_settings
+def down(settings: CliSettings, data: Path | None) -> int:
+    """Stop the local cluster that runs in a directory, and wait until it has ended."""
+    directory = settings.directory(data)
+    answer = send(directory, ControlRequest("down"))
+    settings.mark_done(f"{answer.message}.")
+    value = {"directory": str(directory.absolute()), "message": answer.message}
+    emit(value, is_json=settings.is_json, table=lambda: [answer.message])
+    return ExitCode.OK
+
+
+def _check_not_running(directory: Path) -> None:
+    """Fails early with a helpful message; the lock of the directory is the reliable check."""
+    try:
+        send(directory, ControlRequest("list"))
+    except LocalClusterError:
+        return
+    raise LocalClusterError(
+        f"a local cluster is already running in {directory}: see it with `raftpay status`, stop it with `raftpay down`"
+    )
+
+
+def _show_ready(settings: CliSettings, cluster: LocalCluster, leader: str, pids: Mapping[str, int | None]) -> None:
+    status = try_status(cluster.address(leader), cluster.config.certificate)
+    spares = [] if status is None else [peer.name for peer in status.peers if peer.is_spare]
+    nodes: list[dict[str, Any]] = [  # Any: whatever JSON can represent
+        {
+            "name": node.name,
+            "role": "leader" if node.name == leader else "spare" if node.name in spares else "follower",
+            "client": node.client,
+            "peer": node.peer,
+            "metrics": f"http://{node.metrics}/metrics" if node.metrics else None,
+            "pid": pids[node.name],
+            "log": str(cluster.log_path(node.name)),
+        }
+        for node in cluster.config.nodes.values()
+    ]
+    value = {
+        "cluster_id": cluster.config.cluster_id,
+        "directory": str(cluster.directory),
+        "config": str(cluster.config_path),
+        "leader": leader,
+        "nodes": nodes,
+        "gateway": cluster.gateway_url,
+    }
+
+    def tables() -> Iterator[Table | Text | str]:
+        yield Text.assemble("cluster ", (cluster.config.cluster_id, "bold"), f" is ready: {leader} leads")
+        shown = table(
+            "node", "role", "clients", "peers", "process", "log", right=["process"], whole=["node", "clients"]
+        )
+        for node in nodes:
+            log = os.path.relpath(node["log"])
+            shown.add_row(node["name"], styled_word(node["role"]), node["client"], node["peer"], str(node["pid"]), log)
+        yield shown
+        for node in nodes:
+            if node["metrics"]:
+                yield Text(f"metrics of {node['name']}: {node['metrics']}")
+        yield f"dashboard and HTTP API: {cluster.gateway_url}"
+
+    emit(value, is_json=settings.is_json, table=tables)
+    sys.stdout.flush()
+
+
+def _what_next(directory: Path, *, ending: str) -> str:
+    lines = ["Try, in another terminal:"]
+    if directory != Path(DATA_DEFAULT).absolute():
+        lines.append(f"  export RAFTPAY_CONFIG={shlex.quote(str(directory / CONFIG_NAME))}")
+    lines += [
+        "  raftpay status",
+        "  raftpay account create bank EUR",
+        "  raftpay account create alice EUR",
+        "  raftpay transfer bank alice 12.34",
+        "  raftpay local kill leader",
+        ending,
+    ]
+    return "\n".join(lines)
+
+
+def _detach(settings: CliSettings, cluster: LocalCluster, options: list[str]) -> int:
+    """Start ourselves again without --detach, in a new session, and wait until the cluster is ready."""
+    # Report problems with the directory here rather than in a log.
+    cluster.open()
+    cluster.stop()
+    log = cluster.directory / LOG_NAME
+    with open(log, "wb", opener=create_owned) as output:
+        process = subprocess.Popen(
+            [sys.executable, "-P", "-m", "raftpay_cli", "up", "--data", str(cluster.directory), *options],
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
+    say(f"starting in the background; see {os.path.relpath(log)}")
+    while process.poll() is None:
+        try:
+            answer = send(cluster.directory, ControlRequest("ready"))
+        except LocalClusterError:
+            # Not listening yet, or ending. Its own deadline for becoming ready also applies here.
+            time.sleep(_POLL_S)
+            continue
+        if died := [node for node in answer.nodes if node.state == NodeState.DIED]:
+            send(cluster.directory, ControlRequest("down"))
+            raise LocalClusterError(f"the local cluster did not start: {died[0].name} died; see {died[0].log}")
+        assert answer.leader is not None
+        settings.mark_done(f"The local cluster in {cluster.directory} runs in the background.")
+        _show_ready(settings, cluster, answer.leader, {node.name: node.pid for node in answer.nodes})
+        say(_what_next(cluster.directory, ending="`raftpay down` stops the cluster."))
+        return ExitCode.OK
+    said = log.read_text(errors="replace").strip().removeprefix("Error: ")
+    raise LocalClusterError(f"the local cluster did not start:\n{said}")

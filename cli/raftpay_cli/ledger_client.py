@@ -1,0 +1,143 @@
+"""Shared by the commands that talk to the ledger: the client, records as JSON, and messages about results.
+
+No command lives here.
+"""
+
+import contextlib
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import islice
+from typing import Any, TypeVar
+
+import click
+import msgspec
+
+from raftpay.admin.discovery import ledger_addresses, try_status
+from raftpay.app.views import names_of
+from raftpay.client import Client, Outcome, TransactionOutcome
+from raftpay.ledger.records import QUERY_LIMIT_MAX, AccountRecord, TransactionRecord, TransferRecord
+from raftpay.ledger.results import Result
+from raftpay.ledger.types import AccountFlag, TransferFlag
+from raftpay_cli.amounts import use_units
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import say
+from raftpay_cli.root import print_error
+from raftpay_cli.settings import CliSettings
+
+Record = AccountRecord | TransferRecord | TransactionRecord
+T = TypeVar("T")
+Query = TypeVar("Query", bound=msgspec.Struct)
+
+
+@contextlib.contextmanager
+def open_client(settings: CliSettings, *, follows_switch: bool = False) -> Iterator[Client]:
+    """A client for the cluster selected by the global options.
+
+    With --local it knows one node only: answers from several would not fit together, as they are not equally old.
+    follows_switch: see `payment_addresses`.
+    """
+    addresses = payment_addresses(settings) if follows_switch and not settings.is_local else settings.addresses()
+    connect = partial(
+        Client,
+        addresses[:1] if settings.is_local else addresses,
+        deadline_s=settings.deadline_s,
+        certificate=settings.certificate(),
+        read="local" if settings.is_local else "linearizable",
+    )
+
+    def units() -> dict[str, int]:
+        # Most commands print after their client is closed.
+        with connect() as other:
+            return other.units()
+
+    use_units(units)
+    with connect() as client:
+        yield client
+
+
+def payment_addresses(settings: CliSettings) -> list[str]:
+    """Where payments go: with --address also to a standby, once it takes over. Warns if that is a test copy."""
+    certificate = settings.certificate()
+    if len(settings.given_addresses) > 1:
+        addresses = ledger_addresses(list(settings.named_addresses().values()), certificate=certificate)
+    else:
+        addresses = settings.addresses()
+    status = try_status(addresses[0], certificate) if addresses else None
+    if status is not None and status.epoch.is_copy:
+        say("This cluster is a test copy: its payments are not real.")
+    return addresses
+
+
+def fetch_up_to(ask: Callable[[Query], Iterable[T]], query: Query, limit: int) -> tuple[list[T], bool]:
+    """Up to `limit` of the items that `ask` yields, and whether there are more."""
+    items = ask(msgspec.structs.replace(query, limit=min(limit + 1, QUERY_LIMIT_MAX)))
+    found = [*islice(items, min(limit + 1, sys.maxsize))]
+    return found[:limit], len(found) > limit
+
+
+def record_json(record: Record) -> dict[str, Any]:  # Any: what json carries
+    """A record as JSON: its fields, amounts in minor units, flags by name."""
+    if isinstance(record, TransactionRecord):
+        conditions = [msgspec.structs.asdict(condition) for condition in record.conditions]
+        return {**msgspec.to_builtins(record), "legs": [*map(record_json, record.legs)], "conditions": conditions}
+    if isinstance(record, AccountRecord):
+        return {**msgspec.structs.asdict(record), "flags": names_of(AccountFlag, record.flags)}
+    written = {
+        "flags": names_of(TransferFlag, record.flags),
+        "value_date": record.value_date and str(record.value_date),
+    }
+    return {**msgspec.structs.asdict(record), **written, "hold_id": record.hold_id}
+
+
+def result_json(event_id: str, result: Result, timestamp: int) -> dict[str, Any]:  # Any: what json carries
+    """The result of one event as JSON."""
+    return {
+        "id": event_id,
+        "result": result.wire_name,
+        "is_ok": result.is_ok,
+        "class": result.result_class.value,
+        "iso_reason": result.iso_reason,
+        "iso_status_reason": result.iso_status_reason,
+        "sentence": result.sentence,
+        "timestamp": timestamp,
+    }
+
+
+def outcome_json(event_id: str, outcome: Outcome[Result]) -> dict[str, Any]:  # Any: what json carries
+    """The same, with the reason of an earlier refusal, and the part of a transaction that it is about."""
+    reason = None if outcome.reason is None else outcome.reason.wire_name
+    value = {**result_json(event_id, outcome.result, outcome.timestamp), "reason": reason}
+    if isinstance(outcome, TransactionOutcome):
+        value |= {"leg": outcome.leg, "condition": outcome.condition}
+    return value
+
+
+def report_outcome(event_id: str, outcome: Outcome[Result]) -> int:
+    """Like `report_refusal`, with the same additions."""
+    if isinstance(outcome, TransactionOutcome):
+        parts = {"leg": outcome.leg, "condition": outcome.condition}
+        event_id += "".join(f", {name} {index} (from 0)" for name, index in parts.items() if index is not None)
+    code = report_refusal(event_id, outcome.result)
+    if outcome.reason is not None:
+        cause = outcome.reason.sentence.partition(":")[0]
+        say(f"The first attempt was refused with {outcome.reason.wire_name}. {cause}.")
+    return code
+
+
+def report_refusal(event_id: str, result: Result) -> int:
+    """Say on stderr why the ledger refused. Returns the exit code."""
+    reason = f" ({result.iso_reason})" if result.iso_reason else ""
+    print_error(f"{event_id}: {result.wire_name}{reason}. {result.sentence}")
+    return ExitCode.REFUSED
+
+
+def report_not_found(noun: str, event_id: str, settings: CliSettings) -> int:
+    """Say on stderr that the ledger does not have it; the JSON is null."""
+    if settings.is_json:
+        click.echo("null")
+    if settings.is_local:
+        print_error(f"the node that answered has no {noun} {event_id!r}, but its copy of the ledger may be stale")
+        return ExitCode.INCOMPLETE
+    print_error(f"there is no {noun} {event_id!r}")
+    return ExitCode.REFUSED

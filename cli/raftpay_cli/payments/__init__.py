@@ -1,0 +1,1 @@
+"""The commands that `raftpay --help` lists under "Payments"."""

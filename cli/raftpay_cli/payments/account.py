@@ -1,0 +1,242 @@
+"""`raftpay account …`: open accounts, look at them, and the operator's actions on them."""
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import click
+from rich.table import Table
+from rich.text import Text
+
+from raftpay import money
+from raftpay.app.requests import account_of
+from raftpay.app.views import names_of
+from raftpay.client import Outcome
+from raftpay.ledger import OperatorResult
+from raftpay.ledger.records import AccountRecord, AccountsQuery
+from raftpay.ledger.types import AccountFlag, OperatorAction
+from raftpay.money.units import FIXED, check_agree
+from raftpay_cli.amounts import MINOR_HELP, format_amount, format_money, parse_account_amount, typed_currency
+from raftpay_cli.command import CliGroup, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.ledger_client import (
+    fetch_up_to,
+    open_client,
+    record_json,
+    report_not_found,
+    report_refusal,
+    result_json,
+)
+from raftpay_cli.output import emit, format_time, key_value_table, say, styled_word, table
+from raftpay_cli.payments.options import SEARCH_HELP, format_metadata, metadata_option
+from raftpay_cli.payments.pay import load
+from raftpay_cli.payments.transaction import close
+from raftpay_cli.settings import CliSettings
+
+LIST_LIMIT: Final = 100
+_OWN_UNIT: Final = (
+    "If it is your own unit, record its decimals with `raftpay unit set`, or count it in whole numbers: --own-currency"
+)
+_FLAGS: Final = {"no_overdraft": "debits_must_not_exceed_credits", "no_surplus": "credits_must_not_exceed_debits"}
+
+
+@click.group(cls=CliGroup)
+def account() -> None:
+    """Open accounts, look at them, freeze or close them, change their overdraft limit or metadata."""
+
+
+account.add_command(load)
+account.add_command(close)
+
+
+@account.command()
+@click.argument("account_id", metavar="ID")
+@click.argument("currency", callback=typed_currency)
+@click.option("--code", type=click.IntRange(0, 65535), default=0, help="Your own category, 0 to 65535.")
+@click.option("--reference", default="", help="Free text, up to 140 characters.")
+@metadata_option()
+@click.option("--no-overdraft", is_flag=True, help="Debits must not exceed credits: the account cannot go below zero.")
+@click.option("--overdraft-limit", metavar="AMOUNT", help="Like --no-overdraft, but down to this far below zero.")
+@click.option("--no-surplus", is_flag=True, help="Credits must not exceed debits: the account cannot go above zero.")
+@click.option("--minor", is_flag=True, help=MINOR_HELP)
+@click.option(
+    "--own-currency", is_flag=True, help="CURRENCY is your own unit, not an ISO 4217 code, counted in whole numbers."
+)
+@pass_settings
+# Any: what click hands over.
+def create(
+    settings: CliSettings, /, account_id: str, currency: str, minor: bool, own_currency: bool, **given: Any
+) -> int:
+    """Open the account ID in CURRENCY. Repeating it is harmless: the answer is then "exists".
+
+    \b
+    raftpay account create bank EUR
+    raftpay account create alice EUR --no-overdraft
+    raftpay account create bob EUR --overdraft-limit 500.00
+    raftpay account create bob:points POINTS --own-currency
+    """
+    flags = [flag for option, flag in _FLAGS.items() if given[option]]
+    with open_client(settings, follows_switch=True) as client:
+        recorded = {} if currency in FIXED else client.units()
+        if own_currency:
+            check_agree({currency: 0}, recorded)
+        elif currency not in recorded:
+            money.check_listed(currency, otherwise=_OWN_UNIT)
+        if given["overdraft_limit"] is not None:
+            given["overdraft_limit"] = parse_account_amount(
+                account_id, currency, given["overdraft_limit"], is_minor=minor
+            )
+        event = account_of({**given, "id": account_id, "currency": currency, "flags": flags})
+        outcome = client.create_accounts([event])[0]
+        if outcome.is_ok:
+            settings.mark_done(f"The account {account_id} is open.")
+    text = Text.assemble(styled_word(outcome.result.wire_name), f"  {account_id} ({currency})")
+    value = result_json(account_id, outcome.result, outcome.timestamp)
+    if outcome.is_ok or settings.is_json:
+        emit(value, is_json=settings.is_json, table=lambda: [text])
+    return ExitCode.OK if outcome.is_ok else report_refusal(account_id, outcome.result)
+
+
+@account.command("show")
+@click.argument("account_id", metavar="ID")
+@pass_settings
+def show_account(settings: CliSettings, account_id: str) -> int:
+    """Show the account ID: status, limits, balances."""
+    with open_client(settings, follows_switch=True) as client:
+        record = client.lookup_accounts([account_id])[0]
+    if record is None:
+        return report_not_found("account", account_id, settings)
+    found = record
+    emit(record_json(found), is_json=settings.is_json, table=lambda: [key_value_table(_facts(found))])
+    return ExitCode.OK
+
+
+@account.command("list")
+@click.option("--prefix", default="", metavar="TEXT", help="Only ids that start with this.")
+@click.option("--currency", callback=typed_currency, help="Only accounts in this currency.")
+@click.option("--status", type=click.Choice(["open", "frozen", "closed"]), help="Only accounts with this status.")
+@click.option("--reference", metavar="TEXT", help="Only accounts with exactly this reference.")
+@metadata_option(SEARCH_HELP)
+@click.option("--limit", type=click.IntRange(1), default=LIST_LIMIT, show_default=True, help="Show at most this many.")
+@pass_settings
+# Any: what click hands over.
+def list_accounts(settings: CliSettings, /, metadata: dict[str, str], limit: int, **filters: Any) -> int:
+    """List accounts in order of creation."""
+    with open_client(settings, follows_switch=True) as client:
+        records, has_more = fetch_up_to(
+            client.iter_accounts, AccountsQuery(metadata=metadata or None, **filters), limit
+        )
+    value = {"accounts": [record_json(record) for record in records], "has_more": has_more}
+    emit(value, is_json=settings.is_json, table=lambda: [_table(records)])
+    if has_more:
+        say(f"There are more than {limit}: narrow it down with --prefix, --currency, --status, or raise --limit.")
+    return ExitCode.OK
+
+
+@account.command()
+@click.argument("account_id", metavar="ID")
+@pass_settings
+def freeze(settings: CliSettings, account_id: str) -> int:
+    """Freeze the account ID: nothing moves on it, but pending transfers can still be voided or expire."""
+    return _operate(settings, OperatorAction.FREEZE, account_id, done="frozen")
+
+
+@account.command()
+@click.argument("account_id", metavar="ID")
+@pass_settings
+def unfreeze(settings: CliSettings, account_id: str) -> int:
+    """Allow transfers on the account ID again."""
+    return _operate(settings, OperatorAction.UNFREEZE, account_id, done="no longer frozen")
+
+
+@account.command()
+@click.argument("account_id", metavar="ID")
+@click.argument("amount")
+@click.option("--minor", is_flag=True, help=MINOR_HELP)
+@click.option("--force", is_flag=True, help="Even below what it has drawn. New debits are then declined.")
+@pass_settings
+def limit(settings: CliSettings, account_id: str, amount: str, minor: bool, force: bool) -> int:
+    """Set how far below zero the account ID may go, such as 500.00."""
+    with open_client(settings, follows_switch=True) as client:
+        record = client.lookup_accounts([account_id])[0]
+    if record is None:
+        return report_not_found("account", account_id, settings)
+    limit_minor = parse_account_amount(account_id, record.currency, amount, is_minor=minor)
+    done = f"allowed to go {format_money(limit_minor, record.currency)} below zero"
+    action = OperatorAction.FORCE_OVERDRAFT_LIMIT if force else OperatorAction.SET_OVERDRAFT_LIMIT
+    return _operate(settings, action, account_id, overdraft_limit=limit_minor, done=done)
+
+
+@account.command()
+@click.argument("account_id", metavar="ID")
+@metadata_option("Set this pair. Repeatable.")
+@click.option("--remove", "removed", multiple=True, metavar="KEY", help="Remove this key. Repeatable.")
+@pass_settings
+def update(settings: CliSettings, account_id: str, metadata: dict[str, str], removed: tuple[str, ...]) -> int:
+    """Change the metadata of the account ID. Other keys stay as they are."""
+    if not metadata and not removed:
+        raise click.UsageError("expected --metadata KEY=VALUE or --remove KEY")
+    if both := metadata.keys() & set(removed):
+        raise click.UsageError(f"set {min(both)}, or remove it?")
+    with open_client(settings, follows_switch=True) as client:
+        outcome = client.update_account(account_id, {**metadata, **dict.fromkeys(removed)})
+        return _tell(settings, outcome, account_id, action="update", done="updated")
+
+
+def _operate(
+    settings: CliSettings, action: OperatorAction, account_id: str, *, done: str, overdraft_limit: int = 0
+) -> int:
+    with open_client(settings, follows_switch=True) as client:
+        outcome = client.operate(action, account_id, overdraft_limit=overdraft_limit)
+        return _tell(settings, outcome, account_id, action=action.name.lower(), done=done)
+
+
+def _tell(settings: CliSettings, outcome: Outcome[OperatorResult], account_id: str, *, action: str, done: str) -> int:
+    if outcome.is_ok:
+        settings.mark_done(f"{account_id} is {done}.")
+    value = {**result_json(account_id, outcome.result, outcome.timestamp), "action": action}
+    if outcome.is_ok or settings.is_json:
+        emit(value, is_json=settings.is_json, table=lambda: [f"{account_id} is {done}"])
+    return ExitCode.OK if outcome.is_ok else report_refusal(account_id, outcome.result)
+
+
+def _facts(record: AccountRecord) -> Iterator[tuple[str, str | Text]]:
+    def amount(minor: int) -> str:
+        return format_money(minor, record.currency)
+
+    yield "account", record.id
+    yield "status", styled_word(record.status)
+    yield "balance", Text(amount(record.balance), style="bold")
+    yield "posted", f"{amount(record.credits_posted)} credited, {amount(record.debits_posted)} debited"
+    yield "pending", f"{amount(record.credits_pending)} to come in, {amount(record.debits_pending)} to go out"
+    flags = AccountFlag(record.flags)
+    if flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS:
+        yield "overdraft", f"up to {amount(record.overdraft_limit)}"
+        free = record.available or 0
+        yield "available", amount(free) if record.status == "open" else f"nothing while it is {record.status}"
+    if flags:
+        yield "flags", ", ".join(names_of(AccountFlag, flags))
+    if record.code:
+        yield "code", str(record.code)
+    if record.reference:
+        yield "reference", record.reference
+    if record.metadata:
+        yield "metadata", format_metadata(record.metadata)
+    yield "created", format_time(record.created_at) + (f" by {record.by}" if record.by else "")
+
+
+def _table(records: list[AccountRecord]) -> Table:
+    # More does not fit into 80 columns; `format_money` and the JSON have the rest.
+    numbers = ["balance", "pending in", "pending out", "overdraft"]
+    shown = table("account", "currency", "status", *numbers, right=numbers, whole=["currency", "status"])
+    for record in records:
+        has_limit = record.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
+        shown.add_row(
+            record.id,
+            record.currency,
+            styled_word(record.status),
+            format_amount(record.balance, record.currency),
+            format_amount(record.credits_pending, record.currency),
+            format_amount(record.debits_pending, record.currency),
+            format_amount(record.overdraft_limit, record.currency) if has_limit else "free",
+        )
+    return shown

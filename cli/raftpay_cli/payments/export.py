@@ -1,0 +1,158 @@
+"""`raftpay export --to FOLDER`: the history as Parquet tables for query engines."""
+
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import asdict
+from pathlib import Path
+from typing import Final
+
+import click
+
+from raftpay.admin.local_history import data_directory
+from raftpay.admin.probe import LONG_TIMEOUT_S
+from raftpay.analytics import export as exporting
+from raftpay.analytics.export import ExportSource, backup_source, node_source
+from raftpay.backup.repository import open_backups
+from raftpay.errors import ConfigError, Rejected
+from raftpay.ledger.types import TIME_MAX
+from raftpay_cli.command import CliCommand, parse_bootstrap_id, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import emit, format_time, key_value_table, say
+from raftpay_cli.recovery.backup import identity_option, report_damage
+from raftpay_cli.settings import CliSettings
+from raftpay_cli.times import parse_period_end
+
+_PROGRESS_EVERY_S: Final = 5.0
+
+
+@click.command(cls=CliCommand)
+@click.option("--to", "target", required=True, metavar="FOLDER", help="A folder, or s3://BUCKET/PREFIX.")
+@click.option(
+    "--until",
+    metavar="TIME",
+    help="The last day, inclusive; or an instant, exclusive. UTC if no zone is given. [default: all that is committed]",
+)
+@click.option(
+    "--node", metavar="NAME", help="The node whose files to read. [default: the leader, else the most recent]"
+)
+@click.option(
+    "--data",
+    type=click.Path(path_type=Path, file_okay=False),
+    metavar="DIR",
+    help="Read this data directory, or a copy of one, and ask no node.",
+)
+@click.option("--from", "url", metavar="URL", help="Read the backup there, and ask no node.")
+@identity_option
+@click.option(
+    "--founding", metavar="HEX", help="With --from: a bootstrap id of `backup list`. [default: the active cluster's]"
+)
+@click.option("--no-internal", is_flag=True, help="Leave out raftpay's own rows. A target's first run decides this.")
+@click.option("--refuse-copy", is_flag=True, help="Exit with 2 if the source is a test copy. For scheduled runs.")
+@pass_settings
+def export(
+    settings: CliSettings,
+    target: str,
+    until: str | None,
+    node: str | None,
+    data: Path | None,
+    url: str | None,
+    identity: Path | None,
+    founding: str | None,
+    no_internal: bool,
+    refuse_copy: bool,
+) -> int:
+    """Write the committed history as Parquet tables, partitioned by day, for Spark, Trino or DuckDB.
+
+    Reads a node's files, whether or not it runs, or a backup. Each run adds what is new. It is safe to interrupt, and
+    to run twice at once. The tables are transfers, accounts, transactions and account_changes; they are not encrypted.
+    See docs/guides/export.md.
+
+    Exits with 1 if the target has another ledger, or rows that a restore has lost; with 8 if recent transfers may be
+    missing, as on a standby or a closed cluster.
+
+    \b
+    raftpay export --to history
+    raftpay export --to s3://lake/ledger --from s3://backups/ledger --until 2026-01-31
+    """
+    if sum(option is not None for option in (node, data, url)) > 1:
+        raise click.UsageError("--node, --data and --from exclude each other")
+    if url is None and (identity is not None or founding is not None):
+        raise click.UsageError("--identity and --founding are for a backup: add --from")
+    until_ns = TIME_MAX + 1 if until is None else parse_period_end(until, "'--until'")
+    doubts, is_current = list[str](), False
+    if url is not None:
+        opening = _backup(settings, url, identity, founding)
+    elif data is not None:
+        opening = node_source(data, None)
+    else:
+        view = settings.view(timeout_s=LONG_TIMEOUT_S)
+        opening = node_source(data_directory(view, settings.data_directories(), node), view.leader)
+        is_current = view.leader is not None
+        if not is_current:
+            doubts.append("No leader answered: other nodes may have later transfers.")
+    store = exporting.open_target(target)
+    with opening as source:
+        if source.is_copy and refuse_copy:
+            raise ConfigError("this is a test copy, whose payments are not real. To export it, leave out --refuse-copy")
+        if source.is_copy:
+            say("This is a test copy: payments that were made in it are not real.")
+        done = exporting.export(source, store, until_ns, _progress(), internal=not no_internal)
+        doubts.append(source.doubt)
+    is_short, notes = done.until_ns < until_ns, list[str]()
+    if done.until_ns > min(until_ns, source.until):
+        notes.append("The target was already exported beyond that point. Rows are never removed from it.")
+    if until is not None and is_short:
+        # If a leader has confirmed the end, the ledger was merely idle.
+        (notes if is_current else doubts).append(
+            f"The history here ends at {format_time(done.until_ns)}, before --until."
+        )
+    code = ExitCode.OK
+    if is_short and any(doubts):
+        code = ExitCode.INCOMPLETE
+        notes.append(" ".join((*filter(None, doubts), "A later run on the live ledger adds what is missing.")))
+    if done.files:
+        settings.mark_done(f"The history is exported up to {format_time(done.until_ns)}.", code)
+    _show(done, is_json=settings.is_json)
+    for note in notes:
+        say(note)
+    return code
+
+
+def _backup(
+    settings: CliSettings, url: str, identity: Path | None, founding: str | None
+) -> AbstractContextManager[ExportSource]:
+    """It needs no cluster file, unless there are backups of several clusters."""
+    backups, bootstrap_id = open_backups(url, identity), None if founding is None else parse_bootstrap_id(founding)
+    histories = backups.histories(is_whole=False)
+    ids = sorted({history.cluster_id for history in histories if bootstrap_id in (None, history.bootstrap_id)})
+    if not ids:
+        raise Rejected(f"there is no such backup at {url}. `raftpay backup list` shows what is there")
+    if len(ids) > 1 and settings.config is None:
+        raise ConfigError(f"there are backups of {', '.join(ids)}. Choose one with --config or --founding")
+    cluster_id = ids[0] if settings.config is None else settings.cluster().cluster_id
+    history = backups.history(cluster_id, bootstrap_id, is_whole=False)
+    report_damage(backups)
+    say(f"Rebuilding the ledger of {cluster_id} up to entry {history.end:,}")
+    return backup_source(backups, history, say)
+
+
+def _progress() -> Callable[[exporting.ExportResult], None]:
+    told_s = time.monotonic()
+
+    def tell(done: exporting.ExportResult) -> None:
+        nonlocal told_s
+        if time.monotonic() - told_s >= _PROGRESS_EVERY_S:
+            told_s = time.monotonic()
+            say(f"{done.rows['transfers']:,} transfers written, up to {format_time(done.until_ns)}")
+
+    return tell
+
+
+def _show(done: exporting.ExportResult, *, is_json: bool) -> None:
+    lines = [
+        ("complete up to", format_time(done.until_ns)),
+        *((f"new {table.replace('_', ' ')}", f"{count:,}") for table, count in done.rows.items()),
+        ("new files", f"{done.files:,}"),
+    ]
+    emit(asdict(done), is_json=is_json, table=lambda: [key_value_table(lines)])

@@ -1,0 +1,161 @@
+"""`raftpay unit …`: the decimals of units to which ISO 4217 gives none.
+
+`raftpay period …`: the lock on past days, and where the ledger's days end.
+"""
+
+import re
+from calendar import monthrange
+from datetime import timedelta, timezone
+
+import click
+import msgspec
+
+from raftpay import money
+from raftpay.app.periods import day_of
+from raftpay.errors import ConfigError
+from raftpay.ledger import PeriodLock
+from raftpay.money.units import setting_of
+from raftpay_cli.amounts import typed_currency
+from raftpay_cli.command import CliGroup, pass_settings, warn
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.ledger_client import open_client
+from raftpay_cli.output import emit, table
+from raftpay_cli.settings import CliSettings
+from raftpay_cli.times import as_usage_errors
+
+
+@click.group(cls=CliGroup)
+def unit() -> None:
+    """Record and list the decimals of your own units, such as a token, points or gold."""
+
+
+@unit.command("set")
+@click.argument("code", callback=typed_currency)
+@click.argument("decimals", type=click.IntRange(0, money.EXPONENT_MAX))
+@click.option("--in-use", is_flag=True, help="Record them although CODE already has accounts.")
+@pass_settings
+def set_unit(settings: CliSettings, code: str, decimals: int, in_use: bool) -> int:
+    """Record that CODE has DECIMALS decimals. They can never be changed.
+
+    \b
+    raftpay unit set USDC 6
+
+    From then on commands and files read and show its amounts with these decimals, also those of closed periods. Needs
+    the role controller.
+    """
+    setting_of(code, decimals)
+    smallest = f"{money.format(1, code, exponent=decimals)} {code}"
+    with open_client(settings, follows_switch=True) as client:
+        changes_reading = decimals and code not in client.units()
+        if changes_reading and not in_use and any(line.currency == code for line in client.trial_balance().totals):
+            raise ConfigError(
+                f"{code} already has accounts. No stored amount changes, so what is shown as 1 {code} today will read "
+                f"{smallest}, permanently and in closed periods too. If that is right, add --in-use"
+            )
+        client.set_unit(code, decimals)
+        settings.mark_done(told := f"{code} has {decimals} decimals: its minor unit is {smallest}.")
+        if changes_reading and in_use:
+            warn(f"what was shown as 1 {code} now reads {smallest}, also in the reports of closed periods.")
+    emit({"code": code, "decimals": decimals}, is_json=settings.is_json, table=lambda: [told])
+    return ExitCode.OK
+
+
+@unit.command("list")
+@pass_settings
+def list_units(settings: CliSettings) -> int:
+    """List the units whose decimals are recorded."""
+    with open_client(settings, follows_switch=True) as client:
+        units = client.units()
+    shown = table("unit", "decimals", right=["decimals"])
+    for code, decimals in units.items():
+        shown.add_row(code, str(decimals))
+    value = {"units": [{"code": code, "decimals": decimals} for code, decimals in units.items()]}
+    emit(value, is_json=settings.is_json, table=lambda: [shown if units else "No unit has decimals recorded."])
+    return ExitCode.OK
+
+
+@click.group(cls=CliGroup)
+def period() -> None:
+    """Close past days, so that their figures never change."""
+
+
+@period.command("show")
+@pass_settings
+def show_period(settings: CliSettings) -> int:
+    """Show the last closed day."""
+    with open_client(settings, follows_switch=True) as client:
+        return _print_lock(settings, client.period())
+
+
+@period.command("close")
+@click.argument("day")
+@click.option("--confirm", metavar="DAY", help="The same day again. Without it nothing is closed.")
+@click.option("--mid-month", is_flag=True, help="Needed unless DAY is the last of its month.")
+@pass_settings
+def close(settings: CliSettings, day: str, confirm: str | None, mid_month: bool) -> int:
+    """Close all days up to and including DAY, which must be over. This cannot be undone.
+
+    \b
+    raftpay period close 2026-01-31 --confirm 2026-01-31
+
+    From then on the ledger refuses transfers with such a value date, and imports of such days. Needs the role
+    controller.
+    """
+    with as_usage_errors(day="DAY"):
+        through, again = day_of(day, "day"), None if confirm is None else day_of(confirm, "confirm")
+    with open_client(settings, follows_switch=True) as client:
+        lock = client.period()
+        if (closed := lock.closed_through) and through <= closed:
+            return _print_lock(settings, lock)
+        if again is None and through >= client.clock().now.date():
+            raise ConfigError(f"nothing was closed. {through} is not over yet in {_zone(lock)}: name an earlier day")
+        if again is None:
+            days = f"the {(through - closed).days} days from {closed + timedelta(1)}" if closed else "all days"
+            more = "" if mid_month or through.day == monthrange(through.year, through.month)[1] else " --mid-month"
+            raise ConfigError(
+                f"nothing was closed. This would close {days} through {through:%A, %d %B %Y}, in {_zone(lock)}, for "
+                f"good. If that is right, add --confirm {through}{more}"
+            )
+        client.close_period(through, confirm=again, mid_month=mid_month)
+        settings.mark_done(_sentence(lock := PeriodLock(through, lock.offset_minutes)))
+    return _print_lock(settings, lock)
+
+
+# Otherwise -05:00 would be taken for an option.
+@period.command("offset", context_settings={"ignore_unknown_options": True})
+@click.argument("offset")
+@pass_settings
+def set_offset(settings: CliSettings, offset: str) -> int:
+    """Let the ledger's days end at midnight of a fixed OFFSET from UTC, such as +01:00.
+
+    It decides the value date of transfers that have none, past ones too. Given value dates stay, so a past refund
+    may then count a day before its payment. Closing the first period fixes the offset. Needs the role controller.
+    """
+    if (found := re.fullmatch(r"([+-])([0-9]{2}):([0-5][0-9])", offset)) is None or offset[1:] > "14:00":
+        raise click.BadParameter(f"found {offset!r}, expected -14:00 to +14:00, such as +01:00", param_hint="OFFSET")
+    with open_client(settings, follows_switch=True) as client:
+        minutes = int(f"{found[1]}1") * (60 * int(found[2]) + int(found[3]))
+        before = client.period()
+        client.set_day_offset(minutes)
+        settings.mark_done(f"Days end at midnight UTC{offset}.")
+        if minutes != before.offset_minutes:
+            warn(
+                "any past transfer without a value date may now count on another day. Given value dates stay, so a "
+                "refund may count a day before its payment. Until a period is closed, you can go back to "
+                f"{_zone(before)}."
+            )
+        return _print_lock(settings, client.period())
+
+
+def _print_lock(settings: CliSettings, lock: PeriodLock) -> int:
+    emit(msgspec.to_builtins(lock), is_json=settings.is_json, table=lambda: [_sentence(lock)])
+    return ExitCode.OK
+
+
+def _sentence(lock: PeriodLock) -> str:
+    closed = f"Closed through {lock.closed_through}." if lock.closed_through else "No period is closed."
+    return f"{closed} Days end at midnight {_zone(lock)}."
+
+
+def _zone(lock: PeriodLock) -> timezone:
+    return timezone(timedelta(minutes=lock.offset_minutes))

@@ -1,0 +1,123 @@
+"""Metadata on the command line: the option `--metadata KEY=VALUE`, and pairs as text.
+
+Shared by the commands that move money under one id: whatever happens, the user learns the id and what to do.
+"""
+
+import contextlib
+import shlex
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import date
+from typing import Final, TypeVar
+
+import click
+import msgspec
+
+from raftpay.errors import BooksRestored, ConfigError, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.payments.register import DATA_LOSS_ADVICE, is_restored
+from raftpay_cli.output import say
+from raftpay_cli.settings import CliSettings
+from raftpay_cli.streams import error_text, write_error_of
+
+_Function = TypeVar("_Function", bound=Callable[..., object])
+
+STORE_HELP: Final = "A pair of your own, to search by later. Repeatable."
+SEARCH_HELP: Final = "Only those with this pair. Repeatable."
+
+
+def metadata_option(help_text: str = STORE_HELP) -> Callable[[_Function], _Function]:
+    """The command gets `metadata`, a dict."""
+    return click.option(
+        "--metadata",
+        multiple=True,
+        metavar="KEY=VALUE",
+        callback=lambda _, __, words: parse_metadata(words),
+        help=help_text,
+    )
+
+
+def parse_metadata(words: Sequence[str]) -> dict[str, str]:
+    pairs: dict[str, str] = {}
+    for word in words:
+        key, equals, value = word.partition("=")
+        if not key or not equals:
+            raise click.BadParameter(f"found {word!r}, expected KEY=VALUE, as in order=17")
+        if pairs.setdefault(key, value) != value:
+            raise click.BadParameter(f"{key} has two values: {pairs[key]!r} and {value!r}")
+    return pairs
+
+
+def format_metadata(metadata: Mapping[str, str]) -> str:
+    """As they would be typed."""
+    return " ".join(f"{key}={shlex.quote(value)}" for key, value in metadata.items())
+
+
+def id_option(noun: str) -> Callable[[_Function], _Function]:
+    """The command gets `given_id`, or None."""
+
+    def check(_: click.Context, __: click.Parameter, given_id: str | None) -> str | None:
+        if given_id == "":
+            raise click.UsageError("--id is empty, as if a variable were not set: give an id, or leave the option out")
+        return given_id
+
+    help_text = f"The {noun}'s id; generated if not given. Give it to try again."
+    return click.option("--id", "given_id", callback=check, help=help_text)
+
+
+def _parse_day(_: click.Context, __: click.Parameter, text: str | None) -> date | None:
+    try:
+        return None if text is None else msgspec.convert(text, date)
+    except ValueError as error:
+        raise click.BadParameter(f"found {text!r}, expected a day such as 2026-01-31") from error
+
+
+value_date_option = click.option(
+    "--value-date", metavar="DATE", callback=_parse_day, help="The day on which it counts, if not today: 2026-01-31."
+)
+forced_option = click.option("--forced", is_flag=True, help="No limit or freeze declines it. Needs the right `force`.")
+
+
+@contextlib.contextmanager
+def guard_given_id(given_id: str | None) -> Iterator[None]:
+    """A given id may be from an earlier run, so getting no answer now does not mean that it did not happen."""
+    try:
+        yield
+    except (NotCommitted, Rejected) as error:
+        if given_id is None:
+            raise
+        raise OutcomeUnknown(
+            f"{error}\nThis run sent nothing, but an earlier one may have. {_retry_advice(given_id)}"
+        ) from error
+
+
+@contextlib.contextmanager
+def guard_submission(settings: CliSettings, noun: str, event_id: str, *, is_given: bool) -> Iterator[None]:
+    """Around the call that sends it. is_given: whether the user chose the id."""
+    if not is_given:
+        _announce(noun, event_id)
+    try:
+        yield
+    except BooksRestored as error:
+        raise NotCommitted(f"{error.args[0]}. {DATA_LOSS_ADVICE}. {_retry_advice(event_id)}") from error
+    except OutcomeUnknown as error:
+        told = f"{error.args[0]}. {DATA_LOSS_ADVICE}." if is_restored(error) else error
+        raise OutcomeUnknown(f"{told}\n{_retry_advice(event_id)}") from error
+    except KeyboardInterrupt:
+        if settings.done is None:
+            say(f"It may have happened. {_retry_advice(event_id)}")
+        raise
+
+
+def _announce(noun: str, event_id: str) -> None:
+    """Print a new id before anything is sent, so that the outcome can be found whatever happens to us."""
+    say(f"Sending it with --id {event_id}")
+    if (problem := write_error_of(sys.stderr)) is not None:
+        raise ConfigError(
+            f"the new {noun}'s id could not be written to stderr ({error_text(problem)}), and without it nobody could "
+            f"find out later what became of the {noun}. Nothing was sent: choose the id yourself with --id ID"
+        )
+
+
+def _retry_advice(event_id: str) -> str:
+    # Not `transfer show`: a transfer that it does not find can still arrive, and people who then pay again pay twice.
+    return f"Run the same command again with --id {event_id}: it takes effect once, and you are told the outcome"

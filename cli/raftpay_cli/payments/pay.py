@@ -1,0 +1,278 @@
+"""`raftpay pay` and `raftpay account load`: bring a file of payments or accounts into the ledger, with
+raftpay.payments.
+"""
+
+import asyncio
+import re
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import click
+import msgspec
+from click.core import ParameterSource
+
+from raftpay import money
+from raftpay.errors import ConfigError
+from raftpay.payments import Layout, Noun, PayOptions, PayRun, Summary, check_file, read_profile
+from raftpay.payments.options import BATCH_DEFAULT, PATIENCE_DEFAULT_S
+from raftpay.payments.run import try_units_and_clock
+from raftpay.payments.worker_pool import WORKERS_MAX
+from raftpay_cli.command import CliCommand, Duration, pass_settings, warn
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.interrupts import stop_on_interrupt
+from raftpay_cli.ledger_client import payment_addresses
+from raftpay_cli.output import emit, say
+from raftpay_cli.payments.pay_output import check_tables, early_stop_message, progress, summary_json, summary_tables
+from raftpay_cli.settings import CliSettings
+
+_LAYOUT_OPTIONS: Final = (
+    click.option(
+        "--map",
+        multiple=True,
+        metavar="OURS=THEIRS",
+        help="The file's name or number for one of our columns, like amount=Betrag; repeatable.",
+    ),
+    click.option(
+        "--set",
+        multiple=True,
+        metavar="OURS=VALUE",
+        help="The value of a column on every line, like debit_account=firm; repeatable.",
+    ),
+    click.option("--decimal", type=click.Choice([".", ","]), help="The decimal mark, if the amounts do not show it."),
+    click.option("--encoding", metavar="NAME", help="The encoding, like windows-1250, if the text does not show it."),
+    click.option("--sheet", metavar="NAME", help="The sheet to read, if a workbook has several tables."),
+    click.option(
+        "--hidden",
+        type=click.Choice(["skip", "read"]),
+        help="Leave out a workbook's hidden and filtered rows, or read them and its hidden columns.",
+    ),
+    click.option("--ignore", multiple=True, metavar="COLUMN", help="A column that makes no difference; repeatable."),
+    click.option("--complete", is_flag=True, help="The file is whole, although its last line has no line break."),
+    click.option(
+        "--profile",
+        type=click.Path(path_type=Path),
+        metavar="PATH",
+        help='A TOML file with the options above, like map.amount = "Betrag". The command line overrides it.',
+    ),
+)
+
+
+def file_options(function: Callable[..., int]) -> Callable[..., int]:
+    """The argument and options of both commands."""
+    decorators = (
+        click.argument("file", type=click.Path(path_type=Path, allow_dash=True)),
+        *_LAYOUT_OPTIONS,
+        click.option(
+            "--workers",
+            type=click.IntRange(1, WORKERS_MAX),
+            default=1,
+            show_default=True,
+            help="Processes that send. With one, lines take effect in the order of the file; more are faster.",
+        ),
+        click.option("--batch", type=int, default=BATCH_DEFAULT, show_default=True, help="Lines per request."),
+        click.option(
+            "--patience",
+            type=Duration(min=0, min_open=True),
+            default=PATIENCE_DEFAULT_S,
+            show_default=True,
+            metavar="SECONDS",
+            help="How long to continue while no majority of the nodes answers.",
+        ),
+        click.option("--check", is_flag=True, help="Only show how the file is read; needs no cluster."),
+        click.option("--skip-malformed", is_flag=True, help="Send the other lines even if some are malformed."),
+        click.option("--strict", is_flag=True, help="Send nothing if any line is malformed. This is the default."),
+        click.option(
+            "--report",
+            type=click.Path(path_type=Path, dir_okay=False),
+            metavar="PATH",
+            help="Where to write the rejected lines.  [default: NAME.rejected.csv beside NAME.csv]",
+        ),
+        click.option("--ignore-columns", is_flag=True, help="Ignore unknown columns."),
+        click.option(
+            "--own-currency",
+            "own_currencies",
+            multiple=True,
+            metavar="CODE",
+            help="Accept CODE as a unit of your own, counted in whole numbers; repeatable.",
+        ),
+        click.option(
+            "--exponent",
+            "exponents",
+            multiple=True,
+            metavar="CODE=N",
+            help="Accept CODE as a unit of your own with N decimals in this file, like BTC=8; repeatable. "
+            "Better record them for all commands: `raftpay unit set`.",
+        ),
+    )
+    for decorator in reversed(decorators):
+        function = decorator(function)
+    return function
+
+
+@click.command(cls=CliCommand)
+@file_options
+@click.option(
+    "--run",
+    metavar="NAME",
+    default="",
+    help="All lines are new payments, although the file or its name is known. NAME identifies them, like 2026-12.",
+)
+@click.option(
+    "--rest",
+    metavar="CODE",
+    default="",
+    help="The file was corrected, extended or merged: pay what is left. The list of differences has the CODE.",
+)
+@click.option("--retry-refused", is_flag=True, help="Retry payments that the ledger has refused.")
+@pass_settings
+# Any: what click hands over for the options that both commands take.
+def pay(settings: CliSettings, /, file: Path, **given: Any) -> int:
+    """Pay every line of FILE exactly once. If interrupted, run the same command again.
+
+    FILE is CSV in any usual dialect, a workbook, an ISO 20022 message (pain.001, pacs.008, pacs.004), or - for a pipe.
+
+    \b
+    Columns, by their names in the header:
+      debit_account, credit_account, amount (like 12.34), currency
+      optional: id, code, reference, pending, timeout_s, metadata.KEY
+
+    The same file never pays twice, on whatever machine. If a file has changed, or shares payments with others of the
+    last 6 days, nothing is sent, and you are told what to decide. Lines with new ids are new payments.
+
+    To follow a switch to a standby, give --address for the nodes of both clusters.
+    """
+    return _process_file(settings, _options(settings, file, Noun.PAYMENTS, given), given)
+
+
+@click.command(cls=CliCommand)
+@file_options
+@pass_settings
+# Any: what click hands over for the options that both commands take.
+def load(settings: CliSettings, /, file: Path, **given: Any) -> int:
+    """Open the accounts of FILE: CSV, a workbook, or - for a pipe. If interrupted, run the same command again.
+
+    \b
+    Columns, by their names in the header:
+      id, currency
+      optional: code, reference, metadata.KEY,
+      overdraft_limit (like 500.00; 0 allows no overdraft, empty sets no limit),
+      flags (debits_must_not_exceed_credits, credits_must_not_exceed_debits, closed; separated by |)
+    """
+    return _process_file(settings, _options(settings, file, Noun.ACCOUNTS, given), given)
+
+
+def _options(settings: CliSettings, file: Path, noun: Noun, given: dict[str, Any]) -> PayOptions:
+    if given["strict"] and given["skip_malformed"]:
+        raise click.UsageError("--strict and --skip-malformed cannot be combined")
+    is_run_given = click.get_current_context().get_parameter_source("run") is ParameterSource.COMMANDLINE
+    return PayOptions(
+        path=file,
+        addresses=() if given["check"] else payment_addresses(settings),
+        certificate=None if given["check"] else settings.certificate(),
+        noun=noun,
+        workers=given["workers"],
+        batch=given["batch"],
+        deadline_s=settings.deadline_s,
+        patience_s=given["patience"],
+        run=given.get("run", ""),
+        rest=given.get("rest", ""),
+        is_retry=given.get("retry_refused", False),
+        report=given["report"],
+        own_currencies=given["own_currencies"],
+        skips_malformed=given["skip_malformed"],
+        may_ignore_columns=given["ignore_columns"],
+        exponents=_exponents(given["exponents"]),
+        is_run_empty=is_run_given and not given["run"],
+        layout=_layout(given),
+    )
+
+
+def _layout(given: dict[str, Any]) -> Layout:
+    layout = read_profile(given["profile"]) if given["profile"] else Layout()
+    if given["profile"] and layout == Layout():
+        warn(f"the profile {given['profile']} changes no setting, so the defaults are used.")
+    said = {name: given[name] for name in ("decimal", "encoding", "sheet", "complete", "hidden") if given[name]}
+    said["ignore"] = (*layout.ignore, *given["ignore"])
+    for name in ("map", "set"):
+        pairs = [text.partition("=") for text in given[name]]
+        for ours, equals, _ in pairs:
+            if not equals or [each[0] for each in pairs].count(ours) > 1:
+                raise ConfigError(f"--{name} {ours}: expected each column once, as in --{name} currency=…")
+        said[name] = getattr(layout, name) | {ours: theirs for ours, _, theirs in pairs}
+    return msgspec.structs.replace(layout, **said)
+
+
+def _exponents(texts: Sequence[str]) -> dict[str, int]:
+    exponents: dict[str, int] = {}
+    for code, places in map(_exponent, texts):
+        if exponents.get(code, places) != places:
+            warn(f"--exponent gives {code} both {exponents[code]} and {places} decimals. Only the last one is used.")
+        exponents[code] = places
+    return exponents
+
+
+def _exponent(text: str) -> tuple[str, int]:
+    found = re.fullmatch(r"([^=]+)=([0-9]{1,9})", text)
+    if found is None:
+        raise ConfigError(f"--exponent {text!r}: expected CODE=N with N from 0 to {money.EXPONENT_MAX}, like BTC=8")
+    return found[1], int(found[2])
+
+
+def _process_file(settings: CliSettings, options: PayOptions, given: dict[str, Any]) -> int:
+    if given["check"]:
+        options = _with_units_and_clock(settings, options)
+        summary = check_file(options)
+        emit(
+            summary_json(options, summary, is_check=True),
+            is_json=settings.is_json,
+            table=lambda: check_tables(options, summary),
+        )
+        return ExitCode.REFUSED if summary.rejected else ExitCode.OK
+    run = asyncio.run(_run(options))
+    options, summary = run.options, run.summary
+    in_ledger = summary.created + summary.exists
+    told = f"{options.path}: {in_ledger} lines are known to be in the ledger, {summary.rejected} were rejected."
+    if summary.ending == "done_before":
+        told = f"{options.path}: already done; nothing changed."
+    code = settings.mark_done(told, _exit_code(summary))
+    emit(summary_json(options, summary), is_json=settings.is_json, table=lambda: summary_tables(options, summary))
+    if summary.ending not in ("done", "done_before"):
+        say(early_stop_message(options, summary))
+    elif summary.ending == "done" and not in_ledger + summary.rejected:
+        warn(f"{options.path} has a header, but no {options.noun}.")
+    return code
+
+
+def _with_units_and_clock(settings: CliSettings, options: PayOptions) -> PayOptions:
+    """--check needs no cluster, but reads amounts and dates as a run would if one answers."""
+    found = None
+    with suppress(ConfigError):
+        reach = replace(options, addresses=[*settings.named_addresses().values()], certificate=settings.certificate())
+        found = asyncio.run(try_units_and_clock(reach))
+    units, clock = found or ({}, None)
+    return replace(options.with_units(units), clock=clock)
+
+
+async def _run(options: PayOptions) -> PayRun:
+    """The run with a progress bar. The first Ctrl-C ends it cleanly, the second at once."""
+    with progress(options.path.name) as shown:
+        run = PayRun(options, on_acknowledged=shown.acknowledged, on_notice=shown.notice)
+        task = asyncio.ensure_future(run.pay())
+        with stop_on_interrupt(task, run.stop, shown.notice), suppress(asyncio.CancelledError):
+            await task
+        return run
+
+
+def _exit_code(summary: Summary) -> ExitCode:
+    if summary.ending == "done_before":
+        return ExitCode.DONE_BEFORE
+    if summary.ending == "stopped":
+        return ExitCode.INTERRUPTED
+    if summary.ending == "refused":
+        return ExitCode.OUTCOME_UNKNOWN
+    if summary.ending == "no_majority":
+        return ExitCode.OUTCOME_UNKNOWN if summary.may_have_happened else ExitCode.NOT_COMMITTED
+    return ExitCode.REFUSED if summary.rejected else ExitCode.OK

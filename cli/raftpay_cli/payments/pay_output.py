@@ -1,0 +1,262 @@
+"""Progress through a file: a bar on a terminal, otherwise a line every few seconds. On stderr; stdout is for the
+summary.
+
+The final output of `raftpay pay`: tables for people, JSON for programs, and how to continue after an early
+ending.
+"""
+
+import contextlib
+import shlex
+import sys
+import time
+from collections.abc import Iterator
+from typing import Any, Final
+
+from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
+from rich.table import Table
+from rich.text import Text
+
+from raftpay import money
+from raftpay.ledger import Account, AccountFlag, Transfer, TransferFlag
+from raftpay.payments import Acknowledgement, CurrencyTotal, Noun, PayOptions, Summary, moment
+from raftpay_cli.output import console, key_value_table, say, table
+
+LINE_EVERY_S: Final = 5.0
+
+
+@contextlib.contextmanager
+def progress(name: str) -> Iterator["ProgressDisplay"]:
+    """Show the progress of one file while the block runs."""
+    if not sys.stderr.isatty():
+        yield ProgressDisplay(name, None)
+        return
+    bar = Progress(
+        TextColumn("{task.description}", markup=False),
+        BarColumn(),
+        TaskProgressColumn(),
+        TextColumn("{task.fields[told]}", markup=False),
+        TimeRemainingColumn(),
+        console=console(is_error=True),
+    )
+    with bar:
+        yield ProgressDisplay(name, bar)
+
+
+class ProgressDisplay:
+    """Shows what a run reports."""
+
+    def __init__(self, name: str, bar: Progress | None) -> None:
+        self._name, self._bar = name, bar
+        self._task = None if bar is None else bar.add_task(name, total=None, told="")
+        self._lines = self._rejected = 0
+        self._told_at = time.monotonic()
+
+    def acknowledged(self, answer: Acknowledgement) -> None:
+        self._lines += answer.lines
+        self._rejected += answer.rejected
+        rate = self._lines / answer.seconds if answer.seconds > 0 else 0.0
+        rejected = f", {self._rejected:,} rejected" if self._rejected else ""
+        told = f"{self._lines:,} lines, {rate:,.0f}/s{rejected}"
+        if self._bar is not None and self._task is not None:
+            self._bar.update(self._task, total=answer.size, completed=answer.position, told=told)
+        elif time.monotonic() - self._told_at >= LINE_EVERY_S:
+            self._told_at = time.monotonic()
+            left = answer.size - answer.position
+            eta = f", {left * answer.seconds / answer.position:.0f} s left" if answer.position else ""
+            percent = 100 * answer.position // answer.size if answer.size else 100
+            say(f"{self._name}: {percent} %, {told}{eta}")
+
+    def notice(self, text: str) -> None:
+        if self._bar is None:
+            say(text)
+        else:
+            self._bar.console.print(Text(text, style="yellow"))
+
+
+SHOWN_REJECTIONS_MAX: Final = 10
+
+
+def early_stop_message(options: PayOptions, summary: Summary) -> str:
+    """Why it stopped, what is certain, and how to continue."""
+    if summary.ending == "stopped":
+        why = "Stopped before the end of the file."
+    elif summary.ending == "refused":
+        why = f"Stopped: the cluster refused {summary.trouble}."
+    else:
+        why = f"Stopped: the cluster accepted nothing for {options.patience_s:g} s ({summary.trouble})."
+    unknown = "Some of the other lines may be in the ledger as well. " if summary.may_have_happened else ""
+    command = shlex.join(["raftpay", *sys.argv[1:]])
+    return (
+        f"{why} {summary.created + summary.exists} lines are known to be in the ledger, {summary.rejected} were "
+        f"rejected. {unknown}To resume, run the same command again, nothing is done twice:\n  {command}"
+    )
+
+
+def summary_json(
+    options: PayOptions, summary: Summary, *, is_check: bool = False
+) -> dict[str, Any]:  # Any: what json carries
+    fields: dict[str, Any] = {
+        "file": str(options.path),
+        "kind": options.noun.value,
+        "lines": summary.lines,
+        "sendable" if is_check else "created": summary.created,
+        "rejected": summary.rejected,
+        "rejected_by_result": dict(summary.rejected_by_result.most_common()),
+        "totals": _totals(options, summary.totals),
+        "first_rejections": [rejection._asdict() for rejection in summary.first_rejections],
+        "report": str(summary.report) if summary.report else None,
+        "understood": summary.understood,
+    }
+    if is_check:
+        fields["not_due"] = _totals(options, summary.not_due)
+        fields["first_lines"] = [{"line": line, **_cells(options, event)} for line, event in summary.first_events]
+    else:
+        fields |= {
+            "answer": str(summary.answer) if summary.answer else None,
+            "exists": summary.exists,
+            "run": options.run_name if options.noun is Noun.PAYMENTS else None,
+            "begun_at": summary.begun_at,
+            "done_at": summary.done_at,
+            "seconds": round(summary.seconds, 3),
+            "rate": round(summary.rate, 1),
+            "longest_gap_s": round(summary.longest_gap_s, 3),
+            "workers_replaced": summary.workers_replaced,
+            "ending": summary.ending,
+            "may_have_happened": summary.may_have_happened,
+        }
+    return fields
+
+
+def _totals(options: PayOptions, totals: dict[str, CurrencyTotal]) -> dict[str, dict[str, int | str]]:
+    return {
+        currency: {
+            "lines": total.lines,
+            "amount": money.format(total.amount_minor, currency, exponent=options.exponents.get(currency)),
+            "amount_minor": total.amount_minor,
+        }
+        for currency, total in sorted(totals.items())
+    }
+
+
+def summary_tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text | str]:
+    """The summary of a run, for people."""
+    is_payments = options.noun is Noun.PAYMENTS
+    done = "opened" if not is_payments else "paid or reserved" if summary.has_pending else "paid"
+    yield from _understood(summary)
+    if summary.answer:
+        yield Text(f"The answer is in {summary.answer}")
+    if summary.ending == "done_before":
+        yield (
+            f"All of this file was {done} by {moment(summary.done_at)}, as {summary.file}, and nothing was {done} now. "
+            f"{_again(summary)}"
+        )
+        return
+    pairs = [
+        (done, f"{summary.created:,}"),
+        (f"already {done}", f"{summary.exists:,}{_since(summary)}"),
+        ("rejected", f"{summary.rejected:,}"),
+        ("time", f"{summary.seconds:.1f} s, {summary.rate:,.0f} lines/s, longest gap {summary.longest_gap_s:.2f} s"),
+    ]
+    if summary.workers_replaced:
+        pairs.append(("workers replaced", str(summary.workers_replaced)))
+    yield key_value_table(pairs)
+    yield from _total_tables(options, summary.totals, f"{done}, now and before")
+    yield from _rejection_tables(summary)
+    if summary.is_repeat:
+        yield f"No payment was made now. {_again(summary)}"
+
+
+def _since(summary: Summary) -> str:
+    return (
+        f", since {moment(summary.begun_at)}" if summary.begun_at and summary.exists and not summary.is_adopted else ""
+    )
+
+
+def _again(summary: Summary) -> str:
+    """What to do if the payments were meant to be made again. It must be true even for people who read no further."""
+    how = "give them new ids" if summary.has_ids else "--run NAME pays all of them, under a name that says which"
+    if summary.is_message:
+        how = "send them with a new MsgId and new ids"
+    return f"Only if these are new payments that happen to be the same, such as next month's: {how}."
+
+
+def check_tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text | str]:
+    """The summary of a check, for people."""
+    yield from _understood(summary)
+    if summary.first_events:
+        rows = [{"line": str(line), **_cells(options, event)} for line, event in summary.first_events]
+        names = [name for name in rows[0] if any(row[name] for row in rows)]
+        first = table(*names, right=("line", "amount", "overdraft_limit"), title="the first lines")
+        for row in rows:
+            first.add_row(*(row[name] for name in names))
+        yield first
+    malformed = summary.rejected - sum(total.lines for total in summary.not_due.values())
+    yield key_value_table([("could be sent", f"{summary.created:,}"), ("malformed", f"{malformed:,}")])
+    yield from _total_tables(options, summary.totals, "could be sent")
+    yield from _total_tables(options, summary.not_due, "not due yet")
+    yield from _rejection_tables(summary)
+
+
+def _understood(summary: Summary) -> Iterator[str]:
+    if summary.understood:
+        yield f"Read as: {'; '.join(summary.understood)}"
+
+
+def _cells(options: PayOptions, event: Transfer | Account) -> dict[str, str]:
+    """A line as it was read, in the documented form."""
+
+    def amount(minor: int | None) -> str:
+        return (
+            "" if minor is None else money.format(minor, event.currency, exponent=options.exponents.get(event.currency))
+        )
+
+    if isinstance(event, Account):
+        limit = event.overdraft_limit if event.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS else None
+        own = {"id": event.id, "overdraft_limit": amount(limit)}
+    else:
+        own = {
+            # An id that `pay` makes is not known before the run.
+            "id": "" if event.id.startswith(":") else event.id,
+            "debit_account": event.debit_account,
+            "credit_account": event.credit_account,
+            "amount": amount(event.amount),
+            "pending": "true" if event.flags & TransferFlag.PENDING else "",
+        }
+    metadata = ", ".join(f"{name}={text}" for name, text in (event.metadata or {}).items())
+    return own | {
+        "currency": event.currency,
+        "code": str(event.code or ""),
+        "reference": event.reference,
+        "metadata": metadata,
+    }
+
+
+def _total_tables(options: PayOptions, by_currency: dict[str, CurrencyTotal], title: str) -> Iterator[Table]:
+    if not by_currency:
+        return
+    totals = table("currency", "lines", "amount", right=("lines", "amount"), title=title)
+    for currency, total in sorted(by_currency.items()):
+        amount = money.format(total.amount_minor, currency, exponent=options.exponents.get(currency))
+        totals.add_row(currency, f"{total.lines:,}", amount if options.noun is Noun.PAYMENTS else "")
+    yield totals
+
+
+def _rejection_tables(summary: Summary) -> Iterator[Table | str]:
+    if not summary.rejected:
+        return
+    reasons = table("rejected because", "lines", right=("lines",))
+    for result, count in summary.rejected_by_result.most_common():
+        reasons.add_row(result, f"{count:,}")
+    yield reasons
+    lines = table("line", "id", "result", "code", "what to do", right=("line",))
+    for rejection in summary.first_rejections[:SHOWN_REJECTIONS_MAX]:
+        code = rejection.iso_reason or ""
+        # Text: the content of a file is not markup.
+        lines.add_row(str(rejection.line), Text(rejection.id), rejection.result, code, Text(rejection.reason))
+    yield lines
+    if summary.report_trouble:
+        yield f"Some rejected lines are not in the report: {summary.report_trouble}. Run the command again for them"
+    elif summary.report is not None:
+        yield f"All {summary.rejected:,} rejected lines are in {summary.report}"
+    elif summary.rejected > SHOWN_REJECTIONS_MAX:
+        yield f"{summary.rejected - SHOWN_REJECTIONS_MAX:,} more were rejected; --report PATH writes all of them"

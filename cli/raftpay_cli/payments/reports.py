@@ -1,0 +1,337 @@
+"""`raftpay balances`: sums by prefix at one instant.
+
+`raftpay statement ACCOUNT`: the bookings of a period, from its opening to its closing balance.
+
+Printed while it is read, a page at a time, so that no table has to be measured or kept in memory.
+"""
+
+import io
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import takewhile
+from typing import Any, Final
+
+import click
+import msgspec
+from msgspec.structs import asdict
+from rich.table import Table
+
+from raftpay.app.periods import Finality, Period, statement_finality, sums_as_of, sums_finality
+from raftpay.app.statement import Statement, StatementLine
+from raftpay.ledger import ID_LENGTH_MAX, TIME_MAX, BalanceSheet, BalancesQuery, GroupTotals
+from raftpay.ledger.internal_accounts import FILES_ACCOUNT, NO_CURRENCY, RUNS_ACCOUNT
+from raftpay.ledger.records import BalanceRecord
+from raftpay.payments.csv_export import GROUP_COLUMNS, group_cells, line_cells, line_columns, pairs_text
+from raftpay.payments.iso20022 import camt
+from raftpay.payments.iso20022.camt import camt_entries, camt_head
+from raftpay_cli.amounts import decimals, format_amount
+from raftpay_cli.command import CliCommand, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.ledger_client import open_client, record_json, report_not_found
+from raftpay_cli.output import emit, emit_csv, format_time_s, json_text, say, table
+from raftpay_cli.root import print_error
+from raftpay_cli.settings import CliSettings
+from raftpay_cli.streams import printable, write_error_of
+from raftpay_cli.times import (
+    as_usage_errors,
+    by_option,
+    in_zone,
+    parse_period,
+    period_options,
+    printed_notice,
+    zone_option,
+)
+
+# A table is measured before it is printed, which is slow.
+_TABLE_GROUPS_MAX = 1000
+
+
+@click.command(cls=CliCommand)
+@click.argument("prefix", default="")
+@click.option(
+    "--depth",
+    type=click.IntRange(0, ID_LENGTH_MAX),
+    default=0,
+    help="A line for each group of the first so many parts of the id, split at colons. Default: one total.",
+)
+@click.option("--at", metavar="DATE", help="A past instant, or the end of a day. UTC if no zone is given.")
+@zone_option
+@by_option
+@click.option("--position", default="", help="From the --json of an earlier answer: read the same state of the ledger.")
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice(["text", "csv"], case_sensitive=False),
+    default="text",
+    show_default=True,
+    help=f"text shows the first {_TABLE_GROUPS_MAX:,} groups; csv and --json have all.",
+)
+@pass_settings
+def balances(
+    settings: CliSettings, prefix: str, depth: int, at: str | None, *, zone: str, by: str, position: str, form: str
+) -> int:
+    """Sum the accounts whose ids begin with PREFIX, or all, at one instant.
+
+    \b
+    raftpay balances customers:
+    raftpay balances --depth 2 --at 2026-01-31 --by value
+
+    A balance is posted credits less posted debits. Closed accounts count.
+    """
+    if settings.is_json and form != "text":
+        raise click.UsageError(f"--json and --format {form} cannot be combined")
+    limit = None if settings.is_json or form == "csv" else _TABLE_GROUPS_MAX
+    if by == "booking":
+        (at,) = in_zone(settings, zone, at)
+    with as_usage_errors():
+        query = sums_as_of(BalancesQuery(prefix, depth, position=position, limit=limit), at, by_value=by == "value")
+    with open_client(settings, follows_switch=True) as client:
+        lock = client.period()
+        sheet = client.balances(query)
+    finality = sums_finality(lock, query)
+    notice = printed_notice(lock, finality)
+    if form == "csv":
+        emit_csv(GROUP_COLUMNS, (group_cells(line, decimals(line.currency)) for line in sheet.items))
+        if notice and not finality.is_final:
+            say(notice)
+    else:
+        lines = [{**asdict(line), "balance": line.balance} for line in sheet.items]
+        value = {"balances": lines, "position": sheet.position, "time": sheet.time, **finality._asdict()}
+        emit(value, is_json=settings.is_json, table=lambda: _balance_tables(sheet, query, notice) if lines else [])
+    if not sheet.items:
+        say(f"There {'was' if at else 'is'} no account" + (f" that begins with {prefix!r}." if prefix else "."))
+    return ExitCode.OK
+
+
+def _is_register(line: GroupTotals) -> bool:
+    """Whether the line has only the empty accounts in which `raftpay pay` records its files."""
+    own = sum(name.startswith(line.group) for name in (FILES_ACCOUNT, RUNS_ACCOUNT))
+    sums = line.debits_pending, line.debits_posted, line.credits_pending, line.credits_posted
+    return line.currency == NO_CURRENCY and line.accounts == own and not any(sums)
+
+
+def _balance_tables(sheet: BalanceSheet, query: BalancesQuery, notice: str) -> Iterator[Table | str]:
+    numbers = ("accounts", "balance", "debits", "credits", "pending out", "pending in")
+    shown = table("group", "currency", *numbers, right=numbers)
+    for line in sheet.items:
+        if query.prefix or not _is_register(line):
+            shown.add_row(line.group or "(all)", *group_cells(line, decimals(line.currency))[1:])
+    yield shown
+    if query.value_date:
+        yield f"By value date, at the end of {query.value_date}."
+    elif query.at < TIME_MAX:
+        yield f"As booked until {format_time_s(query.at)} UTC."
+    if notice:
+        yield notice
+    if sheet.cursor:
+        yield f"These are only the first {_TABLE_GROUPS_MAX:,} groups. --format csv has all."
+
+
+# Widths of the text columns; longer words push what follows to the right.
+_NUMBER: Final = 15
+_TIME, _ID, _ACCOUNT, _KIND, _CODE = 19, 36, 20, 8, 5
+
+
+@click.command(cls=CliCommand)
+@click.argument("account_id", metavar="ACCOUNT")
+@period_options
+@by_option
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice(["text", "csv", "camt.053"], case_sensitive=False),
+    default="text",
+    show_default=True,
+    help="csv has a row for each transfer, with the signed change and the balance after it. camt.053 is ISO 20022.",
+)
+@pass_settings
+def statement(
+    settings: CliSettings, account_id: str, begin: str | None, end: str | None, *, zone: str, by: str, form: str
+) -> int:
+    """Print a statement of ACCOUNT: opening balance, each transfer that moved money, totals, closing balance.
+
+    --from 2026-01-01 --to 2026-01-31 is January. Without --from it begins with the account, without --to it ends with
+    what was in the ledger when the command started. Pending transfers are not listed until they are posted (see
+    history). With --by value a back-dated transfer is in the period of its value date. Only such a statement is
+    final once its period is closed.
+
+    It is printed while it is read. If the lines do not add up to the closing balance, it is printed all the same, and
+    the exit code is 1. After any other failure the printed statement is incomplete.
+    """
+    if settings.is_json and form != "text":
+        raise click.UsageError(f"--json and --format {form} cannot be combined")
+    time_range = parse_period(begin, end) if by == "value" else parse_period(*in_zone(settings, zone, begin, end))
+    with open_client(settings) as client:
+        account = client.lookup_accounts([account_id])[0]
+        if account is None:
+            return report_not_found("account", account_id, settings)
+        lock, now_ns = client.period(), 0
+        if by == "value":
+            with as_usage_errors():
+                time_range = Period.by_value(begin, end, lock.offset_minutes)
+        elif form == "camt.053":
+            time_range = replace(time_range, offset_minutes=lock.offset_minutes)
+        if form == "camt.053":
+            # Read before the balances, so that the statement claims to cover no later time than it does.
+            now_ns = client.clock().time
+        found, finality = Statement(client, account, time_range), statement_finality(lock, time_range)
+        if settings.is_json:
+            _write_json(found, time_range, finality)
+        elif form == "text":
+            _write_text(found, time_range)
+        elif form == "csv":
+            places = decimals(account.currency)
+            emit_csv(
+                line_columns(time_range),
+                (line_cells(line, time_range, places) for lines in _wanted_pages(found) for line in lines),
+            )
+        else:
+            _write_camt(found, now_ns)
+    if write_error_of(sys.stdout) is None and (complaint := _complaint(found)):
+        print_error(complaint)
+        return ExitCode.REFUSED
+    if not settings.is_json and (notice := printed_notice(lock, finality)):
+        if form == "text":
+            _write(f"{notice}\n")
+        elif not finality.is_final:
+            say(notice)
+    return ExitCode.OK
+
+
+def _complaint(found: Statement) -> str:
+    """What is wrong with a statement whose lines have all been read; "" if nothing is."""
+    debits, credits_ = found.difference()
+    if not debits and not credits_:
+        return ""
+    return (
+        f"the statement of {found.account.id} does not add up: opening balance and lines exceed the closing balance by "
+        f"{debits} minor units of debits and {credits_} of credits, expected 0. If transfers with past dates were "
+        "imported just now, run it again; otherwise the ledger is corrupt: run `raftpay check --deep`"
+    )
+
+
+# ---- files
+
+
+def _wanted_pages(found: Statement) -> Iterator[list[StatementLine]]:
+    """Ends early if nobody reads them."""
+    return takewhile(lambda _: write_error_of(sys.stdout) is None, found.pages())
+
+
+def _write_camt(found: Statement, now_ns: int) -> None:
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(encoding="utf-8")
+    units = {found.account.currency: decimals(found.account.currency)}
+    _write(camt_head(found, units, now_ns=now_ns))
+    for lines in _wanted_pages(found):
+        _write(camt_entries(lines, found.period, units))
+    _write(camt.TAIL)
+
+
+# ---- JSON
+
+
+def _write_json(found: Statement, time_range: Period, finality: Finality) -> None:
+    """One document, with one line of text per statement line."""
+    account = found.account
+    head = {"account": account.id, "currency": account.currency, "from": time_range.first, "to": _end(time_range)}
+    _write(json_text({**head, "opening": _balances(found.opening)})[:-1] + ', "lines": [')
+    separator = "\n"
+    for lines in _wanted_pages(found):
+        _write(separator + ",\n".join(json_text(_line_value(line, time_range)) for line in lines))
+        separator = ",\n"
+    tail = {
+        "line_count": found.line_count,
+        "debits": found.debits,
+        "credits": found.credits,
+        "closing": _balances(found.closing),
+        "is_good": not _complaint(found),
+        **finality._asdict(),
+    }
+    _write("\n], " + json_text(tail)[1:] + "\n")
+
+
+def _end(time_range: Period) -> int:
+    return 0 if time_range.last == TIME_MAX else time_range.last + 1
+
+
+# Any: whatever JSON can represent.
+def _line_value(line: StatementLine, time_range: Period) -> dict[str, Any]:
+    return {
+        "direction": "debit" if line.is_debit else "credit",
+        "counterparty": line.counterparty,
+        "balance": line.balance,
+        "transfer": record_json(line.transfer),
+        "value_date": time_range.value_date(line.transfer),
+    }
+
+
+def _balances(record: BalanceRecord) -> dict[str, Any]:
+    return {"balance": record.balance, **msgspec.structs.asdict(record)}
+
+
+# ---- text
+
+
+def _write_text(found: Statement, time_range: Period) -> None:
+    account, currency = found.account, found.account.currency
+    begin = format_time_s(time_range.first) if time_range.first else "its opening"
+    if _end(time_range):
+        end = f"before {format_time_s(time_range.last + 1)}"
+    elif found.closing.timestamp < time_range.first:
+        end = f"now, last changed {format_time_s(found.closing.timestamp)}"
+    else:
+        end = f"its last change, {format_time_s(found.closing.timestamp)}"
+    span, when = f"from {begin} to {end}, UTC", "time (UTC)"
+    if time_range.days:
+        span = f"by value date, from {time_range.days[0] or 'the first'} through {time_range.days[1] or 'today'}"
+        when = "value date"
+    _write(f"Statement of {account.id}, {currency}, {span}\n\n")
+    _write(_row(when, ("out", "in", "balance"), _words("transfer", "with", "kind", "code", "reference")))
+    _write(_row("", ("", "", format_amount(found.opening.balance, currency)), "opening balance"))
+    for lines in _wanted_pages(found):
+        _write("".join(_line_text(line, time_range) for line in lines))
+    totals = (format_amount(found.debits, currency), format_amount(found.credits, currency))
+    _write(_row("", (*totals, format_amount(found.closing.balance, currency)), "totals, closing balance"))
+    _write(f"\n{found.line_count} {'line' if found.line_count == 1 else 'lines'}.{_reserved(found, currency)}\n")
+
+
+def _line_text(line: StatementLine, time_range: Period) -> str:
+    transfer, currency = line.transfer, line.transfer.currency
+    amount = format_amount(transfer.amount, currency)
+    numbers = (amount if line.is_debit else "", "" if line.is_debit else amount, format_amount(line.balance, currency))
+    kind, code = line.kind, str(transfer.code)
+    when, other = format_time_s(transfer.timestamp), f"(value date {transfer.value_date})"
+    if time_range.days:
+        when, other = str(time_range.value_date(transfer)), f"(booked {when} UTC)"
+    text = "  ".join(
+        filter(None, (transfer.reference, pairs_text(transfer.metadata), other if transfer.value_date else ""))
+    )
+    words = _words(transfer.id, line.counterparty, kind, code, printable(text))
+    return _row(when, numbers, words)
+
+
+def _row(time: str, numbers: tuple[str, str, str], words: str) -> str:
+    columns = [time.ljust(_TIME), *(number.rjust(_NUMBER) for number in numbers), words]
+    return "  ".join(columns).rstrip() + "\n"
+
+
+def _words(transfer_id: str, counterparty: str, kind: str, code: str, reference: str) -> str:
+    columns = (transfer_id.ljust(_ID), counterparty.ljust(_ACCOUNT), kind.ljust(_KIND), code.rjust(_CODE), reference)
+    return "  ".join(columns)
+
+
+def _reserved(found: Statement, currency: str) -> str:
+    """What was pending at the end: not part of either balance, but it may soon be."""
+    closing = found.closing
+    if not closing.debits_pending and not closing.credits_pending:
+        return ""
+    out, in_ = (format_amount(amount, currency) for amount in (closing.debits_pending, closing.credits_pending))
+    return f" Pending at the end: {out} out, {in_} in."
+
+
+def _write(text: str) -> None:
+    """Write at once, so that readers see each page as soon as it is there."""
+    sys.stdout.write(text)
+    sys.stdout.flush()

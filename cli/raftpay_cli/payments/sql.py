@@ -1,0 +1,156 @@
+"""`raftpay sql "SELECT …"`: queries on the whole history."""
+
+import datetime
+import decimal
+from collections.abc import Sequence
+from itertools import islice
+from pathlib import Path
+from typing import Any, Final
+
+import click
+from rich.table import Table
+
+from raftpay.admin.local_history import KnownHistory, data_directory, known_history, sealed_history
+from raftpay.admin.probe import TIMEOUT_S
+from raftpay.analytics.sql import SqlResult, run_sql
+from raftpay.client.live_ledger import staleness_warning
+from raftpay.errors import QueryError
+from raftpay.protocol import NodeStatus
+from raftpay_cli.command import CliCommand, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import emit, emit_csv, format_option, format_time, json_text, say, table
+from raftpay_cli.settings import CliSettings
+
+# Laying out a table takes 20 KB and some milliseconds a row, on a machine where a node runs.
+_TABLE_ROWS_MAX: Final = 1_000
+
+
+@click.command(cls=CliCommand)
+@click.argument("query", metavar="QUERY")
+@click.option(
+    "--node", metavar="NAME", help="The node whose files to read. [default: the leader, else the most recent]"
+)
+@click.option(
+    "--data",
+    type=click.Path(path_type=Path, file_okay=False),
+    metavar="DIR",
+    help="The data directory of a node, or a copy of it, instead of those of the cluster.toml.",
+)
+@click.option(
+    "--sealed",
+    is_flag=True,
+    help="Only sealed rows: faster on large ledgers, but recent transfers are missing.",
+)
+@format_option
+@pass_settings
+def sql(settings: CliSettings, query: str, node: str | None, data: Path | None, sealed: bool, is_csv: bool) -> int:
+    """Query the history of a node in SQL (DuckDB's). Reads the node's files, whether or not it runs.
+
+    The views are transfers, postings (each transfer once for each of its accounts), transactions, accounts (with
+    their balances), holds, hold_steps, account_changes, failed, units, period and segments. They have all that was
+    committed when the command started; stderr says how far they reach, and what is missing. A query can change nothing
+    and read no other files. A table has at most 1,000 rows; for more, use --format csv or --json.
+
+    Amounts are integers in minor units. `amount` includes holds; to add up money, use `moved` in transfers, or `change`
+    in postings, which is positive if the account was credited and negative if it was debited.
+    WHERE NOT is_internal leaves out raftpay's own rows, such as the register of `raftpay pay`.
+
+    Times are UTC unless you give a zone: time >= '2026-01-31T09:00+01:00', time > now() - INTERVAL 1 HOUR.
+
+    \b
+    raftpay sql "DESCRIBE transfers"
+    raftpay sql "SELECT id, amount, caller FROM transfers WHERE (metadata->>'order') = '17'"
+    raftpay sql "SELECT account, sum(change) AS balance FROM postings GROUP BY account"
+    """
+    if is_csv and settings.is_json:
+        raise click.UsageError("--json and --format csv cannot be combined")
+    leader, is_as_it_lies = None, sealed or data is not None
+    if data is None:
+        view = settings.view(timeout_s=TIMEOUT_S)
+        data, leader = data_directory(view, settings.data_directories(), node), view.leader
+    history = sealed_history(data) if sealed else known_history(data, None if leader is None else leader.commit_index)
+    answer = run_sql(data.resolve(), history.manifests, query, history.recent)
+    if is_csv:
+        emit_csv(answer.columns, (map(_csv_value, row) for row in answer.rows))
+    else:
+        _show(answer, is_json=settings.is_json)
+    say(_reach(data, history))
+    doubt = "" if sealed else _doubt(history, leader)
+    if doubt:
+        say(doubt)
+    return ExitCode.INCOMPLETE if doubt and not is_as_it_lies else ExitCode.OK
+
+
+def _show(answer: SqlResult, *, is_json: bool) -> None:
+    rows = list(answer.rows if is_json else islice(answer.rows, _TABLE_ROWS_MAX + 1))
+    if not is_json and len(rows) > _TABLE_ROWS_MAX:
+        raise QueryError(
+            f"the answer has more rows than a table can show, {_TABLE_ROWS_MAX:,}: aggregate them, add a LIMIT, or "
+            "use --json or --format csv"
+        )
+    names = answer.columns
+    value = [{name: _json_value(cell) for name, cell in zip(names, row, strict=True)} for row in rows]
+    emit(value, is_json=is_json, table=lambda: [_table(names, rows)])
+
+
+def _csv_value(cell: object) -> object:
+    if isinstance(cell, decimal.Decimal):
+        return f"{cell:f}"
+    value = _json_value(cell)
+    return json_text(value) if isinstance(value, bool | list | dict) else value
+
+
+# Any: whatever an SQL column can have and JSON can represent.
+def _json_value(cell: Any) -> Any:
+    if cell is None or isinstance(cell, bool | int | float | str):
+        return cell
+    if isinstance(cell, list | tuple):
+        return [_json_value(item) for item in cell]
+    if isinstance(cell, dict):
+        return {str(key): _json_value(item) for key, item in cell.items()}
+    if isinstance(cell, decimal.Decimal) and cell == cell.to_integral_value():
+        return int(cell)
+    if isinstance(cell, datetime.date):
+        return cell.isoformat()
+    return str(cell)
+
+
+def _table(names: Sequence[str], rows: Sequence[tuple[Any, ...]]) -> Table:  # Any: as above
+    numbers = {
+        name
+        for place, name in enumerate(names)
+        if any(isinstance(row[place], int | float | decimal.Decimal) for row in rows[:1])
+    }
+    shown = table(*names, right=numbers)
+    for row in rows:
+        shown.add_row(*("" if cell is None else str(cell) for cell in row))
+    return shown
+
+
+def _reach(data: Path, history: KnownHistory) -> str:
+    """How far the answer reaches."""
+    cuts, newer = history.manifests, history.recent_rows
+    if not cuts and not newer:
+        return f"There are no transfers in {data} yet: the answer is for an empty history."
+    sealed = f"{len(cuts)} segments, the first {cuts[-1].rows.last if cuts else 0:,} rows, and {newer:,} newer ones"
+    return f"Read from {data}: {sealed}, up to {format_time(history.time)}."
+
+
+def _doubt(history: KnownHistory, leader: NodeStatus | None) -> str:
+    """What may be wrong with the answer, "" for nothing. Someone who misses a payment here may make it again."""
+    if leader is None:
+        return "No leader was asked: the last transfers may not be committed, and later ones may be missing."
+    if why := staleness_warning(leader):
+        return why
+    if history.last_index < leader.commit_index:
+        return (
+            f"The log here ends at entry {history.last_index:,}, the cluster's at {leader.commit_index:,}: "
+            "recent transfers are missing."
+        )
+    # Two logs that agree in the term of an entry agree up to there (Raft paper 5.3), and a leader that serves has
+    # committed an entry of its own term.
+    if history.last_term != leader.term:
+        return (
+            "The last entries of the log here are not the leader's: recent transfers are missing, or were never made."
+        )
+    return ""

@@ -1,0 +1,190 @@
+"""`raftpay tail`: the ledger's events, one a line, as they happen."""
+
+import sys
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import click
+import msgspec
+
+from raftpay.client import Client
+from raftpay.client.changes import save_cursor, saved_cursor
+from raftpay.errors import CursorLost, NotCommitted
+from raftpay.ledger import Change, ChangePage, Loss, TransferFlag, TransferRecord
+from raftpay.ledger.change_feed import lineage_of, try_position
+from raftpay_cli.amounts import format_money
+from raftpay_cli.command import CliCommand, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.ledger_client import open_client, record_json
+from raftpay_cli.output import format_time, json_text, say
+from raftpay_cli.payments.options import format_metadata
+from raftpay_cli.settings import CliSettings
+from raftpay_cli.streams import end_last_line, printable, sync_stdout, write_error_of
+from raftpay_cli.times import parse_time_ns
+
+_WAIT_S: Final = 60.0
+_REWOUND: Final = "ledger.rewound"
+_LINE_START: Final = b'{"sequence"'
+
+
+@click.command(cls=CliCommand)
+@click.option(
+    "--after",
+    metavar="CURSOR|start|end",
+    help="Begin after this cursor, with the ledger's first event, or now.  [default: end; with --no-follow, start]",
+)
+@click.option("--from", "begin", metavar="DATE", help="Begin at this day or instant instead: 2026-01-01T09:00+01:00.")
+@click.option(
+    "--cursor-file",
+    type=click.Path(path_type=Path, dir_okay=False),
+    metavar="FILE",
+    help="Keep the cursor in FILE. If FILE exists, resume there instead of at --after.",
+)
+@click.option("--no-follow", is_flag=True, help="Stop at the end instead of waiting for more.")
+@click.option("--no-internal", is_flag=True, help="Leave out raftpay's own events, such as the register of `pay`.")
+@click.option(
+    "--rewind",
+    is_flag=True,
+    help="After a restore, print `ledger.rewound` and go on with the events that survived, instead of exiting with 1.",
+)
+@pass_settings
+def tail(
+    settings: CliSettings,
+    after: str | None,
+    begin: str | None,
+    cursor_file: Path | None,
+    no_follow: bool,
+    no_internal: bool,
+    rewind: bool,
+) -> int:
+    """Print the ledger's events in order, one a line, and wait for more.
+
+    It continues over failovers and outages, and says on stderr where it stopped. With --json each line is a JSON
+    document, with the event's cursor and the balances after it.
+
+    \b
+    raftpay tail
+    raftpay tail --after start --json --cursor-file events.cursor >> events.jsonl
+
+    After a crash or a full disk, the next run with --cursor-file removes a JSON line that was cut off. The last lines
+    may be printed again: skip them by their cursor.
+    """
+    if after is not None and begin is not None:
+        raise click.UsageError("--after and --from cannot be combined")
+    after = after if begin is None else f"@{parse_time_ns(begin)}"
+    cursor = (cursor_file and saved_cursor(cursor_file)) or (
+        ("start" if no_follow else "end") if after is None else after
+    )
+    if cursor_file is not None:
+        end_last_line(_LINE_START)
+    with open_client(settings, follows_switch=True) as client:
+        read = partial(_read, client, internal=not no_internal, rewind=rewind)
+        try:
+            for page in _pages(read, cursor, follow=not no_follow):
+                for loss in _passed(page, cursor):
+                    sys.stdout.write(f"{_rewound(loss, is_json=settings.is_json)}\n")
+                lines = (json_text(_value(one)) if settings.is_json else printable(_line(one)) for one in page.items)
+                sys.stdout.write("".join(f"{line}\n" for line in lines))
+                if cursor_file is not None and page.cursor != cursor:
+                    sync_stdout()
+                if write_error_of(sys.stdout) is not None:
+                    break
+                if cursor_file is not None and page.cursor != cursor:
+                    save_cursor(cursor_file, page.cursor)
+                cursor = page.cursor
+        except KeyboardInterrupt:
+            return ExitCode.INTERRUPTED
+        finally:
+            if cursor_file is None and cursor not in (after, "start", "end"):
+                say(f"To continue: --after {cursor}")
+    return ExitCode.OK
+
+
+def _read(client: Client, after: str, *, internal: bool, rewind: bool, wait_s: float = 0.0) -> ChangePage:
+    try:
+        return client.changes_page(after, wait_s=wait_s, internal=internal, rewinds=rewind)
+    except CursorLost as error:
+        if error.rewind_to and rewind:
+            return client.changes_page(error.rewind_to, internal=internal, rewinds=True)
+        if error.rewind_to:
+            error.args += ("With --rewind, this command prints a line that says so, and goes on",)
+        raise
+
+
+def _passed(page: ChangePage, cursor: str) -> list[Loss]:
+    """The losses between the cursor and the page. Also if it survived: lines may have been printed beyond it."""
+    numbers = {loss.lineage: number for number, loss in enumerate(page.losses, 1)}
+    first, last = numbers.get(lineage_of(cursor), 0), numbers.get(lineage_of(page.cursor), 0)
+    return page.losses[first:last] if try_position(cursor) else []
+
+
+def _rewound(loss: Loss, *, is_json: bool) -> str:
+    if is_json:
+        # As the relay names it: the same place in the new lineage.
+        cursor = loss.rewind_to.replace(lineage_of(loss.rewind_to), loss.lineage, 1)
+        event = Change(loss.sequence, cursor, _REWOUND, loss.time)
+        return json_text(_value(event) | {"rewind_to": loss.rewind_to})
+    return f"{format_time(loss.time)}  {loss.sequence}  {_REWOUND:20}  the events above with a greater number were lost"
+
+
+def _pages(read: Callable[..., ChangePage], after: str, *, follow: bool) -> Iterator[ChangePage]:
+    # The first request is not repeated, so that a wrong address is an error.
+    page, is_out = read(after), False
+    yield page
+    while follow or not page.is_end:
+        try:
+            page = read(page.cursor, wait_s=_WAIT_S if follow and not is_out else 0.0)
+        except NotCommitted as error:
+            if not follow:
+                raise
+            if not is_out:
+                say(f"No node answers; still trying. {error.args[0]}")
+            is_out = True
+        else:
+            if is_out:
+                say("The cluster answers again.")
+            is_out = False
+            yield page
+
+
+def _value(change: Change) -> dict[str, Any]:  # Any: what json carries
+    records = {"transfer": change.transfer, "account": change.account, "transaction": change.transaction}
+    value = {**msgspec.structs.asdict(change), "balances": msgspec.to_builtins(change.balances)}
+    value["is_internal"] = change.is_internal
+    return value | {name: record_json(record) for name, record in records.items() if record is not None}
+
+
+def _line(change: Change) -> str:
+    words = [format_time(change.time), str(change.sequence), f"{change.kind:20}", *_about(change)]
+    return "  ".join([*filter(None, words), *([f"by {change.by}"] if change.by else [])])
+
+
+def _about(change: Change) -> list[str]:
+    if (one := change.transfer) is not None:
+        moved = f"{one.debit_account} -> {one.credit_account}  {format_money(one.amount, one.currency)}"
+        target = one.target_id and f"of {one.target_id}"
+        return [one.id, moved, target, *_remarks(one), one.reference, format_metadata(one.metadata)]
+    if (whole := change.transaction) is not None:
+        return [
+            whole.id,
+            f"legs: {len(whole.legs)}",
+            whole.reverses and f"of {whole.reverses}",
+            format_metadata(whole.metadata),
+        ]
+    if (opened := change.account) is not None:
+        return [opened.id, opened.currency, opened.reference, format_metadata(opened.metadata)]
+    limit = "" if change.overdraft_limit is None else format_money(change.overdraft_limit, change.currency)
+    return [change.account_id, limit, format_metadata(change.metadata or {}), change.act]
+
+
+def _remarks(one: TransferRecord) -> Iterator[str]:
+    if one.flags & TransferFlag.FORCED.value:
+        yield "forced"
+    if one.flags & TransferFlag.ADJUST.value:
+        yield f"adjusted to {format_money(one.hold_total, one.currency)}"
+    if one.is_successor:
+        yield f"the rest of {one.hold_id}"
+    if one.value_date:
+        yield f"value date {one.value_date}"

@@ -1,0 +1,319 @@
+"""`raftpay transaction …`: several transfers under one id, all or none."""
+
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import click
+import msgspec
+from rich.table import Table
+
+from raftpay.app.bulk_sender import send, transact
+from raftpay.app.json_lines import Event, event_in
+from raftpay.app.requests import TransactionSettlement, transfer_of
+from raftpay.app.views import names_of
+from raftpay.client import Client, TransactionOutcome, new_id
+from raftpay.client.transactions import closing_legs
+from raftpay.errors import ClientError, ConfigError, Rejected
+from raftpay.ledger import Account, Condition, Transaction, TransactionRecord, Transfer
+from raftpay.ledger.types import TransferFlag
+from raftpay_cli.amounts import MINOR_HELP, decimals, format_money, parse_account_amount
+from raftpay_cli.command import CliCommand, CliGroup, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.ledger_client import open_client, outcome_json, record_json, report_not_found, report_outcome
+from raftpay_cli.output import emit, format_time, is_confirmed, key_value_table, say, table
+from raftpay_cli.payments.options import (
+    forced_option,
+    format_metadata,
+    guard_given_id,
+    guard_submission,
+    id_option,
+    metadata_option,
+    value_date_option,
+)
+from raftpay_cli.settings import CliSettings
+
+_Bounds = tuple[tuple[str, str], ...]
+
+
+@click.group(cls=CliGroup)
+def transaction() -> None:
+    """Make several transfers under one id, all or none; show, post, void or reverse them as a whole."""
+
+
+@transaction.command()
+@click.option("--leg", "legs", nargs=3, multiple=True, required=True, metavar="DEBIT CREDIT AMOUNT", help="Repeatable.")
+@id_option("transaction")
+@click.option("--min", "lows", nargs=2, multiple=True, metavar="ACCOUNT AMOUNT", help="Its lowest balance afterwards.")
+@click.option(
+    "--max", "highs", nargs=2, multiple=True, metavar="ACCOUNT AMOUNT", help="Its highest balance afterwards."
+)
+@click.option("--with-holds", is_flag=True, help="--min and --max must also hold however the open holds end.")
+@click.option("--code", type=click.IntRange(0, 65535), default=0, help="Your own category for each leg, 0 to 65535.")
+@click.option("--reference", default="", help="Free text for each leg, up to 140 characters.")
+@metadata_option()
+@click.option("--minor", is_flag=True, help=MINOR_HELP)
+@click.option("--pending", is_flag=True, help="Only reserve the amounts; post or void the transaction later.")
+@click.option(
+    "--timeout",
+    "timeout_s",
+    type=click.IntRange(0),
+    default=0,
+    metavar="SECONDS",
+    help="With --pending: expires after this many seconds; 0 means never.",
+)
+@forced_option
+@value_date_option
+@pass_settings
+def create(
+    settings: CliSettings,
+    /,
+    legs: tuple[tuple[str, str, str], ...],
+    given_id: str | None,
+    lows: _Bounds,
+    highs: _Bounds,
+    with_holds: bool,
+    metadata: dict[str, str],
+    minor: bool,
+    **of_legs: Any,  # Any: what click hands over
+) -> int:
+    """Make a transaction: all its legs, in order, or none.
+
+    \b
+    raftpay transaction create --id order-17 --leg ann shop 9.50 --leg ann fees 0.50 --min ann 10.00
+
+    Each AMOUNT is in the currency of its accounts, as for `raftpay transfer`. If an answer was lost, repeat the command
+    with the same --id: it takes effect once. For legs of different kinds, use `raftpay transaction load`.
+    """
+    with open_client(settings, follows_switch=True) as client:
+        with guard_given_id(given_id):
+            names = [*{name: None for name, *_ in (*legs, *lows, *highs)}]
+            found = dict(zip(names, client.lookup_accounts(names), strict=True))
+            for one in filter(None, found.values()):
+                decimals(one.currency)  # It may ask the cluster.
+
+        def read(account_id: str, text: str) -> int:
+            if (account := found[account_id]) is None:
+                raise Rejected(f"there is no account {account_id!r}, so the currency of {text} is not known")
+            return parse_account_amount(account_id, account.currency, text, is_minor=minor)
+
+        def bound(account_id: str, text: str) -> int:
+            return -read(account_id, text[1:]) if text.startswith("-") else 0 if text == "0" else read(account_id, text)
+
+        def leg(debit: str, credit: str, text: str) -> Transfer:
+            own = {"debit_account": debit, "credit_account": credit, "amount": read(debit, text)}
+            return transfer_of(of_legs | own | {"flags": [name for name in ("pending", "forced") if of_legs[name]]})
+
+        event = Transaction(
+            given_id or new_id(),
+            [leg(*words) for words in legs],
+            [Condition(name, bound(name, text), None, with_holds) for name, text in lows]
+            + [Condition(name, None, bound(name, text), with_holds) for name, text in highs],
+            metadata or None,
+        )
+        return _send(settings, client, event, is_given=given_id is not None)
+
+
+@transaction.command()
+@click.argument("target_id", metavar="TARGET")
+@id_option("reversal")
+@metadata_option()
+@pass_settings
+def reverse(settings: CliSettings, target_id: str, given_id: str | None, metadata: dict[str, str]) -> int:
+    """Undo the transaction TARGET with a new one: send back what it posted, and void its holds."""
+    event = Transaction(given_id or new_id(), metadata=metadata or None, reverses=target_id)
+    with open_client(settings, follows_switch=True) as client:
+        return _send(settings, client, event, is_given=given_id is not None)
+
+
+@transaction.command()
+@click.argument("posts", metavar="TARGET")
+@id_option("new transaction")
+@metadata_option()
+@forced_option
+@value_date_option
+@pass_settings
+def post(settings: CliSettings, /, given_id: str | None, **given: Any) -> int:  # Any: what click hands over
+    """Capture the open holds of the transaction TARGET with a new one, all or none."""
+    with open_client(settings, follows_switch=True) as client:
+        return _send(
+            settings, client, TransactionSettlement(given_id or new_id(), **given), is_given=given_id is not None
+        )
+
+
+@transaction.command()
+@click.argument("voids", metavar="TARGET")
+@id_option("new transaction")
+@metadata_option()
+@pass_settings
+def void(settings: CliSettings, /, given_id: str | None, **given: Any) -> int:  # Any: what click hands over
+    """Release the open holds of the transaction TARGET with a new one. What was paid or captured stays."""
+    with open_client(settings, follows_switch=True) as client:
+        return _send(
+            settings, client, TransactionSettlement(given_id or new_id(), **given), is_given=given_id is not None
+        )
+
+
+@click.command(cls=CliCommand)
+@click.argument("account_id", metavar="ID")
+@click.option("--to", "credit_account", required=True, metavar="ACCOUNT", help="It gets the balance.")
+@id_option("transaction")
+@metadata_option()
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@pass_settings
+def close(
+    settings: CliSettings,
+    account_id: str,
+    credit_account: str,
+    given_id: str | None,
+    metadata: dict[str, str],
+    yes: bool,
+) -> int:
+    """Pay out the balance of the account ID, and close it for good, in one transaction.
+
+    It needs the right `force`. An account that is overdrawn, is frozen or has open holds is refused.
+    """
+    if not yes:
+        say(f"Nothing can reopen {account_id}, and it will take no refund or chargeback. To pause it, freeze it.")
+        if not is_confirmed(f"Pay its balance to {credit_account}, and close it?"):
+            say("Nothing was changed.")
+            return ExitCode.NOT_COMMITTED
+    id_ = given_id or new_id()
+    legs = closing_legs(id_, account_id=account_id, credit_account=credit_account)
+    with open_client(settings, follows_switch=True) as client:
+        return _send(settings, client, Transaction(id_, legs, [], metadata or None), is_given=given_id is not None)
+
+
+@transaction.command("show")
+@click.argument("transaction_id", metavar="ID")
+@pass_settings
+def show_transaction(settings: CliSettings, transaction_id: str) -> int:
+    """Show the transaction ID: its legs, and the balances right after it."""
+    with open_client(settings, follows_switch=True) as client:
+        record = client.lookup_transactions([transaction_id])[0]
+    if record is None:
+        code = report_not_found("transaction", transaction_id, settings)
+        say("It may have been refused, or may still arrive: to be sure, send the same again with this id.")
+        return code
+    found = record
+    emit(record_json(found), is_json=settings.is_json, table=lambda: _tables(found))
+    return ExitCode.OK
+
+
+@transaction.command()
+@click.argument("file", required=False, type=click.Path(path_type=Path, dir_okay=False, exists=True))
+@click.option("--line", metavar="JSON", help="A single line, instead of FILE.")
+@click.option("--allow-empty", is_flag=True, help="Succeed if there is no line. Without this, that is an error.")
+@pass_settings
+def load(settings: CliSettings, file: Path | None, line: str | None, allow_empty: bool) -> int:
+    """Make the transactions in FILE, in order. Safe to run again: each id takes effect once.
+
+    A line is a JSON object with one key: transaction, transfer or account. Its fields are those of the Python client,
+    with flags by name and with _minor after the names of amounts. Nothing is sent unless every line can be read.
+    An import of history stops at its first refused line.
+
+    \b
+    {"transaction":{"id":"capture-16","posts":"order-16","value_date":"2026-01-31"}}
+    {"transaction":{"id":"order-17","legs":[{"debit_account":"ann","credit_account":"shop","amount_minor":950}]}}
+    """
+    if (file is None) == (line is None):
+        raise click.UsageError("expected FILE or --line")
+    events, counts, refused = _events(file, line), Counter[str](), list[dict[str, Any]]()  # Any: what json carries
+    if not events and not allow_empty:
+        raise ConfigError(
+            f"{file or '--line'} is empty: expected a line of JSON for each transaction, transfer or account. Check "
+            "the program that wrote it. If there may be nothing to load, add --allow-empty"
+        )
+    with open_client(settings, follows_switch=True) as client:
+        for event, outcome in send(client, events):
+            counts[outcome.result.wire_name if outcome else "refused"] += 1
+            if not outcome:
+                refused.append(outcome_json(event.id, outcome))
+                report_outcome(event.id, outcome)
+    code = ExitCode.REFUSED if refused else ExitCode.OK
+    told = f"{counts['created']:,} created, {counts['exists']:,} existed already, {len(refused):,} refused."
+    if left := len(events) - counts.total():
+        told += (
+            f" {left:,} not made, because an import leaves no gap: correct the refused line, and run the file again."
+        )
+    settings.mark_done(told, code)
+    value = {"created": counts["created"], "exists": counts["exists"], "refused": refused, "left": left}
+    emit(value, is_json=settings.is_json, table=lambda: [told])
+    return code
+
+
+def _events(file: Path | None, line: str | None) -> list[Event]:
+    try:
+        lines = [line or ""] if file is None else file.read_text(encoding="utf-8-sig").split("\n")
+    except (OSError, UnicodeError) as error:
+        raise ConfigError(f"{file} cannot be read as UTF-8 text: {error}") from error
+    events: dict[tuple[bool, str], Event] = {}
+    for number, text in enumerate(lines, 1):
+        try:
+            if text.strip():
+                event = event_in(text)
+                # Else the second would be told `exists`, and pass for paid.
+                if events.setdefault((isinstance(event, Account), event.id), event) is not event:
+                    raise ConfigError(f"an earlier line has the id {event.id!r} too")
+        except ConfigError as error:
+            raise ConfigError(f"line {number}: {error}. Nothing was sent") from error
+    return list(events.values())
+
+
+def _send(settings: CliSettings, client: Client, event: Transaction | TransactionSettlement, *, is_given: bool) -> int:
+    with guard_submission(settings, "transaction", event.id, is_given=is_given):
+        outcome = transact(client, event, sent_before=is_given)
+        if outcome.is_ok:
+            settings.mark_done(f"The transaction {event.id} is in the ledger.")
+    if settings.is_json:
+        emit(_value(event.id, outcome), is_json=True, table=list)
+    elif outcome.is_ok:
+        emit(None, is_json=False, table=lambda: _made(client, event.id, outcome))
+    return ExitCode.OK if outcome.is_ok else report_outcome(event.id, outcome)
+
+
+def _value(transaction_id: str, outcome: TransactionOutcome) -> dict[str, Any]:  # Any: what json carries
+    return {
+        **outcome_json(transaction_id, outcome),
+        "legs": [msgspec.structs.asdict(leg) for leg in outcome.legs],
+        "balances": {name: msgspec.structs.asdict(after) for name, after in outcome.balances.items()},
+    }
+
+
+def _made(client: Client, transaction_id: str, outcome: TransactionOutcome) -> Iterator[Table | str]:
+    """It has happened, so an error here must not suggest otherwise."""
+    yield f"{outcome.result.wire_name}  {transaction_id}"
+    try:
+        record = client.lookup_transactions([transaction_id])[0]
+    except ClientError as error:
+        say(f"It was made, but could not be looked up: {error}")
+    else:
+        yield from _tables(record) if record is not None else ()
+
+
+def _tables(record: TransactionRecord) -> Iterator[Table | str]:
+    about = {"transaction": record.id, "reverses": record.reverses, "metadata": format_metadata(record.metadata)}
+    about["value date"] = str(record.legs[0].value_date or "")
+    yield key_value_table(
+        (name, text) for name, text in {**about, "by": record.by, "time": format_time(record.timestamp)}.items() if text
+    )
+    legs = table("leg", "from", "to", "amount", "kind", right=["amount"])
+    for leg in record.legs:
+        kind = [
+            *names_of(TransferFlag, leg.flags & ~TransferFlag.LINKED),
+            *filter(None, [leg.hold_id or leg.target_id]),
+        ]
+        shown = f"hold ({leg.pending_status})" if leg.pending_status else " ".join(kind)
+        if leg.captured or leg.remaining not in (None, 0, leg.amount):
+            shown += f", {format_money(leg.captured or 0, leg.currency)} captured"
+            shown += f", {format_money(leg.remaining or 0, leg.currency)} remaining"
+        elif leg.refunded:
+            shown = f"{shown} ({format_money(leg.refunded, leg.currency)} refunded)".lstrip()
+        legs.add_row(leg.id, leg.debit_account, leg.credit_account, format_money(leg.amount, leg.currency), shown)
+    yield from ("", legs, "")
+    currencies = {name: leg.currency for leg in record.legs for name in (leg.debit_account, leg.credit_account)}
+    balances = table("account", "balance after it", right=["balance after it"])
+    for name, after in record.balances.items():
+        balances.add_row(name, format_money(after.balance, currencies[name]))
+    yield balances

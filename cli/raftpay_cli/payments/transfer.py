@@ -1,0 +1,336 @@
+"""`raftpay transfer …`: move money, post, void or reverse a transfer, and look at one."""
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+import click
+from rich.text import Text
+
+from raftpay import money
+from raftpay.app.requests import Fields, transfer_of
+from raftpay.app.views import names_of
+from raftpay.client import Client, new_id
+from raftpay.errors import ClientError, Rejected
+from raftpay.ledger.records import TransferRecord
+from raftpay.ledger.reports import RELATED_MAX
+from raftpay.ledger.results import CreateTransferResult
+from raftpay.ledger.types import Transfer, TransferFlag
+from raftpay_cli.amounts import MINOR_HELP, decimals, format_money, parse_amount, split_currency, typed_currency
+from raftpay_cli.command import DefaultCommandGroup, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.ledger_client import open_client, outcome_json, record_json, report_not_found, report_outcome
+from raftpay_cli.output import emit, format_time, key_value_table, say, styled_word
+from raftpay_cli.payments.options import (
+    forced_option,
+    format_metadata,
+    guard_given_id,
+    guard_submission,
+    id_option,
+    metadata_option,
+    value_date_option,
+)
+from raftpay_cli.payments.transfer_lists import steps_table
+from raftpay_cli.settings import CliSettings
+
+TARGETS: Final = {
+    "post": TransferFlag.POST_PENDING,
+    "adjust": TransferFlag.ADJUST,
+    "void": TransferFlag.VOID_PENDING,
+    "reverse": TransferFlag.REVERSAL,
+}
+
+
+class TransferGroup(DefaultCommandGroup):
+    default_command = "create"
+
+
+@click.group(cls=TransferGroup, subcommand_metavar="DEBIT CREDIT AMOUNT | create … | show ID")
+def transfer() -> None:
+    """Move money from one account to another.
+
+    \b
+    raftpay transfer bank alice 12.34            in the accounts' currency
+    raftpay transfer bank alice 12.34 EUR        refused unless the accounts are in it
+    raftpay transfer alice shop 9.50 --pending --timeout 3600
+    raftpay transfer --post ID                   all of it; or a part: --post ID 5.00
+    raftpay transfer --post ID 5.00 --keep-rest  the rest stays reserved
+    raftpay transfer --adjust ID 12.00           the new total of a hold
+    raftpay transfer --void ID
+    raftpay transfer --reverse ID                all of it; or a part: --reverse ID 5.00
+    raftpay transfer --reverse ID --take-rest    what earlier reversals have left
+    raftpay transfer alice bank --take-rest      her balance, without her overdraft
+    raftpay transfer show ID                     with --story, from its hold to its refunds
+
+    `raftpay transfer create --help` lists all options. An account called create or show needs that long form.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class _TransferArgs:
+    """The words of the command line, sorted. Empty if not given; amount None: all of the target."""
+
+    debit_account: str
+    credit_account: str
+    amount: str | None
+    currency: str
+
+
+@transfer.command()
+@click.argument("words", nargs=-1, metavar="[DEBIT CREDIT] [AMOUNT] [CURRENCY]")
+@id_option("transfer")
+@click.option(
+    "--currency",
+    default="",
+    callback=typed_currency,
+    help="Refuse the transfer unless the accounts are in this currency.",
+)
+@click.option("--code", type=click.IntRange(0, 65535), default=0, help="Your own category, 0 to 65535.")
+@click.option("--reference", default="", help="Free text, up to 140 characters.")
+@metadata_option()
+@click.option("--pending", is_flag=True, help="Only reserve the amount; --post or --void it later.")
+@click.option(
+    "--timeout",
+    "timeout_s",
+    type=click.IntRange(0),
+    default=0,
+    metavar="SECONDS",
+    help="With --pending: expires after this many seconds; 0 means never. With --adjust: from now; 0 keeps it.",
+)
+@click.option("--maker-only", is_flag=True, help="With --pending: only your token or certificate may post or void it.")
+@click.option("--post", metavar="ID", help="Post the pending transfer ID, all of it or AMOUNT.")
+@click.option("--keep-rest", is_flag=True, help="With --post: the rest stays reserved, under the same id.")
+@click.option(
+    "--adjust", metavar="ID", help="Give the hold ID the total AMOUNT, captures included, or a new --timeout."
+)
+@click.option("--void", metavar="ID", help="Void the pending transfer ID.")
+@click.option("--reverse", metavar="ID", help="Send the posted transfer ID back, all of it or AMOUNT.")
+@click.option(
+    "--take-rest",
+    is_flag=True,
+    help="Instead of AMOUNT: the balance of DEBIT less its holds; with --reverse, what is not sent back yet.",
+)
+@forced_option
+@value_date_option
+@click.option("--balancing-debit", is_flag=True, help="AMOUNT is a maximum: move what the debit account has.")
+@click.option("--balancing-credit", is_flag=True, help="AMOUNT is a maximum: move what the credit account owes.")
+@click.option("--closing-debit", is_flag=True, help="With --pending: close the debit account; voiding reopens it.")
+@click.option("--closing-credit", is_flag=True, help="With --pending: close the credit account; voiding reopens it.")
+@click.option("--minor", is_flag=True, help=MINOR_HELP)
+@pass_settings
+# Any: what click hands over.
+def create(settings: CliSettings, /, words: tuple[str, ...], given_id: str | None, currency: str, **given: Any) -> int:
+    """Create a transfer: AMOUNT from the account DEBIT to the account CREDIT.
+
+    AMOUNT is written with the decimals of its currency: 12.34 for EUR, 1200 for JPY. A whole number is refused if the
+    currency has decimals, because 1234 could mean 1234.00 or 12.34; use --minor for minor units. 1,234.50, 1.234,50
+    and €5 are read too, but 1,234 is refused as ambiguous. A unit of your own has the decimals that
+    `raftpay unit set` has recorded, or else none.
+
+    If an answer was lost, repeat the transfer with the same --id: it takes effect once. Without --id, a new one is
+    printed on stderr before anything is sent. Scripts should always give an id, or a retry pays twice.
+    """
+    target, kind = _target(given)
+    if given["take_rest"]:
+        args = _without_amount(words, currency, has_target=bool(target))
+    else:
+        args = _sort_words(words, currency, has_target=bool(target), is_void=kind == TransferFlag.VOID_PENDING)
+    if kind == TransferFlag.ADJUST and args.amount is None and not given["timeout_s"]:
+        raise click.UsageError("--adjust needs the hold's new total as AMOUNT, a --timeout above 0, or both")
+    with open_client(settings, follows_switch=True) as client:
+        with guard_given_id(given_id):
+            unit = _unit(client, args, target)
+            decimals(unit)  # It may ask the cluster.
+            # Whoever is limited to accounts of their own has to name the debited one.
+            is_of_hold = kind & (TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
+            hold = client.lookup_transfers([target])[0] if is_of_hold else None
+        if args.amount is not None and not unit:
+            raise _unknown_currency(args, target)
+        amount = None if args.amount is None else parse_amount(args.amount, unit, is_minor=given["minor"])
+        given["flags"] = [name for name in TransferFlag.__members__ if given.get(name.lower())]
+        given |= {"debit_account": (hold or args).debit_account, "credit_account": args.credit_account}
+        given |= {"id": given_id or new_id(), "amount": amount, "currency": unit or args.currency, "target_id": target}
+        return _send(settings, client, transfer_of(given, kind), is_given=given_id is not None)
+
+
+@transfer.command("show")
+@click.argument("transfer_id", metavar="ID")
+@click.option("--story", is_flag=True, help="List all steps of its payment, from the hold to the refunds.")
+@pass_settings
+def show_transfer(settings: CliSettings, transfer_id: str, story: bool) -> int:
+    """Show the transfer ID as it is in the ledger, or why it was declined.
+
+    A transfer that is not found may still arrive. To settle it, repeat the transfer with the same --id.
+    """
+    with open_client(settings, follows_switch=True) as client:
+        record = client.lookup_transfers([transfer_id])[0]
+        if record is None and _is_transaction(client, transfer_id):
+            say(f"{transfer_id} is a transaction, and is in the ledger: use `raftpay transaction show`.")
+            return report_not_found("transfer", transfer_id, settings)
+        if record is None:
+            fate = _fate(client, transfer_id)
+            code = report_not_found("transfer", transfer_id, settings)
+            say(fate)
+            return code
+        if story:
+            return _tell_story(settings, client.related_transfers(transfer_id))
+    found = record
+    emit(record_json(found), is_json=settings.is_json, table=lambda: [key_value_table(_facts(found))])
+    return ExitCode.OK
+
+
+def _fate(client: Client, transfer_id: str) -> str:
+    """Of a transfer that is not in the ledger."""
+    # Nodes of an older release do not tell.
+    with contextlib.suppress(Rejected):
+        if number := client.lookup_refusals([transfer_id])[0]:
+            result = CreateTransferResult(number)
+            return f"It was declined with {result.wire_name}, and its id is used up. {result.sentence}"
+    return "If it was sent and its answer lost, it may still arrive: to be sure, send the same again with this id."
+
+
+def _tell_story(settings: CliSettings, steps: list[TransferRecord]) -> int:
+    value = {"transfers": [*map(record_json, steps)], "has_more": len(steps) >= RELATED_MAX}
+    emit(value, is_json=settings.is_json, table=lambda: [steps_table(steps)])
+    if value["has_more"]:
+        say(f"These are the first {RELATED_MAX} steps. `raftpay history` has all.")
+    return ExitCode.OK
+
+
+def _is_transaction(client: Client, event_id: str) -> bool:
+    try:
+        return client.lookup_transactions([event_id]) != [None]
+    except Rejected:
+        return False  # Nodes of an older release have none.
+
+
+def _target(options: Fields) -> tuple[str, int]:
+    """The target's id and the flag for it, or "" and 0."""
+    targets = [name for name in TARGETS if options[name] is not None]
+    if len(targets) > 1:
+        raise click.UsageError(f"--{targets[0]} and --{targets[1]} cannot be combined")
+    return (options[targets[0]], TARGETS[targets[0]]) if targets else ("", 0)
+
+
+def _without_amount(words: Sequence[str], currency: str, *, has_target: bool) -> _TransferArgs:
+    if len(words) != (0 if has_target else 2):
+        raise click.UsageError("--take-rest stands for the amount: expected only DEBIT CREDIT, or --reverse ID")
+    debit_account, credit_account = words or ("", "")
+    return _TransferArgs(debit_account, credit_account, None, currency)
+
+
+def _sort_words(words: Sequence[str], currency: str, *, has_target: bool, is_void: bool) -> _TransferArgs:
+    """Sorts the words: [DEBIT CREDIT] [AMOUNT] [CURRENCY], with accounts and amount only where they make sense."""
+    if has_target and words and not words[0].strip():
+        raise click.UsageError(
+            "AMOUNT is empty, as if a variable were not set: give one, or leave it out for all of it"
+        )
+    rest = list(words)
+    debit_account = credit_account = ""
+    if not has_target:
+        if len(rest) not in (3, 4):
+            raise click.UsageError(
+                "expected DEBIT CREDIT AMOUNT [CURRENCY], as in: raftpay transfer bank alice 12.34 EUR"
+            )
+        debit_account, credit_account = rest[:2]
+        rest = rest[2:]
+    elif is_void and rest:
+        raise click.UsageError("--void releases all of the target: leave out accounts and amount")
+    elif len(rest) > 2:
+        raise click.UsageError("the target has the accounts: expected nothing more than [AMOUNT [CURRENCY]]")
+    amount, named = split_currency(" ".join(rest))
+    if currency and named and currency != named:
+        raise click.UsageError(f"{named} or --currency {currency}?")
+    return _TransferArgs(debit_account, credit_account, amount or None, named or currency)
+
+
+def _unit(client: Client, args: _TransferArgs, target: str) -> str:
+    """The currency in which to read the amount. Raises AmountError for a typo, ERU for EUR."""
+    if not args.currency or args.currency not in money.EXPONENTS:
+        found = _currency_of(client, args, target)
+        if args.currency and found and args.currency != found:
+            raise money.AmountError(f"the accounts are in {found}, not in {args.currency}: nothing was sent")
+        return found
+    return args.currency
+
+
+def _currency_of(client: Client, args: _TransferArgs, target: str) -> str:
+    """The currency that decides how to read the amount: that of the target, or of the accounts.
+
+    Empty if no amount is given, or if the target or account does not exist.
+    """
+    if args.amount is None:
+        return ""
+    if target:
+        record = client.lookup_transfers([target])[0]
+        return "" if record is None else record.currency
+    # One by one: whoever is limited to accounts of their own may not look up the credited one.
+    accounts = (client.lookup_accounts([name])[0] for name in (args.debit_account, args.credit_account))
+    return next((account.currency for account in accounts if account is not None), "")
+
+
+def _unknown_currency(args: _TransferArgs, target: str) -> Rejected:
+    missing = f"transfer {target!r}" if target else f"account {args.debit_account!r} or {args.credit_account!r}"
+    return Rejected(f"there is no {missing}, so the currency of {args.amount} is not known: correct the id")
+
+
+def _send(settings: CliSettings, client: Client, event: Transfer, *, is_given: bool) -> int:
+    """is_given: whether the user chose the id."""
+    with guard_submission(settings, "transfer", event.id, is_given=is_given):
+        # A given id may be from an earlier run, whose attempt can still arrive.
+        outcome = client.create_transfers([event], sent_before=is_given)[0]
+        if outcome.is_ok:
+            settings.mark_done(f"The transfer {event.id} is in the ledger.")
+    record = _look_up(client, event.id) if outcome.is_ok else None
+    value = {
+        **outcome_json(event.id, outcome),
+        "transfer": None if record is None else record_json(record),
+    }
+    if outcome.is_ok or settings.is_json:
+        pairs = [
+            ("result", styled_word(outcome.result.wire_name)),
+            *(_facts(record) if record else [("transfer", event.id)]),
+        ]
+        emit(value, is_json=settings.is_json, table=lambda: [key_value_table(pairs)])
+    return ExitCode.OK if outcome.is_ok else report_outcome(event.id, outcome)
+
+
+def _look_up(client: Client, transfer_id: str) -> TransferRecord | None:
+    """The transfer in the ledger. It has already happened, so an error here must not suggest otherwise."""
+    try:
+        return client.lookup_transfers([transfer_id])[0]
+    except ClientError as error:
+        say(f"It was made, but could not be looked up: {error}")
+        return None
+
+
+def _facts(record: TransferRecord) -> Iterator[tuple[str, str | Text]]:
+    yield "transfer", record.id
+    name, amount = ("new total", record.hold_total) if record.flags & TransferFlag.ADJUST else ("amount", record.amount)
+    yield name, Text(format_money(amount, record.currency), style="bold")
+    yield "from", record.debit_account
+    yield "to", record.credit_account
+    if record.pending_status:
+        yield "status", styled_word(record.pending_status)
+    sums = {"captured": record.captured, "remaining": record.remaining, "refunded": record.refunded or None}
+    yield from ((name, format_money(minor, record.currency)) for name, minor in sums.items() if minor is not None)
+    if record.flags:
+        yield "flags", ", ".join(names_of(TransferFlag, record.flags))
+    if record.target_id:
+        yield "target", record.hold_id or record.target_id
+    if record.expires_at or record.timeout_s:
+        yield "expires", format_time(record.expires_at or record.timestamp + record.timeout_s * 1_000_000_000)
+    if record.value_date:
+        yield "value date", str(record.value_date)
+    if record.code:
+        yield "code", str(record.code)
+    if record.reference:
+        yield "reference", record.reference
+    if record.metadata:
+        yield "metadata", format_metadata(record.metadata)
+    if record.transaction_id:
+        yield "leg of", record.transaction_id
+    if record.by:
+        yield "by", record.by
+    yield "time", format_time(record.timestamp)

@@ -1,0 +1,252 @@
+"""`raftpay holds`: the holds that are open.
+
+`raftpay history ACCOUNT`: every transfer of an account with the balance after it.
+
+`raftpay search`: find transfers by their reference or metadata.
+"""
+
+from collections.abc import Iterator
+from functools import partial
+from itertools import islice
+from operator import attrgetter
+from typing import Any, Final
+
+import click
+import msgspec
+from rich.table import Table
+
+from raftpay.app.views import names_of
+from raftpay.client import Client
+from raftpay.client.reads import items_of
+from raftpay.ledger import QUERY_LIMIT_MAX, HoldsQuery, TransferFlag, TransferQuery, TransferRecord
+from raftpay.ledger.records import AccountQuery, AccountRecord, BalanceRecord, Page
+from raftpay_cli.amounts import format_amount, format_money
+from raftpay_cli.command import CliCommand, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.ledger_client import fetch_up_to, open_client, record_json, report_not_found
+from raftpay_cli.output import emit, emit_csv, format_option, format_time, format_time_s, say, table
+from raftpay_cli.payments.options import SEARCH_HELP, format_metadata, metadata_option
+from raftpay_cli.settings import CliSettings
+from raftpay_cli.times import in_zone, parse_period, period_options
+
+
+@click.command(cls=CliCommand)
+@click.argument("account_id", metavar="[ACCOUNT]", required=False)
+@click.option("--limit", type=click.IntRange(1), default=100, show_default=True, help="Show at most this many.")
+@pass_settings
+def holds(settings: CliSettings, account_id: str | None, limit: int) -> int:
+    """List the open holds, or those that debit or credit ACCOUNT. The one placed or changed last comes last."""
+    with open_client(settings, follows_switch=True) as client:
+        if account_id is not None and client.lookup_accounts([account_id]) == [None]:
+            return report_not_found("account", account_id, settings)
+        found, has_more = fetch_up_to(client.iter_open_holds, HoldsQuery(account_id or ""), limit)
+    # One that has changed meanwhile can be on two pages.
+    records = [*{one.id: one for one in found}.values()]
+    value = {"holds": [record_json(one) for one in records], "has_more": has_more}
+    emit(value, is_json=settings.is_json, table=lambda: [_holds_table(records) if records else "No hold is open."])
+    if has_more:
+        say(f"There are more than {limit}: raise --limit.")
+    return ExitCode.OK
+
+
+def _holds_table(records: list[TransferRecord]) -> Table:
+    numbers = ["captured", "remaining"]
+    shown = table("hold", "from", "to", *numbers, "expires (UTC)", right=numbers, whole=["expires (UTC)"])
+    for one in records:
+        amounts = format_amount(one.captured or 0, one.currency), format_money(one.remaining or 0, one.currency)
+        expires = format_time_s(one.expires_at) if one.expires_at else "never"
+        shown.add_row(one.id, one.debit_account, one.credit_account, *amounts, expires)
+    return shown
+
+
+HISTORY_LIMIT: Final = 50
+_CSV_COLUMNS: Final = ("time", "transfer", "with", "kind", "out", "in", "balance", "reference", "currency")
+_MORE: Final = "There are more than {}: narrow it down with --from, --to, --code, --direction, or raise --limit."
+
+# A change of an account: the balances after it, and its transfer. That is None if a pending one expired; or, with
+# --local, if the node restarted between two answers and does not have it again yet.
+HistoryLine = tuple[BalanceRecord, TransferRecord | None]
+
+
+@click.command(cls=CliCommand)
+@click.argument("account_id", metavar="ACCOUNT")
+@period_options
+@click.option("--code", type=click.IntRange(0, 65535), help="Only transfers with this code.")
+@click.option("--direction", type=click.Choice(["debit", "credit"]), help="Only money going out, or coming in.")
+@click.option("--oldest-first", is_flag=True, help="Show the oldest transfers first.")
+@click.option(
+    "--limit", type=click.IntRange(1), help=f"Show at most this many.  [default: {HISTORY_LIMIT}; all in CSV]"
+)
+@format_option
+@pass_settings
+def history(
+    settings: CliSettings,
+    account_id: str,
+    begin: str | None,
+    end: str | None,
+    code: int | None,
+    direction: str | None,
+    oldest_first: bool,
+    limit: int | None,
+    is_csv: bool,
+    zone: str,
+) -> int:
+    """Show the transfers of ACCOUNT, each with the balance after it."""
+    if is_csv and settings.is_json:
+        raise click.UsageError("--json and --format csv cannot be combined")
+    time_range = parse_period(*in_zone(settings, zone, begin, end))
+    query = AccountQuery(
+        account_id,
+        time_from=time_range.first,
+        time_to=time_range.last,
+        code=code,
+        direction=direction or "",  # type: ignore[arg-type]  # a Choice of these
+        newest_first=not oldest_first,
+    )
+    with open_client(settings) as client:
+        record = client.lookup_accounts([account_id])[0]
+        if record is None:
+            return report_not_found("account", account_id, settings)
+        if is_csv:
+            rest = _lines(client, msgspec.structs.replace(query, limit=QUERY_LIMIT_MAX))
+            rows = (
+                [format_time(line[0].timestamp), *_cells(record, line), record.currency] for line in islice(rest, limit)
+            )
+            emit_csv(_CSV_COLUMNS, rows)
+            if next(rest, None):
+                say(_MORE.format(limit))
+            return ExitCode.OK
+        limit = limit or HISTORY_LIMIT
+        lines, has_more = fetch_up_to(partial(_lines, client), query, limit)
+    account = record
+    value = {"account": account_id, "lines": [_line_value(line) for line in lines], "has_more": has_more}
+    emit(value, is_json=settings.is_json, table=lambda: [_history_table(account, lines)])
+    if has_more:
+        say(_MORE.format(limit))
+    return ExitCode.OK
+
+
+def _lines(client: Client, query: AccountQuery) -> Iterator[HistoryLine]:
+    return items_of(partial(_page, client), query, {})
+
+
+def _page(client: Client, query: AccountQuery) -> Page[HistoryLine]:
+    page = client.account_balances(query)
+    ids = [change.transfer_id for change in page.items if change.transfer_id]
+    found = dict(zip(ids, client.lookup_transfers(ids), strict=True)) if ids else {}
+    return Page([(change, found.get(change.transfer_id)) for change in page.items], page.cursor)
+
+
+def _line_value(line: HistoryLine) -> dict[str, Any]:  # Any: what json carries
+    change, transfer = line
+    return {
+        "balances": msgspec.structs.asdict(change),
+        "transfer": None if transfer is None else record_json(transfer),
+    }
+
+
+def _history_table(account: AccountRecord, lines: list[HistoryLine]) -> Table:
+    numbers = ["out", "in", "balance"]
+    shown = table("time (UTC)", "transfer", "with", "kind", *numbers, "reference", right=numbers, whole=["time (UTC)"])
+    for line in lines:
+        shown.add_row(format_time_s(line[0].timestamp), *_cells(account, line, nothing="-"))
+    return shown
+
+
+def _cells(account: AccountRecord, line: HistoryLine, *, nothing: str = "") -> list[str]:
+    """Those from the transfer to its reference."""
+    change, transfer = line
+    after = format_amount(change.balance, account.currency)
+    if transfer is None:
+        kind = "not known" if change.transfer_id else "expired"
+        return [change.transfer_id or nothing, nothing, kind, "", "", after, ""]
+    amount = format_amount(transfer.amount, account.currency)
+    if transfer.debit_account == account.id:
+        return [transfer.id, transfer.credit_account, _history_kind(transfer), amount, "", after, transfer.reference]
+    return [transfer.id, transfer.debit_account, _history_kind(transfer), "", amount, after, transfer.reference]
+
+
+def _history_kind(transfer: TransferRecord) -> str:
+    """The kind of movement. A mere reservation must not read as money moved."""
+    if transfer.is_successor:
+        return "pending, continued"
+    if transfer.flags & TransferFlag.ADJUST:
+        return "released to adjust"
+    names = [name.removesuffix("_pending") for name in names_of(TransferFlag, transfer.flags)]
+    if transfer.pending_status:
+        names = [name for name in names if name != "pending"]
+        return ", ".join(
+            ["pending" if transfer.pending_status == "pending" else f"pending, {transfer.pending_status}", *names]
+        )
+    return ", ".join(names)
+
+
+@click.command(cls=CliCommand)
+@click.option("--reference", metavar="TEXT", help="Only those with exactly this reference.")
+@metadata_option(SEARCH_HELP)
+@period_options
+@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
+@pass_settings
+def search(
+    settings: CliSettings,
+    reference: str | None,
+    metadata: dict[str, str],
+    begin: str | None,
+    end: str | None,
+    limit: int,
+    *,
+    zone: str,
+) -> int:
+    """Find transfers, and legs of transactions, by reference or metadata; newest first.
+
+    \b
+    raftpay search --metadata order=17
+    raftpay search --reference "invoice 2041"
+
+    The whole text must match, with its case. For accounts, `raftpay account list` has the same options.
+    """
+    if not reference and not metadata:
+        raise click.UsageError("expected --reference TEXT or --metadata KEY=VALUE")
+    time_range = parse_period(*in_zone(settings, zone, begin, end))
+    query = TransferQuery(
+        reference, time_from=time_range.first, time_to=time_range.last, newest_first=True, metadata=metadata or None
+    )
+    with open_client(settings, follows_switch=True) as client:
+        records, has_more = fetch_up_to(client.iter_transfers, query, limit)
+        steps = [] if settings.is_json else _with_whole_holds(client, records)
+    value = {"transfers": [record_json(record) for record in records], "has_more": has_more}
+    emit(value, is_json=settings.is_json, table=lambda: [steps_table(steps) if records else "No transfer matches."])
+    if has_more:
+        say(f"There are more than {limit}: narrow it down with --from, --to, or raise --limit.")
+    return ExitCode.OK
+
+
+def _with_whole_holds(client: Client, records: list[TransferRecord]) -> list[TransferRecord]:
+    """The row of a hold that was adjusted reads as voided. Only a lookup tells that the hold goes on."""
+    holds = filter(None, client.lookup_transfers([*{one.hold_id for one in records if one.pending_status}]))
+    whole = {hold.id: hold for hold in holds}
+    found = {one.id: one for one in (whole.get(row.hold_id, row) if row.pending_status else row for row in records)}
+    return sorted(found.values(), key=attrgetter("timestamp"), reverse=True)
+
+
+def steps_table(records: list[TransferRecord]) -> Table:
+    """records: holds as a lookup gives them."""
+    shown = table("time (UTC)", "transfer", "from", "to", "amount", "details", right=["amount"], whole=["time (UTC)"])
+    for one in records:
+        day = f"value date {one.value_date}" if one.value_date else ""
+        forced = "forced" if one.flags & TransferFlag.FORCED else ""
+        details = "  ".join(filter(None, [_step_kind(one), forced, day, one.reference, format_metadata(one.metadata)]))
+        amount = "" if one.flags & TransferFlag.ADJUST else format_money(one.amount, one.currency)
+        shown.add_row(format_time_s(one.timestamp), one.id, one.debit_account, one.credit_account, amount, details)
+    return shown
+
+
+def _step_kind(one: TransferRecord) -> str:
+    if one.flags & TransferFlag.ADJUST:
+        return f"adjusts {one.hold_id} to {format_money(one.hold_total, one.currency)}"
+    if one.target_id:
+        kind = "reversal" if not one.hold_id else "post" if one.flags & TransferFlag.POST_PENDING else "void"
+        return f"{kind} of {one.hold_id or one.target_id}"
+    sums = {"captured": one.captured, "remaining": one.remaining}
+    parts = (f"{format_money(minor, one.currency)} {name}" for name, minor in sums.items() if minor)
+    return ", ".join([one.pending_status, *parts]) if one.pending_status else ""

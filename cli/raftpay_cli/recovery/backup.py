@@ -1,0 +1,306 @@
+"""`raftpay backup …`: take backups of a running cluster, list them, and prove that they can be restored."""
+
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import click
+import msgspec
+from rich.table import Table
+
+from raftpay.admin.manual_backup import back_up
+from raftpay.admin.probe import TIMEOUT_S
+from raftpay.backup.keys import make_key_files
+from raftpay.backup.rebuild import rebuild_ledger
+from raftpay.backup.repository import BackupHistory, BackupRepository, SavedState, open_backups, open_to_write
+from raftpay.backup.retention import expire as expire_backups
+from raftpay.config import DAYS, DAYS_FORM, MIB
+from raftpay.errors import ConfigError, DiskFullError, Rejected, StorageError
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay_cli.command import CliGroup, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import emit, format_duration, format_time_s, say, styled_word, table
+from raftpay_cli.settings import CliSettings
+
+source_option = click.option("--from", "url", required=True, metavar="URL", help="Where the backups are.")
+identity_option = click.option(
+    "--identity",
+    type=click.Path(path_type=Path, dir_okay=False),
+    metavar="FILE",
+    help="Decrypts the backups: backup.identity, made by `raftpay backup key`.",
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BackupHealth:
+    """How the backup of one founding of a cluster is doing.
+
+    end: the last entry that can be restored. behind_s: None if no node says so. oldest_ns, newest_ns: the points in
+    time that can be restored. verified_ns: 0 for never. gaps: first and last entries of missing parts of the log.
+    """
+
+    cluster_id: str
+    founding_id: int
+    end: int
+    behind_s: float | None
+    oldest_ns: int
+    newest_ns: int
+    verified_ns: int
+    size_bytes: int
+    gaps: Sequence[tuple[int, int]]
+
+
+@click.group(cls=CliGroup)
+def backup() -> None:
+    """Take a backup of the running cluster, list backups, and verify them."""
+
+
+@backup.command()
+@pass_settings
+def key(settings: CliSettings) -> int:
+    """Make the two key files of this cluster's backups, beside the cluster.toml.
+
+    With backup.key nodes encrypt and sign backups, but cannot read them. With backup.identity you read them, and know
+    that nobody else has written them.
+    """
+    config = settings.cluster()
+    writes, reads = (config.path.with_name(name) for name in ("backup.key", "backup.identity"))
+    make_key_files(config.cluster_id, writes, reads)
+    settings.mark_done(f"{writes} and {reads} are made.")
+    emit(
+        {"key": str(writes), "identity": str(reads)}, is_json=settings.is_json, table=lambda: [str(writes), str(reads)]
+    )
+    say(
+        f'Copy {writes.name} to every node\'s host, and write key = "{writes.name}" into the section [backup]. Keep '
+        f"{reads.name} off the nodes, in two safe places: without it nobody can restore these backups."
+    )
+    return ExitCode.OK
+
+
+@backup.command()
+@click.option(
+    "--to", "url", required=True, metavar="URL", help="Where to keep it: file:///FOLDER or s3://BUCKET/PREFIX."
+)
+@click.option("--node", metavar="NAME", help="The node whose files to read. [default: a follower on this machine]")
+@pass_settings
+def now(settings: CliSettings, url: str, node: str | None) -> int:
+    """Back up everything that was acknowledged before this command.
+
+    Run it on a machine where a node runs. Only what the URL does not have yet is written, and nothing there is ever
+    replaced, so backups of several nodes and clusters can share it. If the cluster.toml names a key ([backup] key), the
+    backup is encrypted and signed.
+    """
+    # Also with --address: only the file says whether the books may be written in the clear.
+    config = settings.cluster().backup
+    key_file = None if config is None else config.key
+    taken = back_up(
+        settings.view(timeout_s=TIMEOUT_S),
+        settings.data_directories(),
+        lambda: open_to_write(url, key_file),
+        node=node,
+        deadline_s=settings.deadline_s,
+        certificate=settings.certificate(),
+    )
+    settings.mark_done(f"The ledger is backed up to entry {taken.index:,}.")
+    emit(msgspec.to_builtins(taken), is_json=settings.is_json, table=lambda: [_table([taken])])
+    identity = "" if key_file is None else " --identity FILE"
+    say(f"Backed up from {taken.node}. Prove that it can be restored: raftpay backup verify --from {url}{identity}")
+    return ExitCode.OK
+
+
+@backup.command("list")
+@source_option
+@identity_option
+@pass_settings
+def list_backups(settings: CliSettings, url: str, identity: Path | None) -> int:
+    """Show the backups of all clusters there, oldest first, and how far the log reaches that continues them."""
+    histories = _histories(open_backups(url, identity), url)
+    emit(
+        [{**_value(one), "states": msgspec.to_builtins(one.states)} for one in histories],
+        is_json=settings.is_json,
+        table=lambda: [_table([state for one in histories for state in one.states]), *map(_reach, histories)],
+    )
+    return ExitCode.OK if histories else ExitCode.REFUSED
+
+
+@backup.command()
+@source_option
+@identity_option
+@click.option("--all", "is_all", is_flag=True, help="Also read what only earlier points in time need.")
+@pass_settings
+def verify(settings: CliSettings, url: str, identity: Path | None, is_all: bool) -> int:
+    """Rebuild each cluster's ledger from the backup alone, and compare it with what the running nodes had.
+
+    Needs room for the ledger in the temporary folder ($TMPDIR). Exits with 1 if a cluster could not be restored, or a
+    record in the backup is damaged.
+    """
+    backups, verdicts = open_backups(url, identity), []
+    for history in _histories(backups, url, is_whole=is_all):
+        say(f"Rebuilding the ledger of {history.cluster_id} up to entry {history.end:,}")
+        verdicts.append((history, _problem(backups, history, is_all=is_all)))
+    value = [{**_value(history), "is_good": not problem, "problem": problem} for history, problem in verdicts]
+    emit(value, is_json=settings.is_json, table=lambda: _verdicts(verdicts))
+    is_good = verdicts and not backups.damage and not any(problem for _, problem in verdicts)
+    return ExitCode.OK if is_good else ExitCode.REFUSED
+
+
+@backup.command()
+@source_option
+@identity_option
+@pass_settings
+def status(settings: CliSettings, url: str, identity: Path | None) -> int:
+    """Show how far behind each backup is, to which points in time it can restore, its size, and when it was verified.
+
+    Exits with 1 if there is none, or if a part of the log is missing.
+    """
+    backups, behind_s = open_backups(url, identity), _behind_s(settings)
+    found = [
+        BackupHealth(
+            cluster_id=history.cluster_id,
+            founding_id=history.bootstrap_id,
+            end=history.end,
+            behind_s=behind_s.get(history.bootstrap_id),
+            oldest_ns=history.first_ns,
+            newest_ns=history.last_ns,
+            verified_ns=backups.verified_ns(history.cluster_id, history.bootstrap_id),
+            size_bytes=sum(backups.sizes(history).values()),
+            gaps=history.gaps,
+        )
+        for history in _histories(backups, url)
+    ]
+    emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: _health_tables(found))
+    return ExitCode.OK if found and not any(one.gaps for one in found) else ExitCode.REFUSED
+
+
+@backup.command()
+@source_option
+@click.option("--keep", required=True, metavar="DAYS", help=f"How long to keep every point in time: {DAYS_FORM}.")
+@click.option("--dry-run", is_flag=True, help="Remove nothing, but say how much it would be.")
+@pass_settings
+def expire(settings: CliSettings, url: str, keep: str, dry_run: bool) -> int:
+    """Remove what only older points in time need, from the backups of the cluster in the cluster.toml.
+
+    Days are counted back from its newest backup, so the last one always stays. Sealed history stays too. It may run
+    beside the continuous backup, and be interrupted and run again.
+    """
+    if not DAYS.fullmatch(keep):
+        raise click.BadParameter(f"found {keep!r}, expected {DAYS_FORM}", param_hint="'--keep'")
+    config = settings.cluster()
+    backups = open_backups(url, None if config.backup is None else config.backup.key)
+    found = expire_backups(
+        backups, config.cluster_id, keep_days=int(keep[:-1]), now_ns=time.time_ns(), is_dry_run=dry_run
+    )
+    if not dry_run:
+        settings.mark_done(f"{len(found):,} objects are removed.")
+    value = {"objects": len(found), "size_bytes": sum(found.values()), "is_removed": not dry_run}
+    what = "would be removed" if dry_run else "removed"
+    emit(
+        value, is_json=settings.is_json, table=lambda: [f"{len(found):,} objects, {_mib(value['size_bytes'])}: {what}"]
+    )
+    return ExitCode.OK
+
+
+def _behind_s(settings: CliSettings) -> dict[int, float]:
+    """By founding, how far behind the continuous backup is, as far as a cluster is given and its nodes answer."""
+    try:
+        nodes = [node.status for node in settings.view(timeout_s=TIMEOUT_S).nodes if node.status is not None]
+    except ConfigError:
+        return {}
+    return {node.founding_id: node.shipping.behind_s for node in nodes if node.shipping and node.shipping.is_shipping}
+
+
+def report_damage(backups: BackupRepository) -> None:
+    for _, damage in sorted(backups.damage.items()):
+        say(f"Skipped: {damage}")
+
+
+def _histories(backups: BackupRepository, url: str, *, is_whole: bool = True) -> Sequence[BackupHistory]:
+    found = backups.histories(is_whole=is_whole)
+    report_damage(backups)
+    if not found:
+        say(f"There is no backup in {url}: another folder, or a volume that is not mounted?")
+    return found
+
+
+def _problem(backups: BackupRepository, history: BackupHistory, *, is_all: bool) -> str:
+    """Why the books cannot be restored; "" if they can."""
+    if history.cut_off and history.states:
+        return f"{history.cut_off}. Take a backup now: raftpay backup now"
+    try:
+        with rebuild_ledger(backups, history.recipe(history.end), None, WindowSizes()):
+            pass
+        if is_all:
+            backups.read_all(history)
+    except DiskFullError:
+        raise
+    except (StorageError, Rejected) as error:
+        return str(error)
+    try:
+        backups.note_verified(history, history.end)
+    except StorageError as error:
+        say(f"This test could not be noted in the backup, so `backup status` and the alert will not count it: {error}")
+    return ""
+
+
+def _value(history: BackupHistory) -> dict[str, str | int]:
+    return {"cluster_id": history.cluster_id, "founding_id": history.bootstrap_id, "end": history.end}
+
+
+def _health_tables(found: Sequence[BackupHealth]) -> Iterator[Table | str]:
+    numbers = ["up to entry", "behind", "size"]
+    names = ["cluster", "bootstrap id", "from (UTC)", "to (UTC)", *numbers, "verified"]
+    shown = table(*names, right=numbers, whole=["cluster"])
+    for one in found:
+        shown.add_row(
+            one.cluster_id,
+            f"{one.founding_id:x}",
+            format_time_s(one.oldest_ns),
+            format_time_s(one.newest_ns),
+            f"{one.end:,}",
+            "unknown" if one.behind_s is None else format_duration(one.behind_s),
+            _mib(one.size_bytes),
+            format_time_s(one.verified_ns) if one.verified_ns else "never",
+        )
+    yield shown
+    for one in found:
+        for first, last in one.gaps:
+            yield (
+                f"{one.cluster_id}: entries {first:,} to {last:,} are in no backup: no point in time from there to the "
+                "next snapshot can be restored"
+            )
+
+
+def _mib(size_bytes: int) -> str:
+    return f"{size_bytes / MIB:,.1f} MiB"
+
+
+def _table(states: Sequence[SavedState]) -> Table:
+    shown = table(
+        "cluster",
+        "bootstrap id",
+        "taken (UTC)",
+        "up to entry",
+        "from",
+        right=["up to entry"],
+        whole=["cluster", "bootstrap id"],
+    )
+    for one in states:
+        shown.add_row(one.cluster_id, f"{one.founding_id:x}", format_time_s(one.taken_ns), f"{one.index:,}", one.node)
+    return shown
+
+
+def _reach(history: BackupHistory) -> str:
+    return f"{history.cluster_id}, bootstrap id {history.bootstrap_id:x}: can be restored up to entry {history.end:,}"
+
+
+def _verdicts(verdicts: Sequence[tuple[BackupHistory, str]]) -> Iterator[Table | str]:
+    shown = table(
+        "cluster", "bootstrap id", "up to entry", "", right=["up to entry"], whole=["cluster", "bootstrap id"]
+    )
+    for one, problem in verdicts:
+        shown.add_row(
+            one.cluster_id, f"{one.bootstrap_id:x}", f"{one.end:,}", styled_word("differs" if problem else "ok")
+        )
+    yield shown
+    yield from (problem for _, problem in verdicts if problem)

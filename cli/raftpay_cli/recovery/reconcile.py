@@ -1,0 +1,363 @@
+"""`raftpay reconcile`: what a recovery has lost, and how to bring it back without paying anybody twice."""
+
+import shlex
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict, dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import click
+import msgspec
+from rich.table import Table
+
+from raftpay.admin.probe import TIMEOUT_S
+from raftpay.backup.rebuild import RebuiltLedger, rebuild_ledger
+from raftpay.backup.repository import open_backups
+from raftpay.client import Client
+from raftpay.errors import ConfigError
+from raftpay.failover.quorum_loss import survey_disks, surviving_ledger
+from raftpay.ledger import Ledger
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.ledger.types import SETTINGS_VERSION, TIME_MAX
+from raftpay.money.units import units_in
+from raftpay.reconcile.comparison import TransferFate
+from raftpay.reconcile.mistakes import MistakeFilter
+from raftpay.reconcile.old_ledger import Ancestry, check_old_ledger, old_ledger_in, unchecked
+from raftpay.reconcile.planner import PlanOptions, lost_refusals
+from raftpay.reconcile.report import ReconcileSummary, ReportFiles
+from raftpay.reconcile.report import reconcile as compare
+from raftpay.replica.failed_entries import events_in
+from raftpay.storage.marker_files import read_restore_point
+from raftpay_cli.amounts import format_money, use_units
+from raftpay_cli.command import CliCommand, parse_bootstrap_id, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.ledger_client import open_client
+from raftpay_cli.output import emit, format_time, say, table
+from raftpay_cli.recovery.backup import identity_option
+from raftpay_cli.recovery.reconcile_apply import ApplyMode, apply, conclusion
+from raftpay_cli.recovery.recover import to_index_option, unapplied_tables
+from raftpay_cli.settings import CliSettings
+
+_SIZES: Final = WindowSizes()
+# Ids in a cell of the table; JSON has more of them.
+_NAMED: Final = 3
+
+
+@click.command(cls=CliCommand)
+@click.option(
+    "--old",
+    "olds",
+    required=True,
+    multiple=True,
+    metavar="DIR|URL",
+    help="A data directory of the old cluster (repeat it for all that are left), or a backup target.",
+)
+@identity_option
+@click.option(
+    "--founding",
+    metavar="HEX",
+    help="Which cluster in the backup target, as `backup list` shows it.  [default: the one that was restored]",
+)
+@to_index_option
+@click.option(
+    "--new",
+    type=click.Path(path_type=Path, file_okay=False, exists=True),
+    metavar="DIR",
+    help="The data directory of a stopped node of the new cluster.  [default: the running cluster]",
+)
+@click.option(
+    "--csv",
+    "file",
+    type=click.Path(path_type=Path, dir_okay=False),
+    metavar="FILE",
+    help="Write the lost payments to FILE, for `raftpay pay`, and whatever else is missing to files beside it.",
+)
+@click.option(
+    "--mistake",
+    "mistakes",
+    multiple=True,
+    metavar="ID",
+    help="A transfer or transaction that the restore was meant to undo, or an account with all its transfers. "
+    "Repeatable; 'PREFIX*' names many.",
+)
+@click.option(
+    "--unaffected",
+    multiple=True,
+    metavar="ACCOUNT",
+    help="An account whose later payments did not depend on the mistakes. Repeatable.",
+)
+@click.option("--no-mistake", is_flag=True, help="The recovery was not meant to undo anything: bring everything back.")
+@click.option("--apply", is_flag=True, help="Show a plan, ask, and bring back what is missing.")
+@click.option("--yes", is_flag=True, help="With --apply: do not ask.")
+@click.option("--dry-run", is_flag=True, help="With --apply: only show the plan.")
+@click.option("--keep-going", is_flag=True, help="With --apply: go on after something that the ledger would refuse.")
+@click.option(
+    "--include",
+    multiple=True,
+    metavar="ID",
+    help="With --apply: bring this back although the plan leaves it to you. Repeatable; 'PREFIX*' names many.",
+)
+@click.option("--skip", multiple=True, metavar="ID", help="With --apply: leave this out. Repeatable; 'PREFIX*' too.")
+@pass_settings
+def reconcile(settings: CliSettings, /, **options: Any) -> int:  # Any: the fields of _ReconcileArgs
+    """List what a recovery has lost, and bring it back.
+
+    Compares the ledger before and after the recovery. Exits with 1 if anything is still missing or differs.
+
+    Only --apply changes the new ledger. It makes again what is missing, in the old order, under the old ids and makers,
+    and stops before anything that would be refused. It is safe to interrupt and repeat. It requires an open ledger, and
+    a certificate of all roles.
+
+    After a restore to an earlier point, nothing comes back until you name the mistakes. They are then left out, and so
+    is every payment that may have depended on them.
+
+    \b
+    raftpay reconcile --old /mnt/n2-old --old /mnt/n3-old --apply
+    raftpay reconcile --old file:///mnt/backup/raftpay --mistake wire-17 --apply
+    """
+    args = _ReconcileArgs(**options)
+    with ExitStack() as opened:
+        files = None if args.file is None else opened.enter_context(ReportFiles(args.file))
+        now = _running(settings, opened) if args.new is None else _stopped(args.new, opened)
+        read = opened.enter_context(_open_old_ledger(args, now.ancestry))
+        old = read.replica.ledger
+        use_units(units_in(old.settings).copy)
+        is_backup = "://" in args.olds[0]
+        suspicion = _suspicion(now, read, is_backup=is_backup)
+        gaps = [*unchecked(read, now.ancestry, is_backup=is_backup)]
+        undo = partial(
+            _mistake_filter, now, args.mistakes, args.unaffected, is_suspect=bool(suspicion) and not args.no_mistake
+        )
+        mistake_filter, now_ns = undo(), _present_ns(now.ledger)
+        is_unnamed = mistake_filter is not None and not mistake_filter.is_named
+        if args.apply and is_unnamed:
+            raise ConfigError(f"nothing was changed. {' '.join(_name_the_mistakes(suspicion, None))}")
+        say(f"Comparing the ledgers up to {format_time(old.time)}")
+        if args.apply and isinstance(now.ledger, Client):
+            until = TIME_MAX if read.is_of_majority else read.complete_until
+            include, skip = set(args.include), set(args.skip)
+            choices = PlanOptions(certain_until=until, now_ns=now_ns, mistake_filter=undo, include=include, skip=skip)
+            return apply(
+                settings, read, now.ledger, choices, ApplyMode(args.yes, args.dry_run, args.keep_going), gaps=gaps
+            )
+        found = compare(
+            old,
+            now.ledger,
+            certain_until=read.complete_until,
+            now_ns=now_ns,
+            files=files,
+            mistake_filter=mistake_filter,
+        )
+        if isinstance(now.ledger, Ledger) or now.ledger.status().command_version >= SETTINGS_VERSION:
+            for refusal in lost_refusals(old, read.replica.archive, now.ledger):
+                found.missing_refusals.add(refusal.ids[0])
+    refusals = [] if is_unnamed else [*_about_refusals(args, found.missing_refusals.count, _cluster_options(settings))]
+    code = ExitCode.OK if found.is_good else ExitCode.REFUSED
+    if files is not None:
+        settings.mark_done("The ledgers were compared, and the files are written.", code)
+    value = {**_value(found), "unapplied": msgspec.to_builtins(read.unapplied), "unchecked": gaps}
+    emit(value, is_json=settings.is_json, table=lambda: [*_tables(found, gaps), *unapplied_tables(read.unapplied)])
+    advice = _name_the_mistakes(suspicion, files) if is_unnamed else _advice(files, _cluster_options(settings))
+    for line in (*refusals, *(() if found.is_good else advice), *gaps):
+        say(line)
+    return code
+
+
+@dataclass(frozen=True, slots=True)
+class _ReconcileArgs:
+    """The options. Raises UsageError if they do not go together."""
+
+    olds: tuple[str, ...]
+    identity: Path | None
+    founding: str | None
+    to_index: int | None
+    new: Path | None
+    file: Path | None
+    mistakes: tuple[str, ...]
+    unaffected: tuple[str, ...]
+    no_mistake: bool
+    apply: bool
+    yes: bool
+    dry_run: bool
+    keep_going: bool
+    include: tuple[str, ...]
+    skip: tuple[str, ...]
+
+    def __post_init__(self) -> None:
+        if self.no_mistake and self.mistakes:
+            raise click.UsageError("--mistake and --no-mistake exclude each other")
+        if self.unaffected and not self.mistakes:
+            raise click.UsageError("--unaffected limits the effect of --mistake: name the mistakes too")
+        if self.apply and (self.new or self.file):
+            raise click.UsageError(
+                "--apply works on the running cluster, and writes no file: leave out --new and --csv"
+            )
+        if not self.apply and any((self.yes, self.dry_run, self.keep_going, self.include, self.skip)):
+            raise click.UsageError("--yes, --dry-run, --keep-going, --include and --skip need --apply")
+
+
+def _about_refusals(args: _ReconcileArgs, count: int, options: Sequence[str]) -> Iterator[str]:
+    """No file can bring them back."""
+    if count:
+        yield f"Refused ids are missing ({count:,}): a repeat would be paid after all. --apply brings them back."
+        named = [("--identity", args.identity), ("--founding", args.founding), ("--to-index", args.to_index)]
+        named += [*(("--old", one) for one in args.olds), *(("--mistake", one) for one in args.mistakes)]
+        words = [f"{option}={value}" for option, value in named if value] + ["--no-mistake"] * args.no_mistake
+        if args.file is not None:
+            yield "For these alone, as soon as the ledger is open:"
+            yield f"  {shlex.join(['raftpay', 'reconcile', *words, '--apply', '--yes', '--skip=*', *options])}"
+
+
+class _Recovered(NamedTuple):
+    """The new ledger. restored_to: see storage/marker_files.py."""
+
+    ledger: Client | Ledger
+    ancestry: Ancestry
+    restored_to: str
+
+
+def _running(settings: CliSettings, opened: ExitStack) -> _Recovered:
+    client = opened.enter_context(open_client(settings))
+    status = client.status()
+    # A node that was rebuilt since does not know the point.
+    points = (node.status.restored_to for node in settings.view(timeout_s=TIMEOUT_S).nodes if node.status is not None)
+    ancestry = Ancestry(status.cluster_id, status.founding_id, status.ancestors, status.epoch)
+    return _Recovered(client, ancestry, max([status.restored_to, *points]))
+
+
+def _stopped(path: Path, opened: ExitStack) -> _Recovered:
+    found = opened.enter_context(surviving_ledger(survey_disks([path]), _SIZES))
+    replica, epoch = found.replica, found.replica.machine.epoch
+    ancestry = Ancestry(found.cluster_id, found.bootstrap_id, [one.origin_id for one in epoch.line[1:]], epoch)
+    return _Recovered(replica.ledger, ancestry, read_restore_point(replica.disk))
+
+
+def _present_ns(new: Client | Ledger) -> int:
+    """Return the time by which holds expire and days end. A stopped node or an old release cannot tell its own."""
+    if isinstance(new, Ledger):
+        return max(new.time, time.time_ns())
+    return new.clock().time if new.status().command_version >= SETTINGS_VERSION else time.time_ns()
+
+
+def _suspicion(now: _Recovered, old: RebuiltLedger, *, is_backup: bool) -> str:
+    """Why missing payments may have been left out on purpose; "" if nothing suggests that."""
+    if now.restored_to:
+        return f"This ledger was restored with {now.restored_to}"
+    if is_backup:
+        return "The recovery stopped before the end of this backup"
+    if now.ancestry.epoch.origin_id not in (0, old.bootstrap_id):
+        return "These directories are not those of the cluster that was last recovered"
+    return ""
+
+
+def _mistake_filter(
+    now: _Recovered, mistakes: Sequence[str], unaffected: Sequence[str], *, is_suspect: bool
+) -> MistakeFilter | None:
+    """Raises ConfigError if the options would bring back the transfer that `restore --before` named."""
+    option, _, before = now.restored_to.partition(" ")
+    if option != "--before":
+        return MistakeFilter(mistakes, unaffected) if mistakes or is_suspect else None
+    if not is_suspect:
+        raise ConfigError(
+            f"this ledger was restored with --before {before}, so --no-mistake would pay {before} again. Use "
+            f"--mistake {before} instead"
+        )
+    return MistakeFilter(mistakes, unaffected, known=[before])
+
+
+def _name_the_mistakes(suspicion: str, files: ReportFiles | None) -> Iterator[str]:
+    yield f"{suspicion}, so what is missing may include mistakes that must not be paid again."
+    if files is not None and files.decisions.count:
+        yield f"{files.decisions.path} lists it. No payment file was written."
+    yield (
+        "To bring back the rest, run this again with --apply or a new --csv FILE, and --mistake ID for each transfer "
+        "that is to stay undone ('PREFIX*' names many). If nothing was to be undone, use --no-mistake instead."
+    )
+
+
+@contextmanager
+def _open_old_ledger(args: _ReconcileArgs, now: Ancestry) -> Iterator[RebuiltLedger]:
+    """The old ones. A backup target may have the new books too."""
+    olds, bootstrap_id = args.olds, now.epoch.origin_id if args.founding is None else parse_bootstrap_id(args.founding)
+    if not any("://" in old for old in olds):
+        with old_ledger_in([Path(old) for old in olds], now, to_index=args.to_index, say=say) as ledger:
+            yield ledger
+        return
+    if len(olds) > 1:
+        raise ConfigError(f"--old takes data directories, or one backup target: found {', '.join(olds)}")
+    backups = open_backups(olds[0], args.identity)
+    history = backups.history(now.cluster_id, bootstrap_id or None)
+    if history.cut_off:
+        say(f"Payments may be lost that are not listed here: {history.cut_off}")
+    recipe = history.recipe(args.to_index or history.end)
+    with rebuild_ledger(backups, recipe, None, _SIZES) as ledger:
+        check_old_ledger(ledger, now)
+        entries = () if args.to_index is None else backups.entries(history.reach(recipe.snapshot))
+        yield replace(ledger, unapplied=tuple(events_in(entry for entry in entries if entry.index > ledger.index)))
+
+
+def _value(found: ReconcileSummary) -> dict[str, Any]:  # Any: what json carries
+    return {
+        "is_good": found.is_good,
+        "transfers": {fate.name.lower(): asdict(tally) for fate, tally in found.transfers.items()},
+        "open_holds": asdict(found.open_holds),
+        "missing_accounts": asdict(found.missing_accounts),
+        "altered_accounts": asdict(found.altered_accounts),
+        "missing_refusals": asdict(found.missing_refusals),
+    }
+
+
+def _tables(found: ReconcileSummary, gaps: Sequence[str]) -> Iterator[Table | str]:
+    shown = table("", "number", "amount", "first", right=["number", "amount"])
+    kinds = {fate.value: tally for fate, tally in found.transfers.items()}
+    kinds["holds left open"] = found.open_holds
+    kinds["accounts missing"] = found.missing_accounts
+    kinds["accounts altered"] = found.altered_accounts
+    kinds["refused ids missing"] = found.missing_refusals
+    for kind, tally in kinds.items():
+        amounts = "\n".join(format_money(amount, currency) for currency, amount in tally.amounts.items() if amount)
+        shown.add_row(kind, f"{tally.count:,}", amounts, ", ".join(tally.first[:_NAMED]))
+    yield shown
+    if found.is_good:
+        but = ", except the mistakes" if found.transfers[TransferFate.UNDONE].count else ""
+        yield conclusion(but, gaps)
+
+
+def _cluster_options(settings: CliSettings) -> list[str]:
+    """Without them a printed command would pay in whichever cluster the working directory has."""
+    given = [("--config", settings.config), ("--certificate", settings.given_certificate)]
+    addresses = [word for address in settings.given_addresses for word in ("--address", address)]
+    return [*(word for option, path in given if path is not None for word in (option, str(path))), *addresses]
+
+
+def _advice(files: ReportFiles | None, options: Sequence[str]) -> Iterator[str]:
+    if files is None:
+        yield "To bring back what is missing, run this again with --apply, or with --csv FILE for files."
+        return
+    commands = [
+        shlex.join(["raftpay", *words, str(written.path), *written.options, *options])
+        for words, written in ((["account", "load"], files.accounts), (["pay"], files.payments))
+        if written.count
+    ]
+    if files.rest.count:
+        commands.append(shlex.join(["raftpay", "transaction", "load", str(files.rest.path), *options]))
+    if files.of_accounts:
+        yield (
+            f"First decide on the accounts in {files.decisions.path} ({files.of_accounts:,} lines at the top): "
+            "payments may depend on them."
+        )
+    if commands:
+        yield "Bring these back as soon as the ledger is open, before anybody else pays, in this order:"
+        yield from (f"  {command}" for command in commands)
+        yield (
+            "If a payment is refused, its sender may know and pay in another way. Ask before you use --retry-refused."
+        )
+    if files.decisions.count > files.of_accounts:
+        yield (
+            f"Then decide on the rest of {files.decisions.path}. Each line has a reason, and the command that does it "
+            "if one is safe: run those that you want, in their order."
+            + (f" Add {shlex.join(options)} to each." if options else "")
+        )

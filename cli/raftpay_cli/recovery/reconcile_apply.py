@@ -1,0 +1,190 @@
+"""`raftpay reconcile --apply`: shows the plan, carries it out, and says what is left."""
+
+import tempfile
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from functools import partial
+from typing import IO, Any, Final, NamedTuple
+
+import msgspec
+from rich.table import Table
+
+from raftpay.backup.rebuild import RebuiltLedger
+from raftpay.client import Client
+from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.reconcile.planner import REDATED, PlanItem, PlanOptions, all_missing
+from raftpay.reconcile.replay import (
+    PlanSummary,
+    dropped_since,
+    read_spooled_plan,
+    replay_plan,
+    spool_plan,
+    summarize_plan,
+)
+from raftpay_cli.amounts import format_money
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import emit, is_confirmed, say, table
+from raftpay_cli.recovery.recover import unapplied_tables
+from raftpay_cli.settings import CliSettings
+
+# JSON has all of them.
+_SHOWN: Final = 20
+_FIRST_LENGTH_MAX: Final = 48
+_TOLD_EVERY: Final = 50_000
+_AGAIN: Final = "Some of it may have come back. Run the same command again: it brings back the rest"
+
+
+class ApplyMode(NamedTuple):
+    yes: bool
+    dry_run: bool
+    keep_going: bool
+
+
+def apply(
+    settings: CliSettings,
+    old: RebuiltLedger,
+    client: Client,
+    choices: PlanOptions,
+    mode: ApplyMode,
+    *,
+    gaps: Sequence[str],
+) -> int:
+    """Return the exit code. `gaps` are sentences about what the old data cannot show."""
+    with tempfile.TemporaryFile() as kept:
+        return _apply(settings, old, client, choices, mode, gaps=gaps, kept=kept)
+
+
+def conclusion(exception: str, gaps: Sequence[str]) -> str:
+    """Return the sentence that ends a comparison in which nothing is missing."""
+    if gaps:
+        return f"Nothing that was compared is missing{exception}, but more may have been lost."
+    return f"The new ledger has everything that the old one had{exception}."
+
+
+def _apply(
+    settings: CliSettings,
+    old: RebuiltLedger,
+    client: Client,
+    choices: PlanOptions,
+    mode: ApplyMode,
+    *,
+    gaps: Sequence[str],
+    kept: IO[bytes],
+) -> int:
+    status, make = client.status(), partial(all_missing, old.replica.ledger, old.replica.archive, client, choices)
+    end = client.changes_page("end").cursor if status.epoch.is_open else ""
+    plan = rest = summarize_plan(_counted("Planned", spool_plan(kept, make())), with_ids=settings.is_json)
+    if unknown := set(choices.skip) - choices.matched - {"*"}:
+        raise ConfigError(f"--skip {', '.join(sorted(unknown))} matches nothing that is missing. Nothing was changed")
+    if not settings.is_json:
+        emit(None, is_json=False, table=lambda: [*_tables(plan), *unapplied_tables(old.unapplied)])
+    refused: list[PlanItem] = []
+    if plan.count and not mode.dry_run:
+        if not status.epoch.is_open and not client.opening().epoch.is_open:
+            raise Rejected("the ledger is not open: run `raftpay open`, and then this again. Nothing was changed")
+        if settings.is_json and not mode.yes:
+            raise ConfigError("--json asks nothing: read the plan with --dry-run, then add --yes. Nothing was changed")
+        if not mode.yes and not is_confirmed(f"Bring back these {plan.count:,}?"):
+            say("Nothing was changed.")
+            return ExitCode.NOT_COMMITTED
+        try:
+            # The plan that was shown holds while the ledger has no new event.
+            ready = [read_spooled_plan(kept)] if client.changes_page("end").cursor == end else []
+            refused = replay_plan(
+                lambda: _counted("Sent", ready.pop() if ready else make()),
+                client,
+                planned_at=status.ledger_time,
+                keeps_going=mode.keep_going,
+            )
+            rest = summarize_plan(make(), with_ids=settings.is_json)
+        except (NotCommitted, OutcomeUnknown) as error:
+            raise OutcomeUnknown(error.args[0], _AGAIN) from error
+        except KeyboardInterrupt:
+            say(f"{_AGAIN}.")
+            raise
+    code = ExitCode.REFUSED if rest.count or rest.left else ExitCode.OK
+    dropped = dropped_since(plan, rest, read_spooled_plan(kept))
+    count = plan.count - rest.count - dropped.count
+    told = "Nothing was changed." if rest is plan else f"Brought back {count:,} of {plan.count:,}."
+    settings.mark_done(told, code)
+    value = {**_value(plan, rest, dropped, refused), "unapplied": msgspec.to_builtins(old.unapplied), "unchecked": gaps}
+    lists = [*_listed("refused", refused)]
+    for title, before, after in (("stays out", plan.omitted, rest.omitted), ("left to you", plan.left, rest.left)):
+        shown = {tuple(item.ids) for item in before}
+        lists += _listed(title, [item for item in after if tuple(item.ids) not in shown])
+    emit(value, is_json=settings.is_json, table=lambda: [*lists, told])
+    for line in _advice(rest, refused, mode, gaps, is_admitted=bool(status.epoch.is_admitted)):
+        say(line)
+    return code
+
+
+def _counted(verb: str, items: Iterator[PlanItem]) -> Iterator[PlanItem]:
+    for count, item in enumerate(items, 1):
+        yield item
+        if not count % _TOLD_EVERY:
+            say(f"{verb} {count:,}")
+
+
+def _value(
+    plan: PlanSummary, rest: PlanSummary, dropped: PlanSummary, refused: Sequence[PlanItem]
+) -> dict[str, Any]:  # Any: what json carries
+    missing = {*rest.ids, *dropped.ids}
+    return {
+        "is_good": not (rest.count or rest.left),
+        "plan": {kind.replace(" ", "_"): asdict(tally) for kind, tally in plan.kinds.items()},
+        "brought_back": [id_ for id_ in plan.ids if id_ not in missing],
+        "waiting": rest.ids,
+        **{
+            key: [{"id": id_, "what": _about(item), "why": item.why} for item in items for id_ in item.ids]
+            for key, items in (("left", [*refused, *rest.left]), ("omitted", rest.omitted))
+        },
+    }
+
+
+def _tables(plan: PlanSummary) -> Iterator[Table | str]:
+    shown = table("to bring back", "number", "amount", "first", right=["number", "amount"])
+    for kind, tally in plan.kinds.items():
+        amounts = "\n".join(format_money(amount, currency) for currency, amount in tally.amounts.items() if amount)
+        first = ", ".join(tally.first[:3])
+        shown.add_row(kind, f"{tally.count:,}", amounts, first if len(first) <= _FIRST_LENGTH_MAX else tally.first[0])
+    yield shown if plan.count else "There is nothing to bring back."
+    if REDATED in plan.kinds:
+        yield f'"{REDATED}": their period has been closed since, or they reverse a payment that counts on a later day.'
+    yield from _listed("stays out", plan.omitted)
+    yield from _listed("left to you", plan.left)
+
+
+def _listed(title: str, items: Sequence[PlanItem]) -> Iterator[Table | str]:
+    if items:
+        shown = table(title, "what", "why", whole=[title])
+        for item in items[:_SHOWN]:
+            shown.add_row(item.ids[0], _about(item), item.why)
+        yield shown
+    if len(items) > _SHOWN:
+        yield f"and {len(items) - _SHOWN:,} more: see --json"
+
+
+def _about(item: PlanItem) -> str:
+    if not item.records:
+        return item.what or "a new account"
+    first, more = item.records[0], f", and {len(item.records) - 1:,} more" if item.records[1:] else ""
+    return f"{format_money(first.amount, first.currency)} from {first.debit_account} to {first.credit_account}{more}"
+
+
+def _advice(
+    rest: PlanSummary, refused: Sequence[PlanItem], mode: ApplyMode, gaps: Sequence[str], *, is_admitted: bool
+) -> Iterator[str]:
+    if refused:
+        yield "No id was spent. Remove the cause and run this again, or leave it out with --skip ID."
+        if not mode.keep_going:
+            yield "Nothing after it was tried. To bring back all that the ledger accepts, add --keep-going."
+    elif rest.count:
+        yield f"To bring back the {rest.count:,} that are missing, run this again{' without --dry-run' * mode.dry_run}."
+    if rest.left:
+        yield f"Decide on the {len(rest.left):,} left to you, and run this again with --include ID or --skip ID."
+    if not (rest.count or rest.left):
+        but = f", except the {len(rest.omitted):,} that stay out" if rest.omitted else ""
+        yield conclusion(but, gaps)
+    yield from gaps
+    if not (rest.count or rest.left or is_admitted):
+        yield "When nothing else is to come back, let the gateways take writes: `raftpay admit`."

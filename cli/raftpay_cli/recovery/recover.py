@@ -1,0 +1,288 @@
+"""--to-index of `recover plan` and `reconcile`: the way past a log entry that cannot be applied.
+
+`raftpay recover …`: goes on with the disks that are left when the majority is lost.
+"""
+
+import shlex
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import click
+import msgspec
+from msgspec.structs import replace
+from rich.table import Table
+
+from raftpay.config import ClusterConfig
+from raftpay.errors import ConfigError, Rejected
+from raftpay.failover.quorum_loss import (
+    BackupCheck,
+    BackupReach,
+    RecoveryPlan,
+    check_backup,
+    execute_plan,
+    make_plan,
+    obstacles,
+    read_plan,
+)
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.replica.failed_entries import LoggedEvent
+from raftpay_cli.amounts import format_money, use_units
+from raftpay_cli.command import CliGroup, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import emit, format_time, key_value_table, say, styled_word, table
+from raftpay_cli.recovery.backup import identity_option
+from raftpay_cli.recovery.restore import advice, check_none_runs, disarm_for, restored_facts, where_restored
+from raftpay_cli.settings import CliSettings
+
+_UNAPPLIED_SHOWN: Final = 20
+
+to_index_option: Final = click.option(
+    "--to-index",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Read the old log only up to entry N, and list what follows. For an entry that cannot be applied.",
+)
+
+
+def unapplied_tables(events: Sequence[LoggedEvent]) -> Iterator[Table | str]:
+    if events:
+        yield f"Left out by --to-index: {len(events):,}" + ", all of them in --json" * (len(events) > _UNAPPLIED_SHOWN)
+        shown = table("entry", "by", "kind", "id", "from", "to", "minor units", right=["entry", "minor units"])
+        for one in events[:_UNAPPLIED_SHOWN]:
+            amount = "" if one.amount is None else f"{one.amount}"
+            shown.add_row(f"{one.index}", one.by, one.kind, one.id, one.debit_account, one.credit_account, amount)
+        yield shown
+
+
+_SIZES: Final = WindowSizes()
+# The plan has all of them.
+_SHOWN: Final = 20
+
+
+@click.group(cls=CliGroup)
+def recover() -> None:
+    """Recover from quorum loss with the surviving disks.
+
+    While a majority of the disks exists, start their nodes instead, unless all of them stop at one log entry. Both
+    steps compare the disks with the backup: if it reaches further, use `raftpay restore`.
+    """
+
+
+def _backup_options(function: Callable[..., int]) -> Callable[..., int]:
+    return click.option(
+        "--from",
+        "url",
+        metavar="URL",
+        help="The backup target of the old cluster, to compare the disks with, besides that of the cluster.toml.",
+    )(identity_option(function))
+
+
+@recover.command()
+@click.argument(
+    "directories",
+    type=click.Path(path_type=Path, file_okay=False, exists=True),
+    nargs=-1,
+    required=True,
+    metavar="DIR…",
+)
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path, dir_okay=False),
+    default=Path("recovery-plan.json"),
+    show_default=True,
+    metavar="FILE",
+    help="Where to write the plan.",
+)
+@to_index_option
+@_backup_options
+@pass_settings
+def plan(
+    settings: CliSettings,
+    directories: tuple[Path, ...],
+    out: Path,
+    url: str | None,
+    identity: Path | None,
+    to_index: int | None,
+) -> int:
+    """Find the best surviving disk, and list the in-doubt transfers.
+
+    Give all data directories that are left, or copies of them. Nothing in them is changed.
+    """
+    made = make_plan(directories, _SIZES, to_index=to_index)
+    made = replace(made, backups=_checks(made, [url, _configured(settings)], identity))
+    try:
+        with out.open("xb") as file:
+            file.write(msgspec.json.format(msgspec.json.encode(made)))
+    except OSError as error:
+        raise ConfigError(f"{out} cannot be written: {error.strerror}. Name another file with --out") from error
+    settings.mark_done(f"The plan is written to {out}.")
+    emit(msgspec.to_builtins(made), is_json=settings.is_json, table=lambda: _tables(made))
+    for line in _next_steps(made, out, identity):
+        say(line)
+    return ExitCode.OK
+
+
+@recover.command()
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False, exists=True), metavar="PLAN")
+@_backup_options
+@click.option(
+    "--ignore-backup", is_flag=True, help="Go on although the backup reaches further than the disks, or cannot be read."
+)
+@pass_settings
+def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | None, ignore_backup: bool) -> int:
+    """Carry out a plan: fill the empty data directories of all nodes in the cluster.toml.
+
+    They get the ledger of the best disk, read-only until `raftpay open`. Refused while any node of the old cluster
+    answers, if its disks have changed since the plan, or if the backup may have payments that they lack.
+    """
+    planned, config = read_plan(file), settings.cluster()
+    old = {f"{name} of the old cluster": member.client for name, member in planned.found.members.items()}
+    check_none_runs(old | {node.name: node.client for node in config.nodes.values()})
+    # The old cluster may have backed up more since the plan was made.
+    checks = _checks(planned, [url, *(one.target for one in planned.backups), _configured(settings)], identity)
+    for check in obstacles(checks):
+        if check.reach is BackupReach.REPLACED or not ignore_backup:
+            raise Rejected(f"nothing was written. {_about(check, planned)}")
+    found, override = planned.found, "" if ignore_backup else "--ignore-backup"
+    for check in checks:
+        # Only a target that was ignored above cannot be opened.
+        with suppress(ConfigError):
+            if check.reach is not BackupReach.ABSENT:
+                disarm_for("raftpay recover", check.target, config.cluster_id, found.founding_id, override=override)
+    restored = execute_plan(planned, config, time.time_ns(), sizes=_SIZES)
+    settings.mark_done(f"The ledger as of log entry {restored.index:,} is in the new directories.")
+    emit(
+        msgspec.to_builtins(restored),
+        is_json=settings.is_json,
+        table=lambda: [key_value_table(restored_facts(restored))],
+    )
+    for line in filter(None, [planned.caution, *_after(checks, config), where_restored(config)]):
+        say(line)
+    say(advice(restored, is_restored=True))
+    return ExitCode.OK
+
+
+def _configured(settings: CliSettings) -> str | None:
+    """The backup target of the cluster file. A plan needs no such file."""
+    try:
+        backup = settings.cluster().backup
+    except ConfigError:
+        return None
+    return None if backup is None else backup.target
+
+
+def _checks(made: RecoveryPlan, targets: Sequence[str | None], identity: Path | None) -> list[BackupCheck]:
+    return [
+        check_backup(made.found, target, identity, to_index=made.to_index)
+        for target in dict.fromkeys(targets)
+        if target
+    ]
+
+
+def _about(check: BackupCheck, made: RecoveryPlan) -> str:
+    """What was found at a target, and what to do."""
+    restore = shlex.join(["raftpay", "restore", "--from", check.target])
+    match check.reach:
+        case BackupReach.FURTHER:
+            return (
+                f"The backup at {check.target} may have payments that these disks lack: {check.found}. Stop all old "
+                f"nodes, and restore it instead: `{restore}`, with --identity if it is encrypted. Only if that fails, "
+                "apply the plan with --ignore-backup."
+            )
+        case BackupReach.REPLACED:
+            return (
+                f"The backup at {check.target} says that {check.found}. Recovering these disks would make a second "
+                "ledger. Use that cluster, or restore its backup. `raftpay reconcile --old "
+                f"{shlex.quote(made.found.best.path)}` lists what it lacks."
+            )
+        case BackupReach.UNKNOWN:
+            return (
+                f"The backup at {check.target} may have payments that these disks lack, and cannot be compared with "
+                f"them: {check.found}. Put that right and try again. If the backup is lost for good, apply the plan "
+                "with --ignore-backup."
+            )
+    return (
+        f"The backup target {check.target} has no backup of this cluster. Mount it, or name the old one with --from. "
+        "If there is no backup, apply the plan with --ignore-backup."
+    )
+
+
+def _next_steps(made: RecoveryPlan, out: Path, identity: Path | None) -> Iterator[str]:
+    if made.caution:
+        yield made.caution
+    if found := obstacles(made.backups):
+        yield from (_about(check, made) for check in found)
+        return
+    for check in made.backups:
+        yield f"The backup target {check.target} adds nothing to these disks: {check.found}."
+    if not made.backups:
+        yield "No backup was compared with these disks. If the cluster had one, plan again with --from URL."
+    yield _meaning(made)
+    if made.unapplied:
+        yield (
+            f"Whoever sent entry {made.unapplied[0].index} will send it again, and may stop the new cluster too. Stop "
+            "that program, or revoke its access before `raftpay open`."
+        )
+    key = f" --identity {shlex.quote(str(identity))}" if identity else ""
+    yield (
+        "If you accept that, make sure that every old node is stopped for good, then run "
+        f"`raftpay recover apply {shlex.quote(str(out))} --config cluster.toml{key}` with the file of the new cluster."
+    )
+
+
+def _after(checks: Sequence[BackupCheck], config: ClusterConfig) -> Iterator[str]:
+    own = None if config.backup is None else config.backup.target
+    if not checks:
+        yield "No backup was compared with the old disks. If there is one, it may have more payments."
+    for check in obstacles(checks):
+        if check.reach is not BackupReach.ABSENT:
+            command = shlex.join(["raftpay", "reconcile", "--old", check.target, "--no-mistake", "--csv", "lost.csv"])
+            yield f"The backup at {check.target} was ignored. Once the nodes run, `{command}` lists what only it has."
+    if not any(check.target == own and check.reach is not BackupReach.ABSENT for check in checks):
+        yield (
+            f"{config.path} does not name a backup target of the old cluster, so `raftpay open` cannot fence it. Never "
+            "start the old nodes again, and never restore their backup: that would make a second ledger."
+        )
+
+
+def _tables(made: RecoveryPlan) -> Iterator[Table | str]:
+    numbers = ["last entry", "of term", "committed up to"]
+    disks = table("node", "directory", *numbers, "", right=numbers, whole=["node"])
+    for one in made.found.survivors:
+        cells = (one.last_index, one.last_term, one.committed_index)
+        verdict = styled_word("ok") if one == made.found.best else ""
+        disks.add_row(one.node, one.path, *(f"{cell:,}" for cell in cells), verdict)
+    yield disks
+    yield from unapplied_tables(made.unapplied)
+    if made.doubtful:
+        yield f"{len(made.doubtful):,} transfers in doubt"
+        shown = table("id", "from", "to", "amount", "time", right=["amount"])
+        use_units(made.units.copy)
+        for record in made.doubtful[:_SHOWN]:
+            amount = format_money(record.amount, record.currency)
+            shown.add_row(record.id, record.debit_account, record.credit_account, amount, format_time(record.timestamp))
+        yield shown
+
+
+def _meaning(made: RecoveryPlan) -> str:
+    """What the plan means for those who hold an answer of the old cluster."""
+    if made.complete_until:
+        lost = (
+            f"The recovered ledger will have every payment acknowledged up to {format_time(made.complete_until)}. Later "
+            "ones may be missing: their senders must send them again, under the same ids."
+        )
+    else:
+        lost = (
+            "These disks have no payment that is known to be committed. Any payment that was acknowledged may be "
+            "missing: its sender must send it again, under the same id."
+        )
+    if not made.doubtful:
+        return lost
+    return (
+        f"{lost}\nThe in-doubt transfers will be in the recovered ledger, though they may never have been committed. "
+        "A sender who was told that one failed may have paid in another way. Ask, and if so, reverse it: "
+        "`raftpay transfer --reverse ID`."
+    )

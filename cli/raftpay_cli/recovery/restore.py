@@ -1,0 +1,296 @@
+"""Keeps an armed standby out of the way of `raftpay restore` and `raftpay recover apply`.
+
+`raftpay restore`: a new cluster with the books of a backup.
+"""
+
+import shlex
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import click
+import msgspec
+
+from raftpay.admin.probe import ask_all, is_listening
+from raftpay.backup.catalog import DAMAGED_SUCCESSOR
+from raftpay.backup.rebuild import index_before
+from raftpay.backup.repository import BackupHistory, BackupRepository, open_backups
+from raftpay.backup.stores.store import open_store
+from raftpay.config import ClusterConfig, parse, render_local
+from raftpay.errors import ConfigError, Rejected, StorageError
+from raftpay.failover.auto_promotion import ArmingRecord
+from raftpay.failover.restore import RestoreSummary, preview
+from raftpay.failover.restore import restore as restore_cluster
+from raftpay.ledger import Ledger
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.local.ports import free_pairs
+from raftpay.storage.atomic_files import save_durably
+from raftpay.storage.disk import RealDisk
+from raftpay_cli.command import CliCommand, parse_bootstrap_id, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import emit, format_time, key_value_table, say
+from raftpay_cli.recovery.backup import identity_option, report_damage, source_option
+from raftpay_cli.settings import CONFIG_NAME, CliSettings
+from raftpay_cli.times import parse_time_ns
+
+
+def disarm_for(command: str, url: str, cluster_id: str, bootstrap_id: int, *, override: str) -> None:
+    """Call this before a recovery of that founding writes anything. Raises Rejected, ConfigError.
+
+    override: the option with which to go on although a standby may take over; "" if it was given.
+    """
+    try:
+        before = ArmingRecord(open_store(url), cluster_id).cancel(command)
+    except StorageError as error:
+        why = f"a standby may be armed, and cannot be disarmed in {url}: {error}. Run `raftpay standby disarm` there"
+    else:
+        if not before.evidence or before.origin != bootstrap_id:
+            if before.standby and not before.evidence:
+                say("The standby was armed, and is now disarmed. If this is a test, run `raftpay standby arm` there.")
+            elif before.standby == bootstrap_id:
+                say(f"This ledger's cluster had promoted itself. For a point before that: --founding {before.origin:x}")
+            return
+        why = f"{before.decision}. Use that cluster"
+    if override:
+        raise Rejected(f"nothing was written: {why}. Or stop all the standby's nodes for good, and add {override}")
+    say(f"Warning: {why}, or stop all the standby's nodes for good.")
+
+
+_SIZES = WindowSizes()
+_DUE_SHOWN = 20
+
+
+@click.command(cls=CliCommand)
+@source_option
+@identity_option
+@click.option("--copy", "is_copy", is_flag=True, help="Make a test copy, which cannot affect the original.")
+@click.option(
+    "--into",
+    type=click.Path(path_type=Path, file_okay=False),
+    metavar="DIR",
+    help="With --copy: a new local cluster in this folder, for `raftpay up --data DIR`.",
+)
+@click.option("--to-index", type=click.IntRange(min=1), metavar="N", help="The ledger after log entry N.")
+@click.option(
+    "--to-time", metavar="TIME", help="The ledger at that time: ISO 8601, UTC without a zone. A date means its start."
+)
+@click.option("--before", metavar="TRANSFER_ID", help="The ledger before the log entry with that transfer.")
+@click.option(
+    "--founding", metavar="HEX", help="The bootstrap id, as `backup list` shows it. [default: the active cluster's]"
+)
+@click.option("--dry-run", is_flag=True, help="Rebuild the ledger and describe it, but write no data directory.")
+@pass_settings
+def restore(
+    settings: CliSettings,
+    url: str,
+    identity: Path | None,
+    is_copy: bool,
+    into: Path | None,
+    to_index: int | None,
+    to_time: str | None,
+    before: str | None,
+    founding: str | None,
+    dry_run: bool,
+) -> int:
+    """Fill the empty data directories of all nodes in the cluster file from a backup.
+
+    Without --copy this is a recovery: once you open the restored cluster, it replaces the original for good. For a test
+    or for staging, always use --copy.
+
+    Everything that was backed up is restored, unless a point in time is given. The nodes may have other names and
+    addresses than before, and there may be five instead of three; the cluster id stays.
+
+    \b
+    raftpay restore --from file:///mnt/backup/raftpay --copy --into test-copy
+    raftpay restore --from file:///mnt/backup/raftpay --to-time 2026-01-31T12:00:00Z
+    """
+    given = {"--to-index": to_index, "--to-time": to_time, "--before": before}
+    points = [f"{option} {value}" for option, value in given.items() if value is not None]
+    if len(points) > 1:
+        raise click.UsageError("--to-index, --to-time and --before exclude each other")
+    if into is not None and not is_copy:
+        raise click.UsageError("--into makes a test copy: add --copy")
+    is_after, backups = _is_after(to_time, before), open_backups(url, identity)
+    text = "" if into is None else _local_file(settings, backups, into)
+    config = settings.cluster() if into is None else parse(text, into.absolute() / CONFIG_NAME)
+    is_standby = config.standby is not None and not is_copy
+    if not dry_run:
+        _check_may_fill(config, would_pass_point=is_standby and bool(points))
+    history = _history(backups, config.cluster_id, founding)
+    if not points:
+        _check_reaches_end(history, url, is_standby=is_standby)
+    if not (dry_run or is_copy or is_standby):
+        _disarm(url, config, history, is_named=founding is not None)
+    index = history.end if to_index is None else to_index
+    if is_after is not None:
+        say("Searching the log for that point")
+        index = index_before(backups, history, is_after, None, _SIZES)
+    found, now_ns = history.recipe(index), time.time_ns()
+    if dry_run:
+        restored = preview(backups, found, now_ns, sizes=_SIZES, on_damage=say)
+    else:
+        point = "".join(points)
+        restored = restore_cluster(
+            backups, found, config, now_ns, sizes=_SIZES, on_damage=say, is_copy=is_copy, point=point
+        )
+        if into is not None:
+            save_durably(RealDisk(into), CONFIG_NAME, text.encode())
+        settings.mark_done(f"The ledger is restored up to entry {index:,}.")
+    emit(
+        msgspec.to_builtins(restored),
+        is_json=settings.is_json,
+        table=lambda: [key_value_table(restored_facts(restored))],
+    )
+    if into is None and not dry_run:
+        say(where_restored(config))
+    if is_copy and not dry_run:
+        say(_copy_advice(into))
+    elif is_standby and not dry_run:
+        say("Start the nodes: they follow what is backed up from now on. See `raftpay standby status`")
+    else:
+        say(advice(restored, is_restored=not dry_run, is_rewound=bool(points)))
+        if not dry_run:
+            say(_replacing(history))
+    return ExitCode.OK
+
+
+def _disarm(url: str, config: ClusterConfig, history: BackupHistory, *, is_named: bool) -> None:
+    """With all nodes stopped, an armed standby would soon open the ledger that this restore is to replace."""
+    disarm = partial(disarm_for, "raftpay restore", cluster_id=config.cluster_id, bootstrap_id=history.bootstrap_id)
+    disarm(url, override="" if is_named else f"--founding {history.bootstrap_id:x}")
+    # The backup may be a copy. The target itself need not be in reach of this machine.
+    if config.backup is not None and config.backup.target != url:
+        with suppress(ConfigError):
+            disarm(config.backup.target, override="")
+
+
+def _check_may_fill(config: ClusterConfig, *, would_pass_point: bool) -> None:
+    if would_pass_point:
+        raise ConfigError(
+            f"{config.path} has a section [standby]: the nodes would follow the backup past the point that you want. "
+            "Remove the section, and run this again. Nothing was written"
+        )
+    check_none_runs({node.name: node.client for node in config.nodes.values()})
+
+
+def check_none_runs(addresses: Mapping[str, str]) -> None:
+    """Their directories may be on other machines, so empty ones here do not show that the old cluster has stopped."""
+    listening = ask_all(addresses, is_listening)
+    if running := [f"{name} ({addresses[name]})" for name, is_running in listening.items() if is_running]:
+        raise ConfigError(
+            f"still running: {', '.join(running)}. Nothing was written: beside the old cluster the new one would be a "
+            "second ledger, and each would accept payments that the other lacks. For a recovery, stop all nodes first. "
+            "For a test, use `raftpay restore --copy --into DIR`"
+        )
+
+
+def _local_file(settings: CliSettings, backups: BackupRepository, folder: Path) -> str:
+    """The cluster file of a copy on this machine. It needs no other, if the backup is of one cluster."""
+    if (folder / CONFIG_NAME).exists():
+        raise ConfigError(f"{folder} has a cluster already. Name a new folder. Nothing was written")
+    ids = sorted({history.cluster_id for history in backups.histories(is_whole=False)})
+    if not ids:
+        raise Rejected(
+            "there is no backup there. Give --from exactly the target under [backup], and check that it is mounted"
+        )
+    if len(ids) > 1 and settings.config is None and not Path(CONFIG_NAME).exists():
+        raise ConfigError(f"there are backups of {', '.join(ids)}. Name the cluster file of one with --config")
+    is_given = len(ids) > 1 or settings.config is not None
+    return render_local(cluster_id=settings.cluster().cluster_id if is_given else ids[0], ports=free_pairs(3))
+
+
+def _history(backups: BackupRepository, cluster_id: str, founding: str | None) -> BackupHistory:
+    found = backups.history(cluster_id, None if founding is None else parse_bootstrap_id(founding), is_whole=False)
+    report_damage(backups)
+    if found.successor and founding is None:
+        raise Rejected(
+            f"{_successor(found)} has taken over this ledger, and no backup of it is here. Restore its backup, which "
+            f"has the later payments. To have the old ledger all the same, add --founding {found.bootstrap_id:x}"
+        )
+    return found
+
+
+def _check_reaches_end(history: BackupHistory, url: str, *, is_standby: bool) -> None:
+    if history.cut_off and history.states:
+        way_out = (
+            f"Run `raftpay backup now --to {url}` at the first cluster, then this again"
+            if is_standby
+            else "Look for another copy of the backup, or for a node's disk; to go on without these entries, add "
+            f"--to-index {history.end}"
+        )
+        raise Rejected(f"{history.cut_off}. Nothing was written. {way_out}")
+
+
+def _successor(history: BackupHistory) -> str:
+    return "another cluster" + (
+        "" if history.successor == DAMAGED_SUCCESSOR else f", with the bootstrap id {history.successor:x},"
+    )
+
+
+def _replacing(history: BackupHistory) -> str:
+    """Which cluster a recovery ends."""
+    if history.successor:
+        return (
+            f"Warning: {_successor(history)} has taken over this ledger. Stop all its nodes for good before you open "
+            "this one, or there will be two ledgers. Keep the same target under [backup]: only there can "
+            "`raftpay open` close the other."
+        )
+    return (
+        f"This is a recovery: the restored cluster replaces {history.cluster_id} (bootstrap id "
+        f"{history.bootstrap_id:x}, last backup {format_time(history.last_ns)}) for good. For a test, delete these "
+        "directories and use --copy."
+    )
+
+
+def _copy_advice(folder: Path | None) -> str:
+    start = (
+        "Start its nodes; `raftpay open` lets it take test payments."
+        if folder is None
+        else f"Start it with `raftpay up --data {shlex.quote(str(folder))}`; `raftpay open --config "
+        f"{shlex.quote(str(folder / CONFIG_NAME))}` lets it take test payments."
+    )
+    return f"This is a test copy: it ignores [backup] and [standby], and can never replace the original. {start}"
+
+
+def _is_after(to_time: str | None, transfer: str | None) -> Callable[[Ledger], bool] | None:
+    """Whether a ledger is past the wanted point; None if that is not to be searched for."""
+    if to_time is not None:
+        time_ns = parse_time_ns(to_time)
+        return lambda ledger: ledger.time > time_ns
+    return None if transfer is None else lambda ledger: ledger.lookup_transfers([transfer]) != [None]
+
+
+def restored_facts(restored: RestoreSummary) -> Iterator[tuple[str, str]]:
+    yield "last log entry", f"{restored.index:,}"
+    yield "ledger time", format_time(restored.time)
+    yield "accounts", f"{restored.accounts:,}"
+    yield "transfers", f"{restored.transfers:,}"
+    yield "holds that expire when it is opened", f"{len(restored.due):,}"
+    if restored.due:
+        more = f" and {len(restored.due) - _DUE_SHOWN:,} more" if len(restored.due) > _DUE_SHOWN else ""
+        yield "", ", ".join(restored.due[:_DUE_SHOWN]) + more
+
+
+def where_restored(config: ClusterConfig) -> str:
+    filled = ", ".join(str(node.data) for node in config.nodes.values())
+    return f"Restored into {filled}. If a node runs on another host or from another folder, copy its directory there."
+
+
+def advice(restored: RestoreSummary, *, is_restored: bool, is_rewound: bool = False) -> str:
+    """is_rewound: the operator has chosen an earlier point."""
+    # Entry times are 0 in a ledger that has never had an account.
+    after = f"after {format_time(restored.time)}" if restored.time else "since the cluster began"
+    missing = (
+        f"Payments made {after} are left out. Do not send them all again, which would repeat what you are undoing: "
+        "`raftpay reconcile --old URL --mistake ID --apply` brings back those that do not depend on the mistake."
+        if is_rewound
+        else f"Payments acknowledged {after} may be missing. Send them again under the same ids: none is paid twice."
+    )
+    start = (
+        "Start the nodes. They answer queries, and take payments once you run `raftpay open`."
+        if is_restored
+        else "Nothing was written."
+    )
+    return f"{start} {missing}"

@@ -1,0 +1,274 @@
+"""`raftpay standby rejoin`: a replaced cluster becomes the standby of the live ledger.
+
+`raftpay standby …`: a second cluster that follows the backup of the first.
+"""
+
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Final
+
+import click
+import msgspec
+
+from raftpay.admin.check import ANSWER_TIMEOUT_S
+from raftpay.errors import ConfigError, NotCommitted, Rejected
+from raftpay.protocol import EpochInfo, FollowingInfo, NodeStatus
+from raftpay.protocol.recovery import SILENCE_S_DEFAULT, SILENCE_S_MAX, SILENCE_S_MIN, RejoinState
+from raftpay_cli.command import CliCommand, CliGroup, Duration, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.ledger_client import open_client
+from raftpay_cli.output import emit, format_duration, format_time, is_confirmed, key_value_table, say
+from raftpay_cli.settings import CliSettings
+
+# The live cluster may be taking its first backup, and each node restarts.
+_REJOIN_DEADLINE_S_MIN: Final = 60.0
+
+
+@click.command(cls=CliCommand)
+@click.option(
+    "--identity",
+    type=click.Path(path_type=Path, dir_okay=False),
+    metavar="FILE",
+    help="backup.identity, if the backup is encrypted. Nodes without [standby] in their file keep a copy.",
+)
+@pass_settings
+def rejoin(settings: CliSettings, identity: Path | None) -> int:
+    """Make a cluster that was replaced, or an orphaned standby, the standby of the live ledger.
+
+    Run it once, with that site's file, while all its nodes run. Each node restores the backup, moves its old data into
+    a folder aside-TIME, and goes on as a standby. Nothing is deleted. Safe to repeat; refused for the live ledger.
+    """
+    # The other commands of `standby` run without the server's packages.
+    from raftpay.admin.rejoin import SiteRejoin, has_rejoined  # noqa: PLC0415
+    from raftpay.backup.keys import BackupKeys  # noqa: PLC0415
+
+    if settings.given_addresses:
+        raise click.UsageError("this needs all nodes of the site: give its file with --config, and no --address")
+    if identity is not None and BackupKeys.load(identity).identity is None:
+        raise ConfigError(f"{identity} only writes backups: expected backup.identity, which reads them")
+    site = SiteRejoin(settings.cluster(), settings.certificate(), max(settings.deadline_s, _REJOIN_DEADLINE_S_MIN))
+    states = site.look(say)
+    if has_rejoined(states):
+        code, told = ExitCode.DONE_BEFORE, "This is the standby of the live ledger already; nothing was changed."
+    else:
+        states = site.rejoin(states, b"" if identity is None else identity.read_bytes(), say)
+        code = settings.mark_done("This cluster is the standby of the live ledger.")
+        site.wait_following()
+        told = (
+            "This cluster is now the standby of the live ledger. It promotes itself only after `raftpay standby arm`. "
+            "After a loss, keep the old data until `raftpay reconcile --old DIR` finds nothing missing."
+        )
+    emit(
+        {"nodes": msgspec.to_builtins(states)},
+        is_json=settings.is_json,
+        table=lambda: [key_value_table(_rejoin_facts(states))],
+    )
+    say(told)
+    return code
+
+
+def _rejoin_facts(states: Mapping[str, RejoinState]) -> Iterator[tuple[str, str]]:
+    first = next(iter(states.values()))
+    yield "follows", f"{first.source}, bootstrap id {first.live:x}"
+    for name, state in states.items():
+        yield f"old data of {name}", state.aside or "none"
+
+
+# A lease has to run out, and there may be a last few seconds of log to apply.
+DEADLINE_S_MIN: Final = 60.0
+
+
+@click.group(cls=CliGroup)
+def standby() -> None:
+    """A second cluster that follows the first one by its backup, and can replace it."""
+
+
+standby.add_command(rejoin)
+
+
+@standby.command("status")
+@pass_settings
+def show_status(settings: CliSettings) -> int:
+    """Show how far the standby has followed. Exits with 3 if it is stalled."""
+    found = _following(_leader(settings))
+    emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [key_value_table(_facts(found))])
+    return ExitCode.NODE_FAILED if found.problem else ExitCode.OK
+
+
+@standby.command()
+@click.option("--yes", is_flag=True, help="Close the first cluster's ledger without asking.")
+@pass_settings
+def switch(settings: CliSettings, yes: bool) -> int:
+    """Let the standby replace the cluster that it follows, without losing anything.
+
+    The first cluster closes its ledger for good, and the standby opens it once it has the last entry: writes stop for
+    about a second. Both must reach the backup target. Refused if the standby is not close behind.
+    """
+    return _take_over(settings, accepts_loss=False, is_decided=yes)
+
+
+@standby.command()
+@click.option("--accept-loss", is_flag=True, help="Required: what was not backed up will be missing.")
+@pass_settings
+def promote(settings: CliSettings, accept_loss: bool) -> int:
+    """Let the standby replace a cluster that is gone or cut off.
+
+    The standby opens with everything that was backed up, and the first cluster is closed for good. If that one has
+    `lease_s` in its file, it stops before the standby opens. Without a lease it takes payments for as long as it cannot
+    reach the backup target: make sure that it is down.
+    """
+    if not accept_loss:
+        raise click.UsageError(
+            "payments that were not backed up will be missing: see `raftpay standby status`, then add --accept-loss. "
+            "If the other cluster runs, use `raftpay standby switch`"
+        )
+    return _take_over(settings, accepts_loss=True, is_decided=True)
+
+
+@standby.command()
+@click.option(
+    "--silence",
+    "silence_s",
+    type=Duration(SILENCE_S_MIN, SILENCE_S_MAX),
+    default=SILENCE_S_DEFAULT,
+    show_default=True,
+    metavar="SECONDS",
+    help="How long the first cluster must back up nothing. Two leases at least.",
+)
+@click.option(
+    "--admit",
+    "admits",
+    is_flag=True,
+    help="Let gateways write at once, before anybody has reconciled. Money of lost payments can then be spent again.",
+)
+@pass_settings
+def arm(settings: CliSettings, silence_s: float, admits: bool) -> int:
+    """Let the standby promote itself, once, when the first cluster has gone silent.
+
+    That closes the first cluster for good, and may lose the payments of its last lease. It needs `lease_s` there. Run
+    `raftpay maintenance` before you stop the first cluster. Arming again replaces the options.
+    """
+    return _set_arming(settings, silence_s, admits=admits)
+
+
+@standby.command()
+@pass_settings
+def disarm(settings: CliSettings) -> int:
+    """Keep the standby from promoting itself, until it is armed again."""
+    return _set_arming(settings, None, admits=False)
+
+
+def _set_arming(settings: CliSettings, silence_s: float | None, *, admits: bool) -> int:
+    _following(_leader(settings))
+    with open_client(settings) as client:
+        client.arm_standby(silence_s, admits=admits)
+    settings.mark_done(f"This standby is {'armed' if silence_s else 'disarmed'}.")
+    found = _following(_leader(settings))
+    emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [key_value_table(_facts(found))])
+    if silence_s:
+        say("Run `raftpay maintenance` before you stop the first cluster, or this standby takes over.")
+    return ExitCode.OK
+
+
+def _take_over(settings: CliSettings, *, accepts_loss: bool, is_decided: bool) -> int:
+    before = _leader(settings)
+    if (
+        before.epoch.is_open
+        and before.epoch.number > 1
+        and not before.epoch.is_copy
+        # After `standby rejoin` the file has no [standby]. Only a switch keeps the lineage.
+        and (before.epoch.lineage != before.founding_id or settings.cluster().standby is not None)
+    ):
+        say("This cluster has taken over already; nothing was changed.")
+        return ExitCode.DONE_BEFORE
+    is_recovered = accepts_loss and _is_recovered(settings, before)
+    if not is_recovered:
+        say(_consequence(before, accepts_loss=accepts_loss))
+    if not is_decided and not is_confirmed("Go on?"):
+        say("Nothing was changed.")
+        return ExitCode.NOT_COMMITTED
+    with open_client(settings) as client:
+        client.take_over(accepts_loss=accepts_loss, deadline_s=max(settings.deadline_s, DEADLINE_S_MIN))
+        settings.mark_done("This cluster has taken over.")
+        # The leader's: other nodes may not know it yet.
+        epoch = client.opening().epoch
+    emit(msgspec.to_builtins(epoch), is_json=settings.is_json, table=lambda: [key_value_table(_opened(epoch))])
+    if epoch.lineage == before.epoch.lineage:
+        say("This cluster has taken over, and nothing is missing. Give all programs the addresses of its nodes.")
+        say("To make the other site its standby, run `raftpay standby rejoin` with that site's file.")
+    else:
+        say(
+            f"This cluster has taken over. Payments made after {format_time(epoch.time)} may be missing, and nothing older. "
+            "If disks of the other cluster can be read, `raftpay reconcile --old DIR --apply` brings them back. "
+            "Gateways refuse writes until `raftpay admit`."
+        )
+    return ExitCode.OK
+
+
+def _is_recovered(settings: CliSettings, leader: NodeStatus) -> bool:
+    """Whether `raftpay recover` has filled the nodes of a standby's file. They follow nobody, but may be promoted."""
+    epoch = leader.epoch
+    is_unopened = not (epoch.is_open or epoch.is_copy or epoch.is_ended)
+    return is_unopened and leader.following is None and bool(settings.cluster_id() and settings.cluster().standby)
+
+
+def _consequence(leader: NodeStatus, *, accepts_loss: bool) -> str:
+    """Names the cluster that is ended."""
+    following = _following(leader)
+    last = f", last {format_duration(max(0, time.time() - following.time / 1e9))} ago" if following.time else ""
+    told = (
+        f"This closes another cluster for good: {leader.cluster_id}, bootstrap id {leader.epoch.origin_id:x}, backed "
+        f"up to {following.source}{last}."
+    )
+    cut_off = " Unless it has a lease, it takes payments while it is cut off from that target: keep its nodes down."
+    other_cas = " WARNING: this standby trusts other CAs, so that cluster's clients may be unable to connect to it."
+    return told + cut_off * accepts_loss + other_cas * following.has_other_cas
+
+
+def _opened(epoch: EpochInfo) -> Iterator[tuple[str, str]]:
+    yield "epoch", f"{epoch.number}"
+    yield "ledger time", format_time(epoch.time)
+
+
+def _leader(settings: CliSettings) -> NodeStatus:
+    """Waits until the deadline for nodes that are starting or electing."""
+    end_s = time.monotonic() + settings.deadline_s
+    while (leader := settings.view(timeout_s=ANSWER_TIMEOUT_S).leader) is None:
+        if time.monotonic() >= end_s:
+            raise NotCommitted("no node of this cluster leads, so nobody follows: see `raftpay status`")
+        time.sleep(0.2)
+    return leader
+
+
+def _following(leader: NodeStatus) -> FollowingInfo:
+    """Raises Rejected if this is no standby."""
+    if leader.following is None and leader.epoch.is_ended:
+        raise Rejected(
+            "this cluster is no standby: its ledger is closed for good. Once another cluster has taken over, "
+            "`raftpay standby rejoin` with this file makes it the standby of that one"
+        )
+    if leader.following is None:
+        raise Rejected(
+            "this cluster is no standby: its ledger is open, it is a test copy, or its file has no section [standby]. "
+            "Name the standby's file with --config"
+        )
+    return leader.following
+
+
+def _facts(found: FollowingInfo) -> Iterator[tuple[str, str]]:
+    yield "follows", found.source
+    yield "last log entry", f"{found.index:,}"
+    if found.time:
+        yield "backed up at", f"{format_time(found.time)}, {format_duration(time.time() - found.time / 1e9)} ago"
+    yield "problem", found.problem or "none"
+    if (arming := found.arming) is None:
+        yield "self-promotion", "not armed"
+    else:
+        yield "self-promotion", "under way" if arming.state == "promoting" else f"armed by {arming.by}"
+        if arming.state != "promoting":
+            yield "silence", f"{arming.silent_s:.0f} s of {arming.silence_s:g} s"
+        yield "gateways write", "at once, before reconciliation" if arming.admits else "after `raftpay admit`"
+        yield "held back by", arming.held_back or "nothing"
+    if found.has_other_cas:
+        yield "warning", "it trusts other CAs than the first cluster: see `raftpay doctor`"

@@ -1,0 +1,126 @@
+"""`raftpay open`: opens a restored ledger.
+
+`raftpay admit`: lets all gateways take writes again after a loss.
+"""
+
+import time
+from collections.abc import Iterator
+
+import click
+import msgspec
+
+from raftpay.errors import Rejected
+from raftpay.protocol import Opening
+from raftpay_cli.command import CliCommand, parse_bootstrap_id, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.ledger_client import open_client
+from raftpay_cli.output import emit, format_duration, format_time, is_confirmed, key_value_table, say
+from raftpay_cli.recovery.standby import DEADLINE_S_MIN
+from raftpay_cli.settings import CliSettings
+
+_DUE_SHOWN = 20
+
+
+@click.command(cls=CliCommand)
+@click.option("--yes", is_flag=True, help="Open it without asking.")
+@click.option(
+    "--replace",
+    "replaces",
+    metavar="HEX",
+    help="The bootstrap id of the cluster to close for good, if it cannot be seen to be down.",
+)
+@pass_settings
+def open(settings: CliSettings, yes: bool, replaces: str | None) -> int:
+    """Open a restored ledger for payments, after showing what that will do.
+
+    Until then the cluster answers queries but takes no payments, and no hold expires. Unless it is a test copy, opening
+    it closes the cluster that it was restored from for good. That one must have backed up nothing for 30 seconds, and
+    its hosts must report its nodes as down, or you must name it with --replace. Requires the role admin, and is
+    recorded in the ledger.
+    """
+    named = None if replaces is None else parse_bootstrap_id(replaces)
+    with open_client(settings) as client:
+        found = client.opening()
+        emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [key_value_table(_facts(found))])
+        if found.epoch.is_open:
+            say("The ledger is open already; nothing was changed.")
+            return ExitCode.DONE_BEFORE
+        say(_consequence(found))
+        if not yes and not is_confirmed("Open the ledger?"):
+            say("Nothing was changed.")
+            return ExitCode.NOT_COMMITTED
+        client.open_books(replaces=named, deadline_s=max(settings.deadline_s, DEADLINE_S_MIN))
+        settings.mark_done("The ledger is open.")
+    say("The ledger is open.")
+    if not found.epoch.is_admitted:
+        first = "" if found.epoch.is_copy else " First bring back what was lost: `raftpay reconcile --old DIR --apply`."
+        say(f"Gateways refuse writes until `raftpay admit`, or a restart with --lineage.{first}")
+    return ExitCode.OK
+
+
+def _consequence(found: Opening) -> str:
+    """What opening does to the other cluster."""
+    other = found.predecessor
+    if found.epoch.is_copy:
+        return "This is a test copy: opening it affects no other cluster."
+    by_hand = (
+        "Stop its nodes for good, and those of any cluster that has taken over from it, or there will be two ledgers."
+    )
+    if other is None or not (other.time or other.is_fenced):
+        bootstrap_id = found.epoch.origin_id if other is None else other.founding_id
+        why = "this cluster has no [backup] target" if other is None else "it does not back up to this target"
+        which = f"the cluster that had this ledger (bootstrap id {bootstrap_id:x})"
+        return f"Warning: opening cannot stop {which}: {why}. {by_hand}"
+    nodes = "".join(f", {name} at {address}" for name, address in other.nodes.items())
+    last = f"Its last backup was {format_duration(max(0, time.time() - other.time / 1e9))} ago. " if other.time else ""
+    return (
+        f"Opening closes the other cluster for good: bootstrap id {other.founding_id:x}{nodes}. {last}"
+        "For a test, use `raftpay restore --copy` instead."
+        + ("" if other.is_fenced else f" It may not watch this target, though. {by_hand}")
+    )
+
+
+def _facts(found: Opening) -> Iterator[tuple[str, str]]:
+    epoch = found.epoch
+    yield "epoch", f"{epoch.number}"
+    if epoch.time:
+        age_s = time.time() - epoch.time / 1e9
+        yield "ledger time", f"{format_time(epoch.time)}, {format_duration(age_s)} ago"
+        yield "", "payments acknowledged after it are missing, unless they were sent again"
+    if not epoch.is_open:
+        yield "holds that expire at once", f"{found.due_count:,}"
+        if found.due:
+            more = f" and {found.due_count - _DUE_SHOWN:,} more" if found.due_count > _DUE_SHOWN else ""
+            yield "", ", ".join(found.due[:_DUE_SHOWN]) + more
+
+
+@click.command(cls=CliCommand)
+@click.option("--yes", is_flag=True, help="Admit writes without asking.")
+@pass_settings
+def admit(settings: CliSettings, yes: bool) -> int:
+    """Let all gateways take writes again after a loss, without a restart.
+
+    After a recovery that may have lost payments, gateways refuse writes as `restored`, unless they were started with
+    the new --lineage. Bring back what you can first, with `raftpay reconcile --apply`. Requires the role admin, and is
+    recorded in the ledger. It holds until the next loss.
+    """
+    with open_client(settings) as client:
+        epoch = client.opening().epoch
+        if not epoch.is_open:
+            raise Rejected("the ledger is not open: run `raftpay open` first. Nothing was changed")
+        told = "Gateways take writes already; nothing was changed."
+        if not epoch.is_admitted:
+            say(
+                "This is a test copy: gateways that are connected to it will accept payments that are not real."
+                if epoch.is_copy
+                else f"Payments made after {format_time(epoch.time)} may be missing, unless `raftpay reconcile --apply` "
+                "has brought them back. Once writes are admitted, their money can be spent again."
+            )
+            if not yes and not is_confirmed("Admit writes?"):
+                say("Nothing was changed.")
+                return ExitCode.NOT_COMMITTED
+            client.admit_writes()
+            told = "All gateways take writes now. Restart the programs that use the Python client."
+            settings.mark_done(told)
+    emit({"is_admitted": True, "lineage": str(epoch.lineage)}, is_json=settings.is_json, table=lambda: [told])
+    return ExitCode.DONE_BEFORE if epoch.is_admitted else ExitCode.OK

@@ -1,0 +1,364 @@
+"""What `raftpay bench` shows: the figures of each load, what a transfer cost the nodes, and what to know about them.
+
+`raftpay bench …`: what the cluster does for its clients, measured by raftpay.lab.bench.
+"""
+
+import asyncio
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+import click
+import msgspec
+from rich.table import Table
+from rich.text import Text
+
+from raftpay.client import NodeStatus
+from raftpay.errors import ConfigError
+from raftpay.lab.bench.accounts import CURRENCY, PREFIX, SHAPE_ACCOUNTS
+from raftpay.lab.bench.comparison import RunDifference, differences, other_settings
+from raftpay.lab.bench.loads import LOADS, PAYERS, WALLET, Load
+from raftpay.lab.bench.results import FORMAT_VERSION, BenchResult, LoadResult, NodeUse
+from raftpay.lab.bench.runner import Bench
+from raftpay.lab.charts.latency_chart import LatencyRow, render_latencies
+from raftpay.lab.drills.load import LoadTarget, run_load
+from raftpay.ledger.types import BATCH_EVENTS_MAX
+from raftpay_cli.command import DefaultCommandGroup, Duration, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.interrupts import stop_on_interrupt
+from raftpay_cli.output import emit, is_confirmed, say, table
+from raftpay_cli.settings import CliSettings
+
+# The bench was busy for so much of the time that it may have measured itself.
+_BUSY_SHARE: Final = 0.9
+# Of a rate that was asked for: less was too much for the cluster.
+_KEPT_SHARE: Final = 0.98
+
+
+def _result_tables(result: BenchResult) -> Iterator[Table | Text | str]:
+    yield _latencies(result)
+    yield ""
+    yield _costs(result)
+    for run in result.runs:
+        for remark in _remarks(run):
+            yield Text(f"{run.title}: {remark}", style="yellow")
+
+
+def _latencies(result: BenchResult) -> Table:
+    columns = ["per second", "p50 ms", "p90 ms", "p99 ms", "p99.9 ms", "max ms"]
+    shown = table("load", *columns, right=columns)
+    for run in result.runs:
+        latency = run.latency_ms
+        found = (latency.p50, latency.p90, latency.p99, latency.p999, latency.max)
+        shown.add_row(run.title, f"{run.done_per_s:,.0f}", *map(_digits, found))
+    return shown
+
+
+def _costs(result: BenchResult) -> Table:
+    """Of each transfer or account read, the warm-up included."""
+    columns = ["leader\nCPU µs", "followers\nCPU µs", "bench\nCPU µs", "sent\nbytes", "written\nbytes"]
+    shown = table("for each transfer or read", *columns, right=columns)
+    for run in result.runs:
+        leaders = [node for node in run.nodes if node.is_leader]
+        followers = [node for node in run.nodes if not node.is_leader]
+        cells = (
+            _mean(run, leaders, lambda node: node.processor_s * 1e6),
+            _mean(run, followers, lambda node: node.processor_s * 1e6),
+            run.client_processor_s * 1e6 / run.done_in_all if run.done_in_all else None,
+            _mean(run, leaders, lambda node: node.sent_bytes),
+            _mean(run, run.nodes, lambda node: node.written_bytes),
+        )
+        shown.add_row(run.title, *map(_digits, cells))
+    return shown
+
+
+def _mean(run: LoadResult, nodes: Sequence[NodeUse], used: Callable[[NodeUse], float]) -> float | None:
+    """What each of these nodes used for a transfer; None if there is no such node."""
+    return sum(map(used, nodes)) / len(nodes) / run.done_in_all if nodes and run.done_in_all else None
+
+
+def _remarks(run: LoadResult) -> Iterator[str]:
+    if run.errors:
+        counts = ", ".join(f"{count:,} {name}" for name, count in sorted(run.errors.items()))
+        yield f"{counts}. Calls were retried where that is safe; latency counts from the first attempt."
+    if run.wrong_results:
+        counts = ", ".join(f"{count:,} {name}" for name, count in sorted(run.wrong_results.items()))
+        yield f"wrong results: {counts}. If nobody has changed the bench's accounts, report this as a bug."
+    if run.unanswered:
+        yield f"{run.unanswered:,} calls had no answer by the end; they count with the time that they had waited."
+    if run.wanted_per_s is not None and run.done_per_s < _KEPT_SHARE * run.wanted_per_s:
+        yield (
+            f"{run.wanted_per_s:,.0f} a second were too many. Latencies then grow for as long as the bench lasts: "
+            "choose a lower --rate"
+        )
+    if run.client_processor_s > _BUSY_SHARE * run.seconds:
+        yield "the bench itself was busy all the time, so the cluster may be faster than this"
+    for mark in run.leaders:
+        yield f"{mark.label} after {mark.at_s:.1f} s"
+
+
+def _comparison_tables(found: Sequence[RunDifference], others: Sequence[str]) -> Iterator[Table | Text | str]:
+    numbers = ["before", "after", "change", "chance"]
+    shown = table("load", "figure", *numbers, "", right=numbers, whole=["load", "figure"])
+    for one in found:
+        chance = "-" if one.noise is None else f"± {one.noise:.0%}"
+        verdict = Text("differs", style="bold") if one.is_real else Text("too short" if one.noise is None else "noise")
+        shown.add_row(
+            one.load, one.figure, _digits(one.before), _digits(one.after), f"{one.change:+.0%}", chance, verdict
+        )
+    yield shown
+    if others:
+        yield Text(f"Not measured alike: {'; '.join(others)}.", style="yellow")
+
+
+def _digits(value: float | None) -> str:
+    """With three digits, as far as they mean anything."""
+    if value is None:
+        return "-"
+    return f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"
+
+
+# Connections of one process, with room for other files: the exact timers of a bench with a rate allow 1,024 in all.
+_PAYERS_MAX: Final = 500
+# Of history, ids and accounts, on a disk.
+_TRANSFER_BYTES: Final = 100
+
+
+class BenchGroup(DefaultCommandGroup):
+    default_command = "run"
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        return super().parse_args(ctx, args or [self.default_command])
+
+
+@click.group(cls=BenchGroup, subcommand_metavar="[LOAD…] | run … | compare A B")
+def bench() -> None:
+    """Measure a cluster's throughput and latency, and what a transfer costs its nodes.
+
+    \b
+    raftpay bench                            the usual loads, each for ten seconds
+    raftpay bench wallet                     an application's reads and writes, also over HTTP
+    raftpay bench tasks --rate 2000          2,000 transfers a second: how long does each take?
+    raftpay bench --out before.json          keep the figures, and a picture
+    raftpay bench compare before.json after.json
+
+    `raftpay bench run --help` lists the loads and all options.
+    """
+
+
+@bench.command("run")
+@click.argument("loads", nargs=-1, type=click.Choice([*LOADS, WALLET.name]), metavar="[LOAD…]")
+@click.option("--seconds", type=Duration(0.1, 86_400), default=10.0, show_default=True, help="Duration of each load.")
+@click.option(
+    "--accounts", type=click.IntRange(2, 1_000_000), default=10_000, show_default=True, help="Number of accounts."
+)
+@click.option(
+    "--batch",
+    type=click.IntRange(2, BATCH_EVENTS_MAX),
+    help=f"Transfers per call, in batched loads.  [default: {BATCH_EVENTS_MAX}; batches: {LOADS['batches'].batch}]",
+)
+@click.option(
+    "--payers",
+    type=click.IntRange(1, _PAYERS_MAX),
+    help=f"Concurrent calls, except for single.  [default: {PAYERS}; 1 in batched loads]",
+)
+@click.option(
+    "--rate",
+    type=click.FloatRange(min=1),
+    metavar="N",
+    help="Send this many transfers a second, even if the cluster falls behind.  [default: as fast as it answers]",
+)
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path, dir_okay=False),
+    metavar="FILE.json",
+    help="Write all figures here, for `compare`, and a picture beside it: FILE.svg.",
+)
+@click.option("--gateway", metavar="URL", help="Run the load wallet here too.  [default: that of `raftpay up`]")
+@click.option("--yes", is_flag=True, help="Begin without asking.")
+@pass_settings
+def run(
+    settings: CliSettings,
+    /,
+    loads: tuple[str, ...],
+    seconds: float,
+    accounts: int,
+    batch: int | None,
+    payers: int | None,
+    rate: float | None,
+    out: Path | None,
+    gateway: str | None,
+    yes: bool,
+) -> int:
+    """Run the named loads one after another, or all but wallet.
+
+    \b
+    bulk          one client sends the largest batches
+    batches       one client sends small batches
+    tasks         many tasks share one client, each with one transfer at a time
+    connections   the same, each with a connection of its own
+    single        one transfer after the other
+    reads         many tasks look up accounts
+    cards         batches of holds, most of them posted a batch later
+    marketplace   batches of chains of three over two hot accounts
+    mixed         both, with expiry, reversals, balancing and retries
+    wallet        balances, the last 20 payments, holds, captures and transactions
+
+    Cards, marketplace and mixed have random UUIDs as ids, references and some refusals. They and wallet check every
+    answer: a wrong one gives exit code 1. Wallet counts requests, and runs natively and then over HTTP.
+
+    The transfers are between the accounts raftpay:bench:…, in the test currency XTS. They stay in the ledger for ever,
+    with balances of zero, and slow down real payments, so the command asks first. Ctrl-C shows the results so far, and
+    exits with 130.
+    """
+    chosen = [_fitted(LOADS.get(name, WALLET), batch, payers) for name in loads or LOADS]
+    if WALLET.name in loads:
+        chosen += _over_http(settings, _fitted(WALLET, batch, payers), gateway)
+    elif gateway is not None:
+        raise click.UsageError("--gateway: only the load wallet runs over HTTP; name it")
+    for load in chosen:
+        if rate is not None and rate < load.batch:
+            raise click.UsageError(f"--rate {rate:g}: {load.name} sends {load.batch:,} transfers a call; lower --batch")
+    if out is not None:
+        _check_out(out)
+    place = LoadTarget(settings.addresses(), settings.certificate(), settings.deadline_s)
+    paying_s = seconds * sum(not load.is_reading for load in chosen)
+    extra = len(SHAPE_ACCOUNTS) if any(load.has_merchants for load in chosen) else 0
+    say(_warning(run_load(_status(place)), accounts + extra, paying_s, rate))
+    if not yes and not is_confirmed("Load this cluster?"):
+        say("Nothing was sent.")
+        return ExitCode.NOT_COMMITTED
+    made = Bench(
+        place,
+        chosen,
+        accounts=accounts,
+        seconds=seconds,
+        per_s=rate,
+        on_load=lambda load: say(f"{load} …"),
+        on_rejected=None if loads else lambda load, error: say(f"{load.name} is skipped: {error}"),
+    )
+    result = run_load(_run(made), is_paced=rate is not None)
+    verdict = ExitCode.REFUSED if any(one.wrong_results for one in result.runs) else ExitCode.OK
+    code = settings.mark_done(_left(result), ExitCode.INTERRUPTED if result.is_stopped else verdict)
+    emit(msgspec.to_builtins(result, str_keys=True), is_json=settings.is_json, table=lambda: _result_tables(result))
+    if out is not None:
+        _write(out, result)
+    say(_left(result))
+    return code
+
+
+@bench.command()
+@click.argument("before", type=click.Path(path_type=Path, dir_okay=False, exists=True))
+@click.argument("after", type=click.Path(path_type=Path, dir_okay=False, exists=True))
+@pass_settings
+def compare(settings: CliSettings, before: Path, after: Path) -> int:
+    """Compare two files of `raftpay bench --out`, and show which differences are noise.
+
+    Noise is what the scatter within both runs explains. Machines also change between two runs: repeat the first one,
+    and compare it with itself, before you believe a small difference.
+    """
+    old, new = _read(before), _read(after)
+    found, others = list(differences(old, new)), list(other_settings(old, new))
+    value = {
+        "differences": [{**msgspec.to_builtins(one), "is_real": one.is_real} for one in found],
+        "other_settings": others,
+    }
+    emit(value, is_json=settings.is_json, table=lambda: _comparison_tables(found, others))
+    return ExitCode.OK
+
+
+def _fitted(load: Load, batch: int | None, payers: int | None) -> Load:
+    """With the sizes that were asked for, where it has any."""
+    if load is LOADS["single"]:
+        return load
+    return replace(load, batch=(batch or load.batch) if load.batch > 1 else 1, payers=payers or load.payers)
+
+
+def _over_http(settings: CliSettings, load: Load, given: str | None) -> list[Load]:
+    """The same load at a gateway, if there is one that this caller can use."""
+    url, certificate = given or "", settings.certificate()
+    if given is None and settings.cluster_id() is not None:
+        with suppress(OSError):
+            url = settings.config_path().with_name("gateway.url").read_text().strip()
+    if not url.startswith(("http://", "https://")):
+        lacks = "the URL of a gateway: pass one like --gateway https://pay1:7300"
+    elif certificate is not None and certificate.suffix != ".token":
+        lacks = "a token: pass --certificate NAME.token"
+    elif find_spec("aiohttp") is None:
+        lacks = "raftpay with the extra [server]"
+    else:
+        return [replace(load, name="wallet-http", title=f"{load.title}, over HTTP", gateway=url)]
+    if given is not None:
+        raise click.UsageError(f"--gateway {given}: the load needs {lacks}")
+    say(f"The load over HTTP is skipped. It needs {lacks}.")
+    return []
+
+
+def _check_out(out: Path) -> None:
+    """Before anything is sent. Raises ConfigError."""
+    if out.suffix != ".json":
+        raise ConfigError(f"--out {out}: expected a name that ends in .json; the picture goes beside it")
+    if not os.access(out.parent, os.W_OK):
+        raise ConfigError(f"{out.parent} is not a writable folder: name another with --out")
+
+
+async def _status(place: LoadTarget) -> NodeStatus:
+    async with place.client() as client:
+        return await client.status()
+
+
+def _warning(found: NodeStatus, accounts: int, paying_s: float, rate: float | None) -> str:
+    """What the bench will do to these books, for somebody who may have meant another cluster.
+
+    paying_s: how long it will make transfers.
+    """
+    count = "as many transfers as it can" if rate is None else f"{rate:,g} transfers a second"
+    transfers = f", and makes {count} between them for {paying_s:g} seconds" if paying_s else ""
+    return (
+        f"The cluster {found.cluster_id} has {found.accounts:,} accounts and {found.transfers:,} transfers. The bench "
+        f"opens up to {accounts:,} accounts {PREFIX}… in the currency {CURRENCY}{transfers}. They stay in the ledger "
+        f"for ever; a transfer takes about {_TRANSFER_BYTES} bytes on every node. Meanwhile real payments are slower."
+    )
+
+
+async def _run(made: Bench) -> BenchResult:
+    task = asyncio.ensure_future(made.run())
+    with stop_on_interrupt(task, made.stop, say):
+        try:
+            return await task
+        except asyncio.CancelledError:
+            raise click.Abort from None
+
+
+def _left(result: BenchResult) -> str:
+    balances = "their balances are zero" if result.is_settled else "not all are at zero, and the next bench tries again"
+    return f"The bench has left {result.left:,} transfers between its accounts {PREFIX}… in the ledger; {balances}."
+
+
+def _write(out: Path, result: BenchResult) -> None:
+    rows = [
+        LatencyRow(
+            f"{run.title}: {run.done_per_s:,.0f}/s", run.slice_s, [part.latencies for part in run.slices], run.leaders
+        )
+        for run in result.runs
+    ]
+    title = f"raftpay bench: {result.cluster_id}, {result.members} nodes"
+    try:
+        out.write_bytes(msgspec.json.encode(result) + b"\n")
+        out.with_suffix(".svg").write_text(render_latencies(rows, title=title), encoding="utf-8")
+    except OSError as error:
+        raise ConfigError(f"{error.filename or out} could not be written: {error.strerror}") from error
+
+
+def _read(path: Path) -> BenchResult:
+    try:
+        found = msgspec.json.decode(path.read_bytes(), type=BenchResult)
+    except (OSError, msgspec.MsgspecError) as error:
+        raise ConfigError(f"{path} has no result of `raftpay bench --out`: {error}") from error
+    if found.format_version != FORMAT_VERSION:
+        raise ConfigError(f"{path} has format {found.format_version}, this release reads {FORMAT_VERSION}")
+    return found

@@ -1,0 +1,253 @@
+"""`raftpay demo`: shows the failover to a person, as tables and a picture. raftpay.lab.demo does the work."""
+
+import contextlib
+import os
+import signal
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from types import FrameType
+from typing import Final
+
+import click
+import msgspec
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+from rich.table import Table
+from rich.text import Text
+
+from raftpay import money
+from raftpay.lab.charts.terminal_chart import Ink, columns_of, draw
+from raftpay.lab.charts.timeline import merged
+from raftpay.lab.demo.result import DemoResult
+from raftpay.lab.demo.runner import (
+    CLUSTER_NAME,
+    PAYMENTS_MAX,
+    PAYMENTS_MIN,
+    PICTURE_NAME,
+    RESULT_NAME,
+    DemoListener,
+    DemoOptions,
+    run_demo,
+)
+from raftpay_cli.command import CliCommand, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import console, emit, say, table
+from raftpay_cli.settings import CliSettings
+
+OUT_DEFAULT: Final = "demo-out"
+# If there is no terminal to measure.
+_PLOT_WIDTH: Final = 80
+_PLOT_WIDTH_MAX: Final = 132
+_PLOT_HEIGHT: Final = 10
+
+_INK_STYLES: Final = {
+    Ink.PLAIN: "",
+    Ink.BAR: "blue",
+    Ink.AXIS: "dim",
+    Ink.KILLED: "bold red",
+    Ink.ELECTED: "yellow",
+    Ink.STARTED: "magenta",
+    Ink.CAUGHT_UP: "green",
+    Ink.PAID: "bold",
+}
+
+
+@click.command(cls=CliCommand)
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path, file_okay=False),
+    default=Path(OUT_DEFAULT),
+    metavar="DIR",
+    help=f"Where files, data and logs go; replaces what an earlier demo left there.  [default: {OUT_DEFAULT}]",
+)
+@click.option(
+    "--payments",
+    type=click.IntRange(PAYMENTS_MIN, PAYMENTS_MAX),
+    default=100_000,
+    metavar="N",
+    help="How many payments.  [default: 100000]",
+)
+@click.option("--nodes", type=click.Choice(["3", "5"]), default="3", help="Size of the cluster.  [default: 3]")
+@click.option("--seed", type=int, default=1, metavar="S", help="Determines the accounts and payments.  [default: 1]")
+@click.option("--keep", is_flag=True, help="Keep the nodes' data too, not only their logs.")
+@pass_settings
+def demo(settings: CliSettings, out: Path, payments: int, nodes: str, seed: int, keep: bool) -> int:
+    """Kill the leader under load, and prove that no payment is lost or doubled.
+
+    Starts a local cluster, pays a file of payments through it, kills the leader with SIGKILL at a third, restarts it at
+    two thirds, and waits until it has caught up. Then every payment is looked up and compared with the file, all
+    balances are recomputed, and the ledgers of all nodes are compared. A few payments are flawed on purpose, and must
+    be refused. Exits with 0 only if every check passes. Needs no network.
+
+    Gaps and latencies are those that the payer saw, for whole batches. All processes share this machine, so they show
+    how a failover goes, not how fast a cluster is.
+
+    DIR keeps the figures (result.json), a chart (throughput.svg), the input, the refused lines and the nodes' logs.
+    After --keep, `raftpay up --data DIR/cluster` runs that cluster again.
+    """
+    options = DemoOptions(out, payments=payments, nodes=int(nodes), seed=seed, is_kept=keep)
+    with interrupted_by_signals(), _audience() as audience:
+        result = run_demo(options, audience)
+    code = ExitCode.OK if result.is_good else ExitCode.REFUSED
+    settings.mark_done(f"The demo's results are in {out / RESULT_NAME}.", code)
+    emit(msgspec.to_builtins(result), is_json=settings.is_json, table=lambda: report_parts(result, out))
+    return code
+
+
+@contextlib.contextmanager
+def interrupted_by_signals() -> Iterator[None]:
+    """Let SIGTERM and SIGHUP act like Ctrl-C, so that they leave nothing running either."""
+
+    def interrupt(_number: int, _frame: FrameType | None) -> None:
+        os.kill(os.getpid(), signal.SIGINT)
+
+    # A script starts what runs in its background with SIGINT ignored, and then nothing would end it.
+    handlers = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: interrupt}
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as under nohup
+        handlers[signal.SIGHUP] = interrupt
+    before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+@contextlib.contextmanager
+def _audience() -> Iterator[DemoListener]:
+    """Progress messages on stderr, with a progress bar if that is a terminal."""
+    screen = console(is_error=True)
+    if not screen.is_terminal:
+        yield DemoListener(say=say, paid=lambda _done, _total: None)
+        return
+    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
+    with Progress(*columns, console=screen, transient=True) as progress:
+        bar = progress.add_task("paid", visible=False, start=False)
+
+        def paid(done: int, total: int) -> None:
+            progress.start_task(bar)
+            progress.update(bar, completed=done, total=total, visible=done < total)
+
+        yield DemoListener(say=lambda message: progress.console.print(Text(message)), paid=paid)
+
+
+# --- what a person sees
+
+
+def report_parts(result: DemoResult, out: Path) -> Iterator[Table | Text | str]:
+    """The whole report, part by part. out: the demo's folder, as the user named it."""
+    setting = result.setting
+    yield Text(
+        f"{setting.payments:,} payments through {setting.nodes} nodes, the leader killed on the way", style="bold"
+    )
+    yield ""
+    yield from _plot(result)
+    yield ""
+    for part in (_time_line, _figures, _proof, _ledger_table):
+        yield part(result)
+        yield ""
+    yield from _verdict(result, out)
+
+
+def _plot(result: DemoResult) -> Iterator[Text]:
+    screen = console()
+    width = min(screen.width, _PLOT_WIDTH_MAX) if screen.is_terminal else _PLOT_WIDTH
+    is_unicode = screen.is_terminal and (sys.stdout.encoding or "").lower().replace("-", "") == "utf8"
+    series = merged(result.throughput, buckets_max=columns_of(width))
+    for line in draw(series, result.marks, width=width, height=_PLOT_HEIGHT, is_unicode=is_unicode):
+        yield Text.assemble(*((piece.text, _INK_STYLES[piece.ink]) for piece in line))
+
+
+def _time_line(result: DemoResult) -> Table:
+    happened = result.failover
+    events = [
+        (0.0, "first acknowledgement", ""),
+        (happened.killed_s, f"{happened.killed}, leader in term {happened.killed_term}, killed (SIGKILL)", "red"),
+        (happened.elected_s, f"{happened.elected} elected leader, term {happened.elected_term}", "yellow"),
+        (happened.started_s, f"{happened.killed} started again", "magenta"),
+        (happened.caught_up_s, f"{happened.killed} has caught up", "green"),
+        (happened.paid_s, "last payment acknowledged", ""),
+    ]
+    if (silence := happened.silence) is not None:
+        events.append((silence.start_s, "last acknowledgement before the gap", ""))
+        events.append((silence.end_s, "first acknowledgement after it", ""))
+    made = table(
+        "time",
+        "since the kill",
+        "event",
+        right=["time", "since the kill"],
+        title="Timeline, from the first acknowledgement",
+    )
+    for at_s, what, style in sorted(events, key=lambda event: event[0]):
+        since = f"{(at_s - happened.killed_s) * 1000:+,.0f} ms"
+        made.add_row(f"{at_s:.3f} s", since, Text(what, style=style))
+    return made
+
+
+def _figures(result: DemoResult) -> Table:
+    rates, latency = result.payments_per_s, result.batch_latency
+    made = table("figure", "value", right=["value"], title="Figures, as the payer saw them")
+    gap, silence = result.longest_gap, result.failover.silence
+    where = "" if gap is None else f", at {gap.start_s:.2f} s"
+    made.add_row(f"longest gap between acknowledgements{where}", Text(_ms(result.longest_gap_ms), style="bold"))
+    made.add_row("gap around the kill", _ms(None if silence is None else silence.length_s * 1000))
+    made.add_row("payments per second, overall", _rate(rates.overall))
+    made.add_row("  before the kill", _rate(rates.before))
+    made.add_row("  from the kill until caught up, the gap included", _rate(rates.during))
+    made.add_row("  after", "all was paid by then" if rates.after is None else _rate(rates.after))
+    size = f"a request of {result.setting.batch} payments"
+    made.add_row(f"{size}, p50", _ms(latency.p50_ms))
+    made.add_row(f"{size}, p99", _ms(latency.p99_ms))
+    made.add_row(f"{size}, longest", _ms(latency.max_ms))
+    return made
+
+
+def _proof(result: DemoResult) -> Table:
+    made = table("proof", "", "found", title="Proof, from the file and the nodes alone")
+    for name, count in (("lost", result.lost), ("doubled", result.doubled)):
+        made.add_row(name, _mark(is_good=count == 0), Text(f"{count:,}", style="bold"))
+    for finding in result.findings:
+        made.add_row(finding.claim, _mark(is_good=finding.is_good), finding.found)
+    return made
+
+
+def _ledger_table(result: DemoResult) -> Table:
+    numbers = ["accounts", "debits", "credits"]
+    title = f"Ledger, the same on {len(result.digests)} nodes" if result.is_good else "Books"
+    made = table("currency", *numbers, "", right=numbers, title=title)
+    for line in result.books:
+        amounts = [_amount(amount, line.currency) for amount in (line.debits_posted, line.credits_posted)]
+        made.add_row(line.currency, f"{line.accounts:,}", *amounts, _mark(is_good=line.is_balanced))
+    return made
+
+
+def _verdict(result: DemoResult, out: Path) -> Iterator[Text]:
+    failed = [finding for finding in result.findings if not finding.is_good]
+    for finding in failed:
+        yield Text(f"FAILED: {finding.claim}: {finding.found}", style="bold red")
+    if failed:
+        yield Text(f"The nodes' logs and data are in {out / CLUSTER_NAME}; keep them.", style="red")
+    else:
+        yield Text(
+            f"Passed: {result.acknowledged:,} payments made once, {result.refused} flawed ones refused, "
+            f"lost {result.lost}, doubled {result.doubled}.",
+            style="bold green",
+        )
+    yield Text(f"Picture: {out / PICTURE_NAME}   figures: {out / RESULT_NAME}", style="dim")
+
+
+def _amount(amount: int, currency: str) -> str:
+    whole, point, decimals = money.format(amount, currency).partition(".")
+    return f"{int(whole):,}{point}{decimals}"
+
+
+def _mark(*, is_good: bool) -> Text:
+    return Text("ok", style="green") if is_good else Text("FAILED", style="bold red")
+
+
+def _ms(value: float | None) -> str:
+    return "-" if value is None else f"{value:,.1f} ms" if value < 100 else f"{value:,.0f} ms"
+
+
+def _rate(value: float | None) -> str:
+    return "-" if value is None else f"{value:,.0f}"

@@ -1,0 +1,581 @@
+"""`raftpay drill …`: disasters on purpose, measured. raftpay.lab.drills does the work."""
+
+import getpass
+import os
+import random
+import socket
+from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import click
+import msgspec
+from rich.table import Table
+from rich.text import Text
+
+from raftpay.admin.discovery import ClusterSurvey, survey_cluster
+from raftpay.admin.drill_history import FOLDER_NAME, PastDrill, read_drill_history
+from raftpay.admin.probe import TIMEOUT_S
+from raftpay.backup.repository import open_backups
+from raftpay.config import ClusterConfig, load
+from raftpay.errors import ConfigError
+from raftpay.lab.drills.cluster_loss import LiveNode, drill_quorum, drill_restore, drill_restore_live
+from raftpay.lab.drills.faults import ISOLATED_KINDS, KINDS, FaultsOptions, drill_faults
+from raftpay.lab.drills.gray_failure import ROLES, SICKNESSES, GrayOptions, drill_gray
+from raftpay.lab.drills.load import Payers
+from raftpay.lab.drills.namespaces import enter_namespaces
+from raftpay.lab.drills.node_loss import NewMachines, drill_node, drill_site, live_machines
+from raftpay.lab.drills.report import DrillLog, DrillReport
+from raftpay.lab.drills.report_page import (
+    CASE_HEADS,
+    amounts,
+    case_row,
+    lost_count,
+    lost_words,
+    outage,
+    phases,
+    subject,
+)
+from raftpay.lab.drills.runner import PAGE_NAME, run_drill
+from raftpay.lab.drills.standards import seconds
+from raftpay.lab.drills.standby import drill_new_switch, drill_promote, drill_switch
+from raftpay.lab.drills.system import CUTOFF, DISASTERS
+from raftpay.lab.drills.system.automatic_recovery import drill_cutoff, drill_harmless, drill_unattended
+from raftpay.lab.drills.system.disasters import drill_system
+from raftpay.lab.drills.system.sites import AutomationTimes
+from raftpay.local.cluster import LocalCluster
+from raftpay.protocol.recovery import SILENCE_S_MIN
+from raftpay_cli.command import CliGroup, Duration, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import emit, key_value_table, say, styled_word, table
+from raftpay_cli.recovery.backup import identity_option
+from raftpay_cli.settings import CliSettings
+from raftpay_cli.testing.demo import interrupted_by_signals
+
+# Payments a second on a cluster in use.
+_LIVE_PER_S: Final = 200
+_QUICK: Final = AutomationTimes(silence_s=SILENCE_S_MIN, lease_s=8, replace_after_s=8)
+# On a busy machine, a node may take half a minute to restart.
+_PATIENT: Final = AutomationTimes(silence_s=30, lease_s=15, replace_after_s=60)
+_OPERATOR: Final = "raftpay.drill.operator"
+
+
+@click.group(cls=CliGroup)
+def drill() -> None:
+    """Break things on purpose, and report what it costs.
+
+    Each drill leaves a folder with its report: report.html for people, report.json for programs.
+    """
+
+
+def _time_options(usual: AutomationTimes) -> Callable[[Callable[..., int]], Callable[..., int]]:
+    def add(function: Callable[..., int]) -> Callable[..., int]:
+        for flag, name, least, meaning in (
+            ("--replace-after", "replace_after_s", 2, "Until the spare replaces a voter."),
+            ("--lease", "lease_s", 2, "The first site's lease_s."),
+            ("--silence", "silence_s", SILENCE_S_MIN, "Until the standby promotes itself."),
+        ):
+            option = partial(click.option, flag, name, metavar="SECONDS", show_default=True, help=meaning)
+            function = option(type=Duration(least, 3600), default=getattr(usual, name))(function)
+        return function
+
+    return add
+
+
+def _times(given: Mapping[str, float]) -> AutomationTimes:
+    times = AutomationTimes(**given)
+    if times.silence_s < 2 * times.lease_s:
+        raise click.UsageError(f"--silence: found {times.silence_s:g}, expected two leases: {2 * times.lease_s:g}")
+    return times
+
+
+def out_option(function: Callable[..., int]) -> Callable[..., int]:
+    return click.option(
+        "--out",
+        type=click.Path(path_type=Path, file_okay=False),
+        metavar="DIR",
+        help=f"Where reports are kept.  [default: {FOLDER_NAME}, beside the cluster.toml if there is one]",
+    )(function)
+
+
+def operator_option(function: Callable[..., int]) -> Callable[..., int]:
+    def remember(context: click.Context, _parameter: click.Parameter, value: str | None) -> None:
+        context.meta[_OPERATOR] = value or _login()
+
+    return click.option(
+        "--operator",
+        callback=remember,
+        expose_value=False,
+        metavar="NAME",
+        help="Who runs the drill, for its report.  [default: your login name]",
+    )(function)
+
+
+def _login() -> str:
+    try:
+        return os.environ.get("SUDO_USER") or getpass.getuser()
+    except (KeyError, OSError):  # A container's user may have no name.
+        return f"uid {os.getuid()}"
+
+
+def payments_option(function: Callable[..., int]) -> Callable[..., int]:
+    return click.option(
+        "--payments",
+        type=click.IntRange(min=1),
+        default=5_000,
+        metavar="N",
+        help="Payments before the disaster, and again after it. Not used with --live.  [default: 5000]",
+    )(function)
+
+
+def live_option(function: Callable[..., int]) -> Callable[..., int]:
+    return click.option("--live", is_flag=True, help="Drill the cluster of your cluster.toml, not a test cluster.")(
+        function
+    )
+
+
+def _kinds(
+    known: Collection[str], _context: click.Context, _parameter: click.Parameter, value: str | None
+) -> list[str] | None:
+    if value is None:
+        return None
+    kinds = [kind.strip() for kind in value.split(",")]
+    if unknown := [kind for kind in kinds if kind not in known]:
+        raise click.BadParameter(f"there is no fault {unknown[0]!r}; there are {', '.join(known)}")
+    return list(dict.fromkeys(kinds))
+
+
+@drill.command(epilog="\b\nKinds of faults:\n" + "\n".join(f"{kind:<9} {meaning}" for kind, meaning in KINDS.items()))
+@click.option("--minutes", type=Duration(min=0), default=10.0, metavar="N", help="How long.  [default: 10]")
+@click.option(
+    "--kinds",
+    callback=partial(_kinds, KINDS),
+    metavar="KIND,…",
+    help="The faults.  [default: all that this machine permits]",
+)
+@click.option("--nodes", type=click.Choice(["3", "5"]), default="3", help="Size of the cluster.  [default: 3]")
+@click.option("--seed", type=int, metavar="S", help="Determines whom the faults hit, and how.  [default: a new one]")
+@out_option
+@operator_option
+@pass_settings
+def faults(
+    settings: CliSettings, minutes: float, kinds: list[str] | None, nodes: str, seed: int | None, out: Path | None
+) -> int:
+    """Inject faults into a test cluster under load.
+
+    Faults follow one another. At the end every acknowledged payment must be in the ledger of every node, once.
+    Each kind strikes at least once. The kinds cut and full need root. Your own clusters, network and disks are not
+    touched.
+    """
+    kinds = _isolated(kinds)
+    seed = random.randrange(10**6) if seed is None else seed
+    options = FaultsOptions(kinds, minutes, int(nodes), seed)
+    drill_log = DrillLog("faults", f"Faults strike: {', '.join(kinds)} (seed {seed})", nodes=int(nodes))
+    return _run(settings, drill_log, out, lambda folder: drill_faults(options, folder, drill_log, say))
+
+
+@drill.command(
+    epilog="\b\nKinds of sickness:\n" + "\n".join(f"{kind:<5} {how}" for kind, (how, _) in SICKNESSES.items())
+)
+@click.option("--kinds", callback=partial(_kinds, SICKNESSES), metavar="KIND,…", help="The sicknesses.  [default: all]")
+@click.option("--on", "role", type=click.Choice(ROLES), help="Whom they strike.  [default: one after the other]")
+@click.option("--nodes", type=click.Choice(["3", "5"]), default="3", help="Size of the cluster.  [default: 3]")
+@click.option("--calm", type=Duration(5, 900), default=15.0, metavar="N", help="Seconds before each.  [default: 15]")
+@click.option(
+    "--seconds",
+    "sick_s",
+    type=Duration(0, 900),
+    default=30.0,
+    metavar="N",
+    help="How long each lasts at least, before the p50 after it is measured.  [default: 30]",
+)
+@out_option
+@operator_option
+@pass_settings
+def gray(
+    settings: CliSettings,
+    /,
+    kinds: list[str] | None,
+    role: str | None,
+    nodes: str,
+    calm: float,
+    sick_s: float,
+    out: Path | None,
+) -> int:
+    """Make a node sick without killing it, and time detection, diagnosis and healing.
+
+    Each case takes a minute on a new test cluster, which gets 200 single payments a second. The drill passes if within
+    30 s `raftpay doctor` names the node and the cause, and a payer's p50 is back within twice the calm one although the
+    node is still sick; and if no payment is lost, doubled or refused. Other work on this machine spoils the figures.
+    """
+    options = GrayOptions(kinds or list(SICKNESSES), [role] if role else ROLES, int(nodes), calm, sick_s)
+    scope = f"The {' or a '.join(options.roles)} falls sick: {', '.join(options.kinds)}"
+    drill_log = DrillLog("gray", scope, cluster_id="one for each case", nodes=options.nodes)
+    return _run(settings, drill_log, out, lambda folder: drill_gray(options, folder, drill_log, say))
+
+
+@drill.command()
+@live_option
+@payments_option
+@out_option
+@operator_option
+@pass_settings
+def node(settings: CliSettings, payments: int, live: bool, out: Path | None) -> int:
+    """Lose the leader's machine, and replace it.
+
+    Its disk is lost, too, and clients pay meanwhile.
+
+    Without --live this happens to a cluster made for the drill. With it, to the cluster of your cluster.toml, while the
+    drill pays there in XTS, the currency for tests, between accounts of its own. The processes of `raftpay up` are
+    killed and started by the drill. On machines of your own it asks you to take the leader's away, and measures.
+    """
+    drill_log = DrillLog("node", "The leader's machine is lost with its disk, and replaced", is_live=live)
+    if not live:
+        drill_log.step = payments
+        return _run(settings, drill_log, out, lambda folder: _new_node(folder, drill_log))
+    config, view = settings.cluster(), settings.view(timeout_s=TIMEOUT_S)
+    machines = live_machines(config, view, settings.certificate(), say)
+    drill_log.cluster_id, drill_log.nodes = config.cluster_id, len(machines.addresses)
+
+    def body(_folder: Path) -> None:
+        addresses = machines.addresses.values()
+        with Payers(addresses, currency="XTS", per_s=_LIVE_PER_S, certificate=machines.certificate) as payers:
+            drill_node(machines, payers, drill_log, say)
+
+    return _run(settings, drill_log, out, body)
+
+
+@drill.command()
+@payments_option
+@out_option
+@operator_option
+@pass_settings
+def site(settings: CliSettings, payments: int, out: Path | None) -> int:
+    """Lose a whole zone, and no payment.
+
+    A test cluster has five nodes in three zones. Under load the leader's zone, with two nodes, falls silent and loses
+    its disks. The other zones must go on with every acknowledged payment; then the two nodes are replaced.
+    """
+    scope = "Of five nodes in three zones, the leader's zone is lost with its two nodes and their disks"
+    drill_log = DrillLog("site", scope, step=payments)
+    return _run(settings, drill_log, out, lambda folder: drill_site(folder, drill_log, say))
+
+
+def _new_node(folder: Path, drill_log: DrillLog) -> None:
+    with LocalCluster(folder) as cluster, Payers(cluster.addresses) as payers:
+        drill_log.cluster_id = cluster.config.cluster_id
+        drill_node(NewMachines(cluster), payers, drill_log, say)
+        cluster.kill_all()
+
+
+@drill.command()
+@live_option
+@click.option("--from", "url", metavar="URL", help="Where the backup is.  [default: as in the cluster.toml]")
+@identity_option
+@payments_option
+@out_option
+@operator_option
+@pass_settings
+def restore(
+    settings: CliSettings, payments: int, live: bool, url: str | None, identity: Path | None, out: Path | None
+) -> int:
+    """Lose all disks, and restore the ledger.
+
+    Without --live the cluster is made for the drill, with a continuous backup, and destroyed. With it, the backup of
+    the cluster of your cluster.toml is restored into a temporary copy on this machine, as if yours had been lost when
+    the drill began, and compared with the ledger that yours has in memory. Your cluster and its backup are only read.
+    The drill fails if the backup was more than 30 s behind.
+    """
+    if not live:
+        if url is not None or identity is not None:
+            raise click.UsageError("--from and --identity are about the backup of a cluster in use: add --live")
+        scope = "All disks of a cluster are lost at once, and its ledger is restored from the backup"
+        drill_log = DrillLog("restore", scope, step=payments)
+        return _run(settings, drill_log, out, lambda folder: drill_restore(folder, drill_log, say))
+    config, view = settings.cluster(), settings.view(timeout_s=TIMEOUT_S)
+    if url is None and config.backup is None:
+        raise ConfigError(f"{config.path} has no section [backup]: name the backup target with --from")
+    source = url or (config.backup.target if config.backup else "")
+    backups, live_node = open_backups(source, identity), _live_node(view, settings.certificate())
+    drill_log = DrillLog(
+        "restore",
+        "The backup is restored beside the running cluster, as if that had been lost",
+        cluster_id=config.cluster_id,
+        is_live=True,
+        target=source,
+    )
+    return _run(settings, drill_log, out, lambda folder: drill_restore_live(live_node, backups, folder, drill_log))
+
+
+@drill.command()
+@payments_option
+@out_option
+@operator_option
+@pass_settings
+def quorum(settings: CliSettings, payments: int, out: Path | None) -> int:
+    """Lose most disks, and go on with the last.
+
+    Of three nodes made for the drill two lose their disks under load. `raftpay recover` then starts a new cluster from
+    the third.
+    """
+    scope = "The majority of the disks is lost, and a new cluster starts from the last one"
+    drill_log = DrillLog("quorum", scope, step=payments)
+    return _run(settings, drill_log, out, lambda folder: drill_quorum(folder, drill_log, say))
+
+
+@drill.command()
+@live_option
+@click.option(
+    "--first",
+    type=click.Path(path_type=Path, dir_okay=False, exists=True),
+    metavar="PATH",
+    help="With --live: the cluster.toml of the cluster that the standby follows.",
+)
+@payments_option
+@out_option
+@operator_option
+@pass_settings
+def switch(settings: CliSettings, payments: int, live: bool, first: Path | None, out: Path | None) -> int:
+    """Move payments to a standby cluster.
+
+    Nothing may be lost, and clients that know both clusters go on by themselves.
+
+    Without --live both clusters are made for the drill. With it, the standby of your cluster.toml takes over for good,
+    as with `raftpay standby switch`, while the drill pays in XTS, the currency for tests. The cluster named by --first
+    stays read-only for ever.
+    """
+    drill_log = DrillLog(
+        "switch", "A standby takes over from the cluster that it follows, while clients pay", is_live=live
+    )
+    if not live:
+        drill_log.step = payments
+        return _run(settings, drill_log, out, lambda folder: drill_new_switch(folder, drill_log, say))
+    if first is None:
+        raise click.UsageError("name both clusters: the standby with --config, the other with --first")
+    config, primary, view = settings.cluster(), load(first), settings.view(timeout_s=TIMEOUT_S)
+    certificate, standby = settings.certificate(), view.member_addresses
+    if config.standby is None:
+        raise ConfigError(f"{config.path} has no section [standby]: name the standby with --config")
+    bootstrap_id = _followed_by(view, primary, certificate)
+    say(f"This ends cluster {primary.cluster_id} ({bootstrap_id:x}) at {', '.join(primary.client_addresses)} for good.")
+    drill_log.cluster_id, drill_log.nodes, drill_log.target = config.cluster_id, len(standby), config.standby.source
+    addresses = [*primary.client_addresses, *standby.values()]
+
+    def body(_folder: Path) -> None:
+        with Payers(addresses, currency="XTS", per_s=_LIVE_PER_S, certificate=certificate) as payers:
+            drill_switch(payers, standby, drill_log, say, certificate)
+
+    return _run(settings, drill_log, out, body)
+
+
+@drill.command()
+@payments_option
+@out_option
+@operator_option
+@pass_settings
+def promote(settings: CliSettings, payments: int, out: Path | None) -> int:
+    """Lose a cluster that has a standby.
+
+    Both are made for the drill. The first one is lost under load, and the standby promoted; what had not reached the
+    backup is missing there, and sent again.
+    """
+    drill_log = DrillLog("promote", "A cluster is lost, and the standby that follows it is promoted", step=payments)
+    return _run(settings, drill_log, out, lambda folder: drill_promote(folder, drill_log, say))
+
+
+@drill.command(epilog="\b\nDisasters:\n" + "\n".join(f"{kind:<8} {meaning}" for kind, meaning in DISASTERS.items()))
+@click.argument("disasters", nargs=-1, type=click.Choice(list(DISASTERS)), metavar="[DISASTER]…")
+@click.option(
+    "--seed", type=int, metavar="S", help="Determines the disasters, the orders and the moments.  [default: a new one]"
+)
+@click.option(
+    "--unattended",
+    is_flag=True,
+    help="With a spare and an armed standby: two voters are destroyed, then their site, and nobody types a command.",
+)
+@_time_options(_QUICK)
+@out_option
+@operator_option
+@pass_settings
+def system(
+    settings: CliSettings,
+    /,
+    disasters: tuple[str, ...],
+    seed: int | None,
+    unattended: bool,
+    out: Path | None,
+    **given: float,
+) -> int:
+    """Let disasters strike a whole payment system.
+
+    Two sites with TLS, gateways, relays and an export are made for the drill. An application pays over HTTP, and keeps
+    balances from webhooks. The disasters that you name strike in that order, or else three that the seed picks. After
+    each, the drill recovers with the runbook's commands. It passes if application, receiver, export and ledger then
+    agree to the cent, nothing is doubled, every loss was listed, and `raftpay status` has noticed.
+
+    The disaster cutoff needs a lease and an armed standby, so it runs alone, and no seed picks it.
+
+    \b
+    raftpay drill system site
+    raftpay drill system --seed 7
+    raftpay drill system --unattended
+    """
+    number = random.randrange(10**6) if seed is None else seed
+    times = _times(given)
+    if CUTOFF in disasters:
+        if unattended or len(disasters) > 1:
+            raise click.UsageError(f"{CUTOFF} runs alone: name no other disaster, and leave out --unattended")
+        drill_log = DrillLog("system", f"The primary is cut off and keeps running ({times}; seed {number})")
+        return _run(settings, drill_log, out, lambda folder: drill_cutoff(times, number, folder, drill_log, say))
+    if disasters if unattended else times != _QUICK:
+        raise click.UsageError(
+            f"--unattended takes no disasters, and --silence, --lease and --replace-after need it or {CUTOFF}"
+        )
+    if unattended:
+        drill_log = DrillLog(
+            "system", f"Two voters are lost, then their site, with nobody on call ({times}; seed {number})"
+        )
+        return _run(settings, drill_log, out, lambda folder: drill_unattended(times, number, folder, drill_log, say))
+    kinds = disasters or random.Random(number).sample([kind for kind in DISASTERS if kind != CUTOFF], k=3)
+    drill_log = DrillLog(
+        "system", f"Disasters strike two sites and their application: {', '.join(kinds)} (seed {number})"
+    )
+    return _run(settings, drill_log, out, lambda folder: drill_system(kinds, number, folder, drill_log, say))
+
+
+@drill.command()
+@click.option(
+    "--minutes", type=Duration(0, 1440, min_open=True), default=5.0, show_default=True, metavar="M", help="How long."
+)
+@click.option("--seed", type=int, metavar="S", help="Determines the order of the events.  [default: a new one]")
+@_time_options(_PATIENT)
+@out_option
+@operator_option
+@pass_settings
+def harmless(settings: CliSettings, /, minutes: float, seed: int | None, out: Path | None, **given: float) -> int:
+    """Check that everyday events cause no automatic recovery.
+
+    The system of `drill system`, with a spare and an armed standby, goes through rolling restarts, bulk, short
+    partitions, outages of the backup target and maintenance. The drill fails on any replacement or promotion.
+    """
+    number, times = random.randrange(10**6) if seed is None else seed, _times(given)
+    drill_log = DrillLog("harmless", f"{minutes:g} min of harmless events at two sites ({times}; seed {number})")
+    return _run(
+        settings, drill_log, out, partial(drill_harmless, times, number, drill_log=drill_log, say=say, minutes=minutes)
+    )
+
+
+def _followed_by(standby: ClusterSurvey, primary: ClusterConfig, certificate: Path | None) -> int:
+    """The founding id of the primary. Raises ConfigError unless it is the cluster that the standby would end."""
+    addresses = {node.name: node.client for node in primary.nodes.values()}
+    leader = survey_cluster(addresses, cluster_id=primary.cluster_id, certificate=certificate).leader
+    if leader is None or standby.leader is None:
+        raise ConfigError("both clusters need a leader, so the drill did not begin: see `raftpay status` of each")
+    if (origin_id := standby.leader.epoch.origin_id) != leader.founding_id:
+        raise ConfigError(
+            f"the standby follows cluster {origin_id:x}, and would end that one, but {primary.path} is the file of "
+            f"{leader.founding_id:x}. The drill did not begin: name the cluster that it follows with --first"
+        )
+    return origin_id
+
+
+def _live_node(view: ClusterSurvey, certificate: Path | None) -> LiveNode:
+    """A follower if there is one: the leader has most to do."""
+    found = [(node.status.role == "leader", node.name, node.status, node.address) for node in view.nodes if node.status]
+    if view.leader is None or not found:
+        raise ConfigError("the cluster has no leader to compare the backup with: see `raftpay status`")
+    *_, status, address = min(found, key=lambda one: one[:2])
+    return LiveNode(status, address, view.member_addresses[view.leader.name], certificate)
+
+
+def _isolated(kinds: list[str] | None) -> list[str]:
+    """Give this process a network of its own if the faults need one. Returns those that are possible."""
+    if kinds is not None and {*kinds}.isdisjoint(ISOLATED_KINDS):
+        return kinds
+    try:
+        enter_namespaces()
+    except ConfigError as error:
+        if kinds is not None:
+            raise ConfigError(f"the faults {' and '.join(ISOLATED_KINDS)} are not possible here: {error}") from error
+        say(f"Without {' and '.join(ISOLATED_KINDS)}: {error}.")
+        return [kind for kind in KINDS if kind not in ISOLATED_KINDS]
+    return kinds or list(KINDS)
+
+
+@drill.command("list")
+@out_option
+@pass_settings
+def list_drills(settings: CliSettings, out: Path | None) -> int:
+    """Show all drills so far, oldest first."""
+    folder = _folder(settings, out)
+    found = read_drill_history(folder)
+    value = [{"report": str(path), **msgspec.to_builtins(one)} for path, one in found.items()]
+    emit(value, is_json=settings.is_json, table=lambda: [_past(found)])
+    if not found:
+        say(f"There is no report in {folder}.")
+    return ExitCode.OK if found else ExitCode.REFUSED
+
+
+def _past(drills: Mapping[Path, PastDrill]) -> Table:
+    numbers = ["without payments", "lost"]
+    shown = table("began (UTC)", "drill", "cluster", "", *numbers, "report", right=numbers, whole=["began (UTC)"])
+    for path, one in drills.items():
+        verdict = styled_word("ok") if one.is_good else Text("FAILED", style="bold red")
+        began, cluster = one.began_at[:19].replace("T", " "), one.cluster_id if one.is_live else "made for it"
+        shown.add_row(began, one.drill, cluster, verdict, outage(one), lost_count(one), str(path.parent))
+    return shown
+
+
+def _folder(settings: CliSettings, out: Path | None) -> Path:
+    if out is not None:
+        return out
+    try:
+        return settings.config_path().parent / FOLDER_NAME
+    except ConfigError:
+        return Path(FOLDER_NAME)
+
+
+def _run(settings: CliSettings, drill_log: DrillLog, out: Path | None, body: Callable[[Path], None]) -> int:
+    where = (
+        f"uses your cluster {drill_log.cluster_id}"
+        if drill_log.is_live
+        else "makes its own clusters and touches no other"
+    )
+    drill_log.operator, drill_log.host = click.get_current_context().meta[_OPERATOR], socket.gethostname()
+    say(f"{drill_log.scope}. This drill {where}.")
+    with interrupted_by_signals():
+        report, folder = run_drill(drill_log, _folder(settings, out), body)
+    code = ExitCode.OK if report.is_good else ExitCode.REFUSED
+    settings.mark_done(f"The report of the drill is {folder / PAGE_NAME}.", code)
+    emit(msgspec.to_builtins(report), is_json=settings.is_json, table=lambda: _shown(report, folder))
+    return code
+
+
+def _shown(report: DrillReport, folder: Path) -> Iterator[Table | Text]:
+    yield key_value_table(_figures(report))
+    if report.cases:
+        cases = table(*CASE_HEADS, right=CASE_HEADS[2:])
+        for case in report.cases:
+            cases.add_row(*case_row(case))
+        yield cases
+    checks = table("checked", "", "found")
+    for finding in report.findings:
+        checks.add_row(finding.claim, styled_word("ok" if finding.is_good else "differs"), finding.found)
+    yield checks
+    if report.is_good:
+        yield Text("The drill passed.", style="bold green")
+    else:
+        yield Text(f"The drill FAILED. Logs and data of its nodes are in {folder}; keep them.", style="bold red")
+    yield Text(f"Report: {folder / PAGE_NAME}")
+
+
+def _figures(report: DrillReport) -> Iterator[tuple[str, str]]:
+    yield from ((name.lower(), value) for name, value in subject(report))
+    yield "longest time without payments", outage(report)
+    for name, after, _ in phases(report):
+        yield name.lower(), f"after {after}"
+    yield "payments acknowledged", f"{report.acknowledged:,}"
+    lost = report.lost
+    which = f" ({amounts(lost)}), from the last {seconds(report.lost_age_s)}" if lost.count else ""
+    yield lost_words(report), lost_count(report) + which

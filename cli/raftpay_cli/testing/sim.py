@@ -1,0 +1,224 @@
+"""`raftpay sim`: run the simulator on one seed, on many, or for a time on all cores, and report the findings."""
+
+import os
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+import click
+import msgspec
+from rich.table import Table
+from rich.text import Text
+
+from raftpay.lab.sim.faults import IMPOSSIBLE, KINDS, ROLES
+from raftpay.lab.sim.seed_search import SeedTally, cores, search, soak
+from raftpay.lab.sim.simulation import SimOutcome, SimPlan, check_kinds, shrink, simulate
+from raftpay.lab.sim.trace import RunCounts
+from raftpay_cli.command import CliCommand, Duration, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import emit, key_value_table, say, table
+from raftpay_cli.settings import CliSettings
+
+# Beyond this the list would be too long.
+UNMET_NAMED_MAX = 12
+
+
+def _numbers(_context: click.Context, _parameter: click.Parameter, value: str | None) -> tuple[int, ...] | None:
+    if value is None:
+        return None
+    if value == "none":
+        return ()
+    try:
+        return tuple(int(part) for part in value.split(","))
+    except ValueError as error:
+        raise click.BadParameter("expected numbers of faults, separated by commas") from error
+
+
+def _kinds(_context: click.Context, _parameter: click.Parameter, value: str) -> tuple[str, ...]:
+    try:
+        return check_kinds(value.split(","))
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from error
+
+
+@click.command(cls=CliCommand)
+@click.option("--seed", type=int, default=None, metavar="N", help="The seed, or the first one. [default: a fresh one]")
+@click.option(
+    "--seeds", type=click.IntRange(min=1), default=1, metavar="COUNT", help="Run this many seeds. [default: 1]"
+)
+@click.option("--for", "seconds", type=Duration(min=0), metavar="SECONDS", help="Run seeds for this long instead.")
+@click.option("--jobs", type=click.IntRange(min=1), metavar="COUNT", help="With --for: processes. [default: all cores]")
+@click.option("--nodes", type=click.Choice(["3", "5"]), default="3", help="Size of the cluster. [default: 3]")
+@click.option("--requests", type=click.IntRange(min=1), default=300, help="Requests in each run. [default: 300]")
+@click.option("--faults", default="all", callback=_kinds, metavar="KINDS", help=f"all, none or: {', '.join(KINDS)}.")
+@click.option("--only", callback=_numbers, metavar="NUMBERS", help="Inject only these of the seed's faults, or none.")
+@click.option("--no-spares", is_flag=True, help="Never add a spare to the cluster, as a quarter of the seeds do.")
+@click.option("--trace", is_flag=True, help="Print every event of the run to stderr.")
+@pass_settings
+def sim(
+    settings: CliSettings,
+    seed: int | None,
+    seeds: int,
+    seconds: float | None,
+    jobs: int | None,
+    *,
+    nodes: str,
+    requests: int,
+    faults: tuple[str, ...],
+    only: tuple[int, ...] | None,
+    no_spares: bool,
+    trace: bool,
+) -> int:
+    """Simulate a cluster under faults, from a seed.
+
+    Real nodes run in one process on simulated clocks, network and disks, while clients move money. The rules of Raft
+    are checked at every step, the clients' history at the end. The same seed gives the same run. Exits with 1 if a
+    promise was broken; then it prints which one, the last events, and the command that replays it with as few faults as
+    possible. Of many seeds, that is done for the first failure. docs/internals/testing.md says what is simulated.
+    """
+    first = int.from_bytes(os.urandom(5), "big") if seed is None else seed
+    like = SimPlan(first, int(nodes), requests, faults, only, spares=not no_spares)
+    if seconds is not None:
+        tally = soak(like, seconds=seconds, jobs=jobs or cores(), report=say)
+    elif seeds > 1:
+        tally = search(iter(range(first, first + seeds)), like, report=_tell)
+    else:
+        outcome = simulate(like, _write_line if trace else None)
+        _explain(outcome)
+        emit(_value(outcome), is_json=settings.is_json, table=lambda: _tables(outcome))
+        return ExitCode.REFUSED if outcome.violation else ExitCode.OK
+    emit(_tally_value(tally, faults), is_json=settings.is_json, table=lambda: _tally_tables(tally, faults))
+    if tally.failures:
+        _explain(simulate(replace(like, seed=tally.failures[0].seed)))
+    return ExitCode.REFUSED if tally.failed else ExitCode.OK
+
+
+def _write_line(line: str) -> None:
+    sys.stderr.write(line + "\n")
+
+
+def _tell(outcome: SimOutcome) -> None:
+    if outcome.violation:
+        say(f"FAILED {outcome.plan.command()}\n  {outcome.violation}: {outcome.what}")
+
+
+def _explain(outcome: SimOutcome) -> None:
+    """Report on stderr what a failed run broke, with the shortest run that still breaks it."""
+    if not outcome.violation:
+        return
+    say(f"seed {outcome.plan.seed} breaks a promise: {outcome.violation}\n  {outcome.what}")
+    say("leaving out faults ...")
+    shortest = shrink(outcome)
+    for line in shortest.last_events:
+        say(line)
+    say(f"{shortest.violation}: {shortest.what}")
+    for fault in shortest.faults:
+        say(f"  fault {fault}")
+    say(f"replay: {shortest.plan.command()}")
+
+
+def _value(outcome: SimOutcome) -> dict[str, Any]:  # Any: what json carries
+    return {
+        "command": outcome.plan.command(),
+        "violation": outcome.violation,
+        "what": outcome.what,
+        "trace_digest": outcome.trace_digest,
+        "simulated_s": outcome.simulated_s,
+        "recovery_s": outcome.recovery_s,
+        **msgspec.structs.asdict(outcome.counts),
+        "faults": [str(fault) for fault in outcome.faults],
+    }
+
+
+def _tables(outcome: SimOutcome) -> Iterator[Table | Text | str]:
+    yield key_value_table(
+        [
+            ("verdict", Text("ok", "green") if not outcome.violation else Text(outcome.violation, "bold red")),
+            ("seed", str(outcome.plan.seed)),
+            ("simulated", f"{outcome.simulated_s:.1f} s, the last {outcome.recovery_s:.1f} s without faults"),
+            ("requests", f"{outcome.answered:,} answered, in {outcome.counts.commands:,} entries"),
+            *_counted(outcome.counts),
+            ("faults", str(sum(outcome.coverage.values()))),
+            ("trace", outcome.trace_digest),
+        ]
+    )
+
+
+def _unmet(tally: SeedTally, kinds: tuple[str, ...]) -> list[str]:
+    """The pairs of a fault and the role of the node it hits, "kill leader", that never occurred."""
+    return [pair for pair in _pairs(kinds) if not tally.faults.get(pair)]
+
+
+def _pairs(kinds: tuple[str, ...]) -> list[str]:
+    return [f"{kind} {role}" for kind in kinds for role in ROLES if (kind, role) not in IMPOSSIBLE]
+
+
+def _tally_value(tally: SeedTally, kinds: tuple[str, ...]) -> dict[str, Any]:  # Any: what json carries
+    return {
+        "seeds": tally.seeds,
+        "failed": tally.failed,
+        "failures": [{"command": failure.command, "violation": failure.violation} for failure in tally.failures],
+        "simulated_hours": tally.simulated_s / 3600,
+        **msgspec.structs.asdict(tally.counts),
+        "answered_per_seed": tally.counts.answered / tally.seeds if tally.seeds else 0,
+        "answered_min": tally.answered_min if tally.seeds else 0,
+        "fully_answered": tally.fully_answered,
+        "recovery_max_s": tally.recovery_max_s,
+        "seeds_per_minute_per_core": tally.seeds_per_minute,
+        "faults": tally.faults,
+        "faults_unmet": _unmet(tally, kinds),
+    }
+
+
+def _counted(counts: RunCounts) -> list[tuple[str, str]]:
+    """The counts of one run or of many."""
+    return [
+        ("elections", f"{counts.elections:,}"),
+        ("handovers", f"{counts.asides:,} by sick leaders"),
+        ("replacements", f"{counts.replacements:,} by spares"),
+        ("starts", f"{counts.starts:,} of nodes, {counts.restarts:,} of them restarts"),
+        ("refusals", f"{counts.refusals:,} starts refused because of a damaged disk"),
+        ("snapshots", f"{counts.snapshots_made:,} taken, {counts.snapshots_installed:,} installed from a leader"),
+        ("restored", f"{counts.restored:,} states from snapshots, each compared"),
+        (
+            "logs",
+            f"{counts.compactions:,} compactions, {counts.cuts:,} conflicting tails truncated, {counts.resets:,} "
+            "restarted",
+        ),
+        (
+            "scrubbing",
+            f"{counts.scrubs:,} passes, {counts.scrub_found:,} damaged files found, {counts.scrub_repaired:,} "
+            f"repaired, {counts.healed:,} disks intact again",
+        ),
+        ("ledgers", f"{counts.wrong_books:,} nodes stopped because their ledger had diverged"),
+    ]
+
+
+def _tally_tables(tally: SeedTally, kinds: tuple[str, ...]) -> Iterator[Table | Text | str]:
+    answered, least = tally.counts.answered, tally.answered_min
+    yield key_value_table(
+        [
+            ("seeds", f"{tally.seeds:,}, {tally.seeds_per_minute:.0f} per minute and core"),
+            ("failed", Text(str(tally.failed), "bold red" if tally.failed else "green")),
+            ("simulated", f"{tally.simulated_s / 3600:.2f} hours"),
+            (
+                "requests",
+                f"{answered:,} answered, {answered / max(1, tally.seeds):,.0f} per seed, at least {least:,}; "
+                f"every request in {tally.fully_answered:,} seeds",
+            ),
+            *_counted(tally.counts),
+            ("recovery", f"at most {tally.recovery_max_s:.1f} s after the last fault"),
+        ]
+    )
+    yield ""
+    shown = table("fault", *ROLES, "all", right=(*ROLES, "all"), title="Faults by the role of the node that they hit")
+    for kind in kinds:
+        hits = [tally.faults.get(f"{kind} {role}", 0) for role in ROLES]
+        shown.add_row(kind, *(f"{count:,}" for count in (*hits, sum(hits))))
+    yield shown
+    unmet, count = _unmet(tally, kinds), len(_pairs(kinds))
+    named = f"; not {', '.join(unmet)}" if 0 < len(unmet) <= UNMET_NAMED_MAX else ""
+    yield f"{count - len(unmet)} of {count} pairs of a fault and a role occurred{named}"
+    for failure in tally.failures:
+        yield Text(f"{failure.violation}: {failure.command}", "bold red")

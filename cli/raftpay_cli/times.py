@@ -1,0 +1,91 @@
+"""Times on the command line, as raftpay/times.py reads them. No command lives here."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import click
+
+from raftpay.app.periods import Finality, Period, in_range
+from raftpay.errors import Rejected
+from raftpay.ledger import PeriodLock
+from raftpay.ledger.types import TIME_MAX
+from raftpay.times import TimeRange, parse_time, with_offset
+from raftpay_cli.ledger_client import open_client
+from raftpay_cli.settings import CliSettings
+
+_FROM_HELP: Final = "The first day or instant, inclusive: 2026-01-01, 2026-01-01T09:00+01:00. UTC if no zone is given."
+_TO_HELP: Final = "The last day, inclusive; or an instant, exclusive. Written like --from."
+
+
+def period_options(function: Callable[..., int]) -> Callable[..., int]:
+    """--from and --to, which `parse_period` reads, and --zone."""
+    function = zone_option(function)
+    function = click.option("--to", "end", metavar="DATE", help=_TO_HELP)(function)
+    return click.option("--from", "begin", metavar="DATE", help=_FROM_HELP)(function)
+
+
+def zone_option(function: Callable[..., int]) -> Callable[..., int]:
+    told = "The zone of dates and times that name none: UTC, or that of the ledger's days (see `period show`)."
+    choice = click.Choice(["utc", "ledger"], case_sensitive=False)
+    return click.option("--zone", type=choice, default="utc", show_default=True, help=told)(function)
+
+
+def in_zone(settings: CliSettings, zone: str, *texts: str | None) -> list[str | None]:
+    """Return these dates and times as --zone means them. For the ledger's zone, this asks the cluster."""
+    if zone == "utc" or not any(texts):
+        return list(texts)
+    with open_client(settings, follows_switch=True) as client:
+        minutes = client.period().offset_minutes
+    return [text and with_offset(text, minutes) for text in texts]
+
+
+def printed_notice(lock: PeriodLock, finality: Finality) -> str:
+    """Return the notice to print, which is none for a ledger that has no closed period and no offset."""
+    return finality.notice if lock.closed_through or lock.offset_minutes else ""
+
+
+def by_option(function: Callable[..., int]) -> Callable[..., int]:
+    told = "Go by the time of booking, or by value date. Value dates have no time or zone."
+    choice = click.Choice(["booking", "value"])
+    return click.option("--by", type=choice, default="booking", show_default=True, help=told)(function)
+
+
+@contextmanager
+def as_usage_errors(**arguments: str) -> Iterator[None]:
+    """Turns the rejection of a field into BadParameter. arguments: the names of those fields that are not options."""
+    try:
+        yield
+    except Rejected as error:
+        hint = arguments.get(error.field, f"'--{error.field}'")
+        raise click.BadParameter(error.args[0].removeprefix(f"{error.field}: "), param_hint=hint) from error
+
+
+def parse_time_ns(text: str) -> int:
+    """The instant as ledger time; for a date, its start. Raises BadParameter."""
+    return in_range(_read(text, None).start)
+
+
+def parse_period(begin: str | None, end: str | None) -> Period:
+    """From `begin` to before `end`; if `end` is a date, that whole day is included. Raises BadParameter."""
+    with as_usage_errors():
+        found = Period.between(begin, end)
+    if found.last < max(found.first, 1):
+        raise click.BadParameter(
+            f"--from {begin or '1970-01-01'} --to {end} is an empty period: --to must be later (a date includes that "
+            "whole day, a time of day is exclusive)",
+            param_hint="'--to'",
+        )
+    return found
+
+
+def parse_period_end(text: str, option: str) -> int:
+    """The instant as ledger time; for a date, the start of the next day. Raises BadParameter."""
+    return min(_read(text, option).end, TIME_MAX + 1)
+
+
+def _read(text: str, option: str | None) -> TimeRange:
+    try:
+        return parse_time(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint=option) from error

@@ -1,0 +1,81 @@
+"""Founding a cluster: starting a new ledger. Called by `raftpay found`, and for new local clusters.
+
+The node that is asked decides whether the cluster may be founded (raft/bootstrap.py). It is safe to repeat: a founded
+cluster stays as it is.
+"""
+
+import time
+from typing import Final
+
+from msgspec import Struct
+
+from raftpay.admin.probe import ask_all, call, probe
+from raftpay.config import ClusterConfig
+from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
+from raftpay.protocol import BootstrapRequest, Founded, Operations
+from raftpay.wire.rpc import decode_value
+
+# A node that has books but is in no cluster file calls the others at least this often (a dial that times out, plus the
+# pause after it). Empty nodes that have run this long have heard from it.
+SETTLED_S: Final = 4.0
+ANSWER_TIMEOUT_S: Final = 2.0
+_PAUSE_S: Final = 0.1
+# The code of a temporary refusal.
+_NOT_YET: Final = "unavailable"
+
+
+class Unanswered(Struct, frozen=True):
+    """The request was sent but not answered: the cluster may have been founded."""
+
+
+def bootstrap_cluster(config: ClusterConfig, *, deadline_s: float, settled_s: float = SETTLED_S) -> Founded:
+    """Found the cluster of this file once all its founders are up. Asks again after a lost answer.
+
+    settled_s: how long every founder must have run; 0 only for a cluster whose directories were created just now.
+    Raises Rejected if the cluster must not be founded, NotCommitted or OutcomeUnknown at the deadline.
+    """
+    deadline, may_be_ours = time.monotonic() + deadline_s, False
+    while True:
+        answer = try_bootstrap(config, settled_s=settled_s)
+        if isinstance(answer, Founded):
+            return Founded(is_new=answer.is_new or may_be_ours, members=answer.members)
+        may_be_ours = may_be_ours or isinstance(answer, Unanswered)
+        if time.monotonic() > deadline:
+            if may_be_ours:
+                raise OutcomeUnknown(
+                    "the cluster may have been bootstrapped, but the answer was lost. Run it again: that is safe"
+                )
+            raise NotCommitted(f"the cluster is not bootstrapped: {answer}")
+        time.sleep(_PAUSE_S)
+
+
+def try_bootstrap(config: ClusterConfig, *, settled_s: float) -> Founded | Unanswered | str:
+    """Ask once. Returns a string with the reason if the cluster cannot be founded yet.
+
+    Raises Rejected if it must not be founded.
+    """
+    seen = ask_all(
+        {node.name: node.client for node in config.nodes.values()},
+        lambda address: probe(address, certificate=config.certificate),
+    )
+    for status in seen.values():
+        if status is not None and status.members_index > 0:
+            return Founded(is_new=False, members=sorted({status.name, *(peer.name for peer in status.peers)}))
+    founders = sorted(node.name for node in config.nodes.values() if not node.joins)
+    down = [name for name in founders if seen[name] is None]
+    if down:
+        return f"No answer from {', '.join(down)}; all initial members must be up"
+    young = [status.name for status in seen.values() if status is not None and status.uptime_s < settled_s]
+    if young:
+        return f"{', '.join(young)} started less than {settled_s:g} s ago, and may not have met other nodes yet"
+    first = config.nodes[founders[0]].client
+    answer = call(
+        first, Operations.found, BootstrapRequest(founders), timeout_s=ANSWER_TIMEOUT_S, certificate=config.certificate
+    )
+    if answer is None:
+        return Unanswered()
+    if answer.error is None:
+        return decode_value(Operations.found.reply_decoder, answer.result)
+    if answer.error.code == _NOT_YET:
+        return answer.error.message
+    raise Rejected(answer.error.message)

@@ -1,0 +1,113 @@
+"""`raftpay check`: do the books balance on every node, and are they the same books?
+
+Every node is asked directly and answers from its own state; a query to the cluster would be answered by the leader
+alone. Digests can be compared only at the same applied index, so all nodes are asked at once, again and again, until
+every node that answers has been seen at one index. On a busy cluster this takes a few rounds.
+"""
+
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from raftpay.admin.probe import ask, ask_all
+from raftpay.errors import NotCommitted, ProtocolError
+from raftpay.ledger.records import CurrencyTotals
+from raftpay.protocol import DigestAt, Operations, ReadRequest, StateDigest, TrialBalance
+
+# Summing the accounts of a large ledger takes a while.
+ANSWER_TIMEOUT_S: Final = 5.0
+_PAUSE_MIN_S: Final = 0.02
+_PAUSE_MAX_S: Final = 0.5
+
+
+@dataclass(slots=True)
+class NodeCheck:
+    """What one node said. digests: by applied index, over all rounds. problem: why it could not be asked, or None."""
+
+    name: str
+    address: str
+    totals: TrialBalance | None = None
+    digests: dict[int, str] = field(default_factory=dict)
+    problem: str | None = None
+
+    @property
+    def unbalanced(self) -> list[CurrencyTotals]:
+        """The currencies whose debits and credits differ."""
+        totals = [] if self.totals is None else self.totals.totals
+        return [line for line in totals if not line.is_balanced]
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterCheck:
+    """The outcome. index: the applied index at which the nodes in `digests` (by name) were compared."""
+
+    nodes: list[NodeCheck]
+    index: int
+    digests: dict[str, str]
+
+    @property
+    def unreachable(self) -> list[str]:
+        return [node.name for node in self.nodes if node.problem is not None]
+
+    @property
+    def is_balanced(self) -> bool:
+        return not any(node.unbalanced for node in self.nodes)
+
+    @property
+    def has_equal_digests(self) -> bool:
+        return len(set(self.digests.values())) == 1
+
+    @property
+    def is_good(self) -> bool:
+        return self.is_balanced and self.has_equal_digests
+
+
+def check_ledgers(addresses: Mapping[str, str], *, deadline_s: float, certificate: Path | None = None) -> ClusterCheck:
+    """Compare the books of the nodes at these client addresses (by name).
+
+    certificate: see probe.py. Nodes that do not answer are left out and reported. Raises NotCommitted if no node
+        answers, or if those that do were not seen at one applied index before the deadline.
+    """
+    deadline = time.monotonic() + deadline_s
+    pause_s = _PAUSE_MIN_S
+    nodes = {name: NodeCheck(name, address) for name, address in addresses.items()}
+    while True:
+        _look(nodes, min(ANSWER_TIMEOUT_S, deadline_s), certificate)
+        reached = [node for node in nodes.values() if node.problem is None]
+        if not reached:
+            problems = "; ".join(f"{node.name} ({node.address}): {node.problem}" for node in nodes.values())
+            raise NotCommitted(f"no node can be checked: {problems}")
+        if common := set.intersection(*(set(node.digests) for node in reached)):
+            index = max(common)
+            return ClusterCheck(list(nodes.values()), index, {node.name: node.digests[index] for node in reached})
+        if time.monotonic() >= deadline:
+            seen = ", ".join(f"{node.name} {max(node.digests)}" for node in reached)
+            raise NotCommitted(
+                f"the nodes were not seen at one applied index within {deadline_s:g} s (last: {seen}): "
+                "a node lags far behind, or the cluster is too busy; try again, or use a longer --deadline"
+            )
+        time.sleep(pause_s)
+        pause_s = min(_PAUSE_MAX_S, pause_s * 2)
+
+
+def _look(nodes: Mapping[str, NodeCheck], timeout_s: float, certificate: Path | None) -> None:
+    """Ask all nodes once. A node that stops answering becomes unreachable."""
+
+    def look(address: str) -> tuple[StateDigest, TrialBalance] | str:
+        try:
+            # The digests first: they are to be of about the same moment.
+            digest = ask(address, Operations.state_digest, DigestAt(), timeout_s=timeout_s, certificate=certificate)
+            local = ReadRequest(read="local")
+            totals = ask(address, Operations.trial_balance, local, timeout_s=timeout_s, certificate=certificate)
+        except ProtocolError as error:
+            return str(error)
+        return "no answer" if digest is None or totals is None else (digest, totals)
+
+    for name, seen in ask_all({name: node.address for name, node in nodes.items()}, look).items():
+        node = nodes[name]
+        node.problem = seen if isinstance(seen, str) else None
+        if not isinstance(seen, str):
+            digest, node.totals = seen
+            node.digests[digest.index] = digest.digest

@@ -1,0 +1,371 @@
+"""Makes the files of a cluster on several machines: the cluster file, certificates, and a folder for each host.
+
+Called by `raftpay init`. Nothing is started and nobody is asked; founding the cluster is bootstrap.py's business.
+
+The files for a machine that replaces another one. Called by `raftpay member replace`.
+
+Its cluster file lists the members as they will be. The files of the other hosts stay as they are, because a node takes
+the addresses that its file lacks from the log.
+"""
+
+import copy
+import ipaddress
+import json
+import shutil
+import tomllib
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from raftpay.addresses import is_loopback, split_address
+from raftpay.admin.certificates import make_authorities, make_client_certificate, make_node_certificate
+from raftpay.atomic_file import replace_atomically
+from raftpay.backup.keys import BackupKeys
+from raftpay.config import ClusterConfig, NodeConfig, name_complaint, parse
+from raftpay.errors import ConfigError
+from raftpay.protocol import MemberInfo
+from raftpay.storage.directory import IDENTITY_NAME as DIRECTORY_IDENTITY
+from raftpay.wire.tls import CLIENTS_CA, NODES_CA
+
+PEER_PORT: Final = 7101
+CLIENT_PORT: Final = 7201
+METRICS_PORT: Final = 9701
+KEY_NAME: Final = "backup.key"
+IDENTITY_NAME: Final = "backup.identity"
+
+
+@dataclass(frozen=True, slots=True)
+class PrimarySettings:
+    """What a standby takes from the cluster that it follows.
+
+    head: the lines of its file between the id and the nodes. sections: what follows these. addresses: those in use.
+    keys: the backup's key files by their new names. certificates: files of the folder tls, by their names in it.
+    """
+
+    head: list[str]
+    sections: str
+    addresses: set[str]
+    keys: dict[str, Path]
+    certificates: dict[str, Path]
+
+
+def read_primary_settings(first: ClusterConfig, identity: Path | None) -> PrimarySettings:
+    """identity: the key file that reads its backup. Raises ConfigError if no standby could follow it with these."""
+    if first.backup is None:
+        raise ConfigError(
+            f"{first.path} has no section [backup], and a standby follows the backup. Set that up first: see "
+            "docs/guides/backup.md"
+        )
+    keys = _backup_keys(first, identity)
+    document = tomllib.loads(first.path.read_text(encoding="utf-8-sig"))
+    document["standby"] = {"source": first.backup.target}
+    if keys:
+        document["backup"]["key"], document["standby"]["key"] = KEY_NAME, IDENTITY_NAME
+    sections = "".join(section(*item) for item in document.items() if item[0] not in ("cluster", "nodes", "tls"))
+    tls = [] if first.tls is None else ["", "[tls]", f'client = "{first.tls.client}"']
+    head = tls if first.step_aside else ["step_aside = false", *tls]
+    if "replace_after_s" in document["cluster"]:
+        head = [f"replace_after_s = {first.replace_after_s}", *head]
+    addresses = {address for node in first.nodes.values() for address in (node.peer, node.client)}
+    return PrimarySettings(head, sections, addresses, keys, _certificates(first))
+
+
+def _backup_keys(first: ClusterConfig, identity: Path | None) -> dict[str, Path]:
+    assert first.backup is not None
+    if first.backup.key is None:
+        if identity is not None:
+            raise ConfigError(f"{first.path} has no key under [backup], so nothing is encrypted: leave out --identity")
+        return {}
+    if identity is None:
+        raise ConfigError(
+            f"the backup of {first.cluster_id} is encrypted, and a standby's nodes must read it. Add --identity "
+            f"{IDENTITY_NAME}: each of their folders gets a copy"
+        )
+    reads = BackupKeys.load(identity)
+    if reads.identity is None or reads.signed_by != BackupKeys.load(first.backup.key).signed_by:
+        raise ConfigError(
+            f"{identity} does not read what {first.backup.key} writes: expected the {IDENTITY_NAME} made with that key"
+        )
+    return {KEY_NAME: first.backup.key, IDENTITY_NAME: identity}
+
+
+def _certificates(first: ClusterConfig) -> dict[str, Path]:
+    """The CAs with their keys, because the standby must renew certificates when the first site is gone."""
+    if first.tls is None:
+        return {}
+    folder, stems = first.tls.folder, (NODES_CA, CLIENTS_CA, f"client-{first.tls.client}")
+    paths = [folder / f"{stem}.{kind}" for stem in stems for kind in ("crt", "key")]
+    if missing := [path.name for path in paths if not path.exists()]:
+        raise ConfigError(
+            f"{folder} lacks {', '.join(missing)}. A standby needs the same CAs, or clients could not use it: name the "
+            "cluster file in the folder that `raftpay init` made, not a host's copy"
+        )
+    # Without its recorded role, a client's renewed certificate would have every right.
+    return {str(path.relative_to(folder)): path for path in (*paths, *folder.glob("roles/*"))}
+
+
+def make_cluster(
+    folder: Path,
+    cluster_id: str,
+    hosts: Mapping[str, str],
+    *,
+    peer_port: int = PEER_PORT,
+    client_port: int = CLIENT_PORT,
+    metrics_port: int = 0,
+    standby_of: PrimarySettings | None = None,
+    spares: Container[str] = (),
+) -> dict[str, Path]:
+    """Make a new cluster's files in a new folder; returns what is to be copied to the host of each node.
+
+    hosts: by node, the name or address under which clients and the other nodes reach it. Several nodes on one host get
+    the next ports. metrics_port: 0 for none. Raises ConfigError where they make no cluster, or the folder exists.
+    """
+    inherited = standby_of or PrimarySettings(["", "[tls]"], "", set(), {}, {})
+    text = _render(cluster_id, hosts, (peer_port, client_port, metrics_port), inherited.head, spares)
+    text += inherited.sections
+    config = parse(text, folder / "cluster.toml")
+    for node in config.nodes.values():
+        if taken := inherited.addresses & {node.peer, node.client}:
+            raise ConfigError(
+                f"--node {node.name}: the first cluster uses {min(taken)}. Name other hosts, or set --peer-port, "
+                "--client-port and --metrics-port"
+            )
+    try:
+        folder.mkdir(parents=True)
+    except OSError as error:
+        raise ConfigError(f"{folder} cannot be made: {error.strerror}. Name another folder with --folder") from error
+    try:
+        return _fill(config, text, inherited)
+    except BaseException as error:
+        shutil.rmtree(folder, ignore_errors=True)
+        if isinstance(error, OSError):
+            raise ConfigError(f"{folder} cannot be filled, and was removed again: {error.strerror}") from error
+        raise
+
+
+def _fill(config: ClusterConfig, text: str, inherited: PrimarySettings) -> dict[str, Path]:
+    config.path.write_text(text, encoding="utf-8")
+    _copy(inherited.keys, config.path.parent)
+    _copy(inherited.certificates, config.path.parent / "tls")
+    if config.tls is not None and not inherited.certificates:
+        make_authorities(config.cluster_id, config.tls.folder)
+        make_client_certificate(config.cluster_id, config.tls.folder, config.tls.client)
+    return {name: make_host(config, name, text, inherited.keys) for name in config.nodes}
+
+
+def make_host(config: ClusterConfig, name: str, text: str, backup_keys: Mapping[str, Path]) -> Path:
+    """What one host needs, and no more: no certificate's key but its own. text: of its cluster file."""
+    host = config.path.parent / name
+    host.mkdir(exist_ok=True)
+    (host / "cluster.toml").write_text(text, encoding="utf-8")
+    _copy(backup_keys, host)
+    if config.tls is not None:
+        own = make_node_certificate(config.cluster_id, config.tls.folder, name)
+        authorities = [config.tls.folder / f"{authority}.crt" for authority in (NODES_CA, CLIENTS_CA)]
+        _copy({path.name: path for path in (*own, *authorities)}, host / "tls")
+    return host
+
+
+def _copy(files: Mapping[str, Path], folder: Path) -> None:
+    """With their permissions; a key is never readable by others in between."""
+    for name, source in files.items():
+        (folder / name).parent.mkdir(mode=0o700, exist_ok=True)
+        (folder / name).touch(mode=0o600)
+        shutil.copy(source, folder / name)
+
+
+def _render(
+    cluster_id: str, hosts: Mapping[str, str], ports: tuple[int, int, int], head: list[str], spares: Container[str]
+) -> str:
+    lines = [
+        "# Made by `raftpay init`, the same on every host. cluster.example.toml explains all other keys.",
+        "[cluster]",
+        f"id = {json.dumps(cluster_id)}",
+        *head,
+    ]
+    text = "\n".join(lines) + "\n"
+    on_host: dict[str, int] = {}
+    for name, given in hosts.items():
+        host = _bare(name, given)
+        offset = on_host[host] = on_host.get(host, -1) + 1
+        table = node_table(name, host, [port and port + offset for port in ports])
+        text += section(f"nodes.{name}", table | ({"spare": True} if name in spares else {}))
+    return text
+
+
+def node_table(name: str, host: str, ports: Sequence[int]) -> dict[str, object]:
+    """A node's section. ports: for peers, clients and metrics; the last may be 0. Raises ConfigError."""
+    host, (peer, client, metrics) = _bare(name, host), ports
+    shown = f"[{host}]" if _is_ipv6(host) else host
+    table: dict[str, object] = {"peer": f"{shown}:{peer}", "client": f"{shown}:{client}"}
+    # To itself a host may know its name as a loopback address.
+    every = "[::]" if _is_ipv6(host) else "0.0.0.0"  # noqa: S104  the ledger is only for those with a certificate
+    if not is_loopback(host):
+        table |= {"peer_listen": f"{every}:{peer}", "client_listen": f"{every}:{client}"}
+    if metrics:
+        table["metrics"] = f"{shown if is_loopback(host) else every}:{metrics}"
+    return table | {"data": f"data-{name}"}
+
+
+def section(name: str, table: Mapping[str, object]) -> str:
+    """As TOML."""
+    return f"\n[{name}]\n" + "".join(
+        f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in table.items()
+    )
+
+
+def _bare(name: str, host: str) -> str:
+    """The host without the brackets of an IPv6 address. Raises ConfigError if it is more than a host."""
+    bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
+    if not _is_ipv6(bare) and set(host) & set("[]:/"):
+        raise ConfigError(
+            f"{name}={host}: expected a host name, an IPv4 or an IPv6 address, without a port. "
+            "--peer-port and --client-port set the ports"
+        )
+    return bare
+
+
+def _is_ipv6(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).version == 6
+    except ValueError:
+        return False
+
+
+Table = dict[str, Any]  # Any: what TOML carries
+
+
+class ReplacementNode(NamedTuple):
+    """A node with a new name. Where its zone or a port is None, it has that of the node that it replaces."""
+
+    name: str
+    host: str
+    zone: str | None = None
+    ports: tuple[int | None, ...] = (None, None, None)
+
+
+class NewHost:
+    """Checks everything, and writes nothing yet. All methods raise ConfigError.
+
+    config: the operator's file. members: as the leader has them. new: None if the machine keeps name and address.
+    node: the new one. is_member: the cluster knows it already. folder: what is to be copied to its host.
+    """
+
+    def __init__(
+        self, config: ClusterConfig, members: Sequence[MemberInfo], old: str, new: ReplacementNode | None
+    ) -> None:
+        by_name = {member.name: member for member in members}
+        if old not in by_name:
+            raise ConfigError(f"{old} is not a member; the members are {', '.join(by_name)}")
+        self._document = tomllib.loads(config.path.read_text(encoding="utf-8-sig"))
+        tables = {member.name: _table_of(member, self._document["nodes"]) for member in members}
+        places = {member.name: member.replaces for member in members if member.replaces}
+        if new is not None:
+            before = self._document["nodes"].get(new.name) if new.name in places else None
+            tables[new.name], places[new.name] = _successor_table(new, before or tables[old]), old
+            _check_name(new.name, tables[new.name], by_name.get(new.name), old)
+        elif old in places.values():
+            raise ConfigError(f"{old} is being replaced already: see `raftpay member list`")
+        for successor, replaced in places.items():
+            is_voter = successor in by_name and by_name[successor].is_voter
+            tables[successor]["spare"] = by_name[replaced].is_spare and not is_voter
+        name = old if new is None else new.name
+        self._document["nodes"] = {other: table for other, table in tables.items() if other not in places.values()}
+        self._config = parse(_render_document(self._document), config.path)
+        self._keys = _secrets(config)
+        self.node: NodeConfig = self._config.node(name)
+        self.is_member, self.folder = name in by_name, config.path.parent / name
+        _check_folder(self.folder, config, is_repeated=new is not None and self.is_member)
+
+    def write_folder(self) -> None:
+        """Only its owner may enter it: it has the keys."""
+        document = copy.deepcopy(self._document)
+        document.get("tls", {}).pop("folder", None)
+        for name, key in (("backup", KEY_NAME), ("standby", IDENTITY_NAME)):
+            if key in self._keys:
+                document[name]["key"] = key
+        try:
+            self.folder.mkdir(mode=0o700, exist_ok=True)
+            self.folder.chmod(0o700)
+            make_host(self._config, self.node.name, _render_document(document), self._keys)
+        except OSError as error:
+            raise ConfigError(
+                f"{self.folder} cannot be filled: {error.strerror}. Mend that, and run this again"
+            ) from error
+
+    def update_own_file(self) -> Path:
+        """For later commands, certificates and restores. Returns a copy of the file as it was, with its comments."""
+        path = self._config.path
+        before = path.with_name(f"{path.name}.before-{self.node.name}")
+        try:
+            if not before.exists():
+                shutil.copy(path, before)
+            with replace_atomically(path.resolve(), mode=path.stat().st_mode & 0o777) as file:
+                file.write(_render_document(self._document).encode())
+        except OSError as error:
+            raise ConfigError(f"{path} cannot be updated: {error.strerror}. Mend that, and run this again") from error
+        return before
+
+
+def _table_of(member: MemberInfo, in_file: dict[str, Table]) -> Table:
+    host, peer_port = split_address(member.peer)
+    guessed = node_table(member.name, host, (peer_port, split_address(member.client)[1], 0))
+    table = in_file.get(member.name) or guessed | {"client": member.client, "joins": True}
+    return table | {"spare": member.is_spare, "zone": table.get("zone", member.zone)}
+
+
+def _successor_table(new: ReplacementNode, like: Table) -> Table:
+    if complaint := name_complaint(new.name):
+        raise ConfigError(f"--with: {complaint}")
+    usual = (split_address(like[key])[1] if key in like else 0 for key in ("peer", "client", "metrics"))
+    ports = [port if given is None else given for given, port in zip(new.ports, usual, strict=True)]
+    data = Path(like["data"]).parent / f"data-{new.name}"
+    zone = like.get("zone", "") if new.zone is None else new.zone
+    return node_table(new.name, new.host, ports) | {"data": str(data), "joins": True, "zone": zone}
+
+
+def _check_name(name: str, table: Table, known: MemberInfo | None, old: str) -> None:
+    """The same command may be run again."""
+    if known is not None and (known.replaces, known.peer, known.client) != (old, table["peer"], table["client"]):
+        raise ConfigError(
+            f"--with: {name} is a member already, at {known.peer}. A new address needs a new name; if the new machine "
+            f"has the address of {old}, leave out --with"
+        )
+
+
+def _check_folder(folder: Path, config: ClusterConfig, *, is_repeated: bool) -> None:
+    """All that is in it goes to the new host. is_repeated: the new node may run there already."""
+    uses = {node.data: f"the data of {node.name}" for node in config.nodes.values()}
+    if config.tls is not None:
+        uses[config.tls.folder.resolve()] = "the keys of the CAs"
+    if use := uses.get(folder.resolve()):
+        raise ConfigError(
+            f"{folder} is for {use}, so it cannot be the new host's folder. Give the new node another name, with "
+            "--with NAME=HOST. Nothing was changed"
+        )
+    if not is_repeated and (found := next(folder.glob(f"*/{DIRECTORY_IDENTITY}"), None)):
+        raise ConfigError(
+            f"{found.parent} is a data directory, and a node must never start from an old copy of one. Move it out of "
+            f"{folder.name}, then run this again. Nothing was changed"
+        )
+
+
+def _secrets(config: ClusterConfig) -> dict[str, Path]:
+    """The backup's key files by their names on the new host."""
+    places = {KEY_NAME: config.backup, IDENTITY_NAME: config.standby}
+    keys = {name: place.key for name, place in places.items() if place is not None and place.key is not None}
+    for path in (*keys.values(), *([] if config.tls is None else [config.tls.folder / f"{NODES_CA}.key"])):
+        if not path.is_file():
+            raise ConfigError(
+                f"{path} is missing, and the new host's files cannot be made without it. Put it there, or use the "
+                "cluster file in the folder that `raftpay init` made. Nothing was changed"
+            )
+    return keys
+
+
+def _render_document(document: Table) -> str:
+    parts = [section(name, table) for name, table in document.items() if name != "nodes"]
+    for name, table in document["nodes"].items():
+        parts.append(section(f"nodes.{name}", {key: value for key, value in table.items() if value}))
+    return "# Written by `raftpay member replace`. cluster.example.toml explains all keys.\n" + "".join(parts)

@@ -1,0 +1,199 @@
+"""`raftpay check --deep`: checks the data directories of the nodes on this machine.
+
+Each archive is checked by itself (`raftpay.history.verification`) and compared with the books rebuilt from snapshot and journal
+(replica/replay.py). Then the nodes are compared with each other: segments with the same number, entries with the same index and
+term, and the books after one common entry, the last that all have or the one at which the running nodes were asked.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from itertools import combinations
+from pathlib import Path
+from typing import Final
+
+from raftpay.errors import StorageError
+from raftpay.history.parquet.store import ParquetStore, TableStore
+from raftpay.history.verification import SegmentFinding, check_archive, no_cross_check, no_rows
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.replica.replay import ReplayResult, last_entry, replay
+from raftpay.storage.directory import lock_if_unused, read_identity
+from raftpay.storage.disk import RealDisk
+
+_SIZES: Final = WindowSizes()
+# If a node is writing to the directory, a new journal file may be seen before the end of the last one.
+_TRIES_MAX: Final = 5
+# Segments between two progress messages.
+_TOLD_SEGMENTS: Final = 10
+
+
+@dataclass(slots=True)
+class ArchiveCheck:
+    """What was found on one node. problem: why its archive could not be checked to the end, or None.
+
+    unsealed: about the rows that are only in snapshot and journal.
+    cluster_id: "" if unreadable; then replay is None.
+    """
+
+    node: str
+    path: Path
+    cluster_id: str = ""
+    findings: list[SegmentFinding] = field(default_factory=list)
+    unsealed: list[SegmentFinding] = field(default_factory=list)
+    replay: ReplayResult | None = None
+    problem: str | None = None
+
+    @property
+    def rows(self) -> int:
+        return (self.findings + self.unsealed)[-1].manifest.rows.last if self.findings or self.unsealed else 0
+
+    @property
+    def problems(self) -> list[str]:
+        """All problems, each with its segment."""
+        found = [f"segment {one.manifest.number}: {problem}" for one in self.findings for problem in one.problems]
+        found += [f"not sealed yet: {problem}" for one in self.unsealed for problem in one.problems]
+        found += [] if self.problem is None else [self.problem]
+        return found if self.replay is None else found + self.replay.problems
+
+
+@dataclass(frozen=True, slots=True)
+class StateDigests:
+    """The books that running nodes have in memory. digests: by node, of the state after the entry `index`."""
+
+    index: int
+    digests: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class DeepCheck:
+    """The outcome. elsewhere: nodes whose directories are not on this machine. common: the entry after which the books
+    are compared.
+    """
+
+    archives: list[ArchiveCheck]
+    elsewhere: list[str]
+    common: StateDigests
+
+    @property
+    def differences(self) -> list[str]:
+        """What differs between the nodes."""
+        replays = {archive.node: archive.replay for archive in self.archives if archive.replay is not None}
+        return [
+            *self._segments(),
+            *_different_entries(replays),
+            *_different_states(replays, self.common.index),
+            *self._in_memory(replays),
+        ]
+
+    def _in_memory(self, replays: Mapping[str, ReplayResult]) -> list[str]:
+        """Running nodes whose books differ from those on their disks."""
+        return [
+            (
+                f"{name}: the ledger in memory after entry {self.common.index} differs from the one rebuilt from its "
+                "snapshot and journal"
+            )
+            for name, made in replays.items()
+            if made.common is not None and self.common.digests.get(name, made.common[1]) != made.common[1]
+        ]
+
+    def _segments(self) -> list[str]:
+        digests: dict[int, dict[bytes, list[str]]] = {}
+        for archive in self.archives:
+            for finding in archive.findings:
+                digests.setdefault(finding.manifest.number, {}).setdefault(finding.manifest.digest, []).append(
+                    archive.node
+                )
+        return [
+            f"segment {number} differs between {' and '.join(', '.join(nodes) for nodes in found.values())}"
+            for number, found in sorted(digests.items())
+            if len(found) > 1
+        ]
+
+    @property
+    def is_good(self) -> bool:
+        return bool(self.archives) and not self.differences and not any(one.problems for one in self.archives)
+
+
+def check_deeply(
+    directories: Mapping[str, Path],
+    *,
+    told: Callable[[str], None],
+    running: StateDigests | None = None,
+    sizes: WindowSizes = _SIZES,
+) -> DeepCheck:
+    """Check those of the data directories that are on this machine, by node.
+
+    told: receives progress messages. running: what the nodes have just answered. sizes: those of the cluster.
+    """
+    store = ParquetStore()
+    archives = [_opened(node, path) for node, path in directories.items() if path.is_dir()]
+    known = [archive for archive in archives if archive.cluster_id]
+    with ExitStack() as held:
+        in_use = [archive.node for archive in known if not held.enter_context(lock_if_unused(archive.path))]
+        ends = (last_entry(archive.path, archive.cluster_id)[1] for archive in known)
+        common = StateDigests(min(ends, default=0)) if running is None else running
+        for archive in known:
+            told(f"{archive.node}: replaying snapshot and journal")
+            for _ in range(_TRIES_MAX if archive.node in in_use else 1):
+                archive.replay = replay(archive.path, archive.cluster_id, store, sizes, common_index=common.index)
+                if not archive.replay.problems:
+                    break
+            _check_sealed(archive, store, told)
+    return DeepCheck(archives, [node for node, path in directories.items() if not path.is_dir()], common)
+
+
+def _opened(node: str, path: Path) -> ArchiveCheck:
+    try:
+        return ArchiveCheck(node, path, read_identity(path)[0])
+    except StorageError as error:
+        return ArchiveCheck(node, path, problem=str(error))
+
+
+def _check_sealed(archive: ArchiveCheck, store: TableStore, told: Callable[[str], None]) -> None:
+    disk, made = RealDisk(archive.path), archive.replay
+    told(f"{archive.node}: reading sealed history")
+    witness, unsealed = (no_cross_check, no_rows) if made is None else (made.beside, made.unsealed)
+    try:
+        for finding in check_archive(disk, archive.cluster_id, store, witness, unsealed):
+            (archive.findings if finding.is_sealed else archive.unsealed).append(finding)
+            if finding.is_sealed and len(archive.findings) % _TOLD_SEGMENTS == 0:
+                told(f"{archive.node}: reading sealed history from segment {len(archive.findings)} on")
+    except StorageError as error:
+        archive.problem = str(error)
+    if made is not None:
+        made.ledger = None  # Free it before the next replay.
+
+
+def _different_entries(replays: dict[str, ReplayResult]) -> Iterator[str]:
+    """If two logs have an entry with the same index and term, it is the same (log matching, Raft paper 5.3)."""
+    for (name, one), (other_name, other) in combinations(replays.items(), 2):
+        first = max(one.first_index, other.first_index)
+        count = min(one.first_index + len(one.terms), other.first_index + len(other.terms)) - first
+        if count <= 0:
+            continue
+        pairs = zip(_entries(one, first, count), _entries(other, first, count), strict=True)
+        wrong = [(index, a[0]) for index, (a, b) in enumerate(pairs, first) if a[0] == b[0] and a[1] != b[1]]
+        if wrong:
+            yield (
+                f"{len(wrong)} entries with the same index and term differ between {name} and {other_name}, "
+                f"first entry {wrong[0][0]} of term {wrong[0][1]}"
+            )
+
+
+def _entries(made: ReplayResult, first: int, count: int) -> Iterator[tuple[int, int]]:
+    """Term and hash of each entry."""
+    place = first - made.first_index
+    return zip(made.terms[place : place + count], made.prints[place : place + count], strict=True)
+
+
+def _different_states(replays: dict[str, ReplayResult], common_index: int) -> Iterator[str]:
+    """Up to an entry with the same index and term the logs are equal, and so must be the books (Raft paper 5.3)."""
+    digests: dict[int, dict[str, list[str]]] = {}
+    for name, each in replays.items():
+        if each.common is not None:
+            term, digest = each.common
+            digests.setdefault(term, {}).setdefault(digest, []).append(name)
+    for term, found in digests.items():
+        if len(found) > 1:
+            sides = " and ".join(", ".join(names) for names in found.values())
+            yield f"the ledgers after entry {common_index} of term {term} differ between {sides}"

@@ -1,0 +1,264 @@
+"""The current members of the cluster and their state, as learned from the nodes themselves.
+
+A cluster file may be outdated, and today's leader may not be in it. So every node that answers is asked for the others,
+and these in turn; the leader's answer counts, because it learns of changes first. Everything that asks nodes one by one
+(status, check, rebuild, member list) starts here.
+
+Where payments may go, given the addresses of a cluster and of its standby. Used by the commands that move money.
+
+Each cluster knows only its own members, and both may call their nodes n1, n2 and n3. So the addresses are first sorted
+by cluster. client/live_ledger.py says which has the live ledger; this adds a refusal if there is a second one.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from raftpay.admin.probe import TIMEOUT_S, ask, ask_all, probe
+from raftpay.client.live_ledger import KnownClusters, greeting_of
+from raftpay.errors import ConfigError, ProtocolError
+from raftpay.protocol import MemberList, NodeStatus, Operations, Request
+
+# A command that moves money should not wait long for a node that hangs.
+_QUICK_TIMEOUT_S: Final = 0.5
+_NO_ANSWER: Final = "no answer"
+# The answer of a node that knows no members yet.
+_NOBODY: Final = MemberList(0, None, [])
+
+
+@dataclass(frozen=True, slots=True)
+class SurveyedNode:
+    """A node, and what it said.
+
+    address: of its client port. is_member: it belongs to the cluster, as far as anyone knows.
+    status: None if it did not answer, or not as a node of this cluster; `problem` says why.
+    is_foreign: it answered as a node of another cluster.
+    """
+
+    name: str
+    address: str
+    is_member: bool
+    status: NodeStatus | None
+    problem: str = ""
+    is_foreign: bool = False
+
+    @property
+    def is_down(self) -> bool:
+        """Nothing answered. A node that answered, but not us, may well serve others."""
+        return self.status is None and self.problem == _NO_ANSWER
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterSurvey:
+    """All nodes at one moment.
+
+    nodes: all members, then others that answered. leader: the status of the node that leads with a majority.
+    members: the configuration in force according to that leader; without a leader, the newest that any node has, or
+        None.
+    """
+
+    nodes: Sequence[SurveyedNode]
+    leader: NodeStatus | None
+    members: MemberList | None
+
+    @property
+    def member_addresses(self) -> dict[str, str]:
+        """The client addresses of the members, by name."""
+        return {node.name: node.address for node in self.nodes if node.is_member}
+
+    @property
+    def ledgers(self) -> list[list[str]]:
+        """The nodes that have data, grouped by founding. Two groups can never agree."""
+        names: dict[int, list[str]] = {}
+        for node in self.nodes:
+            if node.status is not None and node.status.founding_id:
+                names.setdefault(node.status.founding_id, []).append(node.name)
+        return list(names.values())
+
+    def data_directories(self, in_file: Mapping[str, Path]) -> dict[str, Path]:
+        """The members' data directories: as reported by the nodes, or from the cluster file for nodes that are down."""
+        found = {}
+        for node in self.nodes:
+            if node.is_member and node.status is not None:
+                found[node.name] = Path(node.status.data_directory)
+            elif node.is_member and node.name in in_file:
+                found[node.name] = in_file[node.name]
+        return found
+
+
+@dataclass(frozen=True, slots=True)
+class _Answer:
+    """The answer from one address; for the fields see SurveyedNode."""
+
+    status: NodeStatus | None
+    members: MemberList = _NOBODY
+    problem: str = ""
+    is_foreign: bool = False
+
+    @property
+    def term(self) -> int:
+        return 0 if self.status is None else self.status.term
+
+
+def survey_cluster(
+    addresses: Mapping[str, str],
+    *,
+    cluster_id: str | None = None,
+    timeout_s: float = TIMEOUT_S,
+    certificate: Path | None = None,
+) -> ClusterSurvey:
+    """Ask the nodes at these client addresses (by name), and all nodes that they name.
+
+    cluster_id: from the cluster file; a node of another cluster counts as not answering.
+    certificate: see probe.py.
+    """
+    names = {address: name for name, address in addresses.items()}
+    answers: dict[str, _Answer] = {}
+    while unasked := {address: address for address in names if address not in answers}:
+        found = ask_all(unasked, lambda address: _ask(address, cluster_id, timeout_s, certificate))
+        answers |= found
+        for member in (member for answer in found.values() for member in answer.members.members):
+            if member.client:
+                names.setdefault(member.client, member.name)
+    leading = [answer for answer in answers.values() if answer.status is not None and answer.status.leads]
+    leader = max(leading, key=lambda answer: answer.term, default=None)
+    members = leader or max(answers.values(), key=lambda answer: answer.members.index)
+    return ClusterSurvey(
+        _nodes(names, answers, members.members),
+        None if leader is None else leader.status,
+        members.members if members.members.members else None,
+    )
+
+
+def reachable_addresses(
+    addresses: Mapping[str, str], *, cluster_id: str | None = None, certificate: Path | None = None
+) -> list[str]:
+    """Where a client may send money: the members' client addresses, unless a node of another cluster answers there.
+
+    The node with the newest books comes first, and those that do not answer last.
+    Raises ConfigError if only nodes of other clusters answer, or if there are two ledgers under one name.
+    """
+    view = survey_cluster(addresses, cluster_id=cluster_id, timeout_s=_QUICK_TIMEOUT_S, certificate=certificate)
+    foreign = [node for node in view.nodes if node.is_foreign]
+    if foreign and all(node.status is None for node in view.nodes):
+        raise ConfigError(
+            f"{foreign[0].address}: {foreign[0].problem}. Nothing was sent: use the cluster.toml of the cluster that "
+            "you mean, or stop the one that has taken its ports"
+        )
+    leading = {node.status.founding_id for node in view.nodes if node.status is not None and node.status.leads}
+    if len(leading) > 1:
+        groups = "; ".join(map(", ".join, view.ledgers))
+        raise ConfigError(
+            f"there are {len(view.ledgers)} ledgers under this name, bootstrapped separately: {groups}. Nothing was "
+            "sent: stop the nodes whose ledger is the wrong one, and keep their data"
+        )
+    # A ledger without a leader may remain beside the cluster; it is skipped.
+    return [
+        node.address
+        for node in sorted(view.nodes, key=_progress, reverse=True)
+        if node.is_member
+        and not node.is_foreign
+        and not (node.status is not None and leading and node.status.founding_id not in {0, *leading})
+    ]
+
+
+def _ask(address: str, cluster_id: str | None, timeout_s: float, certificate: Path | None) -> _Answer:
+    try:
+        status = probe(address, timeout_s=timeout_s, certificate=certificate)
+        if status is None:
+            return _Answer(None, problem=_NO_ANSWER)
+        if cluster_id is not None and status.cluster_id != cluster_id:
+            found = f"the node there belongs to the cluster {status.cluster_id}, not to {cluster_id}"
+            return _Answer(None, problem=found, is_foreign=True)
+        members = ask(address, Operations.members, Request(), timeout_s=timeout_s, certificate=certificate)
+        return _Answer(status, members or _NOBODY)
+    except ProtocolError as error:
+        return _Answer(None, problem=str(error))
+
+
+def _progress(node: SurveyedNode) -> int:
+    return -1 if node.status is None else node.status.applied_index
+
+
+def _nodes(names: Mapping[str, str], answers: Mapping[str, _Answer], members: MemberList) -> list[SurveyedNode]:
+    """The members, then other nodes that answered. If nobody knows any members yet, all nodes count as members."""
+    found: dict[str, SurveyedNode] = {}
+    in_force = {member.name: member.client for member in members.members}
+    for address, answer in answers.items():
+        name = names[address] if answer.status is None else answer.status.name
+        is_member = name in in_force or not in_force
+        # A member's address may have changed since the file or the log entry was written; the one that answers is
+        # right.
+        if name not in found or found[name].status is None:
+            found[name] = SurveyedNode(name, address, is_member, answer.status, answer.problem, answer.is_foreign)
+    for name, address in in_force.items():
+        found.setdefault(name, SurveyedNode(name, address, True, None, "its client address is not known"))
+    shown = [node for node in found.values() if node.is_member or node.status is not None]
+    return sorted(shown, key=lambda node: not node.is_member)
+
+
+# A command that moves money should not wait long for a node that hangs.
+_TIMEOUT_S: Final = 0.5
+
+
+def ledger_addresses(given: Sequence[str], *, certificate: Path | None = None) -> list[str]:
+    """The client addresses of all clusters that keep this ledger, the active one first.
+
+    Addresses that do not answer now, or of a closed cluster, come last: they may be, or become, those of the standby.
+    Raises ConfigError if payments could end up in two ledgers.
+    """
+    statuses = ask_all({address: address for address in given}, lambda address: try_status(address, certificate))
+    found = []
+    for cluster in choose_clusters({address: status for address, status in statuses.items() if status}):
+        found += reachable_addresses({address: address for address in cluster}, certificate=certificate)
+    later = (address for address in given if (status := statuses[address]) is None or status.epoch.is_ended)
+    return list(dict.fromkeys([*found, *later]))
+
+
+def live_addresses(given: Sequence[str], *, certificate: Path | None = None) -> list[str]:
+    """Those of the cluster with the live ledger, if a standby or a replaced cluster answers too; otherwise none."""
+    statuses = ask_all({address: address for address in given}, lambda address: try_status(address, certificate))
+    answering = {address: status for address, status in statuses.items() if status and status.founding_id}
+    with suppress(ConfigError):
+        if len({status.epoch.number for status in answering.values()}) > 1:
+            return choose_clusters(answering)[0]
+    return []
+
+
+def choose_clusters(statuses: Mapping[str, NodeStatus]) -> list[list[str]]:
+    """The addresses, by cluster: the active one, then its standbys. Raises ConfigError."""
+    known, nodes = KnownClusters(), {address: greeting_of(status) for address, status in statuses.items()}
+    for address, node in nodes.items():
+        known.meet(address, node)
+    clusters: dict[int, list[str]] = {}
+    main = None
+    for address in sorted(nodes, key=lambda address: (known.rank(nodes[address]), not statuses[address].leads)):
+        status = statuses[address]
+        main = main or status
+        if status.epoch.is_copy and not main.epoch.is_copy:
+            continue
+        if status.founding_id == main.founding_id or _may_take_over(status, main):
+            clusters.setdefault(status.founding_id, []).append(address)
+        elif status.leads and not known.is_past(nodes[address]):
+            raise ConfigError(
+                f"there are two ledgers: one at {clusters[main.founding_id][0]}, another at {address}. "
+                "Nothing was sent: give only the addresses of the cluster that you mean, and of its standby"
+            )
+    return list(clusters.values())
+
+
+def try_status(address: str, certificate: Path | None) -> NodeStatus | None:
+    """The status of the node at this address; None if it does not tell."""
+    try:
+        return probe(address, timeout_s=_TIMEOUT_S, certificate=certificate)
+    except ProtocolError:
+        return None
+
+
+def _may_take_over(other: NodeStatus, main: NodeStatus) -> bool:
+    """Whether payments may go on in the other cluster: it is a standby of the same ledger, or main is its standby."""
+    if other.following is not None:
+        return other.epoch.origin_id in (main.founding_id, main.epoch.origin_id)
+    return main.following is not None and main.epoch.origin_id == other.founding_id

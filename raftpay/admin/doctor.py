@@ -1,0 +1,116 @@
+"""Collects what the doctor judges with blocking calls, for the command line; and makes the bug report."""
+
+import platform
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+import raftpay
+from raftpay.admin.discovery import ClusterSurvey, SurveyedNode, survey_cluster
+from raftpay.admin.probe import ask, ask_all
+from raftpay.errors import ProtocolError
+from raftpay.health.diagnosis import diagnose_cluster, past_findings
+from raftpay.health.findings import Diagnosis
+from raftpay.health.observations import ObservedNode
+from raftpay.indicators import INDICATORS, PEER_INDICATORS, Sample
+from raftpay.protocol import Operations, SamplesAfter
+from raftpay.protocol.status import AutomaticStep
+
+ANSWER_TIMEOUT_S: Final = 1.5
+
+
+def observe(view: ClusterSurvey, certificate: Path | None, known: Sequence[ObservedNode] = ()) -> list[ObservedNode]:
+    """The members of this view with their samples. known: an earlier result, to fetch only what is new."""
+    before = {node.name: node for node in known}
+    members = {member.name: member for member in view.members.members} if view.members is not None else {}
+    seen = {node.name: node for node in view.nodes if node.is_member}
+
+    def observe_one(name: str) -> ObservedNode:
+        node = before.get(name) or ObservedNode(name=name)
+        if (member := members.get(name)) is not None:
+            node = replace(node, zone=member.zone, is_voter=member.is_voter, is_spare=member.is_spare)
+        return _with_samples(node, seen[name], certificate)
+
+    return list(ask_all({name: name for name in seen}, observe_one).values())
+
+
+def _with_samples(known: ObservedNode, seen: SurveyedNode, certificate: Path | None) -> ObservedNode:
+    node = replace(known, address=seen.address).with_status(
+        seen.status, "" if seen.is_down else seen.problem, time.time()
+    )
+    if seen.status is not None:
+        asked = SamplesAfter(known.after_s(seen.status))
+        with suppress(ProtocolError):
+            new = ask(seen.address, Operations.indicators, asked, timeout_s=ANSWER_TIMEOUT_S, certificate=certificate)
+            # A node of an older release refuses.
+            if new is not None:
+                return node.with_samples(new, time.time(), is_all=not asked.after_s)
+    return node
+
+
+def automatic_steps(nodes: Sequence[ObservedNode]) -> list[AutomaticStep]:
+    """The latest that any of them knows of, the oldest first."""
+    return sorted({step for node in nodes if node.status is not None for step in node.status.automatic})
+
+
+def diagnose(
+    addresses: Mapping[str, str], *, cluster_id: str | None = None, certificate: Path | None = None
+) -> Diagnosis:
+    """Ask the nodes once, and judge. The arguments are those of `survey_cluster`."""
+    view = survey_cluster(addresses, cluster_id=cluster_id, timeout_s=ANSWER_TIMEOUT_S, certificate=certificate)
+    return diagnose_cluster(observe(view, certificate), time.time())
+
+
+def bundle(nodes: Sequence[ObservedNode], diagnosis: Diagnosis) -> dict[str, Any]:  # Any: what JSON carries
+    """All that the doctor knows, for a bug report.
+
+    Only what a `monitor` may see, and of that no free text, which can name an id, a path or a backup's URL.
+    """
+    findings = past_findings(nodes, diagnosis.time_s)
+    return {
+        "raftpay": raftpay.__version__,
+        "python": platform.python_version(),
+        "system": f"{platform.system()} {platform.release()} {platform.machine()}",
+        "time_s": diagnosis.time_s,
+        "summary": diagnosis.summary,
+        "findings": [
+            {
+                name: getattr(one, name)
+                for name in ("node", "condition", "cause", "title", "since_s", "until_s", "explanation")
+            }
+            for one in findings
+        ],
+        "indicators": {name: about._asdict() for name, about in INDICATORS.items()},
+        "peer_indicators": {name: about._asdict() for name, about in PEER_INDICATORS.items()},
+        "nodes": [
+            {
+                "name": node.name,
+                "zone": node.zone,
+                "machine": node.machine,
+                "status": _without_text(msgspec.to_builtins(node.status)),
+                "samples": [_named(sample, node) for sample in node.samples],
+            }
+            for node in nodes
+        ],
+    }
+
+
+def _without_text(value: object, key: str = "") -> object:
+    match value:
+        case dict():
+            return {name: _without_text(item, name) for name, item in value.items()}
+        case list():
+            return [_without_text(item, key) for item in value]
+        case str() if value and key not in ("name", "version", "role", "leader"):
+            return "(left out)"
+    return value
+
+
+def _named(sample: Sample, node: ObservedNode) -> dict[str, object]:
+    peers = {name: msgspec.structs.asdict(peer) for name, peer in sample.peers.items()}
+    return msgspec.structs.asdict(sample) | {"time_s": node.time_of(sample), "peers": peers}

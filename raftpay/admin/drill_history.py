@@ -1,0 +1,41 @@
+"""The history of drills: what is left of each is its report. Light, because `raftpay status` reads it, too."""
+
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from raftpay.errors import ConfigError
+
+FOLDER_NAME: Final = "drills"
+JSON_NAME: Final = "report.json"
+
+
+class LostPayments(Struct, frozen=True):
+    count: int
+
+
+class PastDrill(Struct, frozen=True):
+    """What a list needs of a report; for the fields see lab/drills/report.py."""
+
+    drill: str
+    cluster_id: str
+    is_live: bool
+    is_good: bool
+    began_at: str
+    outage_s: float
+    lost: LostPayments
+    target: str = ""
+    operator: str = ""
+
+
+def read_drill_history(folder: Path) -> dict[Path, PastDrill]:
+    """The reports in this folder, oldest first. Raises ConfigError if one cannot be read."""
+    found = {}
+    for path in folder.glob(f"*/{JSON_NAME}"):
+        try:
+            found[path] = msgspec.json.decode(path.read_bytes(), type=PastDrill)
+        except (OSError, msgspec.DecodeError) as error:
+            raise ConfigError(f"{path} is not the report of a drill: {error}. Move it away") from error
+    return dict(sorted(found.items(), key=lambda one: one[1].began_at))

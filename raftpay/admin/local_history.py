@@ -1,0 +1,114 @@
+"""The data directories of nodes on this machine and the history in them. The nodes may be running."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from raftpay.admin.discovery import ClusterSurvey
+from raftpay.analytics.sql import DAMAGE_ADVICE
+from raftpay.errors import ConfigError, CorruptionError, DataDirectoryError
+from raftpay.history.chain import FOLDER, Manifest, segments_in
+from raftpay.history.chain_reader import ChainReader
+from raftpay.history.columns import SegmentColumns
+from raftpay.history.parquet.store import ParquetStore
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.replica.replay import last_entry, replay
+from raftpay.storage.directory import read_identity
+from raftpay.storage.disk import RealDisk
+
+_SIZES: Final = WindowSizes()
+# If a node is writing to the directory, a read may be inconsistent; then it is repeated.
+_TRIES_MAX: Final = 5
+
+
+@dataclass(frozen=True, slots=True)
+class KnownHistory:
+    """All rows in a data directory. manifests: of the sealed segments. recent: the segments after them.
+
+    time: the ledger's after the last of them. last_index, last_term: of the last log entry included; 0 if only sealed
+        rows were read.
+    """
+
+    manifests: list[Manifest]
+    recent: list[SegmentColumns]
+    time: int
+    last_index: int = 0
+    last_term: int = 0
+
+    @property
+    def recent_rows(self) -> int:
+        return sum(len(segment.transfers) for segment in self.recent)
+
+
+def data_directory(view: ClusterSurvey, in_file: Mapping[str, Path], node: str | None) -> Path:
+    """The directory on this machine to read: that of `node`, or else that of the member with the most history.
+
+    That is the leader; if its directory is not here, the member whose journal reaches furthest. A removed node is read
+    only if it is named. Raises ConfigError if there is no such node, or no directory here.
+    """
+    members = view.data_directories(in_file)
+    known = members if node is None else {**in_file, **members}
+    if node is not None and node not in known:
+        raise ConfigError(f"there is no node {node!r} in the cluster; there are {', '.join(known)}")
+    wanted = known if node is None else {node: known[node]}
+    # All nodes may use the same path, each on its own machine.
+    here = {name: path for name, path in wanted.items() if is_directory_of(path, name)}
+    if not here:
+        raise ConfigError(
+            f"no member's data directory is on this machine: {', '.join(map(str, wanted.values()))}. "
+            "Run this where a node runs, or pass a copy of its directory with --data"
+        )
+    if view.leader is not None and view.leader.name in here:
+        return here[view.leader.name]
+    return max(here.values(), key=lambda path: last_entry(path, read_identity(path)[0]))
+
+
+def is_directory_of(path: Path, name: str) -> bool:
+    try:
+        return read_identity(path)[1] == name
+    except DataDirectoryError:
+        return False
+
+
+def sealed_manifests(path: Path) -> list[Manifest]:
+    """The sealed segments in a data directory.
+
+    Raises StorageError, and CorruptionError if a segment is incomplete although a later one exists.
+    """
+    cluster_id, _ = read_identity(path)
+    disk = RealDisk(path)
+    # List them first: a running node may seal more meanwhile, and some files of its newest segment may exist already.
+    newest = max(segments_in(f"{FOLDER}/{name}" for name in disk.list(FOLDER)), default=0)
+    manifests = ChainReader(disk, ParquetStore()).manifests(cluster_id)
+    if newest > len(manifests):
+        raise CorruptionError(
+            f"{path / FOLDER}: segment {len(manifests)} is incomplete, or not the one that the next segment continues, "
+            f"although segment {newest} exists. {DAMAGE_ADVICE}"
+        )
+    return manifests
+
+
+def sealed_history(path: Path) -> KnownHistory:
+    """The sealed history in a data directory. Raises like sealed_manifests."""
+    manifests = sealed_manifests(path)
+    return KnownHistory(manifests, [], manifests[-1].time if manifests else 0)
+
+
+def known_history(path: Path, committed_index: int | None, sizes: WindowSizes = _SIZES) -> KnownHistory:
+    """The sealed history in a data directory, and what snapshot and journal have after it.
+
+    committed_index: later entries are left out; None if no node says what is committed, then all are included. Raises
+        like sealed_manifests, and CorruptionError if snapshot or journal cannot be read.
+    """
+    cluster_id, _ = read_identity(path)
+    for _ in range(_TRIES_MAX):
+        made = replay(path, cluster_id, ParquetStore(), sizes, last_index=committed_index)
+        if not made.problems:
+            break
+    if made.ledger is None:
+        raise CorruptionError(f"{path}: {made.problems[-1]}. {DAMAGE_ADVICE}")
+    # Read last, so that segments sealed meanwhile are not counted twice.
+    sealed = sealed_history(path)
+    recent = list(made.unsealed(len(sealed.manifests)))
+    return KnownHistory(sealed.manifests, recent, max(sealed.time, made.ledger.time), made.last_index, made.last_term)

@@ -1,0 +1,81 @@
+"""Backups of a running cluster: which node on this machine to take one from, and what that node has applied."""
+
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from raftpay.admin.check import ANSWER_TIMEOUT_S
+from raftpay.admin.discovery import ClusterSurvey, SurveyedNode
+from raftpay.admin.local_history import is_directory_of
+from raftpay.admin.probe import ask, catch_up_problem, probe, wait_for
+from raftpay.backup.repository import BackupRepository, SavedState
+from raftpay.backup.upload import AppliedState, take_backup
+from raftpay.errors import ConfigError, NotCommitted, Rejected
+from raftpay.protocol import DigestAt, NodeStatus, Operations
+
+
+def back_up(
+    view: ClusterSurvey,
+    in_file: Mapping[str, Path],
+    open_target: Callable[[], BackupRepository],
+    *,
+    node: str | None,
+    deadline_s: float,
+    certificate: Path | None,
+) -> SavedState:
+    """Back up everything that the cluster had acknowledged before the call.
+
+    open_target: called only once there is something to write, because the first writer sets the target's key.
+    node: the one whose data directory is read; None chooses a follower if there is one. Raises ConfigError if no
+        running node's directory is on this machine, NotCommitted if the node does not keep up with a leader.
+    """
+    seen, path = _source(view, in_file, node)
+
+    def applied() -> AppliedState:
+        return _applied(seen, peers, deadline_s, certificate)
+
+    peers = {member.name: member.peer for member in (view.members.members if view.members else ())}
+    if problem := wait_for(catch_up_problem, seen.address, deadline_s=deadline_s, certificate=certificate):
+        raise NotCommitted(f"{seen.name} ({seen.address}): {problem}. No backup was made")
+    if (status := probe(seen.address, certificate=certificate)) is not None:
+        _check_is_no_copy(status)
+    return take_backup(path, open_target(), applied)
+
+
+def _check_is_no_copy(status: NodeStatus) -> None:
+    if status.epoch.is_copy:
+        raise Rejected("this is a test copy, and its backup could be mistaken for the real one. Nothing was written")
+
+
+def _source(view: ClusterSurvey, in_file: Mapping[str, Path], wanted: str | None) -> tuple[SurveyedNode, Path]:
+    """The follower that has applied most, or else the leader: a backup reads much, and the leader has most to do."""
+    paths = view.data_directories(in_file)
+    here = [
+        (node.status.role != "leader", node.status.applied_index, node.name, node)
+        for node in view.nodes
+        if node.status is not None and node.name in paths and is_directory_of(paths[node.name], node.name)
+        if wanted in (None, node.name)
+    ]
+    if not here:
+        which = (
+            "no running member's data directory is" if wanted is None else f"{wanted} does not run, or its data is not"
+        )
+        raise ConfigError(f"{which} on this machine. Run this where a node runs")
+    *_, name, node = max(here, key=lambda found: found[:3])
+    return node, paths[name]
+
+
+def _applied(node: SurveyedNode, peers: Mapping[str, str], deadline_s: float, certificate: Path | None) -> AppliedState:
+    started_s = time.monotonic()
+    # Without doubt the node has applied everything that was acknowledged before the question.
+    problem = wait_for(catch_up_problem, node.address, deadline_s=deadline_s, certificate=certificate)
+    if not problem:
+        left_s = max(ANSWER_TIMEOUT_S, deadline_s - (time.monotonic() - started_s))
+        digest = ask(node.address, Operations.state_digest, DigestAt(), timeout_s=left_s, certificate=certificate)
+        status = probe(node.address, certificate=certificate)
+        if digest is not None and status is not None:
+            _check_is_no_copy(status)
+            is_unopened = not status.epoch.is_open and not status.epoch.is_ended
+            return AppliedState(status.founding_id, digest.index, digest.digest, peers, is_unopened)
+        problem = "it stopped answering"
+    raise NotCommitted(f"{node.name} ({node.address}): {problem}. No backup was made")

@@ -1,0 +1,111 @@
+"""Moves a node's data aside, so that it starts anew from its peers. Called by `raftpay node rebuild`.
+
+The safety of its return is ensured elsewhere: an empty directory is another incarnation, which does not count for its
+peers until it has caught up (raft/membership.py).
+"""
+
+import errno
+import os
+import stat
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from raftpay.admin.discovery import survey_cluster
+from raftpay.config import ClusterConfig
+from raftpay.errors import DataDirectoryError, LocalClusterError
+from raftpay.storage.directory import ASIDE_PREFIX, IDENTITY_NAME, contents, lock_if_unused, take_lock
+from raftpay.storage.disk import RealDisk, storage_error
+
+_PAUSE_S: Final = 0.1
+# The directory is a mount point, or its parent is not ours to change.
+_STAYS: Final = (errno.EBUSY, errno.EXDEV, errno.EACCES, errno.EPERM, errno.EROFS)
+_MOVING: Final = "rebuild-unfinished"
+
+
+def put_aside(config: ClusterConfig, name: str, *, leader_within_s: float | None) -> Path | None:
+    """Leave the node an empty data directory. Returns where its data is now, or None if it had none.
+
+    leader_within_s: how long to wait for another node that leads with a majority; None: do not require one.
+    Raises LocalClusterError if none leads by then, DataDirectoryError if the node is running, StorageError.
+    """
+    path = config.node(name).data
+    with lock_if_unused(path) as is_unused:
+        if not is_unused:
+            raise DataDirectoryError(f"{name} is running: stop it first. Nothing was put aside")
+    if leader_within_s is not None:
+        _wait_served(config, name, leader_within_s)
+    if not path.is_dir() or not contents(path):
+        return None
+    lock = take_lock(path)
+    stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+    try:
+        return _try_rename(path, stamp) or _move_contents(path, stamp)
+    except OSError as error:
+        raise storage_error(error, f"moving {path} aside") from error
+    finally:
+        os.close(lock)
+
+
+def _try_rename(path: Path, stamp: str) -> Path | None:
+    """Rename the directory, and leave an empty one like it: the node's user may not be able to create one there."""
+    aside, before = _unused(path.with_name(f"{path.name}.{ASIDE_PREFIX}{stamp}")), path.stat()
+    try:
+        path.rename(aside)
+    except OSError as error:
+        if error.errno not in _STAYS:
+            raise
+        return None
+    path.mkdir(mode=0o700, exist_ok=True)
+    made = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        with suppress(PermissionError):
+            os.chown(made, before.st_uid, before.st_gid)
+        os.chmod(made, stat.S_IMODE(before.st_mode))
+    finally:
+        os.close(made)
+    RealDisk(path.parent).fsync_folder()
+    return aside
+
+
+def _move_contents(path: Path, stamp: str) -> Path:
+    """Move everything into a folder inside the directory. If this is interrupted, running it again completes it."""
+    aside, disk = _unused(path / f"{ASIDE_PREFIX}{stamp}"), RealDisk(path)
+    disk.make_folder(_MOVING)
+    # The identity goes first: no node starts with half of its files.
+    for name in sorted(contents(path), key=lambda name: name != IDENTITY_NAME):
+        if name != _MOVING:
+            disk.rename(name, f"{_MOVING}/{name}")
+            disk.fsync_folder(_MOVING)
+            disk.fsync_folder()
+    disk.rename(_MOVING, aside.name)
+    disk.fsync_folder()
+    return aside
+
+
+def _unused(aside: Path) -> Path:
+    if aside.exists():
+        raise DataDirectoryError(f"{aside} exists; run this again in a second, or move it away")
+    return aside
+
+
+def _wait_served(config: ClusterConfig, name: str, within_s: float) -> None:
+    """Wait for another leader. Without one the node could not come back, and the data on its disk may still be
+    needed.
+    """
+    addresses = {node.name: node.client for node in config.nodes.values()}
+    deadline = time.monotonic() + within_s
+    while True:
+        view = survey_cluster(addresses, cluster_id=config.cluster_id, certificate=config.certificate)
+        if view.leader is not None and view.leader.name != name:
+            return
+        if time.monotonic() >= deadline:
+            break
+        time.sleep(_PAUSE_S)
+    others = [node for node in view.nodes if node.is_member and node.name != name]
+    seen = "; ".join(f"{node.name} ({node.address}): {node.problem or 'up, but does not lead'}" for node in others)
+    raise LocalClusterError(
+        f"no other node led with a majority behind it within {within_s:g} s, so {name} could fetch nothing, and its "
+        f"data may be the last. {seen}. Nothing was put aside: start the other nodes first"
+    )

@@ -1,0 +1,203 @@
+"""Quick questions to a single node: blocking, one attempt, a short timeout.
+
+For supervisors, tables and checks, which ask every node separately and where silence is an answer too. Programs that
+want the cluster's answer use raftpay.client. `certificate`: the caller's, as in `raftpay.Client`; None without TLS.
+"""
+
+import socket
+import ssl
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from raftpay.errors import ConfigError, NotCommitted, ProtocolError
+from raftpay.health.status_checks import why_not_ready
+from raftpay.protocol import LookupRequest, NodeStatus, Operation, Operations, Reply, Request, RequestType, Token
+from raftpay.wire.rpc import RpcDecoder, RpcResponse, decode_value, encode_request
+from raftpay.wire.sockets import connect
+from raftpay.wire.tls import client_tls, explain
+
+TIMEOUT_S: Final = 1.0
+LONG_TIMEOUT_S: Final = 10.0
+ANSWER_BYTES_MAX: Final = 8 * 1024 * 1024
+_RECEIVE_BYTES: Final = 64 * 1024
+_MESSAGE_ID: Final = 1
+# The code of a refusal that asking again does not change.
+_FORBIDDEN: Final = "forbidden"
+# Between two questions of `wait_for`.
+_PAUSE_S: Final = 0.1
+_SILENT: Final = "it does not answer. Read its log; if it is not running, start it with `raftpay node run`"
+
+T = TypeVar("T")
+
+
+def probe(address: str, *, timeout_s: float = TIMEOUT_S, certificate: Path | None = None) -> NodeStatus | None:
+    """The status of the node at "host:port", or None if it does not answer in time."""
+    return ask(address, Operations.status, Request(), timeout_s=timeout_s, certificate=certificate)
+
+
+def is_serving(address: str, *, timeout_s: float = TIMEOUT_S, certificate: Path | None = None) -> bool:
+    """Whether the node at this address answers a linearizable read, so there is a leader with a majority."""
+    answer = ask(address, Operations.lookup_accounts, LookupRequest([]), timeout_s=timeout_s, certificate=certificate)
+    return answer is not None
+
+
+def is_listening(address: str) -> bool:
+    """Whether anything accepts connections at this address. Needs no certificate."""
+    try:
+        connect(address, timeout_s=TIMEOUT_S).close()
+    except OSError:
+        return False
+    return True
+
+
+def liveness_problem(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
+    """Why the node at this address cannot be called alive: it does not answer. "" if it does.
+
+    Any answer will do, also a refusal of the connection or of our certificate. Nor need that certificate be usable: a
+    node with TLS answers plain text with an alert. If a node were restarted for one of these, all nodes would be.
+    """
+    try:
+        try:
+            answer = call(address, Operations.status, Request(), timeout_s=timeout_s, certificate=certificate)
+        except ConfigError:
+            answer = call(address, Operations.status, Request(), timeout_s=timeout_s)
+    except ProtocolError:
+        return ""
+    return _SILENT if answer is None else ""
+
+
+def catch_up_problem(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
+    """Why the node at this address has not caught up. "" if it votes, knows a leader, and has applied all commits."""
+    try:
+        status = probe(address, timeout_s=timeout_s, certificate=certificate)
+        if status is None:
+            return _SILENT
+        # A follower answers a linearizable read once it has applied everything that the leader has committed.
+        is_member = status.is_voter or status.is_spare
+        is_current = is_member and is_serving(address, timeout_s=timeout_s, certificate=certificate)
+    except ProtocolError as error:
+        return str(error)
+    why = why_not_ready(status, is_current=is_current)
+    return why and (status.waits_for or f"{why}. Wait, with --deadline, or run `raftpay status`")
+
+
+def readiness_problem(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
+    """Like `catch_up_problem`; and if the ledger is open, why the leader takes no payments."""
+    if doubt := catch_up_problem(address, timeout_s=timeout_s, certificate=certificate):
+        return doubt
+    try:
+        status = probe(address, timeout_s=timeout_s, certificate=certificate)
+        if status is None:
+            return _SILENT
+        if not status.epoch.is_open:
+            return ""
+        leader: NodeStatus | None = status
+        if status.role != "leader" and status.leader_address:
+            leader = probe(status.leader_address, timeout_s=timeout_s, certificate=certificate)
+    except ProtocolError as error:
+        return str(error)
+    if leader is None or leader.role != "leader":
+        where = f" ({status.leader} at {status.leader_address})" if status.leader_address else ""
+        return f"no leader{where} confirms that it takes payments. Run `raftpay status`"
+    return leader.refusal and f"the leader {leader.name} takes no payments: {leader.refusal}. See `raftpay status`"
+
+
+def wait_for(
+    problem_of: Callable[..., str], address: str, *, deadline_s: float, certificate: Path | None = None
+) -> str:
+    """Ask again until there is no problem, or the deadline has passed. Returns the last problem, "" for none."""
+    deadline = time.monotonic() + deadline_s
+    while problem := problem_of(address, timeout_s=min(TIMEOUT_S, deadline_s), certificate=certificate):
+        if time.monotonic() + _PAUSE_S > deadline:
+            break
+        time.sleep(_PAUSE_S)
+    return problem
+
+
+def ask(
+    address: str,
+    operation: Operation[RequestType, Reply],
+    request: RequestType,
+    *,
+    timeout_s: float,
+    certificate: Path | None = None,
+) -> Reply | None:
+    """The decoded result, or None: no connection, no answer in time, or a refusal for the moment.
+
+    Raises like `call`, and ProtocolError if the caller may not ask this.
+    """
+    answer = call(address, operation, request, timeout_s=timeout_s, certificate=certificate)
+    if answer is None:
+        return None
+    if answer.error is not None:
+        if answer.error.code == _FORBIDDEN:
+            raise ProtocolError(f"{address} refuses: {answer.error.message}")
+        return None
+    return decode_value(operation.reply_decoder, answer.result)
+
+
+def ask_or_raise(
+    address: str, operation: Operation[RequestType, Reply], request: RequestType, *, certificate: Path | None = None
+) -> Reply:
+    """Like `ask`, for long answers that a check cannot do without. Raises NotCommitted if there is none."""
+    answer = ask(address, operation, request, timeout_s=LONG_TIMEOUT_S, certificate=certificate)
+    if answer is None:
+        raise NotCommitted(f"the node at {address} gave no answer to {operation.name} within {LONG_TIMEOUT_S:g} s")
+    return answer
+
+
+def call(
+    address: str,
+    operation: Operation[RequestType, Any],
+    request: RequestType,
+    *,
+    timeout_s: float,
+    certificate: Path | None = None,
+) -> RpcResponse | None:  # Any: the reply stays encoded
+    """The response, or None: no connection, or no answer in time.
+
+    Raises ProtocolError if something other than a node of this release listens there, or one side refuses the other's
+    certificate or token; ConfigError if ours cannot be used.
+    """
+    tls = None if certificate is None else client_tls(certificate)
+    deadline = time.monotonic() + timeout_s
+    try:
+        with connect(address, timeout_s=timeout_s, tls=tls) as connection:
+            if tls is not None and tls.token:
+                answer = _response(connection, Operations.log_in, Token(tls.token), deadline)
+                if answer is None:
+                    return None
+                if answer.error is not None:
+                    raise ProtocolError(f"{address} refuses: {answer.error.message}")
+            return _response(connection, operation, request, deadline)
+    except ssl.SSLEOFError:
+        return None
+    except ssl.SSLError as error:
+        raise ProtocolError(f"no secure connection to {address}: {explain(error)}") from error
+    except OSError:
+        return None
+
+
+def _response(
+    connection: socket.socket, operation: Operation[RequestType, Any], request: RequestType, deadline: float
+) -> RpcResponse | None:  # Any: as in `call`
+    """The response, or None if the connection is closed first."""
+    received = RpcDecoder(ANSWER_BYTES_MAX)
+    connection.sendall(encode_request(_MESSAGE_ID, operation.name, request))
+    while data := connection.recv(_RECEIVE_BYTES):
+        for message in received.feed(data):
+            if not isinstance(message, RpcResponse):
+                raise ProtocolError(f"the node sent a request, expected the response to {operation.name}")
+            return message
+        # Not zero, which would mean not to wait at all; the next round ends the loop.
+        connection.settimeout(max(0.001, deadline - time.monotonic()))
+    return None
+
+
+def ask_all(addresses: Mapping[str, str], question: Callable[[str], T]) -> dict[str, T]:
+    """Ask all nodes at once. Addresses and answers are by name, in the same order."""
+    with ThreadPoolExecutor(max_workers=max(1, len(addresses))) as threads:
+        return dict(zip(addresses, threads.map(question, addresses.values()), strict=True))

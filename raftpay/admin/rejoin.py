@@ -1,0 +1,97 @@
+"""Makes the running nodes of a replaced cluster the standby of the live ledger. Called by `raftpay standby rejoin`.
+
+All nodes check, then all restore, and only then does any move its data aside (failover/rejoin.py). No progress
+is stored here: a repeat asks the nodes how far they are. New data is never made twice for the same members, because a
+node that began again under its old incarnation could vote twice.
+"""
+
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Final
+
+from raftpay.admin.probe import LONG_TIMEOUT_S, ask_all, call, is_listening, probe
+from raftpay.config import ClusterConfig
+from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
+from raftpay.failover.restore import first_members
+from raftpay.protocol import Operations, Rejoin
+from raftpay.protocol.recovery import RejoinState
+from raftpay.raft.configurations import bootstrap_id, encode_members
+from raftpay.server.calls import METHOD_NOT_FOUND, UNAVAILABLE, UNKNOWN
+from raftpay.wire.rpc import decode_value
+
+_PAUSE_S: Final = 0.2
+_SILENT: Final = "it does not answer. Start it, with its old data or with none: a replaced cluster takes no payments"
+
+States = Mapping[str, RejoinState]
+
+
+class SiteRejoin:
+    """The nodes of a cluster file. deadline_s: how long each may be silent; its restore may take any time."""
+
+    def __init__(self, config: ClusterConfig, certificate: Path | None, deadline_s: float) -> None:
+        self._config, self._certificate, self._deadline_s = config, certificate, deadline_s
+
+    def look(self, say: Callable[[str], None] = lambda _: None) -> States:
+        """Changes nothing. Raises Rejected if a node may have the live ledger; NotCommitted."""
+        for name, node in self._config.nodes.items():
+            if not is_listening(node.client):
+                say(f"Waiting up to {self._deadline_s:g} s for {name} ({node.client}): {_SILENT}.")
+        return self._ask_all(Rejoin("look"))
+
+    def rejoin(self, states: States, identity: bytes, say: Callable[[str], None]) -> States:
+        """identity: the key file that reads the backup. Raises like `look`, and OutcomeUnknown: then run it again."""
+        live, index = min((one.live, one.index) for one in states.values())
+        if not (bootstrap := self._begun(states)):
+            say(f"Each node restores the ledger up to log entry {index:,}, beside its old data.")
+            members = encode_members(first_members(self._config))
+            self._ask_all(Rejoin("prepare", identity, live, index, members))
+            bootstrap = bootstrap_id(members)
+        try:
+            return self._ask_all(Rejoin("commit", identity, live, founding_id=bootstrap))
+        except (NotCommitted, Rejected) as error:
+            raise OutcomeUnknown(f"{error}. Other nodes may have rejoined: run this again") from error
+
+    def wait_following(self) -> None:
+        """Until the deadline at most, so that the next command finds a leader that has read the backup."""
+        give_up_s = time.monotonic() + self._deadline_s
+        while time.monotonic() < give_up_s:
+            found = (probe(node.client, certificate=self._certificate) for node in self._config.nodes.values())
+            if any(one and one.leads and one.following and one.following.time for one in found):
+                return
+            time.sleep(_PAUSE_S)
+
+    def _begun(self, states: States) -> int:
+        """The founding that a node runs with already, if most voters have its data; else 0."""
+        running = {one.founding_id for one in states.values() if one.is_standby}
+        voters = [states[name] for name, member in first_members(self._config).items() if member.is_voter]
+        have = Counter(bootstrap for one in voters for bootstrap in {one.founding_id, one.ready} & running)
+        return next((bootstrap for bootstrap, count in have.items() if 2 * count > len(voters)), 0)
+
+    def _ask_all(self, asked: Rejoin) -> States:
+        return ask_all({name: name for name in self._config.nodes}, lambda name: self._ask(name, asked))
+
+    def _ask(self, name: str, asked: Rejoin) -> RejoinState:
+        """A commit is repeated until the node is back, and follows."""
+        address, heard_s = self._config.node(name).client, time.monotonic()
+        while True:
+            answer = call(address, Operations.rejoin, asked, timeout_s=LONG_TIMEOUT_S, certificate=self._certificate)
+            why = _SILENT
+            if answer is not None and answer.error is None:
+                if (state := decode_value(Operations.rejoin.reply_decoder, answer.result)) is None:
+                    heard_s = time.monotonic()
+                elif asked.step != "commit" or state.follows:
+                    return state
+                why = "it is still fetching the ledger from the other nodes"
+            elif answer is not None and answer.error is not None:
+                why = "upgrade it first" if answer.error.code == METHOD_NOT_FOUND else answer.error.message
+                if answer.error.code not in (UNAVAILABLE, UNKNOWN):
+                    raise Rejected(f"{name} ({address}) cannot rejoin: {why}")
+            if time.monotonic() > heard_s + self._deadline_s:
+                raise NotCommitted(f"{name} ({address}) cannot rejoin yet: {why}")
+            time.sleep(_PAUSE_S)
+
+
+def has_rejoined(states: States) -> bool:
+    return all(one.follows for one in states.values()) and len({one.founding_id for one in states.values()}) == 1

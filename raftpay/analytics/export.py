@@ -1,0 +1,420 @@
+"""What `raftpay export` reads: the committed history in a node's data directory, or in a backup.
+
+Exports the history to a folder or a bucket as Parquet tables. It needs no lock, and replaces nothing.
+
+1. An export is a sequence of steps. Each takes the next rows and accounts of one segment.
+2. A step is recorded in `_steps/` before its first file is written. Objects are created only once, so of two runs one
+   decides what the step has, and the other follows.
+3. The names and rows of a step's files follow from its record, and a file appears whole or not at all. So any run can
+   finish any step, and no row is ever in two files.
+4. A finished step is recorded in `_done/`. Only then may the next one begin.
+5. A run adds to a step only if its source has the same rows as the source of that step. So an export goes on
+   after a restore, unless it has rows that were lost.
+6. An export keeps the layout of its first step, so that each table has one schema.
+"""
+
+import re
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from raftpay.analytics.export_tables import (
+    EXPORTED_TABLES,
+    ExportLayout,
+    day_files,
+    day_of,
+    empty_files,
+    ends_before,
+    fingerprint,
+)
+from raftpay.analytics.sql import DAMAGE_ADVICE
+from raftpay.backup.catalog import list_paged
+from raftpay.backup.rebuild import rebuild_ledger
+from raftpay.backup.repository import BackupHistory, BackupRepository
+from raftpay.backup.stores.store import FolderStore, ObjectStore, abandoned_parts, check_put_new, open_store
+from raftpay.client.live_ledger import not_live_warning, staleness_warning
+from raftpay.errors import ConfigError, CorruptionError, FormatVersionError, Rejected, StorageError
+from raftpay.history.chain_reader import ChainReader
+from raftpay.history.columns import ACCOUNTS, SegmentColumns, segment_of
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.ledger.types import TIME_MAX
+from raftpay.protocol import NodeStatus
+from raftpay.raft.configurations import bootstrap_id
+from raftpay.replica.replay import apply_entry, entries_between
+from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.storage.directory import read_identity
+from raftpay.storage.journal import JournalOptions
+from raftpay.storage.overlay import OverlayDisk
+from raftpay.times import utc_text
+
+_SIZES: Final = WindowSizes()
+# If a node is writing to the directory, a read may be inconsistent; then it is repeated.
+_TRIES_MAX: Final = 5
+
+
+class ExportSource:
+    """A ledger that has only committed entries, segment by segment.
+
+    first_bootstrap_id: the bootstrap id of the cluster with which the ledger began; recoveries keep it. 0: unknown.
+    lineage: see `Epoch`. until: every row entered before this time is here; 0 for an empty ledger.
+    lineages: those whose export it may continue. is_copy: it is a test copy.
+    last_segment: the number of the one that is still open. account_ids, currencies: of all accounts, by number.
+    doubt: why acknowledged transfers may be missing; "" if nothing says so.
+    """
+
+    def __init__(self, replica: Replica, cluster_id: str, bootstrap_config: int, doubt: str) -> None:
+        self.cluster_id, self.doubt, self._archive = cluster_id, doubt, replica.archive
+        ledger, epoch = replica.ledger, replica.machine.epoch
+        self.lineage, self.first_bootstrap_id = epoch.lineage, bootstrap_config
+        self.is_copy = epoch.is_copy
+        # A restore that is not open yet may still be given up.
+        is_successor = not epoch.is_copy and (
+            epoch.is_open or epoch.successor != 0 or epoch.lineage != bootstrap_config
+        )
+        self.lineages = [one.lineage for one in epoch.line] if is_successor else [epoch.lineage]
+        while epoch.origin is not None:
+            self.first_bootstrap_id, epoch = epoch.origin_id, epoch.origin
+        self.until = ledger.time + 1 if ledger.time else 0
+        self._recent = {segment.number: segment for segment in (*ledger.segments(), ledger.open_segment())}
+        self.last_segment = max(self._recent)
+        rows = self._recent[self.last_segment].rows()
+        self.account_ids, self.currencies = rows.account_ids, rows.account_currencies
+
+    def segment(self, number: int) -> SegmentColumns:
+        """Raises CorruptionError if a sealed one differs from its digest."""
+        if number in self._recent:
+            return segment_of(self._recent[number].rows())
+        archive = self._archive
+        try:
+            return ChainReader(archive.disk, archive.store).segment(archive.sealed.headers[number].manifest)
+        except StorageError as error:
+            raise CorruptionError(f"{error}. {DAMAGE_ADVICE}") from error
+
+
+@contextmanager
+def node_source(path: Path, leader: NodeStatus | None, sizes: WindowSizes = _SIZES) -> Iterator[ExportSource]:
+    """A data directory, whose node may be running. Nothing in it is changed. Raises StorageError.
+
+    leader: says what is committed; without one, only the directory's own record counts.
+    """
+    cluster_id, _ = read_identity(path)
+    options = ReplicaOptions(JournalOptions(cluster_id=cluster_id, reserve_bytes=0), sizes=sizes)
+    for tries_left in reversed(range(_TRIES_MAX)):
+        with ExitStack() as opened:
+            try:
+                replica = opened.enter_context(closing(Replica.open(OverlayDisk(path), options)))
+                index = _apply_committed(replica, leader)
+            except StorageError:
+                if tries_left:
+                    continue
+                raise
+            yield ExportSource(replica, cluster_id, _bootstrap_id_of(replica), _doubt(replica, leader, index))
+            return
+
+
+def _bootstrap_id_of(replica: Replica) -> int:
+    """A directory of an earlier release has at most the configuration that the cluster was founded with."""
+    stored = replica.hard_state
+    return stored.bootstrap_id or (bootstrap_id(stored.bootstrap_config) if stored.bootstrap_config else 0)
+
+
+def _apply_committed(replica: Replica, leader: NodeStatus | None) -> int:
+    """Returns the index of the last entry that is known to be committed."""
+    journal, snapshot = replica.journal, replica.snapshots.newest
+    start = 0 if snapshot is None else snapshot.index
+    index = max(start, journal.committed_index)
+    if leader is not None and leader.founding_id == _bootstrap_id_of(replica):
+        shared = min(leader.commit_index, journal.last_index)
+        # Two logs that agree in the term of an entry agree up to there (Raft paper 5.3).
+        if shared > index and journal.term_at(shared) == leader.term:
+            index = shared
+    for entry in entries_between(journal, start + 1, index):
+        apply_entry(entry, replica.machine)
+        for segment in replica.ledger.segments():
+            if segment.number < replica.archive.segments:
+                replica.ledger.drop_before(segment.number + 1)
+    return index
+
+
+def _doubt(replica: Replica, leader: NodeStatus | None, index: int) -> str:
+    epoch = replica.machine.epoch
+    # A closed ledger that has no lineage of its own follows another.
+    if epoch.successor or not (epoch.is_open or epoch.lineage == _bootstrap_id_of(replica)):
+        return not_live_warning("closed" if epoch.successor else "standby")
+    if leader is not None and (why := staleness_warning(leader)):
+        return why
+    if leader is not None and leader.founding_id != _bootstrap_id_of(replica):
+        return "This directory has another bootstrap id than the running cluster: recent transfers may be missing."
+    if leader is not None and index < leader.commit_index:
+        return f"The committed log here ends at entry {index:,}, the cluster's at {leader.commit_index:,}."
+    if leader is None and index < replica.journal.last_index:
+        return f"No leader confirmed that the log entries after {index:,} are committed, so they were left out."
+    return ""
+
+
+@contextmanager
+def backup_source(
+    backups: BackupRepository, history: BackupHistory, on_damage: Callable[[str], None], sizes: WindowSizes = _SIZES
+) -> Iterator[ExportSource]:
+    """The newest ledger of a backup, rebuilt in the temporary folder. on_damage, raises: see `rebuild_ledger`."""
+    with rebuild_ledger(backups, history.recipe(history.end), None, sizes, on_damage=on_damage) as state:
+        doubt = ""
+        if history.cut_off:
+            doubt = f"{history.cut_off.capitalize()}."
+        elif history.successor:
+            doubt = "Another cluster has taken over this ledger: the later transfers are in its backup."
+        yield ExportSource(state.replica, state.cluster_id, state.bootstrap_id, doubt)
+
+
+FORMAT_VERSION: Final = 2
+# Query engines skip names that begin with an underscore.
+_STEPS: Final = "_steps"
+_DONE: Final = "_done"
+# Names count down from it, so that a listing begins with the newest record.
+_NUMBER_MAX: Final = 10**12 - 1
+_RECORD: Final = re.compile(r"[0-9]{12}\.json")
+# Gives a table its columns before it has rows.
+_EMPTY: Final = "000000000000-empty.parquet"
+_ELSEWHERE: Final = "Export to a new folder or prefix"
+
+
+class ExportStep(Struct, frozen=True, kw_only=True):
+    """cluster_id, first_bootstrap_id, lineage: as in `ExportSource`. rows, accounts: the first number, and that after the last.
+
+    fingerprint: of the segment up to there. until_ns: once the step is done, the export has everything that was entered
+    before this time. until: the same for people, rounded down to microseconds. source_ns: how far its source reached.
+    version, internal: as in `ExportLayout`.
+    """
+
+    version: int = FORMAT_VERSION
+    number: int
+    cluster_id: str
+    first_founding: int
+    lineage: int
+    segment: int
+    rows: tuple[int, int]
+    accounts: tuple[int, int]
+    fingerprint: str
+    until_ns: int
+    until: str
+    source_ns: int
+    internal: bool = True
+
+
+@dataclass(slots=True)
+class ExportResult:
+    """until_ns: as in `ExportStep`; 0 if nothing is exported. files, rows: what this run has added; the rows by table."""
+
+    until_ns: int = 0
+    files: int = 0
+    rows: dict[str, int] = field(default_factory=lambda: dict.fromkeys(EXPORTED_TABLES, 0))
+
+
+def open_target(target: str) -> ObjectStore:
+    """target: a folder, which is created if its parent exists, or a URL. Raises ConfigError."""
+    if re.match("s3://[^/]|file:///", target):
+        return open_store(target)
+    if not target or re.match("[A-Za-z][A-Za-z0-9]*:/", target):
+        raise ConfigError(f"found {target!r} as the export's target, expected a folder or s3://BUCKET/PREFIX")
+    folder = Path(target)
+    try:
+        folder.mkdir(exist_ok=True)
+    except OSError as error:
+        raise ConfigError(
+            f"the folder {folder} cannot be created: {error.strerror}. Check the path, and that its volume is mounted"
+        ) from error
+    return FolderStore(folder)
+
+
+def export(
+    source: ExportSource,
+    store: ObjectStore,
+    until_ns: int = TIME_MAX + 1,
+    on_step: Callable[[ExportResult], None] = lambda _: None,
+    *,
+    internal: bool = True,
+) -> ExportResult:
+    """Add what the store lacks of the history before that time. on_step: told the result so far.
+
+    internal: False leaves out raftpay's own rows. The first run decides that for all.
+    Raises Rejected if the store has anything but this ledger's export; ConfigError, StorageError.
+    """
+    run = _Run(source, store, ExportLayout(FORMAT_VERSION, internal))
+    step = _newest_step(store)
+    if step is None or run.has_rows_of(step):
+        check_put_new(store)
+        for name in abandoned_parts(store, time.time_ns()):
+            store.remove(name)
+        if step is not None:
+            run.finish(step)
+        while (step := run.try_begin(step, until_ns)) is not None:
+            run.finish(step)
+            on_step(run.exported)
+        run.add_empty_tables()
+    done = _newest(store, _DONE)
+    run.exported.until_ns = 0 if done is None else done.until_ns
+    return run.exported
+
+
+class _Run:
+    """Holds one segment at a time."""
+
+    def __init__(self, source: ExportSource, store: ObjectStore, layout: ExportLayout) -> None:
+        self._layout = layout
+        self._source, self._store, self.exported = source, store, ExportResult()
+        self._held: SegmentColumns | None = None
+
+    def _segment(self, number: int) -> SegmentColumns:
+        if self._held is None or self._held.number != number:
+            self._held = None
+            self._held = self._source.segment(number)
+        return self._held
+
+    def has_rows_of(self, step: ExportStep) -> bool:
+        """False if the source is too old for the step. Raises Rejected if it has another history."""
+        source = self._source
+        if step.cluster_id != source.cluster_id or len({step.first_founding, source.first_bootstrap_id} - {0}) > 1:
+            raise Rejected(
+                f"the target has the export of another ledger: {step.cluster_id} with the bootstrap id "
+                f"{step.first_founding:x}, not {source.cluster_id} with {source.first_bootstrap_id:x}. {_ELSEWHERE}"
+            )
+        if step.lineage not in source.lineages:
+            raise _lost()
+        if step.internal and not self._layout.internal:
+            raise Rejected(f"the export in the target has raftpay's own rows, and none is ever removed. {_ELSEWHERE}")
+        self._layout = ExportLayout(step.version, step.internal)
+        if step.segment <= source.last_segment:
+            segment = self._segment(step.segment)
+            rows_end, accounts_end = _ends(segment)
+            if step.rows[1] <= rows_end and step.accounts[1] <= accounts_end:
+                if step.fingerprint == fingerprint(segment, rows_end=step.rows[1], accounts_end=step.accounts[1]):
+                    return True
+                raise _forked(step) if step.lineage == source.lineage else _lost()
+        if step.lineage != source.lineage:
+            raise _lost()
+        if source.until >= step.source_ns:
+            raise _forked(step)
+        return False
+
+    def try_begin(self, last: ExportStep | None, until_ns: int) -> ExportStep | None:
+        """Record the step after the last one, or find that of another run. None if this source has nothing to add."""
+        step = self._next(last, until_ns)
+        if step is None or self._store.put_new(_name(_STEPS, step.number), msgspec.json.encode(step)):
+            return step
+        step = _read(self._store, _name(_STEPS, step.number))
+        return step if self.has_rows_of(step) else None
+
+    def _next(self, last: ExportStep | None, until_ns: int) -> ExportStep | None:
+        source, reached_ns = self._source, 0 if last is None else last.until_ns
+        segment = self._segment(0 if last is None else last.segment)
+        row, account = _firsts(segment) if last is None else (last.rows[1], last.accounts[1])
+        # A segment may have nothing but refusals.
+        while (row, account) == _ends(segment) and segment.number < source.last_segment:
+            segment = self._segment(segment.number + 1)
+        rows_end, accounts_end = map(max, ends_before(segment, until_ns), (row, account))
+        until_ns = max(reached_ns, min(until_ns, segment.time + 1, source.until))
+        if (rows_end, accounts_end, until_ns) == (row, account, reached_ns):
+            return None
+        return ExportStep(
+            version=self._layout.version,
+            internal=self._layout.internal,
+            number=0 if last is None else last.number + 1,
+            cluster_id=source.cluster_id,
+            first_founding=source.first_bootstrap_id,
+            lineage=source.lineage,
+            segment=segment.number,
+            rows=(row, rows_end),
+            accounts=(account, accounts_end),
+            fingerprint=fingerprint(segment, rows_end=rows_end, accounts_end=accounts_end),
+            until_ns=until_ns,
+            until=_iso(until_ns),
+            source_ns=source.until,
+        )
+
+    def finish(self, step: ExportStep) -> None:
+        """Write the files that the step lacks."""
+        source, store, exported = self._source, self._store, self.exported
+        if not store.has(_name(_DONE, step.number)):
+            segment, rows, accounts = self._segment(step.segment), range(*step.rows), range(*step.accounts)
+            names = source.account_ids, source.currencies
+            for file in day_files(segment, *names, rows=rows, accounts=accounts, layout=self._layout):
+                if store.put_new(f"{file.table}/day={file.day}/{step.number:012d}.parquet", file.data):
+                    exported.files += 1
+                    exported.rows[file.table] += file.rows
+            store.put_new(_name(_DONE, step.number), msgspec.json.encode(step))
+        exported.until_ns = step.until_ns
+
+    def add_empty_tables(self) -> None:
+        """Engines refuse a table without a file."""
+        if tables := [table for table in EXPORTED_TABLES if not self._store.list(table, limit=1)]:
+            day = day_of((self.exported.until_ns or time.time_ns()) - 1)
+            for table, data in zip(tables, empty_files(tables, self._layout), strict=True):
+                self.exported.files += self._store.put_new(f"{table}/day={day}/{_EMPTY}", data)
+
+
+def _firsts(segment: SegmentColumns) -> tuple[int, int]:
+    return segment.transfers.first, segment.tables[ACCOUNTS.name].first
+
+
+def _ends(segment: SegmentColumns) -> tuple[int, int]:
+    return segment.transfers.last, segment.tables[ACCOUNTS.name].last
+
+
+def _lost() -> Rejected:
+    return Rejected(
+        "a restore or a recovery lies between the export in the target and this ledger, so one may have payments that "
+        f"the other has lost. {_ELSEWHERE}, and keep the old export for comparison"
+    )
+
+
+def _forked(step: ExportStep) -> Rejected:
+    return Rejected(
+        f"the export in the target has other rows up to {step.until} than this ledger: one of them comes from older "
+        f"copies or clones of the disks. Find out which has the real payments. {_ELSEWHERE}"
+    )
+
+
+def _iso(time_ns: int) -> str:
+    return utc_text(time_ns, "T", 6) + "Z"
+
+
+def _name(folder: str, number: int) -> str:
+    return f"{folder}/{_NUMBER_MAX - number:012d}.json"
+
+
+def _newest_step(store: ObjectStore) -> ExportStep | None:
+    """Raises Rejected if there are tables without a record of their rows."""
+    # Before the records, because another run may be beginning.
+    found = [f"{table}/{name}" for table in EXPORTED_TABLES for name in store.list(table, limit=4)]
+    found = [name for name in found if not name.endswith(_EMPTY)]
+    step = _newest(store, _STEPS)
+    if step is None and found:
+        raise Rejected(
+            f"the target has {found[0]}, but no {_STEPS}/ that says which rows are exported. {_ELSEWHERE}, or put "
+            f"{_STEPS}/ back"
+        )
+    return step
+
+
+def _newest(store: ObjectStore, folder: str) -> ExportStep | None:
+    name = next((name for name, _ in list_paged(store, folder, page=8) if _RECORD.fullmatch(name)), None)
+    return None if name is None else _read(store, f"{folder}/{name}")
+
+
+def _read(store: ObjectStore, name: str) -> ExportStep:
+    try:
+        record = msgspec.json.decode(store.get(name) or b"", type=dict[str, object])
+        if (version := record.get("version")) not in range(1, FORMAT_VERSION + 1):
+            raise FormatVersionError(
+                f"{name} in the target: format version {version} found, {FORMAT_VERSION} expected. Use the release "
+                "that wrote it, or a newer one"
+            )
+        return msgspec.convert(record, ExportStep)
+    except msgspec.DecodeError as error:
+        raise CorruptionError(f"{name} in the target is damaged: {error}. {_ELSEWHERE}") from error

@@ -1,0 +1,214 @@
+"""The tables of `raftpay export`: rows of one segment as Parquet files, one for each table and day.
+
+They are the views of `raftpay sql`, in types that every engine reads: no unsigned integers, times in microseconds with
+a zone (Spark refuses nanoseconds), metadata as a map. They have no column that a later row could change. New columns
+go at the end. analytics/export.py decides which rows are written, and where.
+"""
+
+# ruff: noqa: S608  (only names of columns, numbers and paths of our own are put into SQL here)
+
+import hashlib
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from datetime import date, timedelta
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import numpy as np
+
+from raftpay.analytics.sql import configure_connection, load_recent
+from raftpay.analytics.sql_views import CARD_COLUMNS, MARKED_ACCOUNTS, views
+from raftpay.errors import StorageError
+from raftpay.history.columns import ACCOUNTS, BALANCES, Numbers, SegmentColumns, TableColumns
+from raftpay.history.parquet.store import memory_file, quoted
+from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
+from raftpay.ledger.row import NOTE
+from raftpay.ledger.system_rows import NoteDetails
+
+if TYPE_CHECKING:
+    from duckdb import DuckDBPyConnection
+
+# A segment takes a small part of this.
+_MEMORY_MAX: Final = "2GB"
+_DAY_NS: Final = 86_400 * 10**9
+_TIME: Final = "make_timestamp(timestamp // 1000)::TIMESTAMPTZ AS time, timestamp"
+_METADATA: Final = "metadata::MAP(VARCHAR, VARCHAR) AS metadata"
+_HELD: Final = (
+    "CASE WHEN kind = 'pending' THEN amount WHEN kind IN ('post', 'void', 'expiry') THEN -target_amount ELSE 0 END"
+)
+_ROWS: Final = "row >= {rows.start} AND row < {rows.stop}"
+# In the order of writing, so that readers find the account of every transfer, and the legs of every transaction.
+_QUERIES: Final = {
+    "accounts": (
+        "SELECT row AS number, id, currency, code::INTEGER AS code, reference, flags::INTEGER AS flags, "
+        f"overdraft_limit, {_TIME}, coalesce(caller, '') AS caller, {_METADATA}, is_internal "
+        "FROM (SELECT * REPLACE (coalesce(nullif(metadata, ''), '{{}}')::JSON AS metadata), created_at AS timestamp "
+        f"FROM {MARKED_ACCOUNTS}) WHERE row >= {{accounts.start}} AND row < {{accounts.stop}}"
+    ),
+    "transfers": (
+        f"SELECT row, id, kind, debit_account, credit_account, amount, moved, {_HELD} AS held, currency, "
+        f"code::INTEGER AS code, reference, flags::INTEGER AS flags, target_row, target_amount, timeout_s, {_TIME}, "
+        f"caller, {_METADATA}, transaction_id, {', '.join(BALANCES)}, is_internal, {', '.join(CARD_COLUMNS)} "
+        f"FROM transfers WHERE {_ROWS}"
+    ),
+    "transactions": (
+        f"SELECT first_row, id, legs, reverses, {_TIME}, caller, {_METADATA}, is_internal "
+        f"FROM (SELECT *, first_row + legs AS row FROM transactions) WHERE {_ROWS}"
+    ),
+    "account_changes": (
+        f"SELECT row, account, kind, overdraft_limit, {_TIME}, caller, {_METADATA}, is_internal "
+        f"FROM account_changes WHERE {_ROWS}"
+    ),
+}
+EXPORTED_TABLES: Final = tuple(_QUERIES)
+# An act is dated like the row before it, or 1970, and has its real time in its id. The first one opens their accounts.
+_REAL_TIMES: Final = (
+    "UPDATE recent_transfers SET timestamp = split_part(id, ' ', 2)::BIGINT WHERE starts_with(id, 'act ')",
+    "UPDATE recent_accounts SET created_at = (SELECT min(timestamp) FROM recent_transfers "
+    f"WHERE starts_with(id, 'act ')) WHERE starts_with(id, {quoted(SYSTEM_PREFIX)})",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ExportLayout:
+    """What all files of one export have in common.
+
+    version: 1 lacks the columns from `is_internal` on, and dates acts as the ledger does.
+    internal: it has raftpay's own rows.
+    """
+
+    version: int
+    internal: bool
+
+
+@dataclass(frozen=True, slots=True)
+class DayFile:
+    """day: in UTC. rows: how many. data: the whole Parquet file."""
+
+    table: str
+    day: date
+    rows: int
+    data: bytes
+
+
+def ends_before(segment: SegmentColumns, time: int) -> tuple[int, int]:
+    """The segment's first row and its first account that are dated `time` or later; its ends if there are none."""
+    transfers, accounts = segment.transfers, segment.tables[ACCOUNTS.name]
+    times = transfers.numbers["timestamp"].copy()
+    for place in np.flatnonzero(transfers.numbers["flags"] == NOTE).tolist():
+        # A change to an account has its real time in its details.
+        details = msgspec.json.decode(transfers.texts["reference"][place] or "{}", type=NoteDetails)
+        times[place] = max(times[place], details.time)
+    return _end(transfers, times, time), _end(accounts, accounts.numbers["created_at"], time)
+
+
+def _end(columns: TableColumns, times: Numbers, time: int) -> int:
+    late = np.flatnonzero(times > time - 1)
+    return columns.first + int(late[0]) if len(late) else columns.last
+
+
+def fingerprint(segment: SegmentColumns, *, rows_end: int, accounts_end: int) -> str:
+    """A hash of the segment's rows and accounts before these numbers, which stays the same while the segment grows.
+
+    Nanoseconds and balances make it stand for the earlier segments too. Exports store it, so it must never change.
+    """
+    found = hashlib.sha256()
+    for columns, end, names in (
+        (segment.transfers, rows_end, ("timestamp", "debit", "credit", "amount", *BALANCES)),
+        (segment.tables[ACCOUNTS.name], accounts_end, ("created_at",)),
+    ):
+        count = end - columns.first
+        found.update(f"{columns.first} {' '.join(columns.texts['id'][:count])}\n".encode())
+        for name in names:
+            found.update(columns.numbers[name][:count].astype("<i8").tobytes())
+    return found.hexdigest()
+
+
+def day_files(
+    segment: SegmentColumns,
+    ids: Sequence[str],
+    currencies: Sequence[str],
+    *,
+    rows: range,
+    accounts: range,
+    layout: ExportLayout,
+) -> Iterator[DayFile]:
+    """The files for these rows and accounts of the segment. ids, currencies: of all accounts. Raises StorageError."""
+    if rows or accounts:
+        with _loaded([segment]) as connection:
+            _load_older_accounts(connection, segment, ids, currencies)
+            for update in _REAL_TIMES if layout.version > 1 else ():
+                connection.execute(update)
+            for table in EXPORTED_TABLES:
+                _select(connection, table, layout, rows=rows, accounts=accounts)
+                yield from _by_day(connection, table)
+
+
+def empty_files(tables: Sequence[str], layout: ExportLayout) -> Iterator[bytes]:
+    """For each of these tables a file with its columns and no rows. Raises StorageError."""
+    with _loaded([]) as connection:
+        for table in tables:
+            _select(connection, table, layout, rows=range(0), accounts=range(0))
+            yield _parquet(connection, "FROM exported")
+
+
+def _select(
+    connection: "DuckDBPyConnection", table: str, layout: ExportLayout, *, rows: range, accounts: range
+) -> None:
+    later = ("is_internal", *(CARD_COLUMNS if table == "transfers" else ()))
+    columns = "*" if layout.version > 1 else f"* EXCLUDE ({', '.join(later)})"
+    query, kept = _QUERIES[table].format(rows=rows, accounts=accounts), "true" if layout.internal else "NOT is_internal"
+    connection.execute(f"CREATE OR REPLACE TABLE exported AS SELECT {columns} FROM ({query}) WHERE {kept}")
+
+
+@contextmanager
+def _loaded(segments: Sequence[SegmentColumns]) -> Iterator["DuckDBPyConnection"]:
+    duckdb = import_module("duckdb")
+    offline = {"autoinstall_known_extensions": False, "autoload_known_extensions": False}
+    # One thread: a node may be running on this machine.
+    config = {"threads": 1, "memory_limit": _MEMORY_MAX, "temp_directory": "", **offline}
+    try:
+        with closing(duckdb.connect(":memory:", config=config)) as connection:
+            # With statistics, DuckDB 2 marks a column as REQUIRED in those files in which it has no NULL.
+            configure_connection(connection, "statistics_propagation")
+            load_recent(connection, segments)
+            for view in views(Path(), ()):
+                connection.execute(view)
+            yield connection
+    except duckdb.Error as error:
+        what = f"segment {segments[0].number}" if segments else "an empty table"
+        raise StorageError(f"{what} cannot be written as Parquet: {error}") from error
+
+
+def _load_older_accounts(
+    connection: "DuckDBPyConnection", segment: SegmentColumns, ids: Sequence[str], currencies: Sequence[str]
+) -> None:
+    """Add the accounts of earlier segments that the rows name, without reading those segments."""
+    named = segment.moves.accounts
+    older = named[named < segment.tables[ACCOUNTS.name].first].tolist()
+    if older:
+        texts = {"id": ids, "currency": currencies}
+        columns = {name: np.array([cells[row] for row in older], np.object_) for name, cells in texts.items()}
+        connection.register("older", {"row": np.array(older, np.int64), **columns})
+        connection.execute("INSERT INTO recent_accounts BY NAME SELECT * FROM older")
+
+
+def _by_day(connection: "DuckDBPyConnection", table: str) -> Iterator[DayFile]:
+    days = connection.execute(f"SELECT timestamp // {_DAY_NS}, count(*) FROM exported GROUP BY 1 ORDER BY 1").fetchall()
+    for day, count in days:
+        query = f"SELECT * FROM exported WHERE timestamp // {_DAY_NS} = {day} ORDER BY 1"
+        yield DayFile(table, day_of(day * _DAY_NS), count, _parquet(connection, query))
+
+
+def day_of(time_ns: int) -> date:
+    return date(1970, 1, 1) + timedelta(days=time_ns // _DAY_NS)
+
+
+def _parquet(connection: "DuckDBPyConnection", query: str) -> bytes:
+    # In memory, so that a killed export leaves no copy of the ledger in the temporary folder.
+    with memory_file(b"") as path:
+        connection.execute(f"COPY ({query}) TO {quoted(path)} (FORMAT parquet, COMPRESSION zstd, USE_TMP_FILE false)")
+        return Path(path).read_bytes()

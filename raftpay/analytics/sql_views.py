@@ -1,0 +1,232 @@
+"""The views of `raftpay sql`, over the files of some segments and the tables `recent_…` that sql.py has loaded.
+
+New columns come last, so that `SELECT *` keeps its order. Segments of older versions lack them, and give NULL.
+"""
+
+# ruff: noqa: S608  (only names of columns and of our own files are put into SQL here)
+
+from collections.abc import Iterable, Iterator, Sequence
+from enum import IntEnum
+from pathlib import Path
+from typing import Final
+
+from raftpay.history.chain import Manifest, file_name
+from raftpay.history.columns import ACCOUNTS, BALANCES, FAILED, TABLES, TRANSFERS
+from raftpay.history.parquet.store import quoted
+from raftpay.ledger.internal_accounts import MARK_PREFIX, PREFIXES
+from raftpay.ledger.results import CreateTransferResult
+from raftpay.ledger.row import (
+    ADJUST,
+    EXPIRY,
+    FORCED,
+    KEEP_REST,
+    LATER_COLUMNS,
+    NOTE,
+    PENDING,
+    POST,
+    REVERSAL,
+    TARGETED,
+    VOID,
+)
+from raftpay.ledger.system_rows import NoteKind
+from raftpay.ledger.types import AUDIT_ACCOUNT, CARDS_VERSION, TIME_MAX
+
+VIEWS: Final = (
+    "transfers",
+    "postings",
+    "transactions",
+    "accounts",
+    "account_changes",
+    "failed",
+    "units",
+    "segments",
+    "holds",
+    "hold_steps",
+    "period",
+)
+_KIND: Final = (
+    f"CASE WHEN t.flags & {EXPIRY} != 0 THEN 'expiry' WHEN t.flags & {PENDING} != 0 THEN 'pending' "
+    f"WHEN t.flags & {POST} != 0 THEN 'post' WHEN t.flags & {VOID} != 0 THEN 'void' "
+    f"WHEN t.flags & {REVERSAL} != 0 THEN 'reversal' ELSE 'transfer' END"
+)
+# What changed hands: a pending transfer only reserves its amount, a void or an expiry only releases it.
+_MOVED: Final = f"CASE WHEN t.flags & {PENDING | VOID | EXPIRY} != 0 THEN 0 ELSE t.amount END"
+_LATER: Final = [column for column in LATER_COLUMNS if column.is_sealed and column.since != CARDS_VERSION]
+# The columns of `transfers` for value dates, forced debits and holds that go on. Each follows from its row alone.
+CARD_COLUMNS: Final = {
+    "value_date": "DATE '1970-01-01' + nullif(t.value_date, 0)::INTEGER",
+    "is_forced": f"t.flags & {FORCED} != 0",
+    "is_adjustment": f"t.flags & {ADJUST} != 0",
+    "is_successor": f"t.flags & {PENDING | KEEP_REST} = {PENDING | KEEP_REST}",
+    "hold_total": (
+        f"CASE WHEN t.flags & {PENDING | KEEP_REST} = {PENDING} THEN t.amount "
+        f"WHEN t.flags & {PENDING | ADJUST} != 0 THEN coalesce(t.hold_total, 0) END"
+    ),
+    "expires_at": (
+        f"CASE WHEN t.flags & {PENDING} != 0 AND t.timeout_s > 0 THEN coalesce(nullif(t.expires_at, 0), "
+        f"least(t.timestamp + t.timeout_s::HUGEINT * 1000000000, {TIME_MAX})::BIGINT) END"
+    ),
+}
+_OWN_BALANCES: Final = tuple(name.removeprefix("debit_") for name in BALANCES[:4])
+_IS_INTERNAL: Final = " OR ".join(
+    f"(currency = {quoted(currency)} AND starts_with(id, {quoted(prefix)}))"
+    for currency, prefixes in PREFIXES.items()
+    for prefix in prefixes
+)
+MARKED_ACCOUNTS: Final = f"(SELECT *, {_IS_INTERNAL} AS is_internal FROM all_accounts)"
+
+
+def views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
+    for table in TABLES:
+        files = [
+            quoted(str(root / file_name(manifest, table.name)))
+            for manifest in manifests
+            if table.name in manifest.tables
+        ]
+        # By name, so that the widest type of a column wins: links once had 32 bits.
+        # A folder such as env=prod is not a column.
+        options = "union_by_name = true, hive_partitioning = false"
+        sealed = f"SELECT * FROM read_parquet([{', '.join(files)}], {options}) UNION ALL BY NAME " if files else ""
+        yield f"CREATE OR REPLACE VIEW all_{table.name} AS {sealed}SELECT * FROM recent_{table.name}"
+    assert (TRANSFERS, ACCOUNTS, FAILED) == TABLES, "what follows names their columns"
+    yield (
+        f"CREATE OR REPLACE VIEW transfers AS SELECT t.row, t.id, {_KIND} AS kind, "
+        "d.id AS debit_account, c.id AS credit_account, "
+        f"t.amount, {_MOVED} AS moved, d.currency, t.code, t.reference, t.flags, "
+        f"CASE WHEN t.flags & {TARGETED} != 0 THEN t.link END AS target_row, t.target_amount, t.timeout_s, "
+        f"t.timestamp, make_timestamp_ns(t.timestamp) AS time, {', '.join(f't.{name}' for name in BALANCES)}"
+        f"{''.join(f', {_later(column.name, column.default)} AS {column.name}' for column in _LATER)}, "
+        "d.is_internal AND c.is_internal AS is_internal, "
+        f"{', '.join(f'{value} AS {name}' for name, value in CARD_COLUMNS.items())} "
+        f"FROM all_transfers t JOIN {MARKED_ACCOUNTS} d ON d.row = t.debit JOIN {MARKED_ACCOUNTS} c ON c.row = t.credit "
+        f"WHERE t.flags != {NOTE}"
+    )
+    yield f"CREATE OR REPLACE VIEW postings AS {_side('debit', 'credit')} UNION ALL {_side('credit', 'debit')}"
+    yield from _notes()
+    yield from _holds()
+    yield _accounts()
+    yield _period()
+    # From the record of acts, where each is "NAME set_unit CODE DECIMALS".
+    yield (
+        "CREATE OR REPLACE VIEW units AS SELECT split_part(reference, ' ', 3) AS currency, "
+        "try_cast(split_part(reference, ' ', 4) AS INTEGER) AS decimals FROM transfers "
+        f"WHERE debit_account = '{AUDIT_ACCOUNT}' AND split_part(reference, ' ', 2) = 'set_unit'"
+    )
+    yield (
+        "CREATE OR REPLACE VIEW failed AS SELECT row AS number, id, "
+        f"{_named('result', CreateTransferResult)} AS reason, coalesce(caller, '') AS caller, "
+        f"starts_with(id, {quoted(MARK_PREFIX)}) AS is_internal FROM all_failed"
+    )
+
+
+def _period() -> str:
+    """Return the view of the period lock, from the acts "NAME close_period DAY" and "NAME set_day_offset MINUTES"."""
+    return (
+        "CREATE OR REPLACE VIEW period AS SELECT "
+        "max(try_cast(argument AS DATE)) FILTER (act = 'close_period') AS closed_through, "
+        "coalesce(arg_max(try_cast(argument AS INTEGER), row) FILTER (act = 'set_day_offset'), 0) AS offset_minutes "
+        "FROM (SELECT row, split_part(reference, ' ', 2) AS act, split_part(reference, ' ', 3) AS argument "
+        f"FROM transfers WHERE debit_account = '{AUDIT_ACCOUNT}')"
+    )
+
+
+def _later(name: str, default: int | str) -> str:
+    return _json("t.metadata") if name == "metadata" else f"coalesce(t.{name}, {default!r})"
+
+
+def _json(text: str) -> str:
+    """A JSON object from its stored text, which is empty if it has no keys."""
+    return f"coalesce(nullif({text}, ''), '{{}}')::JSON"
+
+
+def _named(number: str, names: Iterable[IntEnum]) -> str:
+    """NULL for 0, which older rows have."""
+    return f"CASE {number} {' '.join(f'WHEN {one.value} THEN {quoted(one.name.lower())}' for one in names if one)} END"
+
+
+def _notes() -> Iterator[str]:
+    notes = f"t.flags = {NOTE}"
+    # Only the reference of a note is JSON, and the rows may be filtered late.
+    details = _json(f"CASE WHEN {notes} THEN t.reference END")
+    yield (
+        "CREATE OR REPLACE VIEW transactions AS SELECT t.id, t.link AS first_row, t.row - t.link AS legs, t.caller, "
+        f"{_json('t.metadata')} AS metadata, json_extract_string({details}, 'reverses') AS reverses, "
+        "t.timestamp, make_timestamp_ns(t.timestamp) AS time, "
+        "coalesce(own.legs = t.row - t.link, false) AS is_internal FROM all_transfers t LEFT JOIN "
+        "(SELECT transaction_id, count(*) AS legs FROM transfers WHERE is_internal GROUP BY transaction_id) own "
+        f"ON own.transaction_id = t.id WHERE {notes} AND t.code = {NoteKind.TRANSACTION}"
+    )
+    time, limit = (f"coalesce(json_extract({details}, '{key}')::BIGINT, 0)" for key in ("time", "overdraft_limit"))
+    yield (
+        "CREATE OR REPLACE VIEW account_changes AS SELECT t.row, a.id AS account, "
+        f"{_named('t.code', NoteKind)} AS kind, "
+        f"CASE WHEN t.code = {NoteKind.OVERDRAFT_LIMIT} THEN {limit} END AS overdraft_limit, "
+        f"CASE WHEN t.code = {NoteKind.METADATA} THEN {_json('t.metadata')} END AS metadata, "
+        f"t.caller, {time} AS timestamp, make_timestamp_ns({time}) AS time, a.is_internal "
+        f"FROM all_transfers t JOIN {MARKED_ACCOUNTS} a ON a.row = t.debit "
+        f"WHERE {notes} AND t.code != {NoteKind.TRANSACTION}"
+    )
+
+
+def _holds() -> Iterator[str]:
+    """A successor's id is that of its hold, a space and a number."""
+    yield (
+        "CREATE OR REPLACE VIEW hold_steps AS SELECT split_part(h.id, ' ', 1) AS hold_id, t.* FROM transfers t "
+        f"JOIN all_transfers h ON h.row = coalesce(t.target_row, t.row) WHERE h.flags & {PENDING} != 0"
+    )
+    yield (
+        "CREATE OR REPLACE VIEW holds AS SELECT h.row, h.id, CASE s.kind WHEN 'post' THEN 'posted' "
+        "WHEN 'void' THEN 'voided' WHEN 'expiry' THEN 'expired' ELSE 'pending' END AS status, h.debit_account, "
+        "h.credit_account, h.amount, s.captured, CASE WHEN s.kind = 'pending' THEN s.amount ELSE 0 END AS remaining, "
+        "h.currency, h.code, h.reference, h.timestamp, h.time, nullif(s.expires_at, 0) AS expires_at, "
+        "make_timestamp_ns(nullif(s.expires_at, 0)) AS expires, h.caller, h.metadata, h.transaction_id, h.is_internal "
+        "FROM transfers h JOIN (SELECT min(row) AS row, arg_max(kind, row) AS kind, arg_max(amount, row) AS amount, "
+        "sum(moved)::BIGINT AS captured, arg_max(coalesce(expires_at, 0), row) FILTER (kind = 'pending') AS expires_at "
+        "FROM hold_steps GROUP BY hold_id) s ON s.row = h.row"
+    )
+
+
+def _accounts() -> str:
+    last = ", ".join(f"arg_max({name}, row) AS {name}" for name in _OWN_BALANCES)
+    balances = ", ".join(f"coalesce(p.{name}, 0) AS {name}" for name in _OWN_BALANCES)
+    sides = " UNION ALL ".join(
+        f"SELECT row, {side} AS number, {', '.join(f'{side}_{name} AS {name}' for name in _OWN_BALANCES)} "
+        f"FROM all_transfers WHERE flags != {NOTE}"
+        for side in ("debit", "credit")
+    )
+    changed = (
+        "SELECT debit AS number, arg_max(metadata, row) AS metadata FROM all_transfers "
+        f"WHERE flags = {NOTE} AND code = {NoteKind.METADATA} GROUP BY debit"
+    )
+    return (
+        "CREATE OR REPLACE VIEW accounts AS SELECT a.row AS number, a.id, a.currency, a.code, a.reference, a.flags, "
+        "a.overdraft_limit, a.created_at, make_timestamp_ns(a.created_at) AS created, "
+        f"coalesce(p.entries, 0) AS entries, {balances}, coalesce(a.caller, '') AS caller, "
+        f"{_json('coalesce(m.metadata, a.metadata)')} AS metadata, a.is_internal FROM {MARKED_ACCOUNTS} a "
+        f"LEFT JOIN ({changed}) m ON m.number = a.row "
+        f"LEFT JOIN (SELECT number, count(*) AS entries, {last} FROM ({sides}) GROUP BY number) p ON p.number = a.row"
+    )
+
+
+def _side(side: str, other: str) -> str:
+    balances = ", ".join(f"{side}_{name} AS {name}" for name in _OWN_BALANCES)
+    change = "-moved" if side == "debit" else "moved"
+    return (
+        f"SELECT row, id AS transfer_id, kind, {side}_account AS account, '{side}' AS direction, "
+        f"{other}_account AS other_account, amount, {change} AS change, currency, code, reference, timestamp, time, "
+        f"{balances}, caller, metadata, transaction_id, is_internal, value_date, is_forced FROM transfers"
+    )
+
+
+def segments_view(manifests: Sequence[Manifest]) -> str:
+    names = "number, first_row, rows, failed, accounts, time, digest"
+    if not manifests:
+        nulls = ", ".join(f"NULL AS {name}" for name in names.split(", "))
+        return f"CREATE VIEW segments AS SELECT {nulls} WHERE false"
+    lines = [
+        f"({manifest.number}, {manifest.rows.first}, {manifest.rows.count}, "
+        f"{manifest.failed.count}, {manifest.accounts.count}, "
+        f"make_timestamp_ns({manifest.time}), '{manifest.digest.hex()}')"
+        for manifest in manifests
+    ]
+    return f"CREATE VIEW segments AS SELECT * FROM (VALUES {', '.join(lines)}) AS s({names})"

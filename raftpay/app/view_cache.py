@@ -1,0 +1,85 @@
+"""The decimals of units, for programs that keep a client for long. ISO 4217 currencies cost no request.
+
+Events as JSON, encoded once for all readers in a process.
+"""
+
+import time
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, TypeVar
+from weakref import WeakKeyDictionary
+
+import msgspec
+
+from raftpay.app.views import ChangeView
+from raftpay.client import AsyncClient
+from raftpay.ledger import AccountRecord, Change, TransactionRecord, TransferRecord
+from raftpay.money.units import FIXED, NO_UNITS, Units
+
+AnyRecord = AccountRecord | TransferRecord | TransactionRecord | Change
+Record = TypeVar("Record", bound=AnyRecord)
+View = TypeVar("View")
+
+# A unit may get its decimals while it is in use, and lose them in a restore.
+_AGE_S_MAX: Final = 1.0
+# When the oldest answer was asked for, and the decimals of the units that were wanted since.
+_known: Final[WeakKeyDictionary[AsyncClient, tuple[float, Units]]] = WeakKeyDictionary()
+
+
+async def units_for(client: AsyncClient, currencies: Iterable[str]) -> Units:
+    """Raises ClientError."""
+    own = {currency for currency in currencies if currency and currency not in FIXED}
+    if not own:
+        return NO_UNITS
+    now = time.monotonic()
+    since, units = _known.get(client, (now, NO_UNITS))
+    if now - since >= _AGE_S_MAX:
+        since, units = now, NO_UNITS
+    if not own <= units.keys():
+        units = dict.fromkeys((*units, *own), 0) | await client.units()
+        _known[client] = since, units
+    return units
+
+
+async def views_of(client: AsyncClient, view: Callable[[Record, Units], View], records: Sequence[Record]) -> list[View]:
+    """view: the `of` of a class in views.py. Raises ClientError."""
+    units = await units_for(client, _currencies(records))
+    return [view(record, units) for record in records]
+
+
+def _currencies(records: Sequence[AnyRecord]) -> set[str]:
+    found = set[str]()
+    for one in records:
+        record = (one.transfer or one.account or one.transaction or one) if isinstance(one, Change) else one
+        if isinstance(record, TransactionRecord):
+            found.update(leg.currency for leg in record.legs)
+        else:
+            found.add(record.currency)
+    return found
+
+
+# Of JSON, in each of two generations.
+KEPT_BYTES_MAX: Final = 4 * 1024 * 1024
+_encode: Final = msgspec.json.Encoder().encode
+
+
+class ChangeEncoder:
+    """Remembers the latest events. It reuses only an equal one, so no reader gets what another token was shown."""
+
+    def __init__(self) -> None:
+        self._new: dict[str, tuple[Change, Units, bytes]] = {}
+        self._old, self._size_bytes = self._new.copy(), 0
+
+    async def encode(self, client: AsyncClient, changes: Sequence[Change]) -> list[bytes]:
+        """The ChangeView of each. client: which has read them. Raises ClientError."""
+        return await views_of(client, self._body, changes)
+
+    def _body(self, change: Change, units: Units) -> bytes:
+        known = self._new.get(change.cursor) or self._old.get(change.cursor)
+        if known is not None and known[0] == change and known[1] == units:
+            return known[2]
+        if self._size_bytes > KEPT_BYTES_MAX:
+            self._old, self._new, self._size_bytes = self._new, {}, 0
+        body = _encode(ChangeView.of(change, units))
+        self._new[change.cursor] = change, units, body
+        self._size_bytes += len(body)
+        return body

@@ -1,0 +1,154 @@
+"""The two key files of a cluster's backups. With the first one nodes write backups, but cannot read them; with the
+second one a person reads them, and knows that they were written by those nodes.
+
+What is written is compressed in any case. Without a key file it is neither encrypted nor signed.
+"""
+
+import io
+import os
+import tomllib
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Self, TypeVar
+
+import pyrage
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from pyrage.x25519 import Identity, Recipient
+
+from raftpay import zstd
+from raftpay.errors import ConfigError, CorruptionError
+from raftpay.storage.atomic_files import save_durably
+from raftpay.storage.disk import RealDisk
+
+SIGNATURE_BYTES: Final = 64
+_NO_SIGNATURE: Final = bytes(SIGNATURE_BYTES)
+# The fastest: the log shrinks to a tenth, the files of sealed history are compressed already.
+_LEVEL: Final = 1
+_WRITES: Final = """\
+# Writes the backups of {cluster_id}, and cannot read them. Every node's host needs this file: [backup] key.
+recipient = "{recipient}"
+signing_key = "{signing_key}"
+"""
+_READS: Final = """\
+# Reads the backups of {cluster_id}: --identity. Without this file they are lost. Keep it off the nodes, in two places.
+identity = "{identity}"
+signed_by = "{signed_by}"
+"""
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class BackupKeys:
+    """What a key file has; nothing without one.
+
+    recipient, identity: encrypt and decrypt. signer, signed_by: sign and check signatures.
+    """
+
+    recipient: Recipient | None = None
+    identity: Identity | None = None
+    signer: Ed25519PrivateKey | None = None
+    signed_by: Ed25519PublicKey | None = None
+
+    @classmethod
+    def load(cls, path: Path | None) -> Self:
+        """Either key file. None: no keys. Raises ConfigError."""
+        if path is None:
+            return cls()
+        try:
+            found = tomllib.loads(path.read_text())
+            signer = _read(found, "signing_key", lambda text: Ed25519PrivateKey.from_private_bytes(bytes.fromhex(text)))
+            signed_by = _read(found, "signed_by", lambda text: Ed25519PublicKey.from_public_bytes(bytes.fromhex(text)))
+            identity = _read(found, "identity", Identity.from_str)
+            recipient = _read(found, "recipient", Recipient.from_str)
+        except PermissionError as error:
+            raise ConfigError(
+                f"user {os.geteuid()} may not read the backup key file {path}. Make that user its owner with chown"
+            ) from error
+        except (OSError, ValueError, pyrage.IdentityError, pyrage.RecipientError) as error:
+            raise ConfigError(
+                f"{path} cannot be read as a key file of backups: {error}. Use the file that `raftpay backup key` "
+                "made for this target: a new key does not fit its backups"
+            ) from error
+        if signer is not None:
+            signed_by = signer.public_key()
+        if signed_by is None or (recipient is None and identity is None):
+            raise ConfigError(f"{path} is no key file of backups: `raftpay backup key` makes them")
+        return cls(recipient, identity, signer, signed_by)
+
+    def pack(self, data: bytes) -> bytes:
+        """Compress and, with a recipient, encrypt. May run beside an event loop."""
+        packed = zstd.compress(data, _LEVEL)
+        if self.recipient is None:
+            return packed
+        written = io.BytesIO()
+        pyrage.encrypt_io(_Reader(packed), written, [self.recipient])
+        return written.getvalue()
+
+    def unpack(self, name: str, data: bytes) -> bytes:
+        """What was packed. name: of the object. Raises ConfigError without the identity, CorruptionError."""
+        if data.startswith(b"age-encryption.org/"):
+            if self.identity is None:
+                raise ConfigError(
+                    "the backup is encrypted. Give --identity backup.identity, the file that `raftpay backup key` made "
+                    "(backup.key cannot decrypt)"
+                )
+            try:
+                data = pyrage.decrypt(data, [self.identity])
+            except pyrage.DecryptError as error:
+                raise CorruptionError(f"{name} is damaged, or encrypted for another identity: {error}") from error
+        try:
+            return zstd.decompress(data)
+        except zstd.ZstdError as error:
+            raise CorruptionError(f"{name} is damaged: {error}") from error
+
+    def sign(self, name: str) -> bytes:
+        """The signature of an object by its name, which contains the hash of its content."""
+        return _NO_SIGNATURE if self.signer is None else self.signer.sign(name.encode())
+
+    def check(self, name: str, signature: bytes) -> None:
+        """Raises CorruptionError if the object was not written with the other key file."""
+        if self.signed_by is None:
+            return
+        try:
+            self.signed_by.verify(signature, name.encode())
+        except InvalidSignature as error:
+            raise CorruptionError(
+                f"{name} in the backup was not signed by this cluster's nodes: somebody else wrote it, or a node "
+                "without the key file. Find out who did, and remove it"
+            ) from error
+
+
+def make_key_files(cluster_id: str, writes: Path, reads: Path) -> None:
+    """Create both key files. Raises ConfigError if one exists, StorageError if they cannot be written."""
+    for path in (writes, reads):
+        if path.exists():
+            raise ConfigError(
+                f"{path} exists, and only it fits the backups made so far. For new keys move {writes.name} and "
+                f"{reads.name} aside, and back up to another target from then on"
+            )
+    identity, signer = Identity.generate(), Ed25519PrivateKey.generate()
+    signing_key, signed_by = signer.private_bytes_raw().hex(), signer.public_key().public_bytes_raw().hex()
+    text = _READS.format(cluster_id=cluster_id, identity=identity, signed_by=signed_by)
+    # This one first: without it, backups would be made that nobody can read.
+    save_durably(RealDisk(reads.parent), reads.name, text.encode())
+    text = _WRITES.format(cluster_id=cluster_id, recipient=identity.to_public(), signing_key=signing_key)
+    save_durably(RealDisk(writes.parent), writes.name, text.encode())
+
+
+def _read(found: dict[str, object], key: str, make: Callable[[str], T]) -> T | None:
+    return make(str(found[key])) if key in found else None
+
+
+class _Reader:
+    """Bytes as a file. Unlike io.BytesIO it is Python code, so that other threads run while much is encrypted."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data, self._offset = memoryview(data), 0
+
+    def read(self, size: int) -> bytes:
+        part = bytes(self._data[self._offset : self._offset + size])
+        self._offset += len(part)
+        return part

@@ -1,0 +1,327 @@
+"""Finds out when the backup was last restored in a test, for the node's status and metrics.
+
+`raftpay backup verify` runs elsewhere, and notes a good test in the target. The nodes report its age, because a test
+that never runs can report nothing.
+
+Continuous backup of the log: one follower ships what is committed, twice a second. snapshot_shipper.py adds snapshots.
+
+The nodes do not talk about it. Each one compares the target's log with its own when it starts, and looks there again
+whenever something that it has applied is overdue; if that is missing, it ships too, until somebody else does. Two that
+ship at once write the same entries twice, which is harmless.
+
+Shipping never holds up a payment; only a lease does (failover/fence.py). If the target is slow, full or away, the log waits
+in the journal. What the journal has compacted meanwhile is in the next snapshot.
+"""
+
+import asyncio
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain, islice
+from typing import Final
+
+from raftpay.backup.catalog import (
+    PAGE_NAMES,
+    UNKNOWN_LINK,
+    LogBlock,
+    contiguous_blocks,
+    link_at,
+    links_agree,
+    sort_blocks,
+)
+from raftpay.backup.snapshot_shipper import LogShipperProgress, SnapshotShipper
+from raftpay.backup.target import READ_BYTES_MAX, BackupTarget
+from raftpay.backup.upload import fork_message
+from raftpay.backup.worker import StoreWorker, sleep_unless
+from raftpay.errors import StorageError
+from raftpay.protocol import ShippingInfo
+from raftpay.storage.background import pause
+from raftpay.storage.journal import Entry
+
+LOOK_EVERY_S: Final = 60.0
+
+
+class VerificationMonitor:
+    """last_ns: the time of the last good test, 0 for never; None until the target has answered."""
+
+    def __init__(self, target: BackupTarget) -> None:
+        self._target, self._worker = target, StoreWorker(target.replica, target.environment.threads)
+        self.last_ns: int | None = None
+
+    def start(self) -> None:
+        self._worker.begin(self._worker.repeat("cannot tell when the backup was verified", self._look, self._wait))
+
+    async def stop(self) -> None:
+        await self._worker.stop()
+
+    async def _wait(self) -> None:
+        await pause(1.0 if self.last_ns is None and not self._worker.problem else LOOK_EVERY_S)
+
+    async def _look(self) -> None:
+        target, bootstrap_id = self._target, self._target.replica.raft.bootstrap_id
+        if target.is_used:
+            self.last_ns = await self._worker.run(lambda: target.open().verified_ns(target.cluster_id, bootstrap_id))
+
+
+# So many blocks, or so many bytes, are written once more as one, unless they are long already.
+_SHORT_BLOCKS_MIN: Final = 16
+_SHORT_BLOCKS_MAX: Final = 60
+_SHORT_BYTES_MAX: Final = 4 << 20
+# Each node waits so much longer than the one before it until it ships too. A follower that is well never lags so long.
+_STUCK_S: Final = 3.0
+# Rounds within a lease, and takeovers, so that neither stops payments.
+_LEASE_ROUNDS: Final = 8
+_LEASE_TAKEOVERS: Final = 3
+_MARKS_MAX: Final = 128
+
+
+@dataclass(frozen=True, slots=True)
+class _Mark:
+    """At that moment this node had applied that entry. is_leader: so nothing later had been acknowledged.
+
+    is_current: it had had time to learn what is committed. After a start it has applied only its snapshot.
+    """
+
+    index: int
+    time_s: float
+    # The same moment by the lease clock.
+    lease_time_s: float
+    is_leader: bool
+    is_current: bool
+
+
+class LogShipper:
+    """One node's part in the continuous backup. Lives on the event loop.
+
+    is_confirmed: the target's log has been seen to be a part of this node's. fork: why it is not, or "".
+    acknowledged_s: everything that the cluster had acknowledged by then (lease clock) has been seen in the target.
+    _reach: up to this entry the target has been seen to have the log without a gap, or a snapshot.
+    _marks: those beyond `_reach`. _complete_s: the time of the last one within it.
+    _led_s: since then this node has known a leader.
+    _head: the target's last block when this node first looked, until it has applied that far.
+    _state_index: the entry of the target's newest state at that time; 0 for none.
+    _is_stale: others may have shipped since this node looked. _short: entries that are yet to be written as one block.
+    """
+
+    def __init__(self, target: BackupTarget, name: str) -> None:
+        self._target, self._name, self._raft = target, name, target.replica.raft
+        self._now_s = asyncio.get_running_loop().time
+        self._lease_s = target.config.lease_s or math.inf
+        self.is_confirmed, self.fork, self.acknowledged_s = False, "", -math.inf
+        self._reach, self._complete_s, self._has_caught_up = 0, self._now_s(), False
+        self._marks: list[_Mark] = []
+        self._led_s = math.inf
+        self._head: LogBlock | None = None
+        self._state_index = 0
+        self._is_stale, self._is_standing_in = True, False
+        self._short: list[Sequence[Entry]] = []
+        self._progress = LogShipperProgress()
+        self.verifications = VerificationMonitor(target)
+        # A long snapshot must not hold up the log.
+        self._worker, self._snapshot_shipper = (
+            StoreWorker(target.replica, target.environment.threads),
+            SnapshotShipper(target, name, self._progress),
+        )
+
+    def start(self) -> None:
+        interval_s = min(self._target.config.interval_s, self._lease_s / _LEASE_ROUNDS)
+        self._worker.begin(
+            self._worker.repeat("backup stalled", self._round, partial(sleep_unless, interval_s, self._is_awaited))
+        )
+        self._snapshot_shipper.start()
+
+    async def stop(self) -> None:
+        await self._worker.stop()
+        await self._snapshot_shipper.stop()
+        await self.verifications.stop()
+
+    @property
+    def problem(self) -> str:
+        """Why the log is not shipped, or ""."""
+        return self._worker.problem
+
+    @property
+    def info(self) -> ShippingInfo:
+        is_shipping = self._target.is_used and (self._place() == 0 or self._is_standing_in)
+        behind_s = self._now_s() - min(self._complete_s, self._snapshot_shipper.broken_s)
+        problem = self.problem or self._snapshot_shipper.problem
+        failure = self._worker.lasting_problem or self._snapshot_shipper.failure
+        damage, verified_ns = self._snapshot_shipper.damage, self.verifications.last_ns
+        return ShippingInfo(is_shipping, behind_s, problem, self._has_caught_up, damage, failure, verified_ns)
+
+    @property
+    def shipped_index(self) -> int:
+        """Up to this entry this node knows that the ledger can be restored."""
+        return self._reach if self._snapshot_shipper.is_proven else 0
+
+    def _place(self) -> int:
+        """0 for the node that is to ship: the first by name of the followers that are up. Then the leader, and the
+        other followers. Spares come last.
+        """
+        raft = self._raft
+        if raft.is_spare:
+            return len(raft.members)
+        up = {self._name, *(peer.name for peer in raft.peers() if peer.is_voter and peer.is_connected)}
+        first, *others = sorted(up - {raft.leader}) or [""]
+        line = ["", first, *others] if raft.leader is None else [first, raft.leader, *others]
+        return line.index(self._name)
+
+    def _is_awaited(self) -> bool:
+        """Whether a successor waits for the last entries, or payments wait for this node."""
+        if self.problem or not self._target.is_used:
+            return False
+        if not self.is_confirmed:
+            return self._head is None or self._head.last <= self._raft.applied_index
+        has_more = self._progress.next <= self._raft.applied_index
+        return has_more and (self._target.replica.machine.epoch.successor != 0 or self._has_no_lease())
+
+    def _has_no_lease(self) -> bool:
+        is_over = self._lease_s < math.inf and self._target.lease_now_s() >= self.acknowledged_s + self._lease_s
+        return is_over and self._raft.is_ready
+
+    async def _round(self) -> None:
+        if not self._target.is_used:
+            self._complete_s, self._progress.since_s = self._now_s(), None
+            return
+        applied = self._raft.applied_index
+        if len(self._marks) >= _MARKS_MAX:
+            del self._marks[1::2]
+        now_s, is_leader = self._now_s(), self._raft.is_ready
+        self._led_s = math.inf if self._raft.leader is None else min(self._led_s, now_s)
+        is_current = is_leader or now_s - self._led_s > _STUCK_S
+        self._marks.append(_Mark(applied, now_s, self._target.lease_now_s(), is_leader, is_current))
+        try:
+            if self.is_confirmed or await self._try_confirm():
+                await self._do_part(applied)
+        except StorageError:
+            self._is_stale = True
+            raise
+        finally:
+            self._settle()
+
+    async def _do_part(self, applied: int) -> None:
+        """Ship everything up to that entry if it is this node's turn; else look whether somebody does."""
+        progress, place = self._progress, self._place()
+        # One that cannot ship snapshots makes way for the others.
+        if place == 0 and self._snapshot_shipper.is_failing:
+            place = len(self._raft.members)
+        patience_s = 0.0 if self._has_no_lease() else place * min(_STUCK_S, self._lease_s / _LEASE_TAKEOVERS)
+        has_gap = self._reach < progress.next - 1
+        if place == 0:
+            must_look, self._is_standing_in = self._is_stale or has_gap, False
+        else:
+            is_eager = self._is_standing_in or (self._raft.is_ready and self._lease_s < math.inf)
+            must_look = self._reach < applied and (is_eager or self._overdue_s(self._reach) > patience_s)
+        if must_look:
+            if await self._look():
+                self._is_standing_in = False
+            if place and progress.next <= applied and self._overdue_s(progress.next - 1) >= patience_s:
+                self._is_standing_in = True
+        if place and not self._is_standing_in:
+            self._is_stale, progress.since_s = True, None
+            return
+        if progress.since_s is None:
+            progress.since_s = self._now_s()
+        progress.is_standing_in = self._is_standing_in
+        await self._ship(applied)
+
+    def _overdue_s(self, index: int) -> float:
+        """For how long this node has had entries after that one."""
+        return next((self._now_s() - mark.time_s for mark in self._marks if mark.index > index), 0.0)
+
+    def _settle(self) -> None:
+        while self._marks and self._marks[0].index <= self._reach:
+            mark = self._marks.pop(0)
+            self._complete_s, self._has_caught_up = mark.time_s, self._has_caught_up or mark.is_current
+            if mark.is_leader:
+                self.acknowledged_s = mark.lease_time_s
+
+    async def _try_confirm(self) -> bool:
+        """Compare the end of the target's log with this node's. False if it has yet to catch up with that.
+
+        Raises StorageError, also if they differ.
+        """
+        raft, journal = self._raft, self._target.replica.journal
+        if self._head is None:
+            self._head, self._state_index = await self._worker.run(partial(self._find_head, raft.last_index))
+        head = self._head
+        if head is not None:
+            if head.last > raft.applied_index and not (raft.is_ready and head.last > raft.last_index):
+                return False
+            if head.last > raft.applied_index or not links_agree(head.after, link_at(journal, head.last)):
+                self._head, self.fork = None, fork_message(head.last)
+                raise StorageError(self.fork)
+        self._reach = journal.first_index - 1 if head is None else head.last
+        self.is_confirmed, self.fork, self._progress.next = True, "", self._reach + 1
+        if self._lease_s < math.inf and self._state_index and head is not None and head.after != UNKNOWN_LINK:
+            # A gap may lie before the last block, and a lease must not be renewed over it. The next look tells.
+            self._reach = min(self._reach, self._state_index)
+        return True
+
+    def _find_head(self, last_index: int) -> tuple[LogBlock | None, int]:
+        """The target's last block, and the entry of its newest state."""
+        states = self._target.open().newest_states(self._target.cluster_id, self._raft.bootstrap_id, 1)
+        state_index = max((state.index for state in states), default=0)
+        return self._target.log().head(max(last_index, state_index)), state_index
+
+    async def _look(self) -> bool:
+        """Learn what others have shipped. Returns whether they have got further than this node knew."""
+        progress = self._progress
+        found, start = await self._worker.run(partial(self._list, self._reach, progress.next))
+        self._is_stale = False
+        blocks = [block for block in found if block.last <= self._raft.applied_index]
+        head = max(blocks, key=lambda block: block.last, default=None)
+        if head is not None and not links_agree(head.after, link_at(self._target.replica.journal, head.last)):
+            # They are another cluster's: snapshot_shipper.py reports that.
+            return False
+        self._reach = max(self._reach, start)
+        self._reach = max([self._reach, *(block.last for block in contiguous_blocks(blocks, self._reach))])
+        if head is None or head.last < progress.next:
+            return False
+        progress.next, self._short = head.last + 1, []
+        return True
+
+    def _list(self, reach: int, next_index: int) -> tuple[list[LogBlock], int]:
+        """The blocks that may continue the log, by first; and the newest snapshot, if they leave a gap."""
+        log = self._target.log()
+        blocks = [
+            *log.chained(next_index),
+            *(islice(log.chained(reach + 1), PAGE_NAMES) if reach < next_index - 1 else ()),
+        ]
+        blocks = sort_blocks(blocks)
+        end = max([reach, *(block.last for block in contiguous_blocks(blocks, reach))])
+        if end >= max([next_index - 1, *(block.last for block in blocks)]):
+            return blocks, 0
+        states = self._target.open().newest_states(self._target.cluster_id, self._raft.bootstrap_id)
+        return blocks, max((state.start for state in states), default=0)
+
+    async def _ship(self, last: int) -> None:
+        progress, journal = self._progress, self._target.replica.journal
+        while progress.next <= last:
+            if progress.next < journal.first_index:
+                # The journal was compacted first: only a new snapshot has what is missing.
+                progress.next, self._short = journal.first_index, []
+                self._snapshot_shipper.skipped(progress.next - 1)
+                continue
+            entries = journal.entries(progress.next, last, bytes_max=READ_BYTES_MAX)
+            block = await self._target.put(self._worker, entries)
+            if block.first <= self._reach + 1:
+                self._reach = max(self._reach, block.last)
+                self._settle()
+            progress.next = block.last + 1
+            progress.log_bytes += _size(entries)
+            await self._put_long(entries)
+
+    async def _put_long(self, entries: Sequence[Entry]) -> None:
+        """Write short blocks once more as one: a restore then has fewer to fetch, and `expire` removes the others."""
+        self._short.append(entries)
+        if len(self._short) < _SHORT_BLOCKS_MAX and sum(map(_size, self._short)) < _SHORT_BYTES_MAX:
+            return
+        short, self._short = self._short, []
+        if len(short) >= _SHORT_BLOCKS_MIN:
+            await self._target.put(self._worker, list(chain.from_iterable(short)))
+
+
+def _size(entries: Sequence[Entry]) -> int:
+    return sum(len(entry.payload) for entry in entries)

@@ -1,0 +1,122 @@
+"""What backups are made of: files, and signed records. Packs them for a store, and checks them on reading.
+
+Every name ends with the SHA-256 of the content, so damage and mix-ups are noticed. Files come in pieces of limited
+size, because they may be larger than memory and than a request to a store. Records carry a signature of their name.
+A piece begins with a hash of the rest as it is stored, so that a node, which cannot decrypt it, can check it.
+"""
+
+import hashlib
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from raftpay.backup.keys import SIGNATURE_BYTES, BackupKeys
+from raftpay.backup.stores.store import ObjectStore
+from raftpay.errors import CorruptionError
+
+PIECE_BYTES: Final = 8 << 20
+_COUNT_BYTES: Final = 4
+_HASH_BYTES: Final = 32
+_HEX: Final = 2 * _HASH_BYTES
+# Then the hash. Pieces of format 1 have neither, and begin as age or zstd do.
+_MARK: Final = b"raftpay2"
+_PACKED: Final = (b"age-encryption.org/", b"\x28\xb5\x2f\xfd")
+
+
+class BackupObjects:
+    """The objects in a store. keys: to write or to read them with."""
+
+    def __init__(self, store: ObjectStore, keys: BackupKeys) -> None:
+        self.store, self.keys = store, keys
+
+    def put_file(self, name: str, parts: Iterable[bytes], what: str) -> None:
+        """Store a file under a name that ends with its SHA-256 in hex.
+
+        Raises CorruptionError, with no such object stored, if the parts are something else. what: names them then.
+        """
+        # The last piece is in the object of that name, written last; the others are beside it.
+        earlier, last = b"", b""
+        for piece in _pieces(_checked(parts, name[-_HEX:], f"{what} was not backed up: it")):
+            if last:
+                digest = hashlib.sha256(last)
+                self.store.put_new(f"{name}.{digest.hexdigest()}", _wrapped(self.keys.pack(last)))
+                earlier += digest.digest()
+            last = piece
+        count = len(earlier) // _HASH_BYTES
+        self.store.put_new(name, _wrapped(count.to_bytes(_COUNT_BYTES) + earlier + self.keys.pack(last)))
+
+    def file(self, name: str) -> Iterator[bytes]:
+        """The parts of a file. Raises CorruptionError, at the latest at its end, also if it is missing."""
+        return _checked(self._file(name), name[-_HEX:], f"{name} in the backup")
+
+    def _file(self, name: str) -> Iterator[bytes]:
+        data = self.piece(name)
+        start = _packed_at(data)
+        for place in range(_COUNT_BYTES, min(start, len(data)), _HASH_BYTES):
+            piece = f"{name}.{data[place : place + _HASH_BYTES].hex()}"
+            yield self.keys.unpack(piece, self.piece(piece))
+        yield self.keys.unpack(name, data[start:])
+
+    def piece(self, name: str) -> bytes:
+        """One object of a file, still packed. Raises CorruptionError if it is missing, or seen to be damaged."""
+        data = self._get(name)
+        if data.startswith(_MARK):
+            start = len(_MARK) + _HASH_BYTES
+            (body,) = _checked([data[start:]], data[len(_MARK) : start].hex(), f"{name} in the backup")
+            return body
+        if not data.startswith(_PACKED) and not data.startswith(_PACKED, _packed_at(data)):
+            raise CorruptionError(f"{name} in the backup is damaged: it does not begin as an object of raftpay does")
+        return data
+
+    def put_record(self, prefix: str, data: bytes) -> str:
+        """Store a record under the prefix and its SHA-256. Returns this name."""
+        name = f"{prefix}{hashlib.sha256(data).hexdigest()}"
+        self.store.put_new(name, self.keys.sign(name) + data)
+        return name
+
+    def record(self, name: str) -> bytes:
+        """Raises CorruptionError if it is damaged, missing, or signed by others."""
+        found = self._get(name)
+        (data,) = _checked([found[SIGNATURE_BYTES:]], name[-_HEX:], f"{name} in the backup")
+        self.keys.check(name, found[:SIGNATURE_BYTES])
+        return data
+
+    def _get(self, name: str) -> bytes:
+        data = self.store.get(name)
+        if data is None:
+            raise CorruptionError(f"{name} is missing from the backup")
+        return data
+
+
+def piece_count(size_bytes: int) -> int:
+    """How many objects a file of that size has."""
+    return max(1, -(-size_bytes // PIECE_BYTES))
+
+
+def _wrapped(body: bytes) -> bytes:
+    return _MARK + hashlib.sha256(body).digest() + body
+
+
+def _packed_at(data: bytes) -> int:
+    """Where the hashes of the other pieces end in the last one."""
+    return _COUNT_BYTES + int.from_bytes(data[:_COUNT_BYTES]) * _HASH_BYTES
+
+
+def _pieces(parts: Iterable[bytes]) -> Iterator[bytes]:
+    """The same bytes, cut so that every writer has the same pieces."""
+    rest = bytearray()
+    for part in parts:
+        rest += part
+        while len(rest) > PIECE_BYTES:
+            yield bytes(rest[:PIECE_BYTES])
+            del rest[:PIECE_BYTES]
+    yield bytes(rest)
+
+
+def _checked(parts: Iterable[bytes], digest: str, what: str) -> Iterator[bytes]:
+    """The parts. Raises CorruptionError at the end if they are not what was written."""
+    found = hashlib.sha256()
+    for part in parts:
+        found.update(part)
+        yield part
+    if found.hexdigest() != digest:
+        raise CorruptionError(f"{what} is damaged: its SHA-256 is {found.hexdigest()}, expected {digest}")

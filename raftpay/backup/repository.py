@@ -1,0 +1,367 @@
+"""The backups in a store: reads and writes states, files and the log.
+
+| folder | has |
+| --- | --- |
+| states/ | a signed record for each state that a running node had (catalog.py) |
+| log-CLUSTER-FOUNDING.2/ | committed entries, in signed and chained blocks (catalog.py) |
+| snapshots-CLUSTER-FOUNDING/ | snapshots, by index |
+| key/ | the public key for which everything here is encrypted |
+| history/ | the sealed files that snapshots name, of all clusters |
+| end-CLUSTER-FOUNDING/ | its successor and its leases (takeover_records.py) |
+| trust-CLUSTER-FOUNDING/ | which CAs it trusts (takeover_records.py) |
+| verified-CLUSTER-FOUNDING/ | when the ledger was rebuilt, and up to which entry |
+
+A committed entry is the same on every node, so all nodes of one founding of a cluster write one log. A state has the
+hash of its snapshot, and that has those of its files: whoever has no signing key can add nothing to the ledger. Names
+of another form are somebody else's, and are passed over.
+"""
+
+import re
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import islice, takewhile
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from raftpay.backup.catalog import (
+    DAMAGED_SUCCESSOR,
+    FORMAT_VERSION,
+    PAGE_NAMES,
+    STATES,
+    UNKNOWN_LINK,
+    BackupLog,
+    LogBlock,
+    active_history,
+    contiguous_blocks,
+    link_after,
+    links_agree,
+    list_paged,
+    states_prefix,
+)
+from raftpay.backup.catalog import BackupHistory as BackupHistory
+from raftpay.backup.catalog import RestoreRecipe as RestoreRecipe
+from raftpay.backup.catalog import SavedState as SavedState
+from raftpay.backup.catalog import SnapshotObject as SnapshotObject
+from raftpay.backup.environment import REAL_ENVIRONMENT, BackupEnvironment
+from raftpay.backup.keys import SIGNATURE_BYTES, BackupKeys
+from raftpay.backup.objects import BackupObjects
+from raftpay.backup.stores.store import ObjectStore, check_put_new
+from raftpay.backup.stores.threads import parallel_map
+from raftpay.backup.takeover_records import successor_chain
+from raftpay.errors import ConfigError, CorruptionError, FormatVersionError, Rejected
+from raftpay.storage.journal import Entry
+from raftpay.storage.snapshots import FOLDER as SNAPSHOTS
+from raftpay.storage.snapshots import snapshot_name
+
+HISTORY: Final = "history"
+KEY: Final = "key/recipient"
+_NO_KEY: Final = "no key"
+_READ_AT_ONCE: Final = 8
+# The newest snapshot is in one of so many newest states, whichever nodes took them.
+_NEWEST_STATES: Final = 8
+_HASH: Final = "[0-9a-f]{64}"
+_STATE: Final = re.compile(rf"v\.([a-z0-9-]+)\.([0-9a-f]+)\.[0-9]{{20}}-{_HASH}")
+_OLD_STATE: Final = re.compile(_HASH)
+_SNAPSHOT: Final = re.compile(rf"[0-9]+-[0-9]+-{_HASH}(\.{_HASH})?")
+_AHEAD_NS_MAX: Final = 3600 * 10**9
+_VERIFIED: Final = re.compile("([0-9]{20})-[0-9]+")
+_RECIPIENT: Final = re.compile(f"age1[0-9a-z]{{58}}|{_NO_KEY}".encode())
+
+# The index of an entry, and a digest of part of the ledger after it (Ledger.sample).
+DigestSample = tuple[int, int]
+_decode_block: Final = msgspec.msgpack.Decoder(tuple[list[tuple[int, int, bytes]], list[DigestSample]]).decode
+
+
+class BackupRepository:
+    """All backups in a store. keys: to write or to read them with. clock_ns: dates what is written.
+
+    damage: by name, what is wrong with each record that had to be passed over.
+    """
+
+    def __init__(
+        self, store: ObjectStore, keys: BackupKeys | None = None, *, clock_ns: Callable[[], int] = time.time_ns
+    ) -> None:
+        self.store, self.objects, self.clock_ns = store, BackupObjects(store, keys or BackupKeys()), clock_ns
+        self.damage: dict[str, str] = {}
+
+    def bind_key(self) -> None:
+        """Note the key of this writer in the store. Raises ConfigError if the backups there have another.
+
+        Sealed files are stored once, for the first key: with two, neither identity could restore.
+        """
+        own = str(self.objects.keys.recipient or _NO_KEY).encode()
+        if (found := self.store.get(KEY)) is None:
+            self.store.put_new(KEY, own)
+            found = self.store.get(KEY) or b""
+        if found != own and (_RECIPIENT.fullmatch(found) or not self._has_signed()):
+            raise ConfigError(
+                f"the backups in this target are encrypted for {found.decode(errors='replace')} ({KEY} says so), "
+                f"and this one would be for {own.decode()}. Name their key file under [backup] in the cluster file. "
+                f"If nothing has been backed up there yet, remove {KEY}"
+            )
+
+    def _has_signed(self) -> bool:
+        """Whether one of the first states was written with this key, which then is that of the store."""
+        names = [f"{STATES}/{name}" for name in self.store.list(STATES, limit=_NEWEST_STATES)]
+        return any((self.store.get(name) or b"")[:SIGNATURE_BYTES] == self.objects.keys.sign(name) for name in names)
+
+    # ---- files of the data directory
+
+    def file(self, recipe: RestoreRecipe, name: str, digest: str) -> Iterator[bytes]:
+        """The parts of a file of the recipe's snapshot. Raises CorruptionError, also if it is missing."""
+        return self.objects.file(object_name(recipe.cluster_id, recipe.bootstrap_id, name, digest))
+
+    def snapshot_sizes(self, cluster_id: str, bootstrap_id: int) -> dict[str, int]:
+        """The size in bytes of each object of that founding's snapshots."""
+        folder = snapshots_folder(cluster_id, bootstrap_id)
+        return {f"{folder}/{name}": size for name, size in list_paged(self.store, folder) if _SNAPSHOT.fullmatch(name)}
+
+    def sizes(self, history: BackupHistory) -> dict[str, int]:
+        """The size in bytes of each object that belongs to that founding alone."""
+        states = {state.name: SIGNATURE_BYTES + len(msgspec.json.encode(state)) for state in history.states}
+        blocks = {block.name: block.size_bytes for block in history.blocks}
+        return states | blocks | self.snapshot_sizes(history.cluster_id, history.bootstrap_id)
+
+    def read_all(self, history: BackupHistory) -> None:
+        """Read every snapshot and block, also those that only earlier points in time need. Raises CorruptionError."""
+        for snapshot in history.snapshots:
+            for _ in self.file(history.reach(snapshot), snapshot_name(snapshot.index, snapshot.term), snapshot.digest):
+                continue
+        parallel_map(lambda block: len(self.read(block)), history.blocks)
+
+    # ---- the log
+
+    def log(self, cluster_id: str, bootstrap_id: int) -> BackupLog:
+        return BackupLog(self.store, cluster_id, bootstrap_id)
+
+    def put_entries(
+        self,
+        cluster_id: str,
+        bootstrap_id: int,
+        entries: Sequence[Entry],
+        samples: Sequence[DigestSample] = (),
+        before: str = UNKNOWN_LINK,
+    ) -> LogBlock:
+        """Continue the log with committed entries. samples: of the ledger after some of them. before: the link of the
+        log before them.
+        """
+        data = msgspec.msgpack.encode(([(entry.index, entry.term, entry.payload) for entry in entries], samples))
+        first, last, time_ns, after = entries[0].index, entries[-1].index, self.clock_ns(), link_after(before, entries)
+        prefix = self.log(cluster_id, bootstrap_id).prefix(first, last, time_ns, before=before, after=after)
+        name = self.objects.put_record(prefix, self.objects.keys.pack(data))
+        return LogBlock(first, last, time_ns, name, before, after)
+
+    def entries(self, recipe: RestoreRecipe) -> Iterator[Entry]:
+        """The entries that the recipe applies, in order. Raises CorruptionError, also if they are not of one log."""
+        index, known = recipe.first - 1, UNKNOWN_LINK
+        for block, entries in self._read_along(recipe):
+            start, stop = index + 1 - block.first, recipe.index + 1 - block.first
+            if not links_agree(known, link_after(block.before, entries[:start])):
+                raise _forked(index, block.name)
+            for at, entry in enumerate(entries[start:stop], start):
+                state = recipe.states.get(entry.index - 1)
+                if state is not None and not links_agree(state.link, link_after(block.before, entries[:at])):
+                    raise _forked(state.index, state.name)
+                yield entry
+            index, known = block.last, link_after(block.before, entries)
+        assert index >= recipe.index, (index, recipe.index)
+
+    def _read_along(self, recipe: RestoreRecipe) -> Iterator[tuple[LogBlock, list[Entry]]]:
+        """Blocks that continue one another up to the recipe's last entry. Spares take the place of damaged ones."""
+        index, blocks, spares = recipe.first - 1, iter(recipe.blocks), recipe.spares
+        # There may be one for each second of days, and a store far away takes longer to answer than a node to apply it.
+        while index < recipe.index:
+            some = [block for block in islice(blocks, _READ_AT_ONCE) if block.first <= recipe.index]
+            assert some, (index, recipe.index)
+            for block, found in zip(some, parallel_map(self._try_entries, some), strict=True):
+                if isinstance(found, CorruptionError):
+                    spares = [spare for spare in spares if spare != block]
+                    others = contiguous_blocks(spares, index)
+                    if not others or others[-1].last < recipe.index:
+                        raise CorruptionError(
+                            f"{found}. A running cluster repairs that by itself. Otherwise restore from another copy "
+                            f"of the backup, or go without the later entries: --to-index {index}"
+                        ) from found
+                    blocks = iter(others)
+                    break
+                yield block, found
+                if (index := block.last) >= recipe.index:
+                    return
+
+    def _try_entries(self, block: LogBlock) -> list[Entry] | CorruptionError:
+        try:
+            return self.read(block)[0]
+        except CorruptionError as error:
+            return error
+
+    def read(self, block: LogBlock) -> tuple[list[Entry], list[DigestSample]]:
+        """Raises CorruptionError, StorageError."""
+        data = self.objects.keys.unpack(block.name, self.objects.record(block.name))
+        entries, samples = _decode_block(data)
+        return [Entry(*entry) for entry in entries], samples
+
+    # ---- states
+
+    def add(self, state: SavedState) -> None:
+        """Call this when everything that belongs to the state is stored: from now on it counts."""
+        self.objects.put_record(state.prefix, msgspec.json.encode(state))
+
+    def note_verified(self, history: BackupHistory, index: int) -> None:
+        """Remember that the ledger up to that entry was rebuilt just now."""
+        folder = _verified(history.cluster_id, history.bootstrap_id)
+        self.store.put_new(f"{folder}/{self.clock_ns():020d}-{index}", b"")
+
+    def verified_ns(self, cluster_id: str, bootstrap_id: int) -> int:
+        """When the ledger was rebuilt last; 0 for never. A note from a clock that is far ahead does not count."""
+        found = map(_VERIFIED.fullmatch, self.store.list(_verified(cluster_id, bootstrap_id)))
+        latest_ns = self.clock_ns() + _AHEAD_NS_MAX
+        return max((int(name[1]) for name in found if name is not None and int(name[1]) < latest_ns), default=0)
+
+    def states(self) -> list[SavedState]:
+        """Those of all clusters that can be read, in the order in which they were taken. Raises FormatVersionError."""
+        names = [
+            name for name, _ in list_paged(self.store, STATES) if _STATE.fullmatch(name) or _OLD_STATE.fullmatch(name)
+        ]
+        return sorted(self._read_states(names), key=lambda state: (state.taken_ns, state.index))
+
+    def newest_states(self, cluster_id: str, bootstrap_id: int, count: int | None = _NEWEST_STATES) -> list[SavedState]:
+        """Of format 2, newest first. count: None for all."""
+        prefix = states_prefix(cluster_id, bootstrap_id)
+        names = (name for name, _ in list_paged(self.store, STATES, prefix, page=count or PAGE_NAMES))
+        own = filter(_STATE.fullmatch, takewhile(lambda name: name.startswith(prefix), names))
+        return self._read_states(list(islice(own, count)))
+
+    def _read_states(self, names: Sequence[str]) -> list[SavedState]:
+        return [state for state in parallel_map(self._try_read, [f"{STATES}/{name}" for name in names]) if state]
+
+    def _try_read(self, name: str) -> SavedState | None:
+        """None if the state is damaged, or has expired since it was listed."""
+        try:
+            data = self.objects.record(name)
+        except CorruptionError as error:
+            if self.store.has(name):
+                self.damage[name] = str(error)
+            return None
+        version = msgspec.json.decode(data, type=dict[str, object])["version"]
+        if version not in (1, FORMAT_VERSION):
+            raise FormatVersionError(
+                f"{name}: format version {version} found, at most {FORMAT_VERSION} expected. Use the release that "
+                "wrote it, or a newer one"
+            )
+        return msgspec.json.decode(data, type=SavedState)
+
+    # ---- foundings
+
+    def histories(self, cluster_id: str | None = None, *, is_whole: bool = True) -> list[BackupHistory]:
+        """Of each founding of all clusters or of one, the most recently active last.
+
+        is_whole: False loads only what the newest ledger of each needs, at a cost that does not grow with its age.
+        Raises FormatVersionError; CorruptionError if there are states, but none can be read.
+        """
+        found: dict[tuple[str, int], list[SavedState]] = {key: [] for key in self._bootstrap_ids()}
+        # States of format 1 do not say in their names whose they are.
+        names = takewhile(lambda name: name < "v", (name for name, _ in list_paged(self.store, STATES, page=8)))
+        for state in self._read_states([name for name in names if _OLD_STATE.fullmatch(name)]):
+            found.setdefault((state.cluster_id, state.founding_id), []).append(state)
+        if not found and self.damage:
+            raise CorruptionError(self.damage[min(self.damage)])
+        keys = [key for key in found if cluster_id in (None, key[0])]
+        histories = [self._history(*key, found[key], self._successor(*key, keys), is_whole=is_whole) for key in keys]
+        return sorted(histories, key=lambda history: history.last_ns)
+
+    def history(self, cluster_id: str, bootstrap_id: int | None = None, *, is_whole: bool = True) -> BackupHistory:
+        """That of one founding of the cluster: the given one, or the one that had the live ledger last.
+
+        Raises Rejected if there is none, or the choice is not clear.
+        """
+        found = self.histories(cluster_id, is_whole=is_whole)
+        if bootstrap_id is None and found:
+            return active_history(found)
+        for history in found:
+            if history.bootstrap_id == bootstrap_id:
+                return history
+        others = [f"{one.cluster_id} (bootstrap id {one.bootstrap_id:x})" for one in self.histories(is_whole=False)]
+        raise Rejected(
+            f"there is no such backup of cluster {cluster_id} there, only of: {', '.join(others) or 'nothing'}"
+        )
+
+    def _bootstrap_ids(self) -> Iterator[tuple[str, int]]:
+        """Those with states of format 2: one request for each."""
+        after = "v"
+        while name := next(
+            filter(None, (_STATE.fullmatch(name) for name, _ in list_paged(self.store, STATES, after, 8))), None
+        ):
+            yield name[1], int(name[2], 16)
+            after = f"v.{name[1]}.{name[2]}.~"
+
+    def _successor(self, cluster_id: str, bootstrap_id: int, here: Sequence[tuple[str, int]]) -> int:
+        """The next of its successors that is backed up here, or else the last."""
+        try:
+            _, *later = successor_chain(self.store, cluster_id, bootstrap_id)
+        except CorruptionError as error:
+            self.damage[f"end-{cluster_id}-{bootstrap_id:x}"] = str(error)
+            return DAMAGED_SUCCESSOR
+        return next((successor for successor in later if (cluster_id, successor) in here), later[-1] if later else 0)
+
+    def _history(
+        self, cluster_id: str, bootstrap_id: int, old: Sequence[SavedState], successor: int, *, is_whole: bool
+    ) -> BackupHistory:
+        """old: its states of format 1."""
+        new = self.newest_states(cluster_id, bootstrap_id, None if is_whole else _NEWEST_STATES)
+        if not new and not is_whole:
+            new = self.newest_states(cluster_id, bootstrap_id, None)
+        states = sorted([*old, *new], key=lambda state: (state.index, state.taken_ns))
+        start = 0 if is_whole else max((state.start for state in states), default=0)
+        prefix = f"{STATES}/{states_prefix(cluster_id, bootstrap_id)}"
+        damage = [self.damage[name] for name in sorted(self.damage) if name.startswith(prefix)]
+        whole = None if is_whole else partial(self._history, cluster_id, bootstrap_id, old, successor, is_whole=True)
+        blocks = self.log(cluster_id, bootstrap_id).since(start)
+        return BackupHistory(cluster_id, bootstrap_id, states, blocks, successor, damage, whole)
+
+
+def _forked(index: int, name: str) -> CorruptionError:
+    return CorruptionError(
+        f"the backup has two different logs at entry {index:,} ({name}): two clusters have run on copies of the same "
+        "disks. Stop the wrong one, and the other repairs its backup. Without it, restore an earlier entry: --to-index"
+    )
+
+
+def _verified(cluster_id: str, bootstrap_id: int) -> str:
+    return f"verified-{cluster_id}-{bootstrap_id:x}"
+
+
+def snapshots_folder(cluster_id: str, bootstrap_id: int) -> str:
+    return f"snapshots-{cluster_id}-{bootstrap_id:x}"
+
+
+def snapshot_index(name: str) -> int:
+    """The last entry in a snapshot, by the name of its object."""
+    return int(name.rpartition("/")[2].partition("-")[0])
+
+
+def object_name(cluster_id: str, bootstrap_id: int, name: str, digest: str) -> str:
+    """Where a file of the data directory is stored."""
+    folder, _, rest = name.partition("/")
+    if folder != SNAPSHOTS:
+        return f"{HISTORY}/{digest}"
+    return f"{snapshots_folder(cluster_id, bootstrap_id)}/{rest.removesuffix('.snap')}-{digest}"
+
+
+def open_backups(url: str, key: Path | None, environment: BackupEnvironment = REAL_ENVIRONMENT) -> BackupRepository:
+    """The backups at a URL. key: either key file; None if they are not encrypted. Raises ConfigError."""
+    return BackupRepository(environment.open_store(url), BackupKeys.load(key), clock_ns=environment.clock_ns)
+
+
+def open_to_write(url: str, key: Path | None, environment: BackupEnvironment = REAL_ENVIRONMENT) -> BackupRepository:
+    """The same, to add to them. Raises ConfigError also if the store replaces objects, the key file only reads, or
+    what is there has other keys.
+    """
+    backups = open_backups(url, key, environment)
+    if key is not None and backups.objects.keys.recipient is None:
+        raise ConfigError(f"{key} is the key file that reads backups. They are written with the other one, backup.key")
+    check_put_new(backups.store)
+    backups.bind_key()
+    return backups

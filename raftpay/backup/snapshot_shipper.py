@@ -1,0 +1,313 @@
+"""Keeps the backup restorable: the node that ships the log also ships a snapshot now and then, and checks again and
+again that the target still has everything from that snapshot on. What is missing or damaged it ships once more.
+"""
+
+import asyncio
+import logging
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from raftpay.backup.catalog import PAGE_NAMES, LogBlock, gaps, last_fork, link_at, sort_blocks
+from raftpay.backup.keys import BackupKeys
+from raftpay.backup.repository import SavedState, SnapshotObject
+from raftpay.backup.retention import expire
+from raftpay.backup.target import READ_BYTES_MAX, BackupTarget
+from raftpay.backup.upload import incomplete_files, put_files, snapshot_files, stored_pieces
+from raftpay.backup.worker import StoreWorker
+from raftpay.errors import CorruptionError, StorageError
+from raftpay.log import log_line
+from raftpay.storage.background import pause
+from raftpay.storage.snapshots import SnapshotInfo, StateFile
+
+logger = logging.getLogger("raftpay.node")
+
+# Between two states, at most: a restore has to apply the log after the newest one. It applies this much in some five
+# seconds; but a snapshot may be as large as all accounts, and is not shipped again for less log than that.
+_STATE_INTERVAL_S: Final = 600.0
+_STATE_LOG_BYTES: Final = 32 << 20
+# Between two checks; a second more for each page of names that the last one listed.
+_CHECK_INTERVAL_S: Final = 10.0
+# Each check reads so much back, in turn. A larger object counts against the next ones.
+_READ_BACK_BYTES: Final = 256 << 10
+_READ_BACK_OBJECTS: Final = 32
+_RETRY_S_MAX: Final = 5.0
+_EXPIRE_INTERVAL_S: Final = 86_400.0
+_EXPIRE_RETRY_S: Final = 600.0
+# A node that stands in for less, or fails for less, changes nothing about who ships snapshots.
+_SETTLED_S: Final = 3.0
+
+
+@dataclass(slots=True)
+class LogShipperProgress:
+    """What log_shipper.py tells about the log. next: the first entry after those in the target.
+
+    since_s: since then this node ships; None if it does not. log_bytes: shipped by it since its last state.
+    """
+
+    next: int = 0
+    since_s: float | None = None
+    is_standing_in: bool = False
+    log_bytes: int = 0
+
+
+class SnapshotShipper:
+    """Lives on the event loop.
+
+    broken_s: since then a restore has not been known to work; infinite while it is.
+    damage: a damaged object that may not be removed, and what to do; "" for none.
+    _state, _files: the last state that this node has shipped, and the files of its snapshot by their places.
+    _checked: up to this entry the log has been checked at least once. _skipped: a state must not begin before it.
+    _damaged: the names of such blocks. _read_back: the last object read back. _debt_bytes: read beyond the limit.
+    """
+
+    def __init__(self, target: BackupTarget, name: str, progress: LogShipperProgress) -> None:
+        self._target, self._name, self._progress, self._replica = target, name, progress, target.replica
+        self._now_s = asyncio.get_running_loop().time
+        self._worker, self._expiry, self._rehearsal = (
+            StoreWorker(target.replica, target.environment.threads) for _ in range(3)
+        )
+        self.broken_s = self._failing_s = math.inf
+        self._state: SavedState | None = None
+        self._files: Mapping[str, StateFile] = {}
+        self._state_due_s = self._check_due_s = self._expire_due_s = 0.0
+        self._checked = self._skipped = self._debt_bytes = 0
+        self._damaged: set[str] = set()
+        self._read_back = self.damage = self._noted_cas = ""
+
+    def start(self) -> None:
+        self._worker.begin(self._worker.repeat("backup cannot be restored", self._round, self._wait))
+        self._rehearsal.begin(self._rehearsal.repeat("cannot back up", self._rehearse, partial(pause, _SETTLED_S)))
+        if self._target.config.keep_days is not None:
+            self._expiry.begin(self._expiry.repeat("old backups stay", self._expire, self._wait_to_expire))
+
+    async def _wait(self) -> None:
+        """Longer while it fails: a round may compute a digest, list all history, and ask for a snapshot."""
+        await pause(max(self._target.config.interval_s, min((self._now_s() - self._failing_s) / 2, _RETRY_S_MAX)))
+
+    async def _wait_to_expire(self) -> None:
+        await pause(_EXPIRE_RETRY_S if self._expiry.problem else _SETTLED_S)
+
+    async def stop(self) -> None:
+        await self._worker.stop()
+        await self._expiry.stop()
+        await self._rehearsal.stop()
+
+    @property
+    def failure(self) -> str:
+        return self._worker.lasting_problem or self._rehearsal.lasting_problem
+
+    @property
+    def problem(self) -> str:
+        waits = "a snapshot is on its way, and nothing new can be restored without it"
+        return self._worker.problem or (waits if self._now_s() - self.broken_s > _SETTLED_S else self._expiry.problem)
+
+    @property
+    def is_proven(self) -> bool:
+        return self._state is not None and self.broken_s == math.inf and self._progress.since_s is not None
+
+    @property
+    def is_failing(self) -> bool:
+        return self._now_s() - self._failing_s > _SETTLED_S
+
+    def skipped(self, index: int) -> None:
+        """The entries up to this one may be in no backup."""
+        self._skipped, self._state_due_s = index, 0.0
+        self._note_broken()
+
+    def _note_broken(self) -> None:
+        self.broken_s = min(self.broken_s, self._now_s())
+
+    def _is_on_duty(self) -> bool:
+        since_s = self._progress.since_s
+        return since_s is not None and (not self._progress.is_standing_in or self._now_s() - since_s > _SETTLED_S)
+
+    async def _round(self) -> None:
+        # It goes on after a failure or a gap although another node ships by now: that one may not know of it.
+        if not self._target.is_used or not (self._is_on_duty() or self.broken_s < math.inf or self.damage):
+            self._check_due_s = 0.0
+            return
+        try:
+            if not self._is_state_due() and self._now_s() >= self._check_due_s:
+                await self._check()
+            if self._is_state_due():
+                await self._ship_state()
+        except StorageError:
+            self._failing_s = min(self._failing_s, self._now_s())
+            self._note_broken()
+            raise
+        self._failing_s = math.inf
+
+    def _is_state_due(self) -> bool:
+        snapshot = self._replica.snapshots.newest
+        enough = max(_STATE_LOG_BYTES, 0 if snapshot is None else snapshot.size_bytes)
+        return self._now_s() >= self._state_due_s or self._progress.log_bytes >= enough
+
+    # ---- states
+
+    async def _ship_state(self) -> None:
+        """Ship the newest snapshot, and the digest of the ledger as it is now, which verifies it and the log."""
+        target, raft, snapshot = self._target, self._replica.raft, self._replica.snapshots.newest
+        start = 0 if snapshot is None else snapshot.index
+        self._progress.log_bytes = self._state_due_s = 0
+        if self._state is None and not await self._worker.run(self._has_state):
+            self._note_broken()
+        files = await self._worker.run(partial(self._put_files, snapshot))
+        index, link = raft.applied_index, link_at(self._replica.journal, raft.applied_index)
+        digest = await self._digest()
+        while self._progress.next <= index:
+            await pause(target.config.interval_s)
+        if self._skipped > start or await self._repair_log(start) is None:
+            # Meanwhile the journal was compacted before its entries were shipped: only a newer snapshot is of use.
+            self._note_broken()
+            return
+        state = SavedState(
+            cluster_id=target.cluster_id,
+            founding_id=raft.bootstrap_id,
+            node=self._name,
+            taken_ns=target.environment.clock_ns(),
+            index=index,
+            digest=digest,
+            snapshot=None if snapshot is None else SnapshotObject(start, snapshot.term, snapshot.digest.hex()),
+            link=link,
+            peers={name: member.peer for name, member in sorted(raft.members.items())},
+            lease_s=target.config.lease_s or 0.0,
+        )
+        await self._worker.run(lambda: target.open_to_write().add(state))
+        self._state, self._files = state, files
+        if self._skipped <= start:
+            self.broken_s, self._state_due_s = math.inf, self._now_s() + _STATE_INTERVAL_S
+            self._check_due_s = self._now_s() + _CHECK_INTERVAL_S
+
+    def _has_state(self) -> bool:
+        return bool(self._target.open().newest_states(self._target.cluster_id, self._replica.raft.bootstrap_id, 1))
+
+    def _put_files(self, snapshot: SnapshotInfo | None) -> Mapping[str, StateFile]:
+        backups, disk = self._target.open_to_write(), self._replica.disk
+        backups.bind_key()
+        if snapshot is None:
+            return {}
+        files = snapshot_files(disk, self._target.cluster_id, self._replica.raft.bootstrap_id, snapshot)
+        put_files(disk, backups, files)
+        return files
+
+    async def _digest(self) -> str:
+        slices = self._replica.ledger.state_digest_in_slices()
+        while True:
+            try:
+                next(slices)
+            except StopIteration as ended:
+                return str(ended.value)
+            await asyncio.sleep(0)
+
+    # ---- checks
+
+    async def _check(self) -> None:
+        """Look for everything that a restore from this node's last state needs, and read some of it back."""
+        state = self._state
+        assert state is not None, "until there is one, a state is due"
+        pieces, missing = await self._worker.run(partial(self._look_for_files, state))
+        blocks = None if missing else await self._repair_log(state.start)
+        if blocks is None:
+            self._renew(missing[0] if missing else "a part of the log")
+            return
+        sizes = {state.name: 0, **pieces, **{block.name: block.size_bytes for block in blocks}}
+        damaged = await self._worker.run(partial(self._read_some, sizes, pieces))
+        if not damaged:
+            self.broken_s = math.inf if self._skipped <= state.start else self.broken_s
+            self._check_due_s = self._now_s() + _CHECK_INTERVAL_S + len(sizes) / PAGE_NAMES
+        elif damaged == state.name or damaged in pieces:
+            self._renew(damaged)
+        else:
+            # The next check ships its entries again.
+            self._damaged.add(damaged)
+            self._note_broken()
+
+    def _renew(self, what: str) -> None:
+        log_line(logger, logging.WARNING, "the backup has lost an object, shipping a snapshot", object=what)
+        self._state_due_s = 0.0
+        self._note_broken()
+
+    def _look_for_files(self, state: SavedState) -> tuple[dict[str, int], list[str]]:
+        """The objects of the state's files, with their sizes; and the names of what is missing."""
+        backups = self._target.open()
+        pieces = stored_pieces(backups, self._files) if self._files else {}
+        return pieces, incomplete_files(self._files, pieces) + ([] if backups.store.has(state.name) else [state.name])
+
+    def _read_some(self, sizes: Mapping[str, int], pieces: Mapping[str, int]) -> str:
+        """The name of a damaged object among the next few, or "". A piece of a file is removed, to make room."""
+        backups = self._target.open()
+        self._debt_bytes = max(0, self._debt_bytes - _READ_BACK_BYTES)
+        for name in sorted(sizes, key=lambda name: (name <= self._read_back, name))[:_READ_BACK_OBJECTS]:
+            if self._debt_bytes >= _READ_BACK_BYTES:
+                break
+            try:
+                (backups.objects.piece if name in pieces else backups.objects.record)(name)
+            except CorruptionError as damage:
+                if name in pieces:
+                    try:
+                        backups.store.remove(name)
+                    except StorageError as error:
+                        self.damage = f"{damage}. Remove it, and this node ships it again: {error}"
+                        raise StorageError(self.damage) from error
+                return name
+            self._read_back, self._debt_bytes, self.damage = name, self._debt_bytes + sizes[name], ""
+        return ""
+
+    async def _repair_log(self, start: int) -> list[LogBlock] | None:
+        """Ship again what the log lacks after that entry, and return its blocks; None if the journal lacks it too.
+
+        A standby needs earlier entries as well, so each is checked once even if a snapshot has it by now.
+        """
+        journal, last = self._replica.journal, self._progress.next - 1
+        begin = min(start, max(self._checked or start, journal.first_index - 1))
+        found = await self._worker.run(lambda: list(self._target.log().chained(begin + 1)))
+        self._damaged &= {block.name for block in found}
+        blocks = sort_blocks(block for block in found if block.name not in self._damaged)
+        if (fork := last_fork(block for block in blocks if block.last > start)) >= max(start, 1):
+            self._pass_fork(fork)
+        for index, end in gaps(blocks, begin, last):
+            while (index := max(index, min(journal.first_index, start + 1))) <= min(end, last):
+                if index < journal.first_index:
+                    return None
+                entries = journal.entries(index, min(end, last), bytes_max=READ_BYTES_MAX)
+                block = await self._target.put(self._worker, entries)
+                log_line(logger, logging.WARNING, "backup repaired", first=block.first, last=block.last)
+                index = block.last + 1
+        self._checked = last
+        return [block for block in blocks if block.last > start]
+
+    def _pass_fork(self, index: int) -> None:
+        """Have a snapshot beyond another cluster's blocks, which cannot be removed. Raises StorageError."""
+        snapshots = self._replica.raft.snapshots
+        if snapshots is not None and snapshots.index <= index < self._replica.raft.applied_index:
+            snapshots.is_wanted = True
+        self._state_due_s = 0.0
+        raise StorageError(
+            f"another cluster writes its log into this backup, at entry {index:,}: it runs on copies of this cluster's "
+            "disks. Find it and stop it, and the backup repairs itself"
+        )
+
+    async def _rehearse(self) -> None:
+        """Find out before it matters whether this node could ship, and tell standbys which CAs they need."""
+        target, tls = self._target, self._replica.raft.options.tls
+        if not target.is_used:
+            if target.config.key is not None and not self._replica.machine.epoch.is_copy:
+                await self._rehearsal.run(partial(BackupKeys.load, target.config.key))
+        elif not self.is_proven:
+            self._noted_cas = ""
+            await self._rehearsal.run(target.check_writable)
+        elif tls is not None and (cas := tls.cas_fingerprint) != self._noted_cas:
+            await self._rehearsal.run(lambda: target.trust().note(cas))
+            self._noted_cas = cas
+
+    async def _expire(self) -> None:
+        target, days = self._target, self._target.config.keep_days
+        if days is None or not self.is_proven or self._now_s() < self._expire_due_s:
+            return
+        # The ledger's time is that of a majority of the clocks.
+        now_ns = self._replica.ledger.time
+        await self._expiry.run(lambda: expire(target.open(), target.cluster_id, keep_days=days, now_ns=now_ns))
+        self._expire_due_s = self._now_s() + _EXPIRE_INTERVAL_S

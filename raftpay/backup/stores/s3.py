@@ -1,0 +1,199 @@
+"""Sends requests to S3, of AWS or any other store that speaks it. bucket.py decides what the replies mean.
+
+Credentials, region and endpoint come from the usual environment variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
+AWS_REGION, AWS_ENDPOINT_URL. Objects are small enough (backup/objects.py) to be sent in one request each.
+"""
+
+import os
+import re
+from collections.abc import Callable, Iterator, Mapping
+from datetime import timedelta
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final, TypeVar
+
+import obstore
+from obstore.exceptions import BaseError
+from obstore.store import S3Store
+
+from raftpay.backup.stores.bucket import NOT_S3, S3ReplyError
+from raftpay.backup.stores.threads import parallel_map
+from raftpay.errors import ConfigError
+
+if TYPE_CHECKING:
+    from obstore.store import ClientConfig, S3Config
+
+# For 8 MiB over a slow link.
+_REQUEST_TIMEOUT_S: Final = 60
+_CONNECT_TIMEOUT_S: Final = 5
+# How long a store may stay silent. An upload counts as silence, so a large one has only the limit above.
+_READ_TIMEOUT: Final = "4s"
+_SMALL_BYTES_MAX: Final = 256 << 10
+# No retry begins later than this, so a request that timed out is sent once more.
+_RETRY_TIMEOUT_S: Final = 6
+_RETRIES_MAX: Final = 2
+_PAGE_KEYS: Final = 1000
+_ALL_KEYS: Final = 1 << 40
+_REASON_CHARACTERS_MAX: Final = 300
+_BUCKET: Final = re.compile(r"[A-Za-z0-9._:-]+")
+_ENDPOINT: Final = re.compile(
+    r"https?://(?:[\w.-]+|\[[0-9a-f:.]+\])(?::([0-9]+))?(?:/[!-~]*)?", re.ASCII | re.IGNORECASE
+)
+_PORT_MAX: Final = 65_535
+
+# The library has one exception for several replies (404 with any body; 409 and 412), so only its text tells them
+# apart: object_store 0.14, src/client/retry.rs and src/aws/client.rs. Text that does not match is an error, never
+# "missing" or "stored".
+_REPLY: Final = re.compile(r"non-2xx status code: ((\d{3})[^:]*): ?(.*?)(?:\n\nDebug source:|\Z)", re.DOTALL)
+_NOT_DELETED: Final = re.compile(r"DeleteObjects request failed for key .* \(code: (\w+)\)")
+_NO_REGION: Final = "Received redirect without LOCATION"
+_NO_RANGE: Final = "Received non-partial response when range requested"
+_TIMED_OUT: Final = "The store did not answer in time. If it is only slow, allow it more, such as AWS_READ_TIMEOUT=30s"
+# By what the text contains, if S3 has not replied.
+_ADVICE: Final = {
+    "builder error": "If the endpoint is http://, use https://, or set AWS_ALLOW_HTTP=true if you trust the network",
+    "/latest/api/token": "Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY: this machine has no credentials of its own",
+    "Encountered object with invalid path": "Remove that object, or move it out of the target",
+    "ETag Header missing": NOT_S3,
+    "Got invalid ": NOT_S3,
+    "TimedOut": _TIMED_OUT,
+    "error sending request": "Check AWS_ENDPOINT_URL, AWS_REGION and the network",
+}
+
+_Answer = TypeVar("_Answer")
+
+
+class S3Requests:
+    """The requests for the objects below a prefix of a bucket."""
+
+    def __init__(self, bucket: str, prefix: str) -> None:
+        """Raises ConfigError."""
+        _check_settings(bucket)
+        self._bucket, self._prefix = bucket, prefix
+        self._clients: dict[tuple[bool, bool], S3Store] = {}
+        self._usual = self._client(is_large=False, has_checksum=True)
+
+    def put(self, name: str, data: bytes, *, has_checksum: bool) -> None:
+        is_large = len(data) > _SMALL_BYTES_MAX
+        client = self._client(is_large=is_large, has_checksum=has_checksum)
+        try:
+            _send(lambda: obstore.put(client, name, data, mode="create"))
+        except S3ReplyError as error:
+            # The library does not repeat a write that timed out. This one replaces nothing, so it is safe to.
+            if is_large or _TIMED_OUT not in str(error):
+                raise
+            _send(lambda: obstore.put(client, name, data, mode="create"))
+
+    def get(self, name: str) -> bytes:
+        return _send(lambda: _body(obstore.get(self._usual, name)))
+
+    def peek(self, name: str) -> None:
+        try:
+            _send(lambda: _body(obstore.get(self._usual, name, options={"range": (0, 1)})))
+        except S3ReplyError as error:
+            # An empty object has no first byte, and a server may ignore the range.
+            if error.status != HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE and _NO_RANGE not in str(error):
+                raise
+            self.get(name)
+
+    def pages(self, folder: str, after: str) -> Iterator[Mapping[str, int]]:
+        # A directory bucket (S3 Express) lists in no order, so any page may have the first name.
+        size = _ALL_KEYS if self._bucket.endswith(("--x-s3", "--xa-s3")) else _PAGE_KEYS
+        stream = obstore.list(
+            self._usual, folder, offset=f"{folder}/{_start(after)}" if after else None, chunk_size=size
+        )
+        while page := _send(lambda: next(stream, None)):
+            yield {each["path"]: each["size"] for each in page}
+
+    def delete(self, name: str) -> None:
+        _send(lambda: obstore.delete(self._usual, name))
+
+    def _client(self, *, is_large: bool, has_checksum: bool) -> S3Store:
+        """The library fixes timeouts and checksums for each client."""
+        if (is_large, has_checksum) not in self._clients:
+            options: ClientConfig = {
+                "allow_http": os.environ.get("AWS_ALLOW_HTTP", "").lower() == "true",
+                "timeout": timedelta(seconds=_REQUEST_TIMEOUT_S),
+                "connect_timeout": timedelta(seconds=_CONNECT_TIMEOUT_S),
+            }
+            if not is_large:
+                options["read_timeout"] = os.environ.get("AWS_READ_TIMEOUT") or _READ_TIMEOUT
+            config: S3Config = {}
+            if has_checksum and "AWS_CHECKSUM_ALGORITHM" not in os.environ:
+                config["checksum_algorithm"] = "SHA256"
+            try:
+                self._clients[is_large, has_checksum] = S3Store(
+                    self._bucket,
+                    prefix=self._prefix or None,
+                    config=config,
+                    client_options=options,
+                    retry_config={"max_retries": _RETRIES_MAX, "retry_timeout": timedelta(seconds=_RETRY_TIMEOUT_S)},
+                )
+            except (BaseError, ValueError) as error:
+                raise ConfigError(
+                    f"s3://{self._bucket}/{self._prefix}: {_failure(error)}. Check the URL and the AWS_* variables"
+                ) from error
+        return self._clients[is_large, has_checksum]
+
+
+def _check_settings(bucket: str) -> None:
+    """The library panics at its first request if these do not make a valid URL and valid headers."""
+    if not _BUCKET.fullmatch(bucket):
+        raise ConfigError(f"found {bucket!r} as the bucket, expected a name of letters, digits, dots and hyphens")
+    for variable in ("AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION"):
+        value = os.environ.get(variable, "")
+        if not value.isprintable() or value != value.strip():
+            raise ConfigError(f"{variable} contains a line break or stray white space: remove it")
+    for variable in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT"):
+        if variable in os.environ:
+            value = os.environ[variable]
+            found = _ENDPOINT.fullmatch(value)
+            if found is None or int(found[1] or 0) > _PORT_MAX:
+                raise ConfigError(f"found {value!r} in {variable}, expected https://HOST[:PORT]. For AWS, unset it")
+
+
+def _start(after: str) -> str:
+    """Where to begin a listing: `after`, or just before it if it may name a subfolder.
+
+    The library drops a final "/", and SeaweedFS skips all of a folder whose name is given as start-after.
+    """
+    path = after.rstrip("/")
+    if not path.rpartition("/")[2].isdigit():
+        return path
+    return path[:-1] + (".~" if path.endswith("0") else f"{chr(ord(path[-1]) - 1)}~")
+
+
+def _body(found: "obstore.GetResult") -> bytes:
+    if found.meta["e_tag"] is None:
+        raise S3ReplyError(HTTPStatus.OK, message="200 OK without an ETag")
+    return bytes(found.bytes())
+
+
+def _send(request: Callable[[], _Answer]) -> _Answer:
+    """The answer to a request, which another thread sends: the library does not notice Ctrl-C before it has one."""
+    try:
+        return parallel_map(lambda _: request(), [None])[0]
+    except (BaseError, OSError) as error:
+        raise _failure(error) from error
+
+
+def _failure(error: Exception) -> S3ReplyError:
+    """The reply in the library's report, and what a person needs of that."""
+    report = str(error)
+    reason = " ".join(report.partition("\n\n")[0].split())
+    if found := _NOT_DELETED.search(reason):
+        return S3ReplyError(HTTPStatus.NOT_FOUND if found[1] == "NoSuchKey" else 0, found[1], found[0])
+    if _NO_REGION in reason:
+        return S3ReplyError(HTTPStatus.MOVED_PERMANENTLY, message="301 Moved Permanently")
+    # A failed request for credentials says nothing about the object.
+    if (found := _REPLY.search(report)) and "/latest/api/token" not in reason:
+        code, message = (_element(found[3], tag) for tag in ("Code", "Message"))
+        said = ": ".join(filter(None, (found[1], code, message if code else " ".join(found[3].split()))))
+        return S3ReplyError(int(found[2]), code, said[:_REASON_CHARACTERS_MAX])
+    return S3ReplyError(
+        0, message=reason + next((f". {advice}" for sign, advice in _ADVICE.items() if sign in report), "")
+    )
+
+
+def _element(xml: str, tag: str) -> str:
+    found = re.search(f"<{tag}>([^<]*)</{tag}>", xml)
+    return found[1].strip() if found else ""

@@ -1,0 +1,101 @@
+"""The backup target as one node uses it: shipping, keeping and the fence share it."""
+
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from raftpay.backup.catalog import BackupLog, LogBlock, link_at
+from raftpay.backup.environment import BackupEnvironment
+from raftpay.backup.repository import KEY, BackupRepository, open_backups, open_to_write
+from raftpay.backup.takeover_records import SuccessorRecord, TrustRecord
+from raftpay.backup.worker import StoreWorker
+from raftpay.config import BackupConfig
+from raftpay.errors import StorageError
+from raftpay.replica.replica import Replica
+from raftpay.storage.atomic_files import read_whole, run_steps, write_file
+from raftpay.storage.journal import Entry
+
+# In the data directory: the URL of a folder that has been used as the target, and which folder that was.
+_NOTE: Final = "backup-target"
+# Read from the journal on the event loop in one go.
+READ_BYTES_MAX: Final = 1 << 20
+
+
+class BackupTarget:
+    """Only `is_used`, `put` and `lease_now_s` are for the event loop.
+
+    The other methods wait for the store, and raise like `open_backups`.
+    """
+
+    def __init__(self, replica: Replica, cluster_id: str, config: BackupConfig, environment: BackupEnvironment) -> None:
+        self.replica, self.cluster_id, self.config, self.environment = replica, cluster_id, config, environment
+        self.lease_now_s = environment.lease_clock().now_s
+        self._backups: BackupRepository | None = None
+        self._may_write = False
+        self._identity, self._noting = "", threading.Lock()
+
+    @property
+    def is_used(self) -> bool:
+        """Whether this node has any business there. A copy never has, nor a ledger that is yet to be opened."""
+        raft, epoch = self.replica.raft, self.replica.machine.epoch
+        # A disk that is still being filled has only the first entry, and an open ledger that is not its cluster's.
+        is_member = raft.is_voter or raft.is_spare
+        return is_member and raft.applied_index > 1 and not epoch.is_copy and (epoch.is_open or epoch.successor != 0)
+
+    def open(self) -> BackupRepository:
+        if self._backups is None:
+            self._backups = open_backups(self.config.target, self.config.key, self.environment)
+        if (identity := self._backups.store.identity()) != self._identity:
+            self._accept(self._backups, identity)
+        return self._backups
+
+    def open_to_write(self) -> BackupRepository:
+        backups = self.open()
+        if not self._may_write:
+            open_to_write(self.config.target, self.config.key, self.environment)
+            self._may_write = True
+        return backups
+
+    def check_writable(self) -> None:
+        """Once another node has bound its key: one whose turn it is not must not decide which key that is."""
+        if not self._may_write and self.open().store.has(KEY):
+            self.open_to_write()
+
+    def trust(self) -> TrustRecord:
+        return TrustRecord(self.open().store, self.cluster_id, self.replica.raft.bootstrap_id)
+
+    def log(self) -> BackupLog:
+        return self.open().log(self.cluster_id, self.replica.raft.bootstrap_id)
+
+    def succession(self) -> SuccessorRecord:
+        return SuccessorRecord(self.open().store, self.cluster_id, self.replica.raft.bootstrap_id)
+
+    async def put(self, worker: StoreWorker, entries: Sequence[Entry]) -> LogBlock:
+        """Ship entries of the journal as one block. Raises StorageError."""
+        first, last, bootstrap = entries[0].index, entries[-1].index, self.replica.raft.bootstrap_id
+        samples = [sample for sample in self.replica.machine.samples if first <= sample[0] <= last]
+        before = link_at(self.replica.journal, first - 1)
+        return await worker.run(
+            lambda: self.open_to_write().put_entries(self.cluster_id, bootstrap, entries, samples, before)
+        )
+
+    def _accept(self, backups: BackupRepository, identity: str) -> None:
+        """Raise StorageError if the URL now leads to another folder, which has nothing of this cluster.
+
+        That is what a mount point looks like without its volume: it would show no successor, and take any backup.
+        """
+        disk, url = self.replica.disk, self.config.target
+        note = f"{url}\n{identity}\n".encode()
+        with self._noting:
+            found = read_whole(disk, _NOTE) if disk.exists(_NOTE) else b""
+            if found != note:
+                is_known = found.startswith(f"{url}\n".encode())
+                if is_known and not backups.newest_states(self.cluster_id, self.replica.raft.bootstrap_id, 1):
+                    raise StorageError(
+                        f"{url} is not the folder that it was, and has no backup of this cluster. Mount its volume. If "
+                        f"that was replaced, and no other cluster has taken over, run `raftpay backup now --to {url}`"
+                    )
+                with suppress(StorageError):  # A full disk is no reason to stop the backup.
+                    run_steps(write_file(disk, _NOTE, [note]))
+            self._identity = identity

@@ -1,0 +1,165 @@
+"""Takes a backup from the data directory of a running node.
+
+The files are read beside the node, which does no work for it: sealed files and snapshots never change, and the journal
+is read as a node reads it at its start. Only committed entries are taken: those that the node has applied.
+"""
+
+import re
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from dataclasses import dataclass, field
+from itertools import takewhile
+from pathlib import Path
+from typing import Final
+
+from raftpay.backup.catalog import gaps, link_at, links_agree, list_paged, sort_blocks
+from raftpay.backup.objects import piece_count
+from raftpay.backup.repository import HISTORY, BackupRepository, SavedState, SnapshotObject, object_name
+from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, Rejected, StorageError
+from raftpay.storage.atomic_files import read_parts
+from raftpay.storage.directory import read_identity
+from raftpay.storage.disk import Disk
+from raftpay.storage.journal import Journal, JournalOptions
+from raftpay.storage.overlay import OverlayDisk
+from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore, StateFile, expand_file_lists
+
+BLOCK_BYTES_MAX: Final = 16 << 20
+# The node goes on writing: what is read may be inconsistent, or gone. Then it is read again.
+_TRIES_MAX: Final = 5
+# Ends the name of each piece of a file but the last.
+_PIECE: Final = re.compile(r"\.[0-9a-f]{64}$")
+
+
+@dataclass(frozen=True, slots=True)
+class AppliedState:
+    """The books in a node's memory. index: the last entry applied. digest: of the whole state.
+
+    peers, is_unopened: as in SavedState.
+    """
+
+    bootstrap_id: int
+    index: int
+    digest: str
+    peers: Mapping[str, str] = field(default_factory=dict)
+    is_unopened: bool = False
+
+
+def take_backup(path: Path, backups: BackupRepository, applied: Callable[[], AppliedState]) -> SavedState:
+    """Back up the books that the node with this data directory has applied.
+
+    applied: asks the node; called again for each attempt.
+    Raises StorageError if the directory cannot be read, or the backup cannot be written; Rejected if the backup has
+    another log than this node.
+    """
+    for _ in range(_TRIES_MAX - 1):
+        try:
+            return _try_take(path, backups, applied())
+        except DiskFullError:
+            raise
+        except StorageError:
+            continue
+    return _try_take(path, backups, applied())
+
+
+def _try_take(path: Path, backups: BackupRepository, applied: AppliedState) -> SavedState:
+    cluster_id, node = read_identity(path)
+    disk = OverlayDisk(path)
+    with closing(Journal.open(disk, JournalOptions(cluster_id=cluster_id, reserve_bytes=0))) as journal:
+        snapshots = SnapshotStore.open(disk, cluster_id)
+        known = [info for info in (snapshots.newest, snapshots.previous) if info and info.index <= applied.index]
+        start = known[0].index if known else 0
+        if not journal.first_index <= start + 1 or journal.last_index < applied.index:
+            raise CorruptionError(
+                f"{path}: the journal has entries {journal.first_index} to {journal.last_index}, expected {start + 1} "
+                f"to {applied.index}"
+            )
+        _put_log(journal, backups, cluster_id, applied)
+        snapshot = put_snapshot(disk, backups, cluster_id, applied.bootstrap_id, known[0]) if known else None
+        link = link_at(journal, applied.index)
+    state = SavedState(
+        cluster_id=cluster_id,
+        founding_id=applied.bootstrap_id,
+        node=node,
+        taken_ns=time.time_ns(),
+        index=applied.index,
+        digest=applied.digest,
+        snapshot=snapshot,
+        link=link,
+        peers=dict(applied.peers),
+        is_unopened=applied.is_unopened,
+    )
+    backups.add(state)
+    return state
+
+
+def _put_log(journal: Journal, backups: BackupRepository, cluster_id: str, applied: AppliedState) -> None:
+    """Store the applied entries of the journal that the backup lacks."""
+    stored = list(backups.log(cluster_id, applied.bootstrap_id).chained(journal.first_index))
+    for block in [block for block in stored if block.last <= applied.index][-1:]:
+        if not links_agree(block.after, link_at(journal, block.last)):
+            raise Rejected(f"no backup was made: {fork_message(block.last)}")
+    for index, last in gaps(sort_blocks(stored), journal.first_index - 1, applied.index):
+        while index <= min(last, applied.index):
+            entries = journal.entries(index, min(last, applied.index), bytes_max=BLOCK_BYTES_MAX)
+            before = link_at(journal, index - 1)
+            index = backups.put_entries(cluster_id, applied.bootstrap_id, entries, (), before).last + 1
+
+
+def fork_message(index: int) -> str:
+    return (
+        f"the backup has a log entry {index:,} that this cluster lacks, so its disks are older copies or clones, and "
+        "it may lack acknowledged payments. Stop these nodes. If the original cluster is gone, `raftpay restore` its "
+        "backup; for a test, use `raftpay restore --copy`"
+    )
+
+
+def snapshot_files(disk: Disk, cluster_id: str, bootstrap_id: int, info: SnapshotInfo) -> dict[str, StateFile]:
+    """The sealed files that belong to a snapshot, and then that itself, by their place in a backup.
+
+    Raises DamagedFileError.
+    """
+    files = []
+    for file, is_here in expand_file_lists(disk, info.header.files):
+        if not is_here:
+            raise DamagedFileError(
+                file.name, f"{file.name} is missing or damaged, and {info.name} cannot be backed up without it"
+            )
+        files.append(file)
+    files.append(StateFile(info.name, info.size_bytes, info.digest))
+    return {object_name(cluster_id, bootstrap_id, file.name, file.digest.hex()): file for file in files}
+
+
+def stored_pieces(backups: BackupRepository, files: Mapping[str, StateFile]) -> dict[str, int]:
+    """The objects of these files that the backup has, with their sizes. files: from `snapshot_files`."""
+    *sealed, snapshot = files
+    folder, _, own = snapshot.partition("/")
+    near = takewhile(lambda item: item[0].startswith(own[:-1]), list_paged(backups.store, folder, own[:-1], page=64))
+    found = {f"{folder}/{name}": size for name, size in near}
+    if sealed:
+        found |= {f"{HISTORY}/{name}": size for name, size in list_paged(backups.store, HISTORY)}
+    return {name: size for name, size in found.items() if _PIECE.sub("", name) in files}
+
+
+def incomplete_files(files: Mapping[str, StateFile], pieces: Mapping[str, int]) -> list[str]:
+    """The places of those files that these objects do not make whole."""
+    counts = Counter(_PIECE.sub("", name) for name in pieces)
+    return [name for name, file in files.items() if name not in pieces or counts[name] < piece_count(file.size_bytes)]
+
+
+def put_files(disk: Disk, backups: BackupRepository, files: Mapping[str, StateFile]) -> None:
+    """Store what the backup lacks of these files. Raises DamagedFileError and StorageError."""
+    for name in incomplete_files(files, stored_pieces(backups, files)):
+        try:
+            backups.objects.put_file(name, read_parts(disk, files[name].name), files[name].name)
+        except CorruptionError as error:
+            raise DamagedFileError(files[name].name, str(error)) from error
+
+
+def put_snapshot(
+    disk: Disk, backups: BackupRepository, cluster_id: str, bootstrap_id: int, info: SnapshotInfo
+) -> SnapshotObject:
+    """Store a snapshot and the sealed files that belong to it. Raises like `put_files`."""
+    put_files(disk, backups, snapshot_files(disk, cluster_id, bootstrap_id, info))
+    return SnapshotObject(info.index, info.term, info.digest.hex())

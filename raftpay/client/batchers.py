@@ -1,0 +1,493 @@
+"""Combines the events of concurrent calls: those that wait while requests are in flight share the next one.
+
+One lane for each method that creates; batchers.py has those of lookups. A call's events stay together, so its chains
+do. It travels alone if it would affect its neighbours: with an open chain, or with IMPORTED events. Each call has its
+own deadline; a shared request continues as long as one of its calls is waiting. If a node rejects a shared request, its
+calls are sent again one by one, so that none is refused for another's events.
+
+A part of a long list may be sent ahead, while the part before it is on its way. It names that request, and the node
+keeps their order. If it fails, it is sent again only when the part before it has its results.
+
+Combines the lookups of concurrent callers, as batchers.py combines their events.
+
+A lookup stays linearizable: the calls of a request are fixed before its first attempt, so each is answered from a
+request that was sent after the call began. Only lookups of the same kind and with the same `read` share one.
+"""
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Iterable, Sequence
+from copy import copy
+from functools import partial
+from itertools import accumulate, pairwise
+from math import inf
+from operator import attrgetter
+from typing import Any, Final, Generic, TypeVar
+
+from msgspec import Raw, Struct
+
+from raftpay.client.arguments import ENVELOPE_BYTES_MAX, EVENTS_BYTES_MAX, EventBatch, join_events
+from raftpay.client.attempts import Sent, send_with_retries, try_send
+from raftpay.client.connection import Connection, ConnectionPool, ReplyOrError
+from raftpay.client.in_doubt import InDoubtIds
+from raftpay.client.routing import ASK_AGAIN, SEND_AGAIN, RetryState, Router
+from raftpay.errors import ClientError, NotCommitted, ProtocolError
+from raftpay.ledger import BATCH_EVENTS_MAX
+from raftpay.protocol import LookupRequest, Operation, Read
+from raftpay.wire.rpc import RpcResponse, decode_value
+
+# Two: the next request travels while the cluster works on the first. More would only make each of them smaller.
+REQUESTS_IN_FLIGHT_MAX: Final = 2
+# In the queue; beyond it, calls are refused at once.
+WAITING_EVENTS_MAX: Final = 1_000_000
+# Calls are searched for passed deadlines no more often than this, because there may be very many.
+EXPIRE_EVERY_S: Final = 0.01
+# Of LingerBatcher: how long calls wait, and how many events are too many for that.
+LINGER_S: Final = 0.008
+LINGER_EVENTS_MAX: Final = 256
+
+# The time of the first of one call's events, and their result numbers. Any: those of transactions also have receipts.
+CallResults = tuple[Any, ...]
+# Where each call's events start and end in a request.
+Spans = Iterable[tuple[int, int]]
+# What a lane gives each of its calls.
+ResultsT = TypeVar("ResultsT")
+_ARRAY_OF_ONE: Final = join_events((), 1)
+_count_of: Final = attrgetter("batch.count")
+
+
+class BatchedCall(Struct, eq=False):
+    """One caller waiting for the results of its events.
+
+    is_alone: it must not share a request: because of its flags, or because a node rejected the request that it shared.
+    ends_s: when its deadline has passed, on the loop's clock.
+    shared: the request that carries it; None while it is queued.
+    """
+
+    batch: EventBatch
+    is_alone: bool
+    deadline_s: float
+    ends_s: float
+    done: asyncio.Future[Any]  # Any: its lane's Share
+    shared: "SharedRequest | None" = None
+
+    def fail(self, error: ClientError) -> None:
+        if not self.done.done():
+            self.done.set_exception(error)
+
+
+class SharedRequest(Struct, eq=False):
+    """Calls that travel together, and the effort that carries them.
+
+    calls: all of them until the next attempt, which drops those that gave up. The reply matches what was sent last.
+    waiting_count: calls whose callers are still waiting.
+    task: set once it takes more than one attempt on an open connection. sent: that first attempt.
+    turn: only if it was sent ahead; done once the request before it has its results.
+    """
+
+    calls: list[BatchedCall]
+    retry_state: RetryState
+    waiting_count: int
+    event_count: int = 0
+    task: asyncio.Task[None] | None = None
+    sent: Sent | None = None
+    turn: asyncio.Future[None] | None = None
+    _ids: frozenset[str] | None = None
+
+    def joined(self) -> bytes:
+        """The events for the next attempt. Raises ClientError, which nobody is told, if all callers have given up."""
+        if len(self.calls) == 1 and (call := self.calls[0]).batch.count == 1 and not call.done.done():
+            self.event_count = 1
+            return _ARRAY_OF_ONE + call.batch.body
+        event_count, bodies = 0, []
+        for call in self.calls:
+            if not call.done.done():
+                event_count += call.batch.count
+                bodies.append(call.batch.body)
+        if len(bodies) < len(self.calls):
+            if self.retry_state.may_have_happened:
+                self.ids()  # Kept, with those of the calls that are dropped.
+            if not bodies:
+                raise self.retry_state.closed()
+            self.calls = self.waited_for()
+        self.event_count = event_count
+        return join_events(bodies, event_count)
+
+    def waited_for(self) -> list[BatchedCall]:
+        return [call for call in self.calls if not call.done.done()]
+
+    def ids(self) -> frozenset[str]:
+        """Ids of all events that have travelled in it."""
+        if self._ids is None:
+            self._ids = frozenset(id_ for call in self.calls for id_ in call.batch.ids())
+        return self._ids
+
+
+def take_together(queue: deque[BatchedCall], size_bytes_max: int = EVENTS_BYTES_MAX) -> list[BatchedCall]:
+    """Take from the front of the queue the calls that may share a request: at least one, none if the queue is empty.
+
+    Calls that nobody waits for any more are dropped.
+    """
+    taken: list[BatchedCall] = []
+    count = size_bytes = 0
+    while queue:
+        call = queue[0]
+        if call.done.done():
+            queue.popleft()
+            continue
+        count += call.batch.count + call.batch.more
+        size_bytes += len(call.batch.body)
+        is_full = count > BATCH_EVENTS_MAX or size_bytes > size_bytes_max
+        if taken and (is_full or call.is_alone):
+            break
+        taken.append(queue.popleft())
+        if call.is_alone:
+            break
+    return taken
+
+
+class Batcher(ABC, Generic[ResultsT]):
+    """The queue and the requests in flight of one operation.
+
+    doubts: receives what was sent and not answered.
+    """
+
+    _requests_max = REQUESTS_IN_FLIGHT_MAX
+    _size_bytes_max = EVENTS_BYTES_MAX
+    _wants_leader, _is_local = True, False
+    # For a call that was never sent.
+    _advice = SEND_AGAIN
+
+    def __init__(
+        self,
+        operation: Operation[Any, Any],  # Any: the subclass encodes and decodes
+        connections: ConnectionPool,
+        router: Router,
+        in_doubt: InDoubtIds,
+    ) -> None:
+        self._operation, self._method = operation, operation.name
+        self._connections = connections
+        self._router = router
+        self._in_doubt = in_doubt
+        self._loop = asyncio.get_running_loop()
+        self._queue: deque[BatchedCall] = deque()
+        # Events of queued calls that are still waited for.
+        self._waiting_events = 0
+        # In the order of sending, so that a seed of the simulator always runs the same way.
+        self._in_flight: dict[SharedRequest, None] = {}
+        # All calls, and one timer for their deadlines: it is due no later than the first of them.
+        self._calls: dict[BatchedCall, None] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_due_s = inf
+        self._is_flush_due = False
+        # The last request carried one call and nothing waited: a lone caller need not wait for company.
+        self._is_lone_caller = False
+
+    @abstractmethod
+    def _params(self, joined: bytes) -> Sequence[object]:
+        """The parameters of a request with these events, a msgpack array."""
+
+    @abstractmethod
+    def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[ResultsT]:
+        """The results of these spans of `count` events. Raises ProtocolError."""
+
+    def send(self, batch: EventBatch, deadline_s: float) -> BatchedCall:
+        """Begin a call, which `finish` or `drop` must end. Raises NotCommitted if too many are waiting."""
+        if self._waiting_events + batch.count > WAITING_EVENTS_MAX:
+            raise NotCommitted(
+                f"{self._method}: {self._waiting_events} events are waiting in this client already, and the limit is "
+                f"{WAITING_EVENTS_MAX}",
+                f"{self._advice}, when other calls have finished",
+            )
+        call = self._new_call(batch, deadline_s)
+        if self._is_lone_caller and not self._in_flight and not self._queue:
+            self._start([call])
+        else:
+            self._queue.append(call)
+            if not self._is_flush_due:
+                self._flush_soon()
+        return call
+
+    def send_ahead(self, batch: EventBatch, deadline_s: float, before: BatchedCall) -> BatchedCall | None:
+        """Begin a call that takes effect only after another. `finish` it only if that one has succeeded.
+
+        Returns None, with nothing done, unless the other call is on its first attempt and has the lane for itself.
+        """
+        last = before.shared
+        if last is None or last.sent is None or last.task is not None or self._queue or list(self._in_flight) != [last]:
+            return None
+        (connection, number), call = last.sent, self._new_call(batch, deadline_s)
+        shared = self._share([call])
+        shared.retry_state.address, shared.turn = connection.address, self._loop.create_future()
+        self._attempt(shared, connection, (*self._params(shared.joined()), number))
+        return call
+
+    async def finish(self, call: BatchedCall) -> ResultsT:
+        """Return the results of a call's events once they are known. Raises ClientError."""
+        if call.shared is not None and call.shared.turn is not None and not call.shared.turn.done():
+            call.shared.turn.set_result(None)
+        try:
+            share: ResultsT = await call.done
+            return share
+        except BaseException:
+            self._leave(call)
+            raise
+        finally:
+            del self._calls[call]
+            call.shared = None  # A cycle would keep the events until the next garbage collection.
+            del call  # It has the error, whose traceback would keep it.
+
+    def drop(self, call: BatchedCall) -> None:
+        """End a call without waiting for it."""
+        call.done.cancel()
+        self._leave(call)
+        del self._calls[call]
+        call.shared = None
+
+    def _new_call(self, batch: EventBatch, deadline_s: float) -> BatchedCall:
+        call = BatchedCall(
+            batch, batch.is_alone, deadline_s, self._loop.time() + deadline_s, self._loop.create_future()
+        )
+        self._calls[call] = None
+        if call.ends_s < self._timer_due_s:
+            self._set_timer(call.ends_s)
+        self._waiting_events += batch.count
+        return call
+
+    def is_in_flight(self, ids: list[str]) -> bool:
+        """Whether any of these ids is in a request, of any call, that may have happened."""
+        in_flight = list(self._in_flight)  # The blocking client asks from its caller's thread.
+        return any(shared.retry_state.may_have_happened and not shared.ids().isdisjoint(ids) for shared in in_flight)
+
+    def mark_all_in_doubt(self) -> None:
+        """The calls go on in another process, or on a loop that is gone: this client will not learn their results."""
+        for call in list(self._calls):
+            self._in_doubt.add(call.batch.ids())
+
+    async def close(self) -> None:
+        """Fail every waiting call, saying truthfully whether it may have happened."""
+        self._set_timer(inf)
+        tasks = [shared.task for shared in self._in_flight if shared.task is not None]
+        for call in self._queue:
+            call.fail(NotCommitted(f"{self._method}: the client was closed before it was sent", self._advice))
+        for shared in list(self._in_flight):
+            self._fail(shared, shared.retry_state.closed())
+            self._abandon(shared)
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _flush_soon(self) -> None:
+        """Send after everything that is ready to run has run, so that tasks that woke together share a request."""
+        if len(self._in_flight) < self._requests_max:
+            self._is_flush_due = True
+            self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._is_flush_due = False
+        while self._queue and len(self._in_flight) < self._requests_max:
+            calls = take_together(self._queue, self._size_bytes_max)
+            if not calls:
+                return
+            self._start(calls)
+
+    def _start(self, calls: list[BatchedCall]) -> None:
+        shared = self._share(calls)
+        self._attempt(shared, self._connections.ready(shared.retry_state.address), self._params(shared.joined()))
+
+    def _share(self, calls: list[BatchedCall]) -> SharedRequest:
+        retry_state = RetryState(self._method, self._operation.kind, self._router, wants_leader=self._wants_leader)
+        retry_state.is_local = self._is_local
+        shared = SharedRequest(calls, retry_state, len(calls))
+        self._in_flight[shared] = None
+        for call in calls:
+            self._waiting_events -= call.batch.count
+            call.shared = shared
+        return shared
+
+    def _attempt(self, shared: SharedRequest, connection: Connection | None, params: Sequence[object]) -> None:
+        shared.sent = try_send(connection, shared.retry_state, params, partial(self._first_attempt_ended, shared))
+        if shared.sent is None:
+            shared.task = self._loop.create_task(self._carry(shared, None))
+
+    def _first_attempt_ended(self, shared: SharedRequest, reply: ReplyOrError) -> None:
+        """The common case, which needs no task: one successful attempt on an open connection."""
+        if shared not in self._in_flight:
+            return
+        if isinstance(reply, RpcResponse) and reply.error is None:
+            shared.retry_state.succeeded()
+            self._settle(shared, reply)
+            self._end(shared)
+        elif shared.turn is None:
+            shared.task = self._loop.create_task(self._carry(shared, reply))
+        else:
+            shared.retry_state.failed_ahead(reply.error if isinstance(reply, RpcResponse) else None)
+            shared.task = self._loop.create_task(self._carry(shared, None))
+
+    async def _carry(self, shared: SharedRequest, reply: ReplyOrError | None) -> None:
+        try:
+            if shared.turn is not None:
+                await shared.turn
+                shared.retry_state.resume()
+            response = await send_with_retries(
+                self._connections, shared.retry_state, lambda: self._params(shared.joined()), reply
+            )
+            self._settle(shared, response)
+        except ClientError as error:
+            if shared.retry_state.is_rejected and len(shared.calls) > 1:
+                self._take_apart(shared)
+            else:
+                self._fail(shared, error)
+        finally:
+            self._end(shared)
+
+    def _fail(self, shared: SharedRequest, error: ClientError) -> None:
+        """Each caller gets its own exception, because a traceback belongs to one task."""
+        if shared.retry_state.may_have_happened:
+            # At once: another call with one of these ids may wake up before these callers do.
+            self._in_doubt.add(shared.ids())
+        for call in shared.calls:
+            call.fail(copy(error))
+
+    def _take_apart(self, shared: SharedRequest) -> None:
+        """A node rejected the last attempt as a whole: find out whose events it objected to."""
+        if shared.retry_state.may_have_happened:
+            # An earlier attempt got no answer, which the efforts of the single calls will not know.
+            self._in_doubt.add(shared.ids())
+        for call in reversed(shared.waited_for()):
+            call.is_alone = True
+            call.shared = None
+            self._waiting_events += call.batch.count
+            self._queue.appendleft(call)
+
+    def _settle(self, shared: SharedRequest, response: RpcResponse) -> None:
+        """Distribute the results to the calls, in the order in which their events were sent."""
+        try:
+            count, calls = shared.event_count, shared.calls
+            spans = ((0, count),) if len(calls) == 1 else pairwise(accumulate(map(_count_of, calls), initial=0))
+            shares = self._results(response, count, spans)
+        except ProtocolError as error:
+            self._fail(shared, shared.retry_state.not_understood(f"the answer cannot be read: {error}"))
+            return
+        for place, call in enumerate(calls):
+            if not call.done.done():
+                call.done.set_result(shares[place])
+
+    def _end(self, shared: SharedRequest) -> None:
+        self._in_flight.pop(shared, None)
+        self._is_lone_caller = len(shared.calls) == 1 and not self._queue
+        if self._queue and not self._is_flush_due:
+            self._flush_soon()
+
+    def _set_timer(self, due_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_due_s = due_s
+        self._timer = None if due_s == inf else self._loop.call_at(due_s, self._expire_due)
+
+    def _expire_due(self) -> None:
+        # A timer may fire a little early.
+        now_s, next_s = max(self._loop.time(), self._timer_due_s), inf
+        for call in self._calls:
+            if call.ends_s <= now_s:
+                self._expire(call)
+            elif call.ends_s < next_s:
+                next_s = call.ends_s
+        self._set_timer(max(next_s, self._loop.time() + EXPIRE_EVERY_S))
+
+    def _expire(self, call: BatchedCall) -> None:
+        if call.shared is not None:
+            call.fail(call.shared.retry_state.out_of_time(call.deadline_s))
+            return
+        call.fail(
+            NotCommitted(
+                f"{self._method}: not sent within {call.deadline_s:g} s: {self._waiting_events} events wait behind "
+                f"{len(self._in_flight)} unanswered requests",
+                self._advice,
+            )
+        )
+
+    def _leave(self, call: BatchedCall) -> None:
+        """The caller has gone without its results. A queued call is dropped when its turn comes."""
+        if call.done.done() and not call.done.cancelled():
+            # Marks it as read: a caller cancelled at the moment of its deadline leaves an exception behind.
+            call.done.exception()
+        shared = call.shared
+        if shared is None:
+            self._waiting_events -= call.batch.count
+            return
+        if shared.retry_state.may_have_happened:
+            self._in_doubt.add(call.batch.ids())
+        shared.waiting_count -= 1
+        if not shared.waiting_count and shared in self._in_flight:
+            self._abandon(shared)
+
+    def _abandon(self, shared: SharedRequest) -> None:
+        if shared.task is not None:
+            shared.task.cancel()
+        self._end(shared)
+
+
+class EventBatcher(Batcher[CallResults]):
+    """The lane of create_accounts or create_transfers."""
+
+    def _params(self, joined: bytes) -> Sequence[object]:
+        return (joined,)
+
+    def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[CallResults]:
+        timestamp, numbers = decode_value(self._operation.reply_decoder, response.result)
+        if len(numbers) != count:
+            raise ProtocolError(f"{len(numbers)} results came for {count} events")
+        if count == 1:
+            return [(timestamp, numbers)]
+        return [(timestamp + start, numbers[start:end]) for start, end in spans]
+
+
+class LingerBatcher(EventBatcher):
+    """For a gateway, whose calls trickle in and would make many small commands. While a request is in flight, a few
+    calls wait for its answer, but no longer than LINGER_S: on a long link they go on their own.
+    """
+
+    _gathering: asyncio.TimerHandle | None = None
+
+    def _flush_soon(self) -> None:
+        if not self._in_flight or self._waiting_events >= LINGER_EVENTS_MAX:
+            super()._flush_soon()
+        elif self._gathering is None:
+            self._gathering = self._loop.call_later(LINGER_S, self._flush)
+
+    def _flush(self) -> None:
+        if self._gathering is not None:
+            self._gathering.cancel()
+            self._gathering = None
+        super()._flush()
+
+
+# Of the ids in a shared request: about 100 UUIDs. It fits the lowest message_bytes_max that a node can have, and more
+# would gain little. A longer lookup travels alone.
+SHARED_BYTES_MAX: Final = 4096 - ENVELOPE_BYTES_MAX
+# Of one client. Each value of `read` takes its own, and a program may compute those.
+LOOKUP_BATCHERS_MAX: Final = 16
+
+
+class LookupBatcher(Batcher[list[Any]]):  # Any: the records of its operation
+    """The lookups of one operation with one `read`."""
+
+    # More than for events: these requests may go to different nodes, and a silent one must not hold up all lookups.
+    _requests_max = 8
+    _size_bytes_max = SHARED_BYTES_MAX
+    _advice = ASK_AGAIN
+
+    def __init__(
+        self, operation: Operation[LookupRequest, Any], connections: ConnectionPool, router: Router, read: Read
+    ) -> None:
+        super().__init__(operation, connections, router, InDoubtIds())
+        self._read, self._wants_leader, self._is_local = read, read == "linearizable", read == "local"
+
+    def _params(self, joined: bytes) -> Sequence[object]:
+        return Raw(joined), self._read
+
+    def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[list[Any]]:
+        records = decode_value(self._operation.reply_decoder, response.result)
+        if len(records) != count:
+            raise ProtocolError(f"{len(records)} results came for {count} ids")
+        return [records[start:end] for start, end in spans]

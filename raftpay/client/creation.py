@@ -1,0 +1,178 @@
+"""Creates accounts and transfers: one call over all its requests, and what may be said when it fails.
+
+NotCommitted and Rejected must be true of the event, not only of the call: they are raised only if no attempt of this
+client with the same id may have happened. The lane knows what became of one request, in_doubt.py what earlier calls left
+open.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from typing import Final, Generic, Protocol
+
+from raftpay.client.arguments import Event, EventBatch, EventKind, check_deadline, encode_events
+from raftpay.client.batchers import BatchedCall, CallResults, EventBatcher
+from raftpay.client.in_doubt import InDoubtIds
+from raftpay.client.outcomes import TRANSFER_RESULTS, Outcomes, ResultKind, ResultTable
+from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.ledger import QUERY_LIMIT_MAX, CreateTransferResult, Transfer
+from raftpay.ledger.results import STATE
+
+# What remains of a deadline that expires between two parts of a long list.
+TIME_LEFT_S_MIN: Final = 0.001
+
+
+class HasBatchers(Protocol):
+    """A session."""
+
+    @property
+    def batchers(self) -> Mapping[str, EventBatcher]: ...
+
+
+class EventCreation(Generic[Event, ResultKind]):
+    """Creates events of one kind for one client.
+
+    open_session: raises Rejected if the client cannot be used. deadline_s: of calls that have none of their own.
+    explain: adds to outcomes that have refusals, within so many seconds.
+    doubts: events that were sent and may have happened.
+    """
+
+    batcher: type[EventBatcher] = EventBatcher
+
+    def __init__(
+        self,
+        kind: EventKind[Event, ResultKind],
+        open_session: Callable[[], HasBatchers],
+        deadline_s: float,
+        explain: Callable[[Outcomes[ResultKind], Sequence[Event], float], Awaitable[None]] | None = None,
+    ) -> None:
+        self.kind = kind
+        self.in_doubt: Final = InDoubtIds()
+        self._open_session, self._deadline_s, self._explain = open_session, deadline_s, explain
+        self._batcher: EventBatcher | None = None
+        self._encode: Callable[[EventKind[Event, ResultKind], Sequence[Event]], list[EventBatch]] = encode_events
+        self._outcomes: Callable[[Sequence[CallResults]], Outcomes[ResultKind]] = partial(Outcomes, kind.results)
+
+    async def create(
+        self, events: Sequence[Event], deadline_s: float | None, *, sent_before: bool = False
+    ) -> Outcomes[ResultKind]:
+        """Return an Outcome for each event. Raises ClientError; sent_before: as for AsyncClient.create_transfers."""
+        call: BatchedCall | None = None
+        try:
+            self._batcher = batcher = self._open_session().batchers[self.kind.name]
+            batches = self._encode(self.kind, events)
+            deadline_s = self._deadline_s if deadline_s is None else check_deadline(deadline_s)
+            if len(batches) == 1:
+                call = batcher.send(batches[0], deadline_s)
+                ends_s, answers = call.ends_s, [await batcher.finish(call)]
+            else:
+                ends_s = asyncio.get_running_loop().time() + deadline_s
+                answers = await self._send_in_parts(batcher, batches, ends_s)
+        except (NotCommitted, Rejected) as error:
+            self.check_not_in_doubt(error, events, sent_before=sent_before)
+            raise
+        finally:
+            call = None  # It has the error, whose traceback would keep it.
+        outcomes = self._outcomes(answers)
+        if outcomes.are_ok:
+            return outcomes
+        if self.kind.results.unknown_in(outcomes.numbers):
+            self.mark_in_doubt(events)
+            check_known(self.kind.results, outcomes.numbers)
+        if self.in_doubt:
+            refused = outcomes.refused()
+            self.in_doubt.settle(events[place].id for place, one in refused if one.result.result_class is STATE)
+        if self._explain is not None:
+            try:
+                await self._explain(outcomes, events, ends_s - asyncio.get_running_loop().time())
+            except asyncio.CancelledError:
+                self.mark_in_doubt(events)
+                raise
+        return outcomes
+
+    def mark_in_doubt(self, events: Sequence[Event]) -> None:
+        """These may have happened, and their caller has not been told."""
+        self.in_doubt.add(_ids(events))
+
+    def check_not_in_doubt(self, error: ClientError, events: Sequence[Event], *, sent_before: bool) -> None:
+        """Raise OutcomeUnknown instead of an error that is true of this call but perhaps not of its events."""
+        ids = _ids(events)
+        is_in_flight = self._batcher is not None and self._batcher.is_in_flight(ids)
+        if not (sent_before or is_in_flight or self.in_doubt.has_any(ids)):
+            return
+        advice = "Correct it and send it" if isinstance(error, Rejected) else "Send it again"
+        advice = error.args[1] if isinstance(error, BooksRestored) else f"{advice}, with the same ids"
+        raise OutcomeUnknown(
+            error.args[0],
+            f"This call had no effect, but an earlier attempt may have happened, or may still. {advice}",
+        ) from error
+
+    async def _send_in_parts(
+        self, batcher: EventBatcher, batches: list[EventBatch], ends_s: float
+    ) -> list[CallResults]:
+        """In their order, because events may build on earlier ones; two at a time where the lane can keep that.
+
+        The first goes alone: if it fails, the error is true of the whole list.
+        """
+        loop = asyncio.get_running_loop()
+        answers: list[CallResults] = []
+        ahead: BatchedCall | None = None
+        try:
+            for batch, following in zip(batches, [*batches[1:], None], strict=False):
+                left_s = max(ends_s - loop.time(), TIME_LEFT_S_MIN)
+                call = ahead or batcher.send(batch, left_s)
+                ahead = batcher.send_ahead(following, left_s, call) if answers and following else None
+                answers.append(await batcher.finish(call))
+        except (NotCommitted, Rejected) as error:
+            if not answers:
+                raise
+            done = sum(len(answer[1]) for answer in answers)
+            raise OutcomeUnknown(
+                f"the first {done} events have their results, the {batch.count} after them do not: {error.args[0]}",
+                "Send the same list again, with the same ids: what took effect gives `exists`",
+            ) from error
+        finally:
+            if ahead is not None:
+                batcher.drop(ahead)
+            if len(answers) < len(batches):
+                # Nobody is told these results.
+                for batch, _ in zip(batches, answers, strict=False):
+                    self.in_doubt.add(batch.ids())
+        return answers
+
+
+def check_known(table: ResultTable[ResultKind], numbers: bytes) -> None:
+    """Raise OutcomeUnknown for a result of a later release."""
+    if unknown := table.unknown_in(numbers):
+        raise OutcomeUnknown(
+            f"the node answered with result {unknown[0]}, which this release of the client does not know",
+            "Upgrade the client, then send the same again, with the same ids",
+        )
+
+
+def _ids(events: Sequence[Event]) -> list[str]:
+    """The ids of the caller's arguments, if they have any."""
+    given = events if isinstance(events, list | tuple) else []
+    return [id_ for event in given if isinstance(id_ := getattr(event, "id", None), str)]
+
+
+async def add_reasons(
+    look_up: Callable[..., Awaitable[list[int]]],
+    outcomes: Outcomes[CreateTransferResult],
+    transfers: Sequence[Transfer],
+    left_s: float,
+) -> None:
+    """Ask why the spent ids were refused. The outcomes are true without that, so a failure is no error."""
+    if CreateTransferResult.ID_ALREADY_FAILED not in outcomes.numbers:
+        return
+    clock = asyncio.get_running_loop().time
+    ends_s = clock() + left_s
+    spent = [place for place, number in enumerate(outcomes.numbers) if number == CreateTransferResult.ID_ALREADY_FAILED]
+    spent = [place for place in spent if place not in outcomes._reasons]
+    with contextlib.suppress(ClientError):
+        for first in range(0, len(spent), QUERY_LIMIT_MAX):
+            places = spent[first : first + QUERY_LIMIT_MAX]
+            ids = [transfers[place].id for place in places]
+            numbers = await look_up(ids, deadline_s=max(ends_s - clock(), TIME_LEFT_S_MIN))
+            outcomes._reasons.update(zip(places, map(TRANSFER_RESULTS.refusal_of, numbers), strict=True))

@@ -1,0 +1,218 @@
+"""A gateway's client. Concurrent writes of every kind are gathered, and each returns its record with its outcome.
+
+The records come from the echo (protocol/replies.py). If the node sends none, the caller must look them up.
+"""
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final, Generic, cast
+
+from msgspec import Struct, msgpack
+
+from raftpay.client.arguments import EventBatch
+from raftpay.client.async_client import AsyncClient
+from raftpay.client.batchers import LINGER_EVENTS_MAX, BatchedCall, CallResults, LingerBatcher, SharedRequest, Spans
+from raftpay.client.creation import check_known
+from raftpay.client.outcomes import OPERATOR_RESULTS, Outcome, Outcomes, ResultKind, ResultTable
+from raftpay.client.reports import check_closed
+from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes
+from raftpay.errors import ProtocolError
+from raftpay.ledger import (
+    Account,
+    AccountRecord,
+    BalanceRecord,
+    CreateAccountResult,
+    CreateTransferResult,
+    OperatorResult,
+    PeriodLock,
+    Receipt,
+    Transaction,
+    TransactionRecord,
+    Transfer,
+    TransferRecord,
+)
+from raftpay.ledger.rules.batches import LINKED
+from raftpay.ledger.rules.transactions import leg_id
+from raftpay.protocol import AccountUpdate, ClosePeriodRequest, OperateRequest, Operation, Operations, ResultNumber
+from raftpay.protocol.replies import RECORDS_SUFFIX, Record, ReturnedRecords
+from raftpay.wire.rpc import RpcResponse, decode_value
+
+# A record with the decimals of its units, or None.
+RecordWithUnits = tuple[Record, dict[str, int]] | None
+
+
+class _CreateReply(Struct, Generic[Record], array_like=True, frozen=True):
+    timestamp: int
+    numbers: bytes
+    records: ReturnedRecords[Record] | None = None
+
+
+class _TransactionReply(Struct, array_like=True, frozen=True):
+    timestamp: int
+    numbers: bytes
+    receipts: list[Receipt]
+    records: ReturnedRecords[TransactionRecord] | None = None
+
+
+class _ActionReply(Struct, Generic[Record], array_like=True, frozen=True):
+    timestamp: int
+    number: ResultNumber
+    records: ReturnedRecords[Record] | None = None
+
+
+_ACCOUNT_ACTION_DECODER: Final = msgpack.Decoder(_ActionReply[AccountRecord], strict=False)
+_CLOSE_PERIOD_DECODER: Final = msgpack.Decoder(_ActionReply[PeriodLock], strict=False)
+_DECODERS: Final[dict[str, msgpack.Decoder[Any]]] = {  # Any: one of the above
+    Operations.create_accounts.name: msgpack.Decoder(_CreateReply[AccountRecord], strict=False),
+    Operations.create_transfers.name: msgpack.Decoder(_CreateReply[TransferRecord], strict=False),
+    Operations.create_transactions.name: msgpack.Decoder(_TransactionReply, strict=False),
+}
+
+
+class _RecordBatcher(LingerBatcher):
+    """Its answers have two more parts: the echo, and its item for the call's first event."""
+
+    def _new_call(self, batch: EventBatch, deadline_s: float) -> BatchedCall:
+        call = super()._new_call(batch, deadline_s)
+        # A long batch needs no echo, and would cost its neighbours theirs.
+        call.is_alone |= batch.count >= LINGER_EVENTS_MAX
+        return call
+
+    def _share(self, calls: list[BatchedCall]) -> SharedRequest:
+        shared = super()._share(calls)
+        if any(call.batch.count == 1 for call in calls):
+            shared.retry_state.faster_method = self._method + RECORDS_SUFFIX
+        return shared
+
+    def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[CallResults]:
+        reply = decode_value(_DECODERS[self._method], response.result)
+        items = reply.records.items if reply.records else [None] * count
+        receipts = reply.receipts if isinstance(reply, _TransactionReply) else items
+        if not len(reply.numbers) == len(items) == len(receipts) == count:
+            raise ProtocolError(f"{len(reply.numbers)} results came for {count} events")
+        return [
+            (reply.timestamp + start, reply.numbers[start:end], receipts[start:end], reply.records, items[start])
+            for start, end in spans
+        ]
+
+
+class _OutcomesWithRecords(Outcomes[ResultKind]):
+    __slots__ = ("item", "records")
+
+    def __init__(self, table: ResultTable[ResultKind], parts: Sequence[CallResults]) -> None:
+        super().__init__(table, (parts[0][:2],) if len(parts) == 1 else [part[:2] for part in parts])
+        self.records, self.item = parts[0][3:] if parts else (None, None)
+        if isinstance(self.item, int):
+            self._reasons[0] = table.refusal_of(self.item)
+
+
+class _OutcomeWithRecords(TransactionOutcome, frozen=True, gc=False):
+    records: ReturnedRecords[TransactionRecord] | None = None
+    item: object = None
+
+
+class _TransactionsWithRecords(TransactionOutcomes):
+    __slots__ = ("_returned",)
+
+    def __init__(self, parts: Sequence[CallResults]) -> None:
+        super().__init__(parts)
+        self._returned = parts[0][3:] if len(self.numbers) == 1 else ()
+
+    def _outcome(self, *fields: Any) -> TransactionOutcome:  # Any: those of TransactionOutcome
+        return _OutcomeWithRecords(*fields, *self._returned)
+
+
+class RecordClient(AsyncClient):
+    """Its methods raise like those of AsyncClient. For a transaction use those, and then `returned_transaction`."""
+
+    def __init__(self, addresses: Sequence[str], **options: Any) -> None:  # Any: as for AsyncClient
+        super().__init__(addresses, **options)
+        accounts, transfers, transactions = self.account_creation, self.transfer_creation, self.transaction_creation
+        accounts.batcher = transfers.batcher = transactions.batcher = _RecordBatcher
+        accounts._outcomes = partial(_OutcomesWithRecords, accounts.kind.results)
+        transfers._outcomes = partial(_OutcomesWithRecords, transfers.kind.results)
+        transactions._outcomes = _TransactionsWithRecords
+
+    async def make_account(
+        self, account: Account
+    ) -> tuple[Outcome[CreateAccountResult], RecordWithUnits[AccountRecord]]:
+        made = cast("_OutcomesWithRecords[CreateAccountResult]", await self.account_creation.create([account], None))
+        return made[0], (made.item, made.records.units) if made.item else None
+
+    async def change_account(
+        self, request: AccountUpdate | OperateRequest
+    ) -> tuple[Outcome[OperatorResult], RecordWithUnits[AccountRecord]]:
+        # Any: the reply is that of the variant.
+        act: Operation[Any, Any] = (
+            Operations.operate if isinstance(request, OperateRequest) else Operations.update_account
+        )
+        reply: _ActionReply[AccountRecord] = await self._ask(
+            act, request, variant=(act.name + RECORDS_SUFFIX, _ACCOUNT_ACTION_DECODER)
+        )
+        check_known(OPERATOR_RESULTS, bytes([reply.number]))
+        outcome, records = Outcome(OPERATOR_RESULTS.members[reply.number], reply.timestamp), reply.records
+        return outcome, (records.items[0], records.units) if records and isinstance(
+            records.items[0], AccountRecord
+        ) else None
+
+    async def lock_period(self, request: ClosePeriodRequest) -> PeriodLock:
+        """Every node that can close a period sends this echo."""
+        act: Operation[Any, Any] = Operations.close_period  # Any: as above
+        reply = await self._ask(act, request, variant=(act.name + RECORDS_SUFFIX, _CLOSE_PERIOD_DECODER))
+        check_closed(request.through, reply.number)
+        return cast(PeriodLock, reply.records.items[0])
+
+    async def make_transfer(
+        self, sent: Transfer
+    ) -> tuple[Outcome[CreateTransferResult], RecordWithUnits[TransferRecord]]:
+        made = cast("_OutcomesWithRecords[CreateTransferResult]", await self.transfer_creation.create([sent], None))
+        outcome, item = made[0], made.item
+        if isinstance(item, list):
+            item = _record_of(sent, item[0], outcome.timestamp, made.records.by)
+        return outcome, (item, made.records.units) if isinstance(item, TransferRecord) else None
+
+
+def returned_transaction(sent: Transaction, outcome: TransactionOutcome) -> RecordWithUnits[TransactionRecord]:
+    """Its balances name no transfer."""
+    if not isinstance(outcome, _OutcomeWithRecords) or outcome.records is None:
+        return None
+    records, item, time = outcome.records, outcome.item, outcome.timestamp
+    if isinstance(item, list):
+        legs = [_record_of(leg, item[at], time, records.by, (sent, at)) for at, leg in enumerate(sent.legs)]
+        balances = {
+            id_: BalanceRecord(time, one.debits_pending, one.debits_posted, one.credits_pending, one.credits_posted)
+            for id_, one in outcome.balances.items()
+        }
+        metadata = dict(sorted(sent.metadata.items())) if sent.metadata else {}
+        item = TransactionRecord(sent.id, legs, [*sent.conditions], metadata, "", time, records.by, balances)
+    return (item, records.units) if isinstance(item, TransactionRecord) else None
+
+
+def _record_of(
+    sent: Transfer, currency: str, time: int, by: str, leg_of: tuple[Transaction, int] | None = None
+) -> TransferRecord:
+    """sent: new, and without flags. leg_of: its transaction, and its place there."""
+    id_, flags, metadata, transaction_id = sent.id, 0, sent.metadata, ""
+    if leg_of:
+        whole, place = leg_of
+        id_, flags, transaction_id = id_ or leg_id(whole.id, place), LINKED * (place < len(whole.legs) - 1), whole.id
+        metadata = whole.metadata | (metadata or {}) if whole.metadata else metadata
+    return TransferRecord(
+        id_,
+        sent.debit_account,
+        sent.credit_account,
+        sent.amount or 0,
+        currency,
+        sent.code,
+        sent.reference,
+        flags,
+        "",
+        0,
+        time,
+        "",
+        dict(sorted(metadata.items())) if metadata else {},
+        by,
+        transaction_id,
+        sent.value_date,
+        refunded=0,
+    )

@@ -1,0 +1,461 @@
+"""Whether a standby may promote itself. That is kept in the backup target, which works while all nodes are stopped.
+
+promotion-CLUSTER/NUMBER     the whole record; the highest number is in force
+
+A writer creates the next number, which only one can. A standby's decision is such a write too. So a pause, a disarming
+or a restore either comes first and prevents the decision, or comes second and learns of it.
+
+An armed standby promotes itself. Its leader decides that, in the target (failover/auto_promotion.py), when
+1. every leader of the other cluster has had a lease, so that it stops even if it is only cut off;
+2. this node has read and written the target for the whole silence and two leases, by its monotonic clock, and has seen
+   no new entry. The age of the last block is no evidence: after an outage of the target, a healthy cluster's is old;
+3. the other cluster would have logged something, which it does once it has an account;
+4. this standby has no problem, clients could use it, and all its voters are up;
+5. no pause has been in force meanwhile;
+6. the target has taken an object as large as the largest log block, well before the end of the silence and again at its
+   end. A nearly full target takes small objects, while a healthy cluster keeps retrying a block that does not fit.
+
+The rest is a promotion like an operator's (standby.py), which any later leader finishes. An arming names the
+standby's founding, and that takes over only once.
+"""
+
+import asyncio
+import hmac
+import logging
+import math
+import os
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Annotated, Final
+from zlib import crc32
+
+import msgspec
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from raftpay.backup.catalog import STATES
+from raftpay.backup.environment import BackupEnvironment
+from raftpay.backup.keys import BackupKeys
+from raftpay.backup.stores.store import ObjectStore, open_store, part_name
+from raftpay.backup.takeover_records import SuccessorRecord
+from raftpay.backup.target import READ_BYTES_MAX
+from raftpay.backup.worker import StoreWorker, sleep_unless
+from raftpay.config import MIB, ClusterConfig
+from raftpay.errors import ClockError, CorruptionError, NotCommitted, OutcomeUnknown, Rejected, StorageError
+from raftpay.failover.standby import SilenceTimer, StandbyFollower
+from raftpay.ledger.types import SETTINGS_VERSION
+from raftpay.log import log_line
+from raftpay.protocol import ArmStandby
+from raftpay.protocol.recovery import ArmingInfo
+from raftpay.protocol.relays import Nanoseconds
+from raftpay.replica.automatic_steps import pause_of
+from raftpay.replica.replica import Replica
+from raftpay.times import utc_text
+
+_NUMBER: Final = re.compile("[0-9]{10}")
+_ATTEMPTS_MAX: Final = 8
+# It goes into the ledger, and onto terminals.
+_Text = Annotated[str, Meta(pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z", max_length=300)]
+
+
+class ArmingState(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """standby, origin: the foundings of the armed standby and of the cluster that it follows; 0 if none is armed.
+
+    silence_s, admits, by: as it was armed. cancelled_by: the recovery that has disarmed it, or "".
+    evidence: on which it has decided to take over; "" until then. A decision is final.
+    """
+
+    standby: int = 0
+    origin: int = 0
+    silence_s: float = 0.0
+    admits: bool = False
+    by: _Text = ""
+    cancelled_by: _Text = ""
+    evidence: _Text = ""
+    paused_until_ns: Nanoseconds = 0
+    seal: str = ""
+
+    def sealed(self, keys: BackupKeys) -> "ArmingState":
+        """With proof that the standby wrote it: whoever can only write to the target may hold it back, not arm it."""
+        if keys.identity is None:
+            return self
+        said = msgspec.json.encode(
+            (self.standby, self.origin, float(self.silence_s), self.admits, self.by, self.evidence)
+        )
+        return replace(self, seal=hmac.digest(str(keys.identity).encode(), said, "sha256").hex())
+
+    @property
+    def decision(self) -> str:
+        """For an operator; "" if there is none."""
+        return self.evidence and (
+            f"the standby with the bootstrap id {self.standby:x} has promoted itself, or is doing so: {self.evidence}"
+        )
+
+
+class ArmingRecord:
+    """That of one cluster id. All methods raise StorageError."""
+
+    def __init__(self, store: ObjectStore, cluster_id: str) -> None:
+        self._store, self._folder = store, f"promotion-{cluster_id}"
+
+    def read(self) -> tuple[int, ArmingState]:
+        """Its number, and the record. Raises CorruptionError if that is damaged."""
+        number = self._last()
+        return number, self._get(number)
+
+    def try_follow(self, number: int, new: ArmingState) -> bool:
+        """Write the record after that one. False if somebody else has."""
+        name, data = self._name(number + 1), _checked(msgspec.json.encode(new))
+        return self._store.put_new(name, data) or self._store.get(name) == data
+
+    def change(self, changed: Callable[[ArmingState], ArmingState]) -> ArmingState:
+        """Returns the record before the change. A damaged one counts as disarmed, as it does for the standby."""
+        for _ in range(_ATTEMPTS_MAX):
+            number = self._last()
+            try:
+                found = self._get(number)
+            except CorruptionError:
+                found = ArmingState()
+            if (new := changed(found)) == found or self.try_follow(number, new):
+                return found
+        raise StorageError(f"{self._folder} in the backup target keeps changing. Try again")
+
+    def cancel(self, by: str) -> ArmingState:
+        """Disarm for a recovery, unless it is too late. Returns the record before. Writes only if one is armed."""
+        return self.change(lambda old: replace(old, cancelled_by=by) if old.standby and not old.evidence else old)
+
+    def _name(self, number: int) -> str:
+        return f"{self._folder}/{number:010d}"
+
+    def _last(self) -> int:
+        return max(map(int, filter(_NUMBER.fullmatch, self._store.list(self._folder))), default=0)
+
+    def _get(self, number: int) -> ArmingState:
+        if not number:
+            return ArmingState()
+        data = self._store.get(self._name(number)) or b""
+        if (text := data.rpartition(b" ")[0]) and data == _checked(text):
+            try:
+                return msgspec.json.decode(text, type=ArmingState)
+            except ValueError:
+                pass
+        raise CorruptionError(f"{self._name(number)} in the backup target is damaged. Run `raftpay standby arm` again")
+
+
+def pause_promotion(config: ClusterConfig, until_ns: int) -> str:
+    """Keep any standby from promoting itself until then; 0 ends that. Needs no node, and no key.
+
+    Returns a warning if one has decided to already, or "". Raises StorageError, ConfigError.
+    """
+    places = [config.backup.target if config.backup else "", config.standby.source if config.standby else ""]
+    urls = [url for url in dict.fromkeys(places) if url]
+    # A mount point without its volume would take the record, and no standby would see it.
+    stores = [store for store in map(open_store, urls) if store.list(STATES, limit=1)]
+    if urls and not stores:
+        raise StorageError(f"{urls[0]} has no backup, as this machine sees it. Is it mounted here?")
+    records = [ArmingRecord(store, config.cluster_id) for store in stores]
+    before = [record.change(lambda old: replace(old, paused_until_ns=until_ns)) for record in records]
+    return next(
+        (f"Before this, {old.decision}. No pause undoes that." for old in before if old.decision and until_ns), ""
+    )
+
+
+def _checked(text: bytes) -> bytes:
+    return b"%s %08x" % (text, crc32(text))
+
+
+logger = logging.getLogger("raftpay.node")
+
+_INTERVAL_S: Final = 1.0
+_UNARMED_INTERVAL_S: Final = 10.0
+_DECIDED_INTERVAL_S: Final = 0.25
+_LEASES: Final = 2
+_SMALL_PROBE_BYTES: Final = 32
+# While log entries arrive, a probe only shows that this standby may write. In a versioned bucket each leaves a marker.
+_BUSY_PROBE_INTERVAL_S: Final = 60.0
+# The first large probe comes after this share of the silence. Even of the shortest silence, that is more than the ten
+# seconds between the entries of an idle cluster.
+_LARGE_PROBE_SHARE: Final = 0.6
+# A standby that has not decided after so many silences reports that it is held back, even between two failures.
+_OVERDUE_SILENCES: Final = 3
+
+
+class AutoPromoter:
+    """Lives on the event loop.
+
+    _number, _arming, _leases_s: as last read, which was in _term.
+    _writing: the target has taken writes, and has had this record, no new entry and no pause.
+    _waits_for: why a promotion that is decided has not ended.
+    """
+
+    def __init__(
+        self, replica: Replica, cluster_id: str, following: StandbyFollower, environment: BackupEnvironment
+    ) -> None:
+        self._replica, self._raft, self._cluster_id = replica, replica.raft, cluster_id
+        self._following, self._clock_ns = following, environment.clock_ns
+        self._now_s = asyncio.get_running_loop().time
+        self._number, self._arming, self._leases_s, self._term = 0, ArmingState(), list[float](), 0
+        self._writing, self._waits_for = SilenceTimer(self._now_s, environment.lease_clock().now_s), ""
+        # The other cluster's last entry at the previous round, and when the count would have begun with a sound target.
+        self._index, self._silent_since_s = 0, math.inf
+        self._probed_s = -math.inf
+        # Whether a large probe has succeeded during this silence, and why the last one failed if it did.
+        self._had_room, self._room_problem = False, ""
+        self._worker = StoreWorker(replica, environment.threads)
+
+    def start(self, open_ledger: Callable[[str, bool], None]) -> None:
+        """open_ledger: proposes that, given the evidence and whether to admit writes."""
+        one_round = partial(self._round, open_ledger)
+        self._worker.begin(self._worker.repeat("the standby could not promote itself", one_round, self._rest))
+
+    async def stop(self) -> None:
+        await self._worker.stop()
+
+    @property
+    def info(self) -> ArmingInfo | None:
+        """None unless this node leads a standby that was armed."""
+        arming = self._arming
+        if not self._raft.is_ready or not self._is_named(arming):
+            return None
+        is_paused = not arming.evidence and not self._obstacle() and bool(self._pause())
+        return ArmingInfo(
+            state="promoting" if arming.evidence else "paused" if is_paused else "armed",
+            by=arming.by,
+            admits=arming.admits,
+            silence_s=self._silence_s(),
+            silent_s=round(self._silent_s(), 1),
+            held_back=self._waits_for if arming.evidence else self._obstacle() or self._pause() or self._blindness(),
+        )
+
+    # ---- arming
+
+    async def arm(self, asked: ArmStandby, by: str) -> None:
+        """Raises Rejected; NotCommitted or OutcomeUnknown if the target does not answer."""
+        own, origin = self._raft.bootstrap_id, self._replica.machine.epoch.origin_id
+        wanted = ArmingState()
+        if asked.silence_s is not None:
+            await self._check_may_arm()
+            wanted = ArmingState(standby=own, origin=origin, silence_s=asked.silence_s, admits=asked.admits, by=by)
+
+        def changed(old: ArmingState) -> ArmingState:
+            is_kept = (old.evidence and old.origin == origin) or own not in (old.standby, wanted.standby)
+            return old if is_kept else self._sealed(replace(wanted, paused_until_ns=old.paused_until_ns))
+
+        try:
+            before = await self._worker.run(lambda: self._record().change(changed))
+        except StorageError as error:
+            raise OutcomeUnknown(f"the backup target may have stored it: {error}") from error
+        if before.evidence and before.origin == origin:
+            raise Rejected(f"it is too late: {before.decision}")
+        self._arming, self._term = replace(wanted, paused_until_ns=before.paused_until_ns), 0
+
+    async def _check_may_arm(self) -> None:
+        if self._raft.command_version < SETTINGS_VERSION:
+            raise Rejected(f"all nodes of this standby need command version {SETTINGS_VERSION}: finish its upgrade")
+        try:
+            self._leases_s = await self._worker.run(self._read_leases)
+        except StorageError as error:
+            raise NotCommitted(f"it was not armed: {error}") from error
+        if why := self._problem() or self._no_lease():
+            raise Rejected(f"it was not armed: {why}")
+
+    def _is_named(self, arming: ArmingState) -> bool:
+        return arming.standby == self._raft.bootstrap_id != 0
+
+    # ---- the conditions
+
+    def _obstacle(self) -> str:
+        """What keeps it from deciding, and needs an operator; or ""."""
+        checks = self._cancelled, self._problem, self._no_lease, self._no_account, self._other_cas, self._voter_down
+        return next(filter(None, (check() for check in checks)), "")
+
+    def _cancelled(self) -> str:
+        by = self._arming.cancelled_by
+        return by and f"`{by}` has disarmed it. If that recovery was given up, run `raftpay standby arm`"
+
+    def _problem(self) -> str:
+        return self._following.problem
+
+    def _no_lease(self) -> str:
+        if min(self._leases_s, default=0.0) > 0:
+            return ""
+        folder = f"end-{self._cluster_id}-{self._replica.machine.epoch.origin_id:x}"
+        return (
+            "the first cluster may run without a lease in this target, and would then go on paying. Restart all its "
+            f"nodes with this target and lease_s under [backup]. Only then remove {folder}/lease-0 from the target"
+        )
+
+    def _no_account(self) -> str:
+        return "" if self._replica.ledger.account_count else "a ledger without accounts logs nothing, dead or alive"
+
+    def _other_cas(self) -> str:
+        info = self._following.info
+        return "it trusts other CAs than the first cluster" if info is not None and info.has_other_cas else ""
+
+    def _voter_down(self) -> str:
+        down = [peer.name for peer in self._raft.peers() if peer.is_voter and not peer.is_connected]
+        return f"not all its voters are up: start {', '.join(down)}" if down else ""
+
+    def _pause(self) -> str:
+        """By the time on which most of this cluster's clocks agree. A pause also comes with the other cluster's log."""
+        logged = pause_of(self._replica)
+        until_ns = max(self._arming.paused_until_ns, 0 if logged is None else logged.until_ns)
+        with suppress(ClockError):
+            if not until_ns or self._raft.cross_checks.time_ns() >= until_ns:
+                return ""
+        return f"it is paused for maintenance until {utc_text(until_ns)} UTC"
+
+    def _blindness(self) -> str:
+        """Why the silence does not count, for the status."""
+        is_slow = self._writing.is_too_slow or self._following.silence.is_too_slow
+        if (
+            why := self._room_problem
+            or self._worker.problem
+            or ("it is too slow, or does not answer" if is_slow else "")
+        ):
+            return f"it cannot use the backup target: {why}"
+        if (waited_s := self._now_s() - self._silent_since_s) > _OVERDUE_SILENCES * self._silence_s():
+            return (
+                f"no log entry has arrived for {waited_s:.0f} s, but the backup target has been slow or failing, so "
+                f"only {self._silent_s():.0f} s of that count"
+            )
+        return ""
+
+    def _silence_s(self) -> float:
+        return max(self._arming.silence_s, _LEASES * max(self._leases_s, default=0.0))
+
+    def _silent_s(self) -> float:
+        return min(self._following.silence.length_s, self._writing.length_s)
+
+    # ---- the rounds
+
+    async def _rest(self) -> None:
+        armed_s = _DECIDED_INTERVAL_S if self._arming.evidence else _INTERVAL_S
+        interval_s = armed_s if self._is_named(self._arming) else _UNARMED_INTERVAL_S
+        await sleep_unless(interval_s, lambda: self._term != self._raft.term and self._is_due())
+
+    def _is_due(self) -> bool:
+        return self._raft.is_ready and self._following.info is not None
+
+    async def _round(self, open_ledger: Callable[[str, bool], None]) -> None:
+        if not self._is_due():
+            self._writing.end()
+            self._silent_since_s = math.inf
+            return
+        began_s, self._term = self._now_s(), self._raft.term
+        try:
+            number, self._arming, self._leases_s = await self._worker.run(self._read)
+            arming, index = self._arming, self._replica.machine.epoch.index
+            is_counting = self._is_named(arming) and not arming.evidence and not self._pause()
+            has_new_entries = index != self._index
+            if not is_counting or number != self._number or has_new_entries:
+                self._writing.end()
+                self._silent_since_s, self._room_problem = math.inf, ""
+            self._number, self._index = number, index
+            if is_counting:
+                self._silent_since_s = min(self._silent_since_s, began_s)
+                if not has_new_entries or began_s >= self._probed_s + _BUSY_PROBE_INTERVAL_S:
+                    await self._worker.run(partial(self._write, _SMALL_PROBE_BYTES))
+                    self._probed_s = began_s
+                self._writing.extend(began_s=began_s)
+            is_proven = is_counting and await self._confirm_silence()
+        except StorageError:
+            self._writing.end()
+            self._probed_s = -math.inf
+            raise
+        if is_proven:
+            await self._decide(number, arming)
+        if self._is_named(self._arming) and self._arming.evidence:
+            await self._finish(open_ledger)
+
+    async def _confirm_silence(self) -> bool:
+        """Write a large probe if one is due, and return whether all conditions hold. Raises StorageError."""
+        if self._silent_s() < _LARGE_PROBE_SHARE * self._silence_s():
+            self._had_room = False
+        elif not self._had_room:
+            await self._check_room()
+            self._had_room = True
+        elif self._may_decide():
+            await self._check_room()
+            # An entry may have arrived during the upload.
+            return self._may_decide()
+        return False
+
+    def _may_decide(self) -> bool:
+        is_silent = self._silent_s() >= self._silence_s() and self._index == self._replica.machine.epoch.index
+        return self._is_due() and is_silent and not self._obstacle()
+
+    async def _check_room(self) -> None:
+        """Raise StorageError unless the target takes an object as large as any block that continues the log."""
+        size_bytes = READ_BYTES_MAX + self._raft.options.entry_bytes_max
+        try:
+            with self._writing.paused():
+                await self._worker.run(partial(self._write, size_bytes))
+        except StorageError as error:
+            self._room_problem = (
+                f"a write of {size_bytes / MIB:.0f} MiB failed, so the first cluster may be running but unable to back "
+                f"up its log. If the target is full, free some space: {error}"
+            )
+            raise StorageError(self._room_problem) from error
+        if self._room_problem:
+            # Space may have been freed only a moment ago, so the other cluster gets a whole silence to use it.
+            self._room_problem = ""
+            self._writing.end()
+
+    async def _decide(self, number: int, arming: ArmingState) -> None:
+        """Unless somebody has changed the record since that one."""
+        evidence = (
+            f"no log entry after {self._replica.machine.epoch.index} for {self._silent_s():.0f} s while the backup "
+            f"target worked; lease {max(self._leases_s, default=0.0):g} s; armed by {arming.by}"
+        )
+        decided = replace(arming, evidence=evidence)
+        if await self._worker.run(lambda: self._record().try_follow(number, self._sealed(decided))):
+            log_line(logger, logging.WARNING, "the standby promotes itself", evidence=evidence)
+            self._arming = decided
+
+    async def _finish(self, open_ledger: Callable[[str, bool], None]) -> None:
+        try:
+            await self._following.take_over(accepts_loss=True)
+        except (NotCommitted, OutcomeUnknown, Rejected) as error:
+            self._waits_for = str(error)
+            return
+        self._waits_for = await self._late_leader()
+        if not self._waits_for:
+            open_ledger(self._arming.evidence, self._arming.admits)
+
+    async def _late_leader(self) -> str:
+        """One without a lease may have started between the decision and the claim. Then only its last entry will do."""
+        self._leases_s, origin = await self._worker.run(self._read_leases), self._replica.machine.epoch.origin
+        if not self._no_lease() or (origin is not None and origin.successor):
+            return ""
+        return "the first cluster may run without a lease: stop it, and run `raftpay standby promote --accept-loss`"
+
+    # ---- in the thread
+
+    def _record(self) -> ArmingRecord:
+        return ArmingRecord(self._following.backups.store, self._cluster_id)
+
+    def _sealed(self, arming: ArmingState) -> ArmingState:
+        return arming.sealed(self._following.backups.objects.keys)
+
+    def _read(self) -> tuple[int, ArmingState, list[float]]:
+        number, arming = self._record().read()
+        if self._is_named(arming) and arming != self._sealed(arming):
+            raise CorruptionError("the arming in the target was not written by this standby: find out who wrote it")
+        return number, arming, self._read_leases() if self._is_named(arming) else []
+
+    def _read_leases(self) -> list[float]:
+        return SuccessorRecord(
+            self._following.backups.store, self._cluster_id, self._replica.machine.epoch.origin_id
+        ).leases_s()
+
+    def _write(self, size_bytes: int) -> None:
+        """A target that is full or read-only silences a healthy cluster, and answers every read."""
+        store, name = self._following.backups.store, part_name(self._clock_ns(), f"{self._raft.bootstrap_id:x}")
+        # Random bytes need their full size even where the target compresses or deduplicates.
+        store.put_new(name, os.urandom(size_bytes))
+        # Without the right to remove it, it stays until the backup expires.
+        with suppress(StorageError):
+            store.remove(name)

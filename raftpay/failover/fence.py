@@ -1,0 +1,222 @@
+"""The fence: keeps a leader from acknowledging what its cluster's successor will not have.
+
+1. After a start, a node acknowledges nothing until it has seen the target show no successor (backup/takeover_records.py), and no log but
+   its own (backup/log_shipper.py).
+2. A leader looks again every second. Once a successor is named, it acknowledges nothing more, and closes its ledger
+   with a last entry, which is backed up like any other.
+3. Without a lease, a look that fails or hangs does not stop payments.
+4. With a lease, it acknowledges only for so long after a look that showed its lease and no successor, and after a
+   moment up to which everything acknowledged is in the target. A successor that accepts a loss waits that long. So the
+   two never acknowledge at the same time, and the successor lacks the payments of one lease at most.
+5. A member whose file has no [backup] has no fence, and leads as soon as the others lose the target. They write
+   `lease-0` for it, which keeps a standby from promoting itself.
+6. The age of a look is measured by the lease clock, so a lease also runs out while the machine is suspended.
+
+Takes back a lease in a target that the cluster file no longer names.
+
+This cluster would not see a successor there, and an armed standby would take its silence for a disaster: both would
+take payments. So the node writes `lease-0` there, which holds any standby back, and tries until that target answers.
+"""
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from raftpay.backup.catalog import STATES
+from raftpay.backup.environment import REAL_ENVIRONMENT
+from raftpay.backup.log_shipper import LogShipper
+from raftpay.backup.takeover_records import SuccessorRecord
+from raftpay.backup.target import BackupTarget
+from raftpay.backup.worker import StoreWorker, sleep_unless
+from raftpay.errors import CorruptionError, StorageError
+from raftpay.log import log_line
+from raftpay.protocol.relays import ClusterLease
+from raftpay.replica.replica import Replica
+from raftpay.storage.background import pause
+from raftpay.storage.marker_files import _LEASED_TARGETS_NAME, forget_leased_target
+
+logger = logging.getLogger("raftpay.node")
+
+_INTERVAL_S: Final = 1.0
+# Of a lease, so that one slow answer does not stop payments.
+_LOOKS: Final = 4
+# Without a lease: a leader that has not tried to look for so long, being new or having been paused, tries first; and it
+# waits so long for an answer.
+_FRESH_S: Final = 5.0
+_ANSWER_S: Final = 2.0
+# A new leader that cannot acknowledge yet is not reported before this.
+_BEGIN_S: Final = 3.0
+
+
+class Fence:
+    """Lives on the event loop.
+
+    _looked_s: with a lease, when the last good look began; without, when the last one ended, if any was ever good.
+        It is a time of the lease clock; the others are times of the monotonic clock.
+    _looking_s: when the look began that is under way. _term, _term_s: of the last look, and of the first in that term.
+    _successor: the successor, once seen. is_over: a successor has been seen, even if its name was damaged.
+    """
+
+    def __init__(self, target: BackupTarget, shipping: LogShipper) -> None:
+        self._target, self._shipping = target, shipping
+        self._raft, self._machine = target.replica.raft, target.replica.machine
+        self._lease_s = target.config.lease_s
+        self._now_s, self._lease_now_s = asyncio.get_running_loop().time, target.lease_now_s
+        self._looked_s, self._looking_s = -math.inf, math.inf
+        self._term, self._term_s = 0, math.inf
+        self._successor, self.is_over = 0, False
+        self._worker = StoreWorker(target.replica, target.environment.threads)
+
+    def start(self, end: Callable[[int], None]) -> None:
+        """end: closes the ledger for the successor of that founding."""
+        interval_s = min(_INTERVAL_S, (self._lease_s or math.inf) / _LOOKS)
+        wait = partial(sleep_unless, interval_s, self._is_awaited)
+        self._worker.begin(self._worker.repeat("cannot look for a successor", partial(self._round, end), wait))
+        self._worker.begin(self._make_way(interval_s))
+
+    async def stop(self) -> None:
+        await self._worker.stop()
+
+    def may_acknowledge(self) -> bool:
+        if self.is_over or not self._shipping.is_confirmed:
+            return self._machine.epoch.is_copy
+        if self._lease_s:
+            return self._lease_now_s() < self._lease_end_s(self._lease_s)
+        return self._is_look_recent() or (self._looked_s > -math.inf and self._now_s() > self._looking_s + _ANSWER_S)
+
+    @property
+    def lease(self) -> ClusterLease | None:
+        """None if this ledger needs no lease."""
+        if not self._lease_s or self._machine.epoch.is_copy:
+            return None
+        left_s = self._lease_end_s(self._lease_s) - self._lease_now_s() if self.may_acknowledge() else 0.0
+        return ClusterLease(self._lease_s, left_s)
+
+    def _lease_end_s(self, lease_s: float) -> float:
+        return min(self._looked_s, self._shipping.acknowledged_s) + lease_s
+
+    def _is_look_recent(self) -> bool:
+        return self._lease_now_s() < self._looked_s + (self._lease_s or _FRESH_S)
+
+    @property
+    def has_looked(self) -> bool:
+        return self._looked_s > -math.inf or self.is_over
+
+    @property
+    def has_seen_target(self) -> bool:
+        epoch = self._machine.epoch
+        return (self.has_looked and self._shipping.is_confirmed) or epoch.is_copy or not epoch.is_open
+
+    @property
+    def is_fenced(self) -> bool:
+        return (self.is_over or bool(self._lease_s)) and not self.may_acknowledge()
+
+    @property
+    def refusal(self) -> str:
+        """Why this leader may not acknowledge, and what to do; "" if it may, or is about to find out."""
+        if self.may_acknowledge():
+            return ""
+        if self.is_over:
+            return self._worker.problem or "another cluster has taken over this ledger: use the addresses of its nodes"
+        if self._shipping.fork:
+            return self._shipping.fork
+        problem = self._worker.problem or self._shipping.problem
+        if not problem and (self._term != self._raft.term or self._now_s() < self._term_s + _BEGIN_S):
+            return ""
+        why = (
+            f"its lease has ended (lease_s = {self._lease_s:g})"
+            if self._lease_s
+            else "it has not seen the backup target since its start"
+        )
+        return (
+            f"{why}, so another cluster may have taken over. Payments resume when the target is back: "
+            f"{problem or 'it is too slow, or does not answer'}. If it is lost, first make sure that no standby or "
+            "restored cluster has been opened; then change [backup] in the cluster file, and restart the nodes"
+        )
+
+    def _leads(self) -> bool:
+        return self._raft.role == "leader" and self._machine.epoch.is_open
+
+    def _is_due(self) -> bool:
+        """A follower looks once, so that it can lead later while the target is away."""
+        return self._target.is_used and self._machine.epoch.is_open and (self._leads() or not self.has_looked)
+
+    def _is_awaited(self) -> bool:
+        # After a suspend or a step of the wall clock, payments should not wait for the rest of the interval.
+        is_overdue = not (self.is_over or self._worker.problem or self._is_look_recent())
+        return self._is_due() and (self._term != self._raft.term or is_overdue)
+
+    async def _round(self, end: Callable[[int], None]) -> None:
+        if self._is_due():
+            await self._watch(end)
+        if self._lease_s and self._target.is_used and self._machine.epoch.is_open and self._has_unfenced_peer():
+            await self._worker.run(lambda: self._target.succession().watch(0.0))
+
+    def _has_unfenced_peer(self) -> bool:
+        return any(health.has_seen_target is None for health in self._raft.health.peers.values())
+
+    async def _watch(self, end: Callable[[int], None]) -> None:
+        started_s, is_new = self._now_s(), self._term != self._raft.term
+        if is_new:
+            self._term, self._term_s = self._raft.term, started_s
+        if not self._successor:
+            await self._look(started_s, needs_proof=is_new or bool(self._lease_s) or self._looked_s == -math.inf)
+        if self._successor:
+            end(self._successor)
+
+    async def _look(self, started_s: float, *, needs_proof: bool) -> None:
+        def look() -> int:
+            succession = self._target.succession()
+            return succession.watch(self._lease_s or 0.0) if needs_proof else succession.successor()
+
+        self._looking_s, lease_start_s = started_s, self._lease_now_s()
+        try:
+            self._successor = await self._worker.run(look)
+        except StorageError as error:
+            self.is_over = self.is_over or isinstance(error, CorruptionError)
+            if not self._lease_s and self._looked_s > -math.inf:
+                self._looked_s = self._lease_now_s()
+            raise
+        finally:
+            self._looking_s = math.inf
+        self._looked_s, self.is_over = lease_start_s if self._lease_s else self._lease_now_s(), self._successor != 0
+        if self._successor:
+            log_line(logger, logging.WARNING, "another cluster has taken over", founding=f"{self._successor:x}")
+
+    async def _make_way(self, interval_s: float) -> None:
+        """Another node may reach the target. This is a task of its own because a look may hang."""
+        while True:
+            await pause(interval_s)
+            if self._leads() and not self.is_over and not self._shipping.fork and self.refusal:
+                self._raft.cannot_serve("the backup target is out of reach")
+
+
+# Well within the shortest silence.
+_WITHDRAW_INTERVAL_S: Final = 5.0
+
+
+def withdraw_lease(replica: Replica, cluster_id: str, url: str) -> StoreWorker:
+    """Returns the lane that does it, to be stopped with the node."""
+    worker, is_done = StoreWorker(replica, REAL_ENVIRONMENT.threads), False
+
+    def withdraw() -> None:
+        store = REAL_ENVIRONMENT.open_store(url)
+        if not store.list(STATES, limit=1):
+            raise StorageError(f"{url} has no backup. Is it mounted?")
+        succession = SuccessorRecord(store, cluster_id, replica.raft.bootstrap_id)
+        if succession.leases_s():
+            succession.watch(0.0)
+
+    async def one_round() -> None:
+        nonlocal is_done
+        if not is_done:
+            await worker.run(withdraw)
+            is_done = True
+            forget_leased_target(replica.disk, url)
+
+    what = f"cannot withdraw the lease from an earlier target. If it is gone for good, remove {_LEASED_TARGETS_NAME} from the data"
+    worker.begin(worker.repeat(what, one_round, partial(pause, _WITHDRAW_INTERVAL_S)))
+    return worker

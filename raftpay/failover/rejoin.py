@@ -1,0 +1,204 @@
+"""One node's part in `raftpay standby rejoin`, which admin/rejoin.py directs.
+
+Each node restores the live ledger beside its own data, up to the same entry and with the same members: so they all
+begin one founding. Before every step the node itself checks that it has no live ledger. The evidence is a successor's
+name, which is final, so no race can make it false.
+"""
+
+import asyncio
+from contextlib import closing
+from functools import partial
+from typing import Final
+
+from raftpay.backup.environment import REAL_ENVIRONMENT
+from raftpay.backup.keys import BackupKeys
+from raftpay.backup.rebuild import rebuild_ledger
+from raftpay.backup.repository import BackupHistory, BackupRepository, open_backups
+from raftpay.backup.takeover_records import SuccessorRecord, successor_chain
+from raftpay.backup.worker import StoreWorker
+from raftpay.config import ClusterConfig
+from raftpay.errors import ConfigError, NotCommitted, Rejected, StorageError
+from raftpay.failover.restore import fill_disks, note_origin
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.protocol import Rejoin
+from raftpay.protocol.recovery import RejoinState
+from raftpay.raft.configurations import BOOTSTRAP_INDEX, bootstrap_id, decode_members
+from raftpay.replica.replica import Replica
+from raftpay.storage.atomic_files import read_whole
+from raftpay.storage.directory import DataDirectory, DirectorySwap
+from raftpay.storage.disk import RealDisk
+from raftpay.storage.marker_files import is_standby_of, save_standby_key, save_standby_source, standby_key_path
+
+_LIVE: Final = (
+    "this cluster has the live ledger: no other one has taken over from it. Name the other site's file with --config"
+)
+_HELD: Final = (
+    "its upgrade is held, and the new standby could not go back to the old release. Run `raftpay upgrade finish` with "
+    "this file first. To keep the way back, restore this standby with the old release instead"
+)
+_SIZES: Final = WindowSizes()
+# A step that takes longer goes on, and its caller asks again.
+_ANSWER_S: Final = 2.0
+
+
+class NodeRejoin:
+    """Lives on the event loop. config: as in the file, with [backup] or [standby]. restart: done once that is due."""
+
+    def __init__(self, replica: Replica, config: ClusterConfig, name: str) -> None:
+        self._raft, self._machine, self._config, self._node = replica.raft, replica.machine, config, config.node(name)
+        self._target = "" if config.backup is None else config.backup.target
+        self._source = self._target if config.standby is None else config.standby.source
+        self._disk, self._swap = RealDisk(self._node.data), DirectorySwap(self._node.data)
+        self._worker = StoreWorker(replica, REAL_ENVIRONMENT.threads)
+        self._running: tuple[Rejoin, asyncio.Task[RejoinState | Exception]] | None = None
+        self._has_changed = False
+        self.restart: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    async def stop(self) -> None:
+        if self._running is not None:
+            self._running[1].cancel()
+        await self._worker.stop()
+
+    async def rejoin(self, asked: Rejoin) -> RejoinState | None:
+        """None while this step or an earlier one is under way. Raises Rejected; NotCommitted if waiting may help."""
+        if self.restart.done():
+            return None
+        if asked.step == "prepare" and self._raft.upgrade_holders:
+            raise Rejected(_HELD)
+        if self._running is None or (self._running[0] != asked and self._running[1].done()):
+            self._running = asked, asyncio.create_task(self._run(asked))
+        running = step, task = self._running
+        await asyncio.wait([task], timeout=_ANSWER_S)
+        if step != asked or not task.done():
+            return None
+        if self._running is running:
+            self._running = None
+        if isinstance(result := task.result(), Exception):
+            raise result
+        return result
+
+    async def _run(self, asked: Rejoin) -> RejoinState | Exception:
+        try:
+            result = await self._worker.run(partial(self._try_step, asked))
+        except StorageError as error:
+            return Rejected(str(error))
+        if self._has_changed:
+            self.restart.set_result(None)
+        return result
+
+    # ---- in the thread
+
+    def _try_step(self, asked: Rejoin) -> RejoinState | Exception:
+        try:
+            return self._step(asked)
+        except (Rejected, NotCommitted) as error:
+            return error
+
+    def _step(self, asked: Rejoin) -> RejoinState:
+        own, live = self._raft.bootstrap_id, self._live(open_backups(self._source, None))
+        is_standby = self._machine.epoch.origin_id == live.bootstrap_id
+        is_following = is_standby and self._has_source()
+        if asked.step != "look" and asked.live != live.bootstrap_id:
+            raise Rejected("another cluster has taken over meanwhile. Run this again")
+        if asked.step == "prepare" or (asked.step == "commit" and own != asked.founding_id):
+            # With a leader it could be promoted at any moment.
+            if is_standby and self._raft.leader is not None:
+                raise Rejected("it is the standby of the live ledger already")
+            is_following = False
+        if asked.step == "prepare":
+            self._prepare(asked)
+        elif asked.step == "commit" and not is_following:
+            self._has_changed = self._commit(asked)
+        return RejoinState(
+            founding_id=own,
+            source=self._source,
+            live=live.bootstrap_id,
+            index=live.end,
+            is_standby=is_standby,
+            follows=is_following,
+            ready=self._swap.ready,
+            aside=str(self._swap.aside or ""),
+        )
+
+    def _has_source(self) -> bool:
+        return self._config.standby is not None or is_standby_of(self._disk, self._target)
+
+    def _live(self, backups: BackupRepository) -> BackupHistory:
+        """The backup of the live ledger. Raises Rejected if this node may be a part of that."""
+        cluster_id, own, epoch = self._config.cluster_id, self._raft.bootstrap_id, self._machine.epoch
+        if epoch.is_copy:
+            raise Rejected("this is a test copy, which never follows or replaces the original")
+        if is_empty := self._raft.last_index <= BOOTSTRAP_INDEX:
+            known = backups.history(cluster_id, is_whole=False).bootstrap_id
+        elif epoch.is_open:
+            known = (
+                SuccessorRecord(REAL_ENVIRONMENT.open_store(self._target), cluster_id, own).successor()
+                if self._target
+                else 0
+            )
+        else:
+            known = epoch.successor or epoch.origin_id
+        if not known or (live := successor_chain(backups.store, cluster_id, known)[-1]) == own:
+            raise Rejected(_LIVE)
+        if live == epoch.origin_id and epoch.lineage == own:
+            raise Rejected("this is a restored ledger, which waits for `raftpay open`")
+        states = [state for state in backups.newest_states(cluster_id, live) if not state.is_unopened]
+        if not states:
+            raise NotCommitted(
+                f"the cluster that has taken over (bootstrap id {live:x}) has no backup in {self._source} yet. Is it "
+                "open? If it backs up elsewhere, name that target under [standby] on these hosts, and restart the nodes"
+            )
+        if is_empty and self._node.peer in states[0].peers.values():
+            raise Rejected(_LIVE)
+        return backups.history(cluster_id, live, is_whole=False)
+
+    def _prepare(self, asked: Rejoin) -> None:
+        cluster_id, name, members = self._config.cluster_id, self._node.name, decode_members(asked.members)
+        if name not in members:
+            raise Rejected(f"members: found {', '.join(members)}, expected {name} among them")
+        with closing(DataDirectory.open_empty(self._swap.begin())) as draft:
+            backups = self._note(draft.disk, asked)
+            history = backups.history(cluster_id, asked.live, is_whole=False)
+            if history.cut_off:
+                raise Rejected(f"{history.cut_off}. Run `raftpay backup now` at the live site, then this again")
+            with rebuild_ledger(backups, history.recipe(asked.index), draft.path, _SIZES) as state:
+                fill_disks({name: draft.disk}, members, state, is_standby=True)
+                note_origin(draft.disk, state)
+            draft.assign(cluster_id, name)
+        self._swap.complete(bootstrap_id(asked.members))
+
+    def _commit(self, asked: Rejoin) -> bool:
+        """Returns whether the node must start again."""
+        if self._raft.bootstrap_id != asked.founding_id and self._swap.ready == asked.founding_id != 0:
+            self._swap.decide()
+        elif self._raft.bootstrap_id in (0, asked.founding_id):
+            # Its data comes from its peers.
+            if self._has_source():
+                return False
+            self._swap.begin()
+            self._note(self._disk, asked)
+        else:
+            raise Rejected(f"the others have rejoined without it. Run `raftpay node rebuild --name {self._node.name}`")
+        return True
+
+    def _note(self, disk: RealDisk, asked: Rejoin) -> BackupRepository:
+        """Note there what to follow, unless the cluster file says it. Returns that backup, with its key."""
+        if self._config.standby is not None:
+            return open_backups(self._source, self._config.standby.key)
+        assert self._config.backup is not None
+        noted = standby_key_path(self._disk) if is_standby_of(self._disk, self._target) else None
+        key = asked.identity or (b"" if noted is None else read_whole(self._disk, noted.name))
+        if self._config.backup.key is None and key:
+            raise ConfigError("the backup is not encrypted: leave out --identity")
+        if self._config.backup.key is not None and not key:
+            raise ConfigError(
+                "the backup is encrypted, and a standby's nodes must read it. Add --identity backup.identity: each "
+                "data directory gets a copy"
+            )
+        if key:
+            save_standby_key(disk, key)
+        backups = open_backups(self._source, standby_key_path(disk))
+        if backups.objects.keys.signed_by != BackupKeys.load(self._config.backup.key).signed_by:
+            raise ConfigError("--identity does not belong to the key under [backup]: expected the file made with it")
+        save_standby_source(disk, self._source)
+        return backups

@@ -1,0 +1,404 @@
+"""Counts for how long a condition has held without a break, from checks of the backup target that repeat every second.
+
+A target that hangs gives no error, and neither does a machine that was frozen. But a target may also be slow all the
+time, and must not hold a promotion back for ever. So:
+1. The count starts again after a gap of GAP_S between two successful checks.
+2. From then on, gaps of up to twice that length are expected, but never one of SLOW_GAP_S.
+3. No gap counts for more than GAP_S, because a slow target delays the other cluster's log too.
+
+Gaps are measured by the lease clock, which may run ahead. Time is counted by the monotonic clock, which may lag.
+
+A standby: closed books that follow another cluster, by the log in its backup.
+
+The leader reads each new block, and logs its entries as they are, with their times and their index in the other log. An
+entry only has an effect directly after the one before it (replica/epochs.py), so none is applied twice or left out,
+whoever leads.
+"""
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Final
+
+from raftpay.backup.catalog import PAGE_NAMES, UNKNOWN_LINK, LogBlock, contiguous_blocks, link_after, links_agree
+from raftpay.backup.environment import BackupEnvironment
+from raftpay.backup.repository import BackupRepository, DigestSample, open_backups
+from raftpay.backup.takeover_records import SuccessorRecord, TrustRecord, successor_chain
+from raftpay.backup.worker import StoreWorker, sleep_unless
+from raftpay.config import StandbyConfig
+from raftpay.errors import (
+    CorruptionError,
+    DivergedLedgerError,
+    LeadershipLostError,
+    NotCommitted,
+    NotLeaderError,
+    OutcomeUnknown,
+    Rejected,
+    StorageError,
+)
+from raftpay.failover.takeover import longest_lease_s, replaced_message
+from raftpay.log import log_line
+from raftpay.protocol import FollowingInfo
+from raftpay.raft.log import REGULAR
+from raftpay.replica.epochs import encode_followed, is_known
+from raftpay.replica.replica import Replica
+from raftpay.storage.background import pause
+from raftpay.storage.journal import Entry
+
+GAP_S: Final = 5.0
+# A check has about six requests, and S3 gets four seconds for each.
+SLOW_GAP_S: Final = 30.0
+
+
+class SilenceTimer:
+    """The time from the end of the first successful check to the beginning of the latest one."""
+
+    def __init__(self, monotonic_s: Callable[[], float], lease_now_s: Callable[[], float]) -> None:
+        self._monotonic_s, self._lease_now_s = monotonic_s, lease_now_s
+        self._counted_s = self._counted_until_s = 0.0
+        # When the latest check ended, by the lease clock.
+        self._checked_s = -math.inf
+        self._gap_limit_s = GAP_S
+        self._was_too_slow = False
+
+    @property
+    def length_s(self) -> float:
+        """Zero if the next check is overdue."""
+        return self._counted_s if self._gap_s() < self._gap_limit_s else 0.0
+
+    @property
+    def is_too_slow(self) -> bool:
+        """Whether the latest check, or the one under way, has taken too long to count."""
+        return self._was_too_slow or SLOW_GAP_S <= self._gap_s() < math.inf
+
+    def extend(self, *, began_s: float) -> None:
+        """Record that a check has just succeeded. It began at that time of the monotonic clock."""
+        gap_s, now_s = self._gap_s(), self._monotonic_s()
+        if gap_s < self._gap_limit_s:
+            self._counted_s += min(GAP_S, began_s - self._counted_until_s)
+            self._counted_until_s = began_s
+        else:
+            self._counted_s, self._counted_until_s = 0.0, now_s
+        self._gap_limit_s = min(SLOW_GAP_S, max(self._gap_limit_s, 2 * gap_s)) if gap_s < SLOW_GAP_S else GAP_S
+        self._checked_s, self._was_too_slow = self._lease_now_s(), now_s - began_s >= SLOW_GAP_S
+
+    def end(self) -> None:
+        self._checked_s = -math.inf
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Leave out the time of work that is expected to take long: it neither counts nor makes a gap."""
+        began_s = self._monotonic_s()
+        yield
+        took_s = self._monotonic_s() - began_s
+        self._counted_until_s += took_s
+        self._checked_s += took_s
+
+    def _gap_s(self) -> float:
+        return self._lease_now_s() - self._checked_s
+
+
+logger = logging.getLogger("raftpay.node")
+
+_INTERVAL_S: Final = 1.0
+_SURVEY_ROUNDS: Final = 5
+# An idle cluster logs something every ten seconds.
+_AGE_S_MAX: Final = 15.0
+_SILENCE_S_MAX: Final = 60.0
+# A leader that reaches its backup closes its books within a second or two of being told.
+_CLOSING_S_MAX: Final = 3.0
+# Proposed before the event loop has another turn.
+_TURN_ENTRIES: Final = 32
+_ORPHANED: Final = (
+    "another cluster has replaced the one that it follows: restore this standby anew, with `raftpay standby rejoin`"
+)
+
+
+class StandbyFollower:
+    """Follows while this node leads and the books are closed. Lives on the event loop.
+
+    _time_ns: when the newest block was backed up that is in the books; 0 while that is not known.
+    _complete_s: at that moment the books had everything that was backed up.
+    _claimed_s: since then this cluster is the heir of the other one; None if this node does not know that.
+    _problem: why it does not go on, or "". _damaged: the names of blocks that could not be read.
+    _link: an index, and the link of the other log after it. _round_s: when the last attempt to catch up began.
+    silence: this node has led, read the backup, and found no new entry there.
+    """
+
+    def __init__(
+        self, replica: Replica, cluster_id: str, config: StandbyConfig, environment: BackupEnvironment
+    ) -> None:
+        self._replica, self._cluster_id, self._config, self._environment = replica, cluster_id, config, environment
+        self._now_s = asyncio.get_running_loop().time
+        self._time_ns, self._problem, self._complete_s = 0, "", 0.0
+        self._damaged: set[str] = set()
+        self._link = 0, UNKNOWN_LINK
+        self._claimed_s: float | None = None
+        self._backups: BackupRepository | None = None
+        self._worker = StoreWorker(replica, environment.threads)
+        self._surveying = StoreWorker(replica, environment.threads)
+        self._has_stopped = self._is_orphaned = self._has_other_cas = False
+        self._round_s, self.silence = self._now_s(), SilenceTimer(self._now_s, environment.lease_clock().now_s)
+
+    def start(self) -> None:
+        self._worker.begin(self._run())
+        wait = partial(pause, _SURVEY_ROUNDS * _INTERVAL_S)
+        self._surveying.begin(self._surveying.repeat("cannot look for a successor", self._survey, wait))
+
+    @property
+    def info(self) -> FollowingInfo | None:
+        """None once the books have taken over: they follow nobody any more."""
+        if self._has_taken_over():
+            return None
+        problem, age_s = self.problem, self._age_s()
+        if not problem and self._time_ns and age_s > _SILENCE_S_MAX:
+            problem = f"nothing has been backed up for {age_s:.0f} s: is the first cluster running, and its backup?"
+        if not problem and not self._time_ns and self._now_s() - self._round_s > _SILENCE_S_MAX:
+            problem = "the source does not answer"
+        index, problem = self._replica.machine.epoch.index, problem or self._surveying.lasting_problem
+        return FollowingInfo(self._config.source, index, self._time_ns, problem, self._is_orphaned, self._has_other_cas)
+
+    @property
+    def problem(self) -> str:
+        """What is wrong with this standby itself, or ""."""
+        return _ORPHANED if self._is_orphaned else self._problem
+
+    @property
+    def backups(self) -> BackupRepository:
+        """Not for the event loop. Raises ConfigError."""
+        return self._open()
+
+    async def _survey(self) -> None:
+        """Find out whether this standby could still take over, and serve the same clients."""
+        raft, origin_id = self._replica.raft, self._replica.machine.epoch.origin_id
+        own, cas = raft.bootstrap_id, "" if raft.options.tls is None else raft.options.tls.cas_fingerprint
+
+        def look() -> tuple[bool, bool]:
+            place = self._open().store, self._cluster_id, origin_id
+            return successor_chain(*place)[-1] not in (origin_id, own), TrustRecord(*place).differs_from(cas)
+
+        if raft.is_ready and not self._has_taken_over():
+            self._is_orphaned, self._has_other_cas = await self._surveying.run(look)
+
+    def _has_taken_over(self) -> bool:
+        """Also if another has since; a copy never follows. An empty disk has open books too, until it is filled."""
+        epoch = self._replica.machine.epoch
+        return epoch.is_copy or epoch.successor != 0 or (epoch.is_open and epoch.origin is not None)
+
+    async def stop(self) -> None:
+        await self._worker.stop()
+        await self._surveying.stop()
+
+    async def take_over(self, *, accepts_loss: bool) -> None:
+        """Make this cluster the heir of the other one, whose books are closed then. Returns once these books may be
+        opened: they have everything or, with accepts_loss, everything that was backed up.
+
+        Raises NotCommitted if nothing was changed; OutcomeUnknown while it is under way: call it again; Rejected if
+        there is another heir.
+        """
+        epoch, own = self._replica.machine.epoch, self._replica.raft.bootstrap_id
+        if self._has_taken_over():
+            return
+        has_all = epoch.origin is not None and epoch.origin.successor == own
+        if self._has_stopped and not has_all:
+            raise Rejected(f"this standby has stopped following: {self._problem}")
+        # Once claimed, there is no way back, whatever has happened to this standby since.
+        objection = self._objection(accepts_loss=accepts_loss)
+        claim = partial(self._claim, epoch.origin_id, own, is_ready=not objection)
+        try:
+            successor, lease_s = await self._worker.run(claim)
+        except StorageError as error:
+            if has_all:
+                return
+            raise OutcomeUnknown(f"the other cluster may have been told to close its ledger: {error}") from error
+        if successor not in (0, own):
+            raise Rejected(f"{replaced_message(successor)}. If it never opened its ledger, {_by_restore(successor)}")
+        if has_all:
+            return
+        if not successor:
+            raise NotCommitted(objection)
+        if self._claimed_s is None:
+            self._claimed_s = self._now_s()
+        # This wait must never be short, so it uses the monotonic clock and not the lease clock. Event loops read that
+        # once a turn, so it may seem to begin a moment early.
+        if accepts_loss and self._complete_s > self._claimed_s + lease_s + _CLOSING_S_MAX:
+            return
+        why = self._problem or "its last entries have not arrived yet"
+        raise OutcomeUnknown(f"the other cluster was told to close its ledger, and {why}")
+
+    def _objection(self, *, accepts_loss: bool) -> str:
+        """Why this standby must not take over now, or ""."""
+        age_s = self._age_s()
+        if self._problem:
+            return f"this standby could close the other cluster's ledger, but not open its own: {self._problem}"
+        if not self._complete_s:
+            return "this standby has only just begun to follow"
+        if accepts_loss or age_s <= _AGE_S_MAX:
+            return ""
+        return f"this standby is {age_s:.0f} s behind, too far to take over without a long pause"
+
+    def _age_s(self) -> float:
+        return (self._environment.clock_ns() - self._time_ns) / 1e9
+
+    def _open(self) -> BackupRepository:
+        if self._backups is None:
+            self._backups = open_backups(self._config.source, self._config.key, self._environment)
+        return self._backups
+
+    def _claim(self, bootstrap_id: int, own: int, *, is_ready: bool) -> tuple[int, float]:
+        """The last heir of the other cluster, this one if there was none and it is ready; and the longest lease of its
+        leaders.
+        """
+        backups = self._open()
+        if is_ready and self._claimed_s is None:
+            SuccessorRecord(backups.store, self._cluster_id, bootstrap_id).claim(own)
+        _, *heirs = successor_chain(backups.store, self._cluster_id, bootstrap_id)
+        return heirs[-1] if heirs else 0, longest_lease_s(backups, self._cluster_id, bootstrap_id)
+
+    async def _run(self) -> None:
+        try:
+            while not self._has_taken_over():
+                index = self._replica.machine.epoch.index
+                await self._try_catch_up()
+                self._note_silence(index)
+                await sleep_unless(_INTERVAL_S, self._is_awaited)
+        except DivergedLedgerError as error:
+            self._problem = str(error)
+            log_line(logger, logging.ERROR, "the standby has stopped following", error=str(error))
+        except Exception as error:
+            # A bug of ours: the books stay as they are, and `status` warns.
+            self._problem = f"an internal error, {error!r}. Restart this node"
+            logger.error("the standby has stopped following", exc_info=error)
+        self._has_stopped = True
+
+    def _note_silence(self, index: int) -> None:
+        """index: of the other log, before the round that has just ended."""
+        is_complete = self._complete_s == self._round_s
+        if not is_complete or index != self._replica.machine.epoch.index:
+            self.silence.end()
+        if is_complete:
+            self.silence.extend(began_s=self._round_s)
+
+    def _is_awaited(self) -> bool:
+        is_new = not self._complete_s and self._replica.raft.is_ready
+        return not self._problem and (is_new or self._claimed_s is not None)
+
+    async def _try_catch_up(self) -> None:
+        self._round_s = started_s = self._now_s()
+        try:
+            if self._replica.raft.role == "leader":
+                await self._catch_up()
+            self._problem, self._complete_s = "", started_s if self._replica.raft.role == "leader" else 0.0
+        except DivergedLedgerError:
+            raise
+        except (NotLeaderError, LeadershipLostError):
+            # The next leader goes on.
+            self._problem, self._complete_s = "", 0.0
+        except StorageError as error:
+            if not self._problem:
+                source = self._config.source
+                log_line(logger, logging.WARNING, "the standby does not follow", source=source, error=str(error))
+            self._problem = str(error)
+
+    async def _catch_up(self) -> None:
+        """Apply everything that has been backed up."""
+        is_all = False
+        while not is_all:
+            blocks, is_all = await self._worker.run(self._blocks)
+            for block in blocks:
+                if block.last > self._replica.machine.epoch.index:
+                    await self._apply(block)
+                self._time_ns = block.time_ns
+
+    async def _apply(self, block: LogBlock) -> None:
+        try:
+            entries, samples = await self._worker.run(lambda: self._open().read(block))
+        except CorruptionError:
+            self._damaged.add(block.name)
+            raise
+        index = self._replica.machine.epoch.index
+        start = index + 1 - block.first
+        if self._link[0] == index and not links_agree(self._link[1], link_after(block.before, entries[:start])):
+            raise DivergedLedgerError(
+                f"the backup has two different logs at entry {index:,}: two clusters run on copies of the same disks. "
+                "Stop the wrong one, and restore this standby anew"
+            )
+        await self._log(entries[start:])
+        self._link = block.last, link_after(block.before, entries)
+        self._compare(samples)
+
+    def _compare(self, samples: list[DigestSample]) -> None:
+        """Compare the books with those of the other cluster, a part for each second."""
+        own = dict(self._replica.machine.samples)
+        if wrong := [index for index, digest in samples if own.get(index, digest) != digest]:
+            raise DivergedLedgerError(
+                f"after log entry {wrong[0]:,} this ledger differs from that of the cluster that it follows. Run "
+                "`raftpay check --deep` on both, and restore this standby anew"
+            )
+
+    def _blocks(self) -> tuple[list[LogBlock], bool]:
+        """The next blocks that continue the books, or the last one if none does: it says how old they are. And whether
+        there are no more.
+        """
+        epoch, backups = self._replica.machine.epoch, self._open()
+        if epoch.origin is None:
+            raise StorageError("this ledger began empty, and follows no other: a standby begins with `raftpay restore`")
+        log = backups.log(self._cluster_id, epoch.origin_id)
+        # A node of the previous release may have taken over the shipping. An heir must leave nothing out.
+        is_chained = self._claimed_s is None and self._age_s() <= _AGE_S_MAX
+        blocks = log.since(epoch.index, PAGE_NAMES, is_chained=is_chained)
+        if len(blocks) >= PAGE_NAMES and not contiguous_blocks(blocks, epoch.index):
+            blocks = log.since(epoch.index)
+        whole = [block for block in blocks if block.name not in self._damaged]
+        if found := contiguous_blocks(whole, epoch.index) or contiguous_blocks(blocks, epoch.index):
+            return found, len(blocks) < PAGE_NAMES and found[-1].last >= max(block.last for block in blocks)
+        if any(block.last > epoch.index for block in blocks):
+            own = self._replica.raft.bootstrap_id
+            is_successor = SuccessorRecord(backups.store, self._cluster_id, epoch.origin_id).successor() == own
+            advice = (
+                f"this standby cannot open, and no other one can: {_by_restore(own)}"
+                if is_successor
+                else "restore this standby anew"
+            )
+            raise StorageError(
+                f"log entry {epoch.index + 1:,} is not in the backup, but later ones are. If the first cluster does "
+                f"not repair that within a minute, {advice}"
+            )
+        last = blocks[-1] if blocks else log.head(epoch.index)
+        if last is None and not backups.newest_states(self._cluster_id, epoch.origin_id, 1):
+            raise StorageError("the source has no backup of the first cluster. Is it the right one, and mounted?")
+        return [] if last is None else [last], True
+
+    async def _log(self, entries: list[Entry]) -> None:
+        """Returns once they are applied."""
+        raft, proposed = self._replica.raft, []
+        try:
+            for entry in entries:
+                self._check_fits(entry)
+                proposed.append(raft.propose(encode_followed(entry.index, entry.payload)))
+                if len(proposed) % _TURN_ENTRIES == 0:
+                    await asyncio.sleep(0)
+        finally:
+            results = await asyncio.gather(*proposed, return_exceptions=True)
+        if lost := next((result for result in results if isinstance(result, Exception)), None):
+            raise lost
+
+    def _check_fits(self, entry: Entry) -> None:
+        """Raise StorageError if the nodes of this cluster could not take the entry."""
+        raft, what = self._replica.raft, f"log entry {entry.index:,} of the cluster that is followed"
+        if entry.payload[:1] == REGULAR and not is_known(entry.payload[1:], raft.command_version):
+            cure = "run `raftpay upgrade finish` here" if raft.upgrade_holders else "upgrade all nodes of this standby"
+            raise StorageError(f"{what} was written by a newer release: {cure}")
+        if len(encode_followed(entry.index, entry.payload)) > raft.options.entry_bytes_max:
+            raise StorageError(f"{what} is too long: set message_bytes_max as in that cluster's file")
+
+
+def _by_restore(successor: int) -> str:
+    """How to go on if the successor that is named cannot."""
+    return (
+        "stop its nodes for good, restore without [standby] and with the first cluster's target in [backup], and run "
+        f"`raftpay open --replace {successor:x}`"
+    )

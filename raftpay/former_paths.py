@@ -1,0 +1,75 @@
+"""Keeps the import paths of earlier releases working after their modules have moved.
+
+`raftpay/__init__.py` installs the finder below. Python asks it last, so it sees only the paths that no file provides.
+"""
+
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from operator import attrgetter
+from types import ModuleType
+from typing import Final
+
+# Each former path, and the module whose names it offers. None marks a package that only holds other former paths.
+FORMER_PATHS: Final = {
+    "raftpay.gateway.views": "raftpay.app.views",
+    "raftpay.operations": "raftpay.protocol",
+    "raftpay.ops": None,
+    "raftpay.ops.drills": None,
+    "raftpay.ops.drills.standards": "raftpay.lab.drills.standards",
+    "raftpay.ops.local": "raftpay.local.cluster",
+    "raftpay.ops.pay": "raftpay.payments.legacy_api",
+    "raftpay.ops.ports": "raftpay.local.ports",
+    "raftpay.ops.statement": "raftpay.app.statement",
+    "raftpay.payments.decimals": "raftpay.money.decimals",
+    "raftpay.payments.json_lines": "raftpay.app.json_lines",
+    "raftpay.payments.money": "raftpay.money",
+    "raftpay.payments.written": "raftpay.money.notation",
+}
+
+
+def _former_names(path: str, target: ModuleType) -> dict[str, object]:
+    """Return the names that the former path offered, but that its target module has lost or renamed."""
+    if path == "raftpay.ops.statement":
+        camt = import_module("raftpay.payments.iso20022.camt")
+        return {
+            "Books": target.StatementSource,
+            "Line": target.StatementLine,
+            "Reading": target.StatementState,
+            "camt053": camt.camt053,
+            "camt_entries": camt.camt_entries,
+            "camt_head": camt.camt_head,
+            "posted": attrgetter("balance"),
+        }
+    if path == "raftpay.payments.written":
+        return {
+            "Written": target.WrittenAmount,
+            "both_ways": target.describe_ambiguity,
+            "plain": target.plain_number,
+            "split": target.split_amount,
+        }
+    return {}
+
+
+class _FormerPathFinder:
+    """Finds and loads the modules of FORMER_PATHS, following the protocols of `importlib`."""
+
+    def find_spec(self, name: str, _path: Sequence[str] | None, _target: ModuleType | None = None) -> ModuleSpec | None:
+        if name not in FORMER_PATHS:
+            return None
+        # Inheriting from importlib.abc.Loader would satisfy the type checker, but importing it is slow.
+        return ModuleSpec(name, self, is_package=FORMER_PATHS[name] is None)  # type: ignore[arg-type]
+
+    def create_module(self, _spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        if (target_path := FORMER_PATHS[module.__name__]) is not None:
+            target = import_module(target_path)
+            vars(module).update({name: value for name, value in vars(target).items() if not name.startswith("__")})
+            vars(module).update(_former_names(module.__name__, target))
+
+
+def install() -> None:
+    sys.meta_path.append(_FormerPathFinder())

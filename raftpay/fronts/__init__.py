@@ -1,1 +1,0 @@
-"""How requests reach the service: MessagePack-RPC."""

@@ -1,0 +1,218 @@
+"""Who may come in. With TLS the nodes judge each token; without it they serve everybody on this machine.
+
+So without TLS the danger is a web page in a browser on this machine. It cannot hide where it comes from: `Origin`
+names it, and if it has pointed its own name at 127.0.0.1, `Host` does. With tokens neither matters, because a browser
+adds no token by itself.
+
+What a request's headers say about the proxies that it has passed.
+
+Decides when a new token is shown to the nodes. Each try costs them a TLS handshake, which they ration.
+
+Only the nodes can tell a right token from a wrong one, and behind a proxy both may come from one address. So:
+1. No token is refused without a try. Wrong ones are limited by time: each makes the next suspect try wait.
+2. A try is suspect if its address has sent a wrong token lately. Others do not wait for it.
+3. Addresses take turns, and so do the names with which the tokens of one address begin. A thousand requests with one
+   revoked token have one place in the line.
+"""
+
+import asyncio
+import contextlib
+import logging
+import re
+import time
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Sequence
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
+from typing import Final
+from weakref import WeakValueDictionary
+
+from aiohttp import HttpVersion10, hdrs, web
+
+from raftpay.addresses import is_loopback
+from raftpay.errors import ConfigError, Rejected
+from raftpay.gateway.limits import Limits
+from raftpay.gateway.problems import ProblemError, problem
+from raftpay.log import log_line
+
+_BEARER: Final = re.compile(r"(?i:bearer) +([!-~]{1,256})")
+_HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([0-9a-z.]+))(?::[0-9]{1,5})?")
+
+
+def token_of(request: web.BaseRequest) -> str:
+    found = _BEARER.fullmatch(request.headers.get("Authorization", ""))
+    if found is None:
+        raise problem("token", "expected the header `Authorization: Bearer TOKEN`. `raftpay access add` makes a token")
+    return found[1]
+
+
+@lru_cache(maxsize=16)
+def _is_local(host: str) -> bool:
+    found = _HOST.fullmatch(host)
+    return found is not None and is_loopback(found[1] or found[2])
+
+
+def check_local(request: web.BaseRequest) -> None:
+    host = request.headers.get("Host", "localhost").lower()
+    if not _is_local(host):
+        raise problem(
+            "foreign_page",
+            f"found Host {host[:80]!r}, expected localhost or a loopback address: this cluster has no TLS and no "
+            "tokens, so it serves only programs on this machine",
+        )
+    origin = request.headers.get("Origin")
+    is_foreign = origin is not None and origin.lower() != f"{request.scheme}://{host}"
+    # Images and scripts are fetched without an Origin. A link that somebody follows is harmless.
+    is_embedded = request.headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin")
+    if is_foreign or (is_embedded and request.headers.get("Sec-Fetch-Mode") != "navigate"):
+        raise problem("foreign_page", "a page of another origin may not use this gateway: call it from your server")
+
+
+Network = IPv4Network | IPv6Network
+
+_log: Final = logging.getLogger("raftpay.gateway")
+_PROXY_HEADERS: Final = (
+    hdrs.X_FORWARDED_FOR,
+    hdrs.X_FORWARDED_HOST,
+    hdrs.X_FORWARDED_PROTO,
+    hdrs.FORWARDED,
+    hdrs.VIA,
+    "X-Real-IP",
+)
+_WITH_PORT: Final = re.compile(r"\[(.*)\](?::[0-9]+)?|([0-9.]+):[0-9]+")
+_HOPS_MAX: Final = 16
+_WARN_EVERY_S: Final = 60.0
+
+
+def check_network(text: str) -> Network:
+    """Raises ConfigError."""
+    try:
+        return ip_network(text)
+    except ValueError as error:
+        expected = "an IP address or a network, such as 10.0.0.5 or 10.0.0.0/24"
+        raise ConfigError(f"--trusted-proxy: found {text!r}, expected {expected}") from error
+
+
+def source_of(request: web.BaseRequest, trusted: Sequence[Network]) -> str:
+    """The caller's address: the last hop that is no trusted proxy. The caller may have made up those before it."""
+    source = _try_address(request.remote or "")
+    hops = ",".join(request.headers.getall("X-Forwarded-For", ())).rsplit(",", _HOPS_MAX)
+    while source and hops and any(source in network for network in trusted) and (hop := _try_address(hops.pop())):
+        source = hop
+    # One IPv6 host commonly has a whole /64.
+    return str(IPv6Network((int(source), 64), strict=False) if isinstance(source, IPv6Address) else source)
+
+
+def _try_address(text: str) -> IPv4Address | IPv6Address | None:
+    found = _WITH_PORT.fullmatch(text := text.strip())
+    try:
+        address = ip_address(found[1] or found[2] if found else text)
+    except ValueError:
+        return None
+    return address.ipv4_mapped or address if isinstance(address, IPv6Address) else address
+
+
+class ExposureWarning:
+    """A gateway without tokens trusts this machine, and a proxy makes the whole network look like this machine."""
+
+    def __init__(self) -> None:
+        self._next_s = 0.0
+
+    def look_at(self, request: web.BaseRequest) -> None:
+        # nginx adds no header by default, but it speaks HTTP/1.0.
+        headers, sign = request.headers, "HTTP/1.0" if request.version == HttpVersion10 else ""
+        for name in _PROXY_HEADERS:
+            if name in headers:
+                sign = name
+        if sign and time.monotonic() >= self._next_s:
+            self._next_s = time.monotonic() + _WARN_EVERY_S
+            message = (
+                "NO AUTHENTICATION: a request seems to have come through a proxy, but this cluster has no TLS and so "
+                "no tokens. Everybody whom the proxy lets in can move all money. Stop the proxy, or give the cluster "
+                "certificates (docs/guides/proxies.md)"
+            )
+            log_line(_log, logging.ERROR, message, found=sign)
+
+
+_AT_ONCE: Final = 4
+_REMEMBERED_MAX: Final = 10_000
+# For so long a throttled address gets the same answer for the same token. Not longer: it may be about to be granted.
+_RETRY_AFTER_S: Final = 1
+
+
+class Logins:
+    """try_token: raises Rejected for a wrong one. accepted: those that the nodes took, and have not refused since."""
+
+    def __init__(self, limits: Limits, try_token: Callable[[str], Awaitable[None]]) -> None:
+        self._limits, self._try_token = limits, try_token
+        self.accepted: Final[set[str]] = set()
+        # When each address's period ends, and its failures in it.
+        self._failures: OrderedDict[str, tuple[float, int]] = OrderedDict()
+        # When the last try of each wrong token began, and what the node said.
+        self._refusals: OrderedDict[str, tuple[float, str]] = OrderedDict()
+        self._lines: WeakValueDictionary[tuple[str, ...], asyncio.Semaphore] = WeakValueDictionary()
+        self._paused_until_s = 0.0
+
+    async def check(self, token: str, source: str) -> None:
+        """source: the caller's address. Raises ProblemError or ClientError."""
+        asked_s = time.monotonic()
+        async with contextlib.AsyncExitStack() as places:
+
+            async def wait_in(width: int, *line: str) -> None:
+                await places.enter_async_context(self._lines.setdefault(line, asyncio.Semaphore(width)))
+
+            try:
+                async with asyncio.timeout(2 * self._limits.deadline_s):
+                    await wait_in(1, "name", source, token.partition(".")[0])
+                    if self._is_accepted(token, source, asked_s):
+                        return
+                    await wait_in(_AT_ONCE, "address", source)
+                    if self._failures_of(source):
+                        await wait_in(1, "suspects")
+                        await asyncio.sleep(self._paused_until_s - time.monotonic())
+                    await wait_in(_AT_ONCE, "all")
+            except TimeoutError:
+                detail = "the nodes did not judge the token in time. Send the request again"
+                raise problem("unavailable", detail) from None
+            if not self._is_accepted(token, source, asked_s):
+                await self._try(token, source)
+
+    def _is_accepted(self, token: str, source: str, asked_s: float) -> bool:
+        """False if it needs a try. Raises ProblemError if another request's try has shown it to be wrong."""
+        if token in self.accepted:
+            return True
+        tried_s, why = self._refusals.get(token, (0.0, ""))
+        if why and tried_s >= asked_s - (_RETRY_AFTER_S if self._is_throttled(source) else 0):
+            raise self._refusal(source, why)
+        return False
+
+    async def _try(self, token: str, source: str) -> None:
+        began_s = time.monotonic()
+        try:
+            await self._try_token(token)
+        except Rejected as error:
+            self._paused_until_s = time.monotonic() + self._limits.failed_login_pause_s
+            self._refusals[token] = began_s, str(error)
+            if len(self._refusals) > _REMEMBERED_MAX:
+                self._refusals.popitem(last=False)
+            raise self._refusal(source, str(error)) from error
+        self.accepted.add(token)
+
+    def _failures_of(self, source: str) -> int:
+        ends_s, count = self._failures.get(source, (0.0, 0))
+        return count if time.monotonic() < ends_s else 0
+
+    def _is_throttled(self, source: str) -> bool:
+        return self._failures_of(source) >= self._limits.failed_logins_max
+
+    def _refusal(self, source: str, why: str) -> ProblemError:
+        """Counts it."""
+        count = self._failures_of(source)
+        ends_s = self._failures.pop(source)[0] if count else time.monotonic() + self._limits.failed_logins_s
+        self._failures[source] = ends_s, count + 1
+        if len(self._failures) > _REMEMBERED_MAX:
+            self._failures.popitem(last=False)
+        if count < self._limits.failed_logins_max:
+            return problem("token", why)
+        detail = f"{count} wrong tokens came from {source}, and this one is wrong too: {why}"
+        return problem("failed_logins", detail, headers={"Retry-After": str(_RETRY_AFTER_S)})

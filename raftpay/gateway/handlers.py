@@ -1,0 +1,100 @@
+"""What several routes are asked alike, and how they read back what they have created."""
+
+from collections.abc import Awaitable, Callable
+from typing import Annotated, TypeVar
+
+from msgspec import Meta, Struct, structs
+
+from raftpay.app import view_cache
+from raftpay.app.requests import Fields
+from raftpay.client import Outcome
+from raftpay.errors import ClientError
+from raftpay.gateway.fields import Cursor, Id, Limit
+from raftpay.gateway.problems import ProblemError, problem, refusal
+from raftpay.gateway.routes import REPLAYED, ApiCall
+from raftpay.ledger import Result
+from raftpay.money.units import Units
+from raftpay.times import with_offset
+
+Record = TypeVar("Record")
+
+
+class ApiInput(Struct, frozen=True, forbid_unknown_fields=True, gc=False):
+    """A body or a query. A mistyped field is refused, never ignored."""
+
+    def fields(self, **more: object) -> Fields:
+        return structs.asdict(self) | more
+
+
+class PageParams(ApiInput, frozen=True):
+    limit: Limit = 100
+    cursor: Cursor = ""
+
+
+class SearchParams(PageParams, frozen=True):
+    id: Annotated[
+        list[Id],
+        Meta(
+            max_length=100, description="Only these; repeatable, and without other filters. Also for the ids . and .."
+        ),
+    ] = []
+    metadata: Annotated[str, Meta(pattern=r"^[^=]+=|^\Z", description="KEY=VALUE", examples=["order=1001"])] = ""
+
+    @property
+    def pair(self) -> dict[str, str] | None:
+        key, _, value = self.metadata.partition("=")
+        return {key: value} if key else None
+
+    def check_only_ids(self) -> None:
+        if self != type(self)(id=self.id, limit=self.limit):
+            raise problem("field", "id: found other filters beside it, expected it alone", field="id")
+
+
+def require_record(records: list[Record | None], what: str, id_: str) -> Record:
+    """The record of a lookup of one id."""
+    if records[0] is None:
+        raise problem("not_found", f"there is no {what} {id_!r}, or your token may not see it")
+    return records[0]
+
+
+async def read_back(
+    call: ApiCall, look_up: Callable[[list[str]], Awaitable[list[view_cache.Record | None]]], id_: str
+) -> tuple[view_cache.Record, Units]:
+    """The record of an event that is in effect, with its units, if the node has sent no echo."""
+    try:
+        (record,) = await look_up([id_])
+        if record is None:
+            raise _read_back_failed("it was not found")
+        return await record_view(call, lambda record, known: (record, known), record)
+    except ClientError as error:
+        raise _read_back_failed(error.args[0]) from error
+
+
+async def record_view(
+    call: ApiCall, view: Callable[[view_cache.Record, Units], view_cache.View], record: view_cache.Record
+) -> view_cache.View:
+    """The reply about one record, with the decimals of its unit."""
+    return (await view_cache.views_of(call.client, view, [record]))[0]
+
+
+def check_outcome(call: ApiCall, outcome: Outcome[Result]) -> None:
+    """Sets the status of a reply to a creation, or raises its refusal."""
+    if outcome.result == 0:  # CREATED, of every kind
+        call.status = 201
+    elif outcome.is_ok:
+        call.headers[REPLAYED] = "true"
+    else:
+        raise ProblemError(refusal(outcome.result, reason=outcome.reason))
+
+
+def _read_back_failed(why: object) -> ProblemError:
+    """A refusal here would be read as "it did not happen"."""
+    return problem("outcome_unknown", f"it was accepted, but cannot be read back: {why}. Send the same request again")
+
+
+async def in_zone(call: ApiCall, zone: str, *texts: str) -> list[str]:
+    """Return these dates and times as the parameter `zone` means them."""
+    if zone == "utc" or not any(texts):
+        return list(texts)
+    minutes = (await call.client.period()).offset_minutes
+    return [with_offset(text, minutes) for text in texts]

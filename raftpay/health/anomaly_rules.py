@@ -1,0 +1,288 @@
+"""Slow nodes and links, as the model sees them; and payments that are slow although no node stands out.
+
+The rule about declined transfers and refused requests: each reason is held against its own history.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from raftpay.health.conditions import CONDITIONS, finding
+from raftpay.health.findings import Cause, Finding, figure, span
+from raftpay.health.model import WINDOW_S, DecisionTree, Signals, SignalWindow, measure_node
+from raftpay.health.observations import ClusterMoment, ObservedNode, typical
+from raftpay.indicators import SAMPLES_MAX, Sample
+
+# A verdict counts once it has held for so long. While a fault enters the window, its signs arrive in any order.
+CONFIRM_S: Final = 2.0
+_NEARLY_SLOW: Final = 2.0
+_LINK_CAUSES: Final = (Cause.SLOW_LINK, Cause.LOSSY_LINK)
+# Payments are slow without a suspect if they take so many times as long, and so much longer, for so long.
+_SLOWER_MIN: Final = 5.0
+_LONGER_S_MIN: Final = 0.02
+_SLOW_FOR_S: Final = 20.0
+# More work than before by this factor explains slower payments.
+_MORE_LOAD: Final = 1.5
+_ALL_STALLED: Final = 0.5
+_ALL_FSYNC_S: Final = 0.1
+
+
+class Suspect(NamedTuple):
+    """node: None for all of them."""
+
+    node: str | None
+    cause: Cause
+
+
+class SuspectEvidence(NamedTuple):
+    """peer: the other end, if only the link to it is bad."""
+
+    signals: Signals
+    peer: str = ""
+
+
+def _verdicts(moment: ClusterMoment, window: SignalWindow, model: DecisionTree) -> dict[Suspect, SuspectEvidence]:
+    """What the model says of each node, and of each link between two nodes that it finds healthy."""
+    found = {}
+    for node in moment.nodes:
+        if cause := model.decide(signals := window.of_node(node.name)):
+            found[Suspect(node.name, cause)] = SuspectEvidence(signals)
+    if len(found) == len(moment.nodes) and len({verdict.cause for verdict in found}) == 1:
+        verdict, grounds = found.popitem()
+        # Of nodes that are all slow, `slow_cluster` tells more.
+        return {Suspect(None, verdict.cause): grounds} if verdict.cause in _LINK_CAUSES else {}
+    blamed = {verdict.node for verdict in found}
+    rest = {ends: window.of_links([ends]) for ends in window.links if blamed.isdisjoint(ends)}
+    for ends, signals in rest.items():
+        cause = model.decide(signals)
+        if cause is Cause.LOSSY_LINK or (cause is Cause.SLOW_LINK and _stands_out(signals, list(rest.values()))):
+            name, peer = _blame(moment, window, ends, cause)
+            found.setdefault(Suspect(name, cause), SuspectEvidence(signals, peer))
+    return found
+
+
+def _stands_out(link: Signals, links: Sequence[Signals]) -> bool:
+    """If all links have become somewhat slower, the first to pass the model's limit is not to blame.
+
+    The measure is the best third, because a slow route between two groups of nodes spares only 4 links of 10.
+    """
+    ratios = sorted(one["round_trip_ratio"] for one in links)
+    return len(ratios) < 2 or link["round_trip_ratio"] > _NEARLY_SLOW * ratios[(len(ratios) - 1) // 3]
+
+
+def _blame(moment: ClusterMoment, window: SignalWindow, ends: tuple[str, str], cause: Cause) -> tuple[str, str]:
+    """The end of a bad link whose other links are not good either; a quiet link shows its loss only seldom.
+
+    If all are good, the end that does not lead, and with it the other end.
+    """
+    signal, good = ("loss", 0.0) if cause is Cause.LOSSY_LINK else ("round_trip_ratio", _NEARLY_SLOW)
+    first, second = (
+        sum(max(0.0, window.of_links([link])[signal] - good) for link in window.links_of(name) if link != ends)
+        for name in ends
+    )
+    if first != second:
+        return ends[first < second], ""
+    return ends if (leader := moment.leader) is not None and leader.name == ends[1] else (ends[1], ends[0])
+
+
+def _is_confirmed(moment: ClusterMoment, verdict: Suspect, peer: str, model: DecisionTree) -> bool:
+    if verdict not in _verdicts_before(moment, CONFIRM_S, model):
+        return False
+    # A single link: the other links of a sick node may yet turn out bad, or have just recovered.
+    return not peer or (
+        verdict in _verdicts_before(moment, WINDOW_S / 2, model)
+        and Suspect(peer, verdict.cause) not in _verdicts_before(moment, WINDOW_S, model)
+    )
+
+
+def slow_nodes(moment: ClusterMoment, model: DecisionTree, lasting: Sequence[Finding]) -> Iterator[Finding]:
+    window, leader = SignalWindow(moment), moment.leader
+    for verdict, (signals, peer) in _verdicts(moment, window, model).items():
+        since_s = next((one.since_s for one in lasting if (one.node, one.cause) == verdict), None)
+        if since_s is None and not _is_confirmed(moment, verdict, peer, model):
+            continue
+        since_s = since_s or _since(moment, verdict, model)
+        name, cause = verdict
+        advice = CONDITIONS[cause].advice
+        if leader is not None and leader.name == name:
+            advice += " If it does not step aside, choose another leader: `raftpay member lead NAME`."
+        yield finding(
+            cause.value,
+            name,
+            _link_evidence(window, verdict, peer)
+            if cause in _LINK_CAUSES
+            else _own_evidence(moment, window, verdict, since_s),
+            title=CONDITIONS[cause].title.format(node=name or "every node") + (f" (to {peer} only)" if peer else ""),
+            since_s=since_s,
+            effect=_effect(moment, verdict, since_s),
+            advice=advice,
+            why=model.explain(signals),
+        )
+
+
+def _verdicts_before(moment: ClusterMoment, seconds: float, model: DecisionTree) -> dict[Suspect, SuspectEvidence]:
+    earlier = replace(moment, time_s=moment.time_s - seconds, is_present=False)
+    return _verdicts(earlier, SignalWindow(earlier), model)
+
+
+def _since(moment: ClusterMoment, verdict: Suspect, model: DecisionTree) -> float:
+    """Steps back until the verdict no longer holds, then bisects. A median turns half a window after its cause."""
+    held_s, step_s = CONFIRM_S, 2.0
+    while held_s < SAMPLES_MAX and verdict in _verdicts_before(moment, held_s + step_s, model):
+        held_s, step_s = held_s + step_s, min(2 * step_s, 64.0)
+    while (step_s := step_s / 2) >= 1:
+        held_s += step_s * (verdict in _verdicts_before(moment, held_s + step_s, model))
+    return moment.time_s - held_s - WINDOW_S / 2
+
+
+def _own_evidence(moment: ClusterMoment, window: SignalWindow, verdict: Suspect, since_s: float) -> str:
+    node = next(node for node in moment.nodes if node.name == verdict.node)
+    own, others = window.own[node.name], window.others_of(node.name)
+    past = measure_node(before) if len(before := moment.past(node, since_s - 1)) > 3 else None
+    if verdict.cause is Cause.STARVED_CPU:
+        was = "" if past is None else f", and it was {past.stalled:.0%} before"
+        theirs = typical(other.stalled for other in others)
+        return f"It is kept from running {own.stalled:.0%} of the time. For the others that is {theirs:.0%}{was}."
+    was = "" if past is None or past.fsync_s is None else f", and it took {span(past.fsync_s)} before"
+    theirs = typical(other.fsync_s for other in others)
+    return f"An fsync takes {span(own.fsync_s or 0)}. On the others it takes {span(theirs or 0)}{was}."
+
+
+def _link_evidence(window: SignalWindow, verdict: Suspect, only: str) -> str:
+    name = verdict.node or next(iter(window.links))[0]
+    own = {ends[ends[0] == name]: window.links[ends] for ends in window.links_of(name) if not only or only in ends}
+    others = [link for link in window.links.values() if verdict.node and all(link is not bad for bad in own.values())]
+    if verdict.cause is Cause.LOSSY_LINK:
+        lossy = ", ".join(f"{link.loss:.0%} to {peer}" for peer, link in own.items())
+        rest = f" On the other links it is {typical(link.loss for link in others) or 0:.0%}." if others else ""
+        return f"The share of recent seconds in which {name} waited for a lost packet is {lossy}.{rest}"
+    trips = ", ".join(
+        f"{span(link.round_trip_s)} to {peer} (at best {span(link.usual_s)})" for peer, link in own.items()
+    )
+    rest = f" On the other links it takes {span(typical(link.round_trip_s for link in others) or 0)}." if others else ""
+    return f"A round trip from {name} takes {trips}.{rest}"
+
+
+def _paying(moment: ClusterMoment, first_s: float, last_s: float) -> list[Sample]:
+    return [sample for node in moment.nodes for sample in node.between(first_s, last_s) if sample.commits]
+
+
+def _effect(moment: ClusterMoment, verdict: Suspect, since_s: float) -> str:
+    name, cause = verdict
+    now_s = typical(sample.commit_s for sample in _paying(moment, moment.time_s - WINDOW_S / 2, moment.time_s))
+    before_s = typical(sample.commit_s for sample in _paying(moment, 0, since_s - 1))
+    leader = moment.leader
+    if now_s is None:
+        taken = "No payments are arriving."
+    else:
+        taken = f"A commit takes {span(now_s)}" + ("." if before_s is None else f"; it took {span(before_s)} before.")
+    if name is None or leader is None:
+        return taken
+    if leader.name == name and cause is Cause.STARVED_CPU:
+        # A commit is timed from when the leader has read the request.
+        waits_s = typical(sample.loop_delay_max_s for sample in moment.recent(leader, WINDOW_S / 2)) or 0.0
+        return f"{name} leads, so every payment waits up to {span(waits_s)} until it is read. {taken}"
+    if leader.name == name and cause in _LINK_CAUSES:
+        return f"{name} leads, so every payment passes through it. {taken}"
+    disk = "'s disk" if cause is Cause.SLOW_DISK else ""
+    return f"Payments do not wait for {name}{disk} while a majority is faster; they may if another node fails. {taken}"
+
+
+def slow_cluster(moment: ClusterMoment) -> Iterator[Finding]:
+    """For when no node stands out: all are slow together, or payments are slower than their load explains."""
+    recent = {
+        node.name: measure_node(found) for node in moment.nodes if len(found := moment.recent(node, _SLOW_FOR_S)) > 9
+    }
+    if len(recent) < max(2, sum(map(moment.is_up, moment.nodes))):
+        return
+    stalled = min(own.stalled for own in recent.values())
+    fsync_s = min(own.fsync_s or 0.0 for own in recent.values())
+    slower = _try_slower(moment)
+    where = "the machine" if _share_machine(moment.nodes) else "every node"
+    if stalled > _ALL_STALLED or (slower is not None and stalled > _ALL_STALLED / 5):
+        cause, evidence = Cause.STARVED_CPU, f"Each node is kept from running at least {stalled:.0%} of the time."
+    elif fsync_s > _ALL_FSYNC_S or (slower is not None and fsync_s > slower[0] / 4):
+        cause, evidence = Cause.SLOW_DISK, f"On each node an fsync takes at least {span(fsync_s)}."
+    elif slower is not None:
+        cause, evidence = Cause.UNKNOWN, "The load has not grown, and no node's disk, processor or links stand out."
+    else:
+        return
+    explanation = ["the model finds no node worse than the others"]
+    node = moment.leader or moment.nodes[0]
+    if slower is not None:
+        since_s = moment.since(node, lambda sample: (sample.commit_s or slower[0]) > 2 * slower[1])
+        explanation.append(f"commits against before: {figure(slower[0] / slower[1])}, above {_SLOWER_MIN:g}")
+    else:
+        since_s = moment.since(
+            node, lambda one: 2 * one.stalled > _ALL_STALLED or 2 * (one.fsync_max_s or 0.0) > _ALL_FSYNC_S
+        )
+    since_s = min(since_s or moment.time_s, moment.time_s - _SLOW_FOR_S / 2)
+    name = "slow_payments" if cause is Cause.UNKNOWN else cause.value
+    title, effect = CONDITIONS[name].title.format(node=where), _effect(moment, Suspect(None, cause), since_s)
+    yield finding(name, None, evidence, title=title, since_s=since_s, effect=effect, why=explanation)
+
+
+def _try_slower(moment: ClusterMoment) -> tuple[float, float] | None:
+    """How long a commit takes now and took before, if that is much longer under no more load."""
+    border_s = moment.time_s - _SLOW_FOR_S
+    now, before = _paying(moment, border_s, moment.time_s), _paying(moment, 0, border_s)
+    if min(len(now), len(before)) < _SLOW_FOR_S / 2:
+        return None
+    # The quickest quarter of the present, against the seconds that had as much work.
+    now_s = sorted(sample.commit_s or 0.0 for sample in now)[len(now) // 4]
+    events, cpu = typical(sample.events for sample in now) or 0, typical(sample.cpu for sample in now) or 0
+    alike = [sample for sample in before if sample.events * _MORE_LOAD >= events and sample.cpu * 2 * _MORE_LOAD >= cpu]
+    if len(alike) < _SLOW_FOR_S / 2:
+        return None
+    before_s = typical(sample.commit_s for sample in alike) or now_s
+    return (now_s, before_s) if now_s > max(before_s * _SLOWER_MIN, before_s + _LONGER_S_MIN) else None
+
+
+def _share_machine(nodes: Sequence[ObservedNode]) -> bool:
+    machines = {node.machine for node in nodes if node.samples}
+    return len(machines) == 1 and "" not in machines
+
+
+_WINDOW_S: Final = 20.0
+_COUNT_MIN: Final = 30
+_SHARE_MIN: Final = 0.2
+_TIMES_USUAL_MIN: Final = 4.0
+# Seconds with requests before the window; with fewer, nothing is usual yet.
+_HISTORY_MIN: Final = 10
+# Clients meet these whenever the leader changes, or a node runs another release.
+_ROUTINE: Final = ("not_leader", "unavailable", "unknown", "method_not_found", "unsupported")
+
+
+def _reasons(sample: Sample) -> dict[str, int]:
+    return sample.declined | {code: count for code, count in sample.refused.items() if code not in _ROUTINE}
+
+
+def _total(sample: Sample) -> int:
+    return sample.events + sum(count for code, count in sample.refused.items() if code not in _ROUTINE)
+
+
+def unusual_refusals(moment: ClusterMoment) -> Iterator[Finding]:
+    recent = [(node, sample) for node in moment.nodes for sample in moment.recent(node, _WINDOW_S)]
+    counts: Counter[str] = sum((Counter(found) for _, sample in recent if (found := _reasons(sample))), Counter())
+    total = sum(_total(sample) for _, sample in recent)
+    for reason, count in counts.most_common():
+        if count < max(_COUNT_MIN, total * _SHARE_MIN):
+            return
+        past = [one for node in moment.nodes for one in moment.past(node, moment.time_s - _WINDOW_S) if _total(one)]
+        # The lower quartile, so that a long episode does not soon become the usual.
+        shares = sorted(_reasons(sample).get(reason, 0) / _total(sample) for sample in past)
+        if len(shares) < _HISTORY_MIN or count / total < (usual := shares[len(shares) // 4]) * _TIMES_USUAL_MIN:
+            continue
+        node, _ = max(recent, key=lambda pair: _reasons(pair[1]).get(reason, 0))
+        began_s = min(one.time_of(sample) - sample.span_s for one, sample in recent if reason in _reasons(sample))
+        lasting_s = moment.since(node, lambda sample: reason in _reasons(sample))  # noqa: B023  called at once
+        yield finding(
+            "unusual_refusals",
+            node.name,
+            f"{count:,} of {total:,} in the last {_WINDOW_S:g} s ({count / total:.0%}); usually {usual:.0%}.",
+            title=f"unusually many requests end in {reason}",
+            since_s=began_s if usual else min(began_s, lasting_s or began_s),
+            why=[f"more than {_SHARE_MIN:.0%} of all, and more than {_TIMES_USUAL_MIN:g} times the usual share"],
+        )
+        return

@@ -1,0 +1,244 @@
+"""Rules about who takes part: a missing leader, and nodes that are down, cut off or behind."""
+
+from collections.abc import Iterator
+from itertools import pairwise
+from operator import attrgetter
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftpay.health.conditions import CONDITIONS, STOPPED, evidence_in, finding
+from raftpay.health.findings import Cause, Finding, span
+from raftpay.health.observations import FRESH_S, ClusterMoment, ObservedNode
+from raftpay.indicators import PeerSample
+
+# A restart or an election takes less.
+GRACE_S: Final = 10.0
+_BEHIND_S_MAX: Final = 10.0
+# Without samples only the ledger's time tells, which advances every ten seconds in an idle cluster.
+_LEDGER_BEHIND_S_MAX: Final = 30.0
+# A node that writes so much more than the leader is fetching a snapshot.
+_FETCHING_BYTES_S: Final = 256 * 1024
+_FLAPPING_WINDOW_S: Final = 120.0
+_STARTS_MAX: Final = 4
+_TERMS_MAX: Final = 6
+
+
+def find_absences(moment: ClusterMoment) -> Iterator[Finding]:
+    """What a restart or an election causes, too. since_s tells them apart."""
+    voters = [node for node in moment.nodes if node.is_voter]
+    silent = [node for node in moment.nodes if not moment.is_up(node)]
+    down = [node for node in silent if (_is_down if moment.is_present else _was_down)(moment, node)]
+    margin = (len(voters) - 1) // 2 - sum(node.is_voter for node in down)
+    # A node that runs and does not tell us may be the leader.
+    if moment.leader is None and (margin < 0 or len(silent) == len(down)):
+        yield _no_quorum(moment, down, has_majority=margin >= 0)
+    for node in silent:
+        if moment.is_present and not node.refusal and _is_heard_now(moment, node):
+            # So is a node that is stopping, for a moment.
+            evidence = f"Its peers reach it, but it does not answer at {node.address}."
+            yield finding("unobserved", node.name, evidence, since_s=node.silent_since_s)
+    for node in down:
+        heard_s = _heard_s(moment, node)
+        effect = "Payments go on. One more failure stops them." if margin == 0 else "Payments go on."
+        yield finding(
+            "node_down",
+            node.name,
+            (f"It does not answer at {node.address}" if moment.is_present else "It took no samples")
+            + _silence(moment, node)
+            + _outlook(moment, node),
+            since_s=min(heard_s, node.silent_since_s or heard_s) if heard_s else None,
+            effect=STOPPED if margin < 0 else effect,
+            why=[f"silent for more than {GRACE_S:g} s, or with no node left that could tell for how long"],
+        )
+
+
+def _silence(moment: ClusterMoment, node: ObservedNode) -> str:
+    """Return the end of the sentence about a node that is down."""
+    replied_s, listening_s = _contact_s(moment, node)
+    if replied_s:
+        return f", and the others last heard from it {span(max(1, moment.time_s - replied_s))} ago."
+    if listening_s:
+        return f", and the others have not heard from it for at least {span(max(1, moment.time_s - listening_s))}."
+    return "."
+
+
+def _outlook(moment: ClusterMoment, node: ObservedNode) -> str:
+    """What the leader says about a spare for this node."""
+    status = moment.leader and moment.status(moment.leader)
+    return f" {status.replacement}." if status and status.replacement and not node.is_spare else ""
+
+
+def _was_down(moment: ClusterMoment, node: ObservedNode) -> bool:
+    """Its samples may be missing for another reason: it runs an older release, has a new disk, or joined later."""
+    if heard_s := _heard_s(moment, node):
+        return heard_s < moment.time_s - FRESH_S
+    return not any(map(moment.is_up, moment.nodes))
+
+
+def _is_down(moment: ClusterMoment, node: ObservedNode) -> bool:
+    return not node.refusal and not _is_heard_now(moment, node)
+
+
+def _is_heard_now(moment: ClusterMoment, node: ObservedNode) -> bool:
+    """Whether it still answers its peers. One that has just died did so a second ago, but is no longer connected."""
+    for other in moment.others(node):
+        status, sample = moment.status(other), moment.latest(other)
+        if status is None or not any(peer.name == node.name and peer.connected for peer in status.peers):
+            continue
+        # Without samples, a connection is all that there is to go by.
+        if sample is None or status.leader == node.name or sample.peers.get(node.name, PeerSample()).replies:
+            return True
+    return False
+
+
+def _heard_s(moment: ClusterMoment, node: ObservedNode) -> float:
+    """When another node last had a reply from it; failing that, since when they have listened; or 0."""
+    replied_s, listening_s = _contact_s(moment, node)
+    return replied_s or listening_s
+
+
+def _contact_s(moment: ClusterMoment, node: ObservedNode) -> tuple[float, float]:
+    """Return when another node last had a reply from it, and when their samples begin. Either is 0 if unknown."""
+    heard, listening = [], []
+    for other in moment.others(node):
+        past = [sample for sample in moment.past(other) if node.name in sample.peers]
+        # A node of an older release replies only to a leader.
+        sign = attrgetter("replies" if node.samples else "is_connected")
+        last = next((sample for sample in reversed(past) if sign(sample.peers[node.name])), None)
+        heard += [] if last is None else [other.time_of(last)]
+        listening += [other.time_of(sample) - sample.span_s for sample in past[:1]]
+    return max(heard, default=0.0), min(listening, default=0.0)
+
+
+def _no_quorum(moment: ClusterMoment, down: list[ObservedNode], *, has_majority: bool) -> Finding:
+    led = [node.time_of(sample) for node in moment.nodes for sample in moment.past(node) if sample.has_leader]
+    began = [node.time_of(sample) - sample.span_s for node in moment.nodes for sample in moment.past(node)[:1]]
+    counted = [node for node in moment.nodes if not node.is_spare]
+    statuses = [status for node in counted if (status := moment.status(node))]
+    waits = [status.waits_for for status in statuses if status.waits_for]
+    empty = sum(not status.members_index for status in statuses)
+    has_data = has_majority and (not empty or 2 * (len(statuses) - empty) > len(counted))
+    advice = ""
+    if waits and (has_data or empty == len(statuses)):
+        advice = f"A node says: {waits[0]}."
+    elif has_data and (full := [status.name for status in statuses if status.is_disk_full]):
+        advice = f"If no election ends within seconds, free disk space on {', '.join(full)}: a reserve may be used up."
+    elif has_data:
+        advice = (
+            "A majority is up, so an election should end within seconds. If it does not, the nodes cannot reach each "
+            "other's peer ports, and their logs say why."
+        )
+    return finding(
+        "no_quorum",
+        None,
+        f"{len(moment.nodes) - len(down)} of {len(moment.nodes)} nodes answer, and none has a majority.",
+        since_s=max(led, default=min(began, default=None)),
+        advice=advice,
+        why=[f"no leader for more than {GRACE_S:g} s" if has_majority else "no majority of voters is up"],
+    )
+
+
+def find_unreachable(moment: ClusterMoment) -> Iterator[Finding]:
+    """Nodes that run, but do not talk to us or to a peer."""
+    leader = moment.leader
+    for node in moment.nodes:
+        if moment.is_present and node.refusal:
+            yield finding("unobserved", node.name, f"{node.refusal}.")
+        elif leader is not None and node is not leader and (since_s := _cut_since(moment, leader, node)):
+            evidence = f"It runs, but {leader.name} has had no reply from it for {span(moment.time_s - since_s)}."
+            why = f"no reply for more than {GRACE_S:g} s in which both ran"
+            yield finding("cut_off", node.name, evidence, since_s=since_s, why=[why])
+
+
+def _cut_since(moment: ClusterMoment, leader: ObservedNode, node: ObservedNode) -> float | None:
+    if len(moment.recent(node, GRACE_S)) < GRACE_S - 1 or not moment.is_up(node):
+        return None
+    since_s = moment.since(leader, lambda sample: (peer := sample.peers.get(node.name)) and not peer.replies)
+    return since_s if since_s is not None and moment.time_s - since_s > GRACE_S else None
+
+
+def find_lagging(moment: ClusterMoment) -> Iterator[Finding]:
+    if (leader := moment.leader) is None:
+        return
+    for node in moment.others(leader):
+        status, ahead = moment.status(node), moment.status(leader)
+        behind = _try_behind(moment, leader, node)
+        if status is not None and ahead is not None and status.uptime_s > 2 * GRACE_S and behind is None:
+            behind_s = (ahead.ledger_time - status.ledger_time) / 1e9
+            lacks = ahead.commit_index - status.applied_index
+            if not (node.samples and leader.samples) and behind_s > _LEDGER_BEHIND_S_MAX and lacks > 1:
+                behind = lacks, behind_s
+        if behind is None:
+            continue
+        said = f" It says: {status.waits_for}." if status is not None and status.waits_for else ""
+        evidence = (
+            f"It lacks {behind[0]:,} entries that {leader.name} has committed, the oldest for {span(behind[1])}, and "
+            f"is not catching up.{said}"
+        )
+        why = f"behind by more than {_BEHIND_S_MAX:g} s, and the gap is not shrinking"
+        yield finding("lagging", node.name, evidence, since_s=moment.time_s - behind[1], why=[why])
+
+
+def _try_behind(moment: ClusterMoment, leader: ObservedNode, node: ObservedNode) -> tuple[int, float] | None:
+    """How many entries it lacks and for how long, unless it is catching up."""
+    own, ahead = moment.recent(node, GRACE_S), moment.recent(leader, GRACE_S)
+    if not own or not ahead or moment.latest(node) is None or own[-1].uptime_s < 2 * GRACE_S:
+        return None
+    applied = own[-1].applied_index
+    since_s = moment.since(leader, lambda sample: sample.commit_index > applied)
+    lacks, lacked = ahead[-1].commit_index - applied, ahead[0].commit_index - own[0].applied_index
+    written = sum(sample.written_bytes for sample in own) - sum(sample.written_bytes for sample in ahead)
+    if since_s is None or lacks < lacked or written > _FETCHING_BYTES_S * GRACE_S:
+        return None
+    return (lacks, moment.time_s - since_s) if moment.time_s - since_s > _BEHIND_S_MAX else None
+
+
+def find_flapping(moment: ClusterMoment) -> Iterator[Finding]:
+    """Restarts and elections, each too short for a finding of its own, that keep coming."""
+    starts = {}
+    for node in moment.nodes:
+        pairs = pairwise(moment.recent(node, _FLAPPING_WINDOW_S))
+        starts[node.name] = [node.time_of(new) for old, new in pairs if new.uptime_s < old.uptime_s + new.span_s / 2]
+        if len(starts[node.name]) > _STARTS_MAX and moment.is_up(node):
+            yield finding(
+                "node_down",
+                node.name,
+                f"It has started {len(starts[node.name])} times in {span(_FLAPPING_WINDOW_S)}.",
+                title=f"{node.name} keeps restarting",
+                since_s=starts[node.name][0],
+                effect="While it is down, one failure fewer is survived.",
+                advice="Read its log, and look for a probe or a memory limit that ends it.",
+                why=[f"more than {_STARTS_MAX} starts"],
+            )
+    terms = {
+        sample.term: node.time_of(sample)
+        for node in moment.nodes
+        for sample in moment.recent(node, _FLAPPING_WINDOW_S)
+        if sample.is_leader
+    }
+    if len(terms) - sum(map(len, starts.values())) > _TERMS_MAX:
+        evidence = f"There were {len(terms)} leaders in {span(_FLAPPING_WINDOW_S)}."
+        why = f"more than {_TERMS_MAX} changes that no restart explains"
+        yield finding("leader_changes", None, evidence, since_s=min(terms.values()), why=[why])
+
+
+def find_self_reported(moment: ClusterMoment) -> Iterator[Finding]:
+    """What the nodes themselves say is wrong."""
+    leader = moment.leader
+    ledgers: dict[int, list[str]] = {}
+    for node in moment.nodes:
+        if (status := moment.status(node)) is None:
+            continue
+        # One of an earlier term may still take itself for the leader.
+        for name, evidence in evidence_in(replace(status, is_ready=node is leader)).items():
+            if evidence:
+                yield finding(name, node.name if "{node}" in CONDITIONS[name].title else None, f"{evidence}.")
+        if leader is not None and status.waits_for and status.uptime_s > 2 * GRACE_S and not status.members_index:
+            title, evidence = f"{node.name} does not take part", f"It says: {status.waits_for}."
+            yield finding("lagging", node.name, evidence, title=title, effect="None yet.", cause=Cause.UNKNOWN)
+        if status.founding_id:
+            ledgers.setdefault(status.founding_id, []).append(node.name)
+    if len(ledgers) > 1:
+        groups = "; ".join(map(", ".join, ledgers.values()))
+        yield finding("several_ledgers", None, f"{len(ledgers)} ledgers were bootstrapped separately: {groups}.")

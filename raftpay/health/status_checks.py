@@ -1,0 +1,144 @@
+"""What one node's status shows. A sign returns its evidence, or "" if all is well; conditions.py has their rows.
+
+The node applies them for its metrics, and the doctor for its findings. Only a leader speaks for the whole cluster,
+because any other node may be out of date.
+"""
+
+from typing import Final
+
+from raftpay.health.findings import span
+from raftpay.protocol import FollowingInfo, NodeStatus
+from raftpay.protocol.relays import EndpointInfo
+from raftpay.times import utc_text
+
+# A second relay takes over in a third of this.
+RELAY_SILENT_S_MAX: Final = 60.0
+RELAY_LAG_S_MAX: Final = 300.0
+
+
+def takes_payments(status: NodeStatus) -> bool:
+    return status.leads and status.epoch.is_open and not status.refusal
+
+
+def refusal(status: NodeStatus) -> str:
+    return f"It says: {status.refusal}" if status.leads and status.refusal else ""
+
+
+def closed(status: NodeStatus) -> str:
+    return "Another cluster has taken over" if status.leads and status.epoch.is_ended else ""
+
+
+def unopened(status: NodeStatus) -> str:
+    epoch = status.epoch
+    if not status.leads or epoch.is_open or epoch.is_ended or epoch.is_copy or status.following is not None:
+        return ""
+    return f"The ledger was restored as of {utc_text(epoch.time)} UTC. It answers queries only"
+
+
+def not_admitted(status: NodeStatus) -> str:
+    epoch = status.epoch
+    is_waiting = status.leads and epoch.is_open and epoch.is_admitted is False and not epoch.is_copy
+    return f"Payments made after {utc_text(epoch.time)} UTC may have been lost" if is_waiting else ""
+
+
+def ledger_time_ahead(status: NodeStatus) -> str:
+    if not status.leads or status.ledger_ahead_s <= status.clock_error_max_s:
+        return ""
+    return f"Its last entry is dated {utc_text(status.ledger_time)} UTC, {span(status.ledger_ahead_s)} ahead of them"
+
+
+def maintenance(status: NodeStatus) -> str:
+    if not status.leads:
+        return ""
+    if (pause := status.pause) is None:
+        # A pause may be in the backup target alone, where only an armed standby sees it.
+        arming = _following(status).arming
+        return f"This standby says: {arming.held_back}" if arming and arming.state == "paused" else ""
+    told = f"They are paused until {utc_text(pause.until_ns)} UTC, by {pause.by}"
+    return f"{told}: {pause.reason}" if pause.reason else told
+
+
+def cannot_back_up(status: NodeStatus) -> str:
+    return f"It says: {status.shipping.failure}" if status.shipping and status.shipping.failure else ""
+
+
+def _following(status: NodeStatus) -> FollowingInfo:
+    return status.following if status.leads and status.following else FollowingInfo("", 0, 0, "")
+
+
+def standby_stalled(status: NodeStatus) -> str:
+    info = _following(status)
+    return f"It does not follow {info.source}: {info.problem}" if info.problem and not info.is_orphaned else ""
+
+
+def standby_orphaned(status: NodeStatus) -> str:
+    info = _following(status)
+    return f"{info.source} names another cluster as the successor" if info.is_orphaned else ""
+
+
+def standby_unusable(status: NodeStatus) -> str:
+    return "It trusts other CAs than the cluster that it follows" if _following(status).has_other_cas else ""
+
+
+def standby_uninformed(status: NodeStatus) -> str:
+    """A standby keeps the lineage of the ledger that it follows, and a restored ledger begins its own."""
+    epoch = status.epoch
+    is_waiting = epoch.origin_id and not (epoch.is_open or epoch.is_ended or epoch.is_copy)
+    is_lost = is_waiting and epoch.lineage != status.founding_id and status.following is None
+    return "It has a standby's data, and no section [standby]" if is_lost else ""
+
+
+def promotion_held_back(status: NodeStatus) -> str:
+    arming = _following(status).arming
+    return f"It says: {arming.held_back}" if arming and arming.state != "paused" and arming.held_back else ""
+
+
+def _endpoints(status: NodeStatus) -> list[EndpointInfo]:
+    """Relays can report only to a ledger that takes writes. A test copy has inherited its endpoints."""
+    return status.relays if takes_payments(status) and not status.epoch.is_copy else []
+
+
+def relay_stuck(status: NodeStatus) -> str:
+    return ". ".join(
+        f"{one.name} {'has stopped' if one.state == 'stopped' else f'is {span(one.lag_s)} behind'}"
+        + (f": {one.error}" if one.error else "")
+        for one in _endpoints(status)
+        if one.state == "stopped" or (one.lag_s > RELAY_LAG_S_MAX and one.silent_s <= RELAY_SILENT_S_MAX)
+    )
+
+
+def relay_absent(status: NodeStatus) -> str:
+    return ". ".join(
+        f"The last report for {one.name} came {span(one.silent_s)} ago, from {one.host}"
+        for one in _endpoints(status)
+        if one.state != "stopped" and one.silent_s > RELAY_SILENT_S_MAX
+    )
+
+
+def upgrade_held(status: NodeStatus) -> str:
+    holders = ", ".join(status.upgrade_held_by)
+    return f"Command version {status.command_version} is held by {holders}" if status.leads and holders else ""
+
+
+def client_certificates(status: NodeStatus) -> str:
+    return ". ".join(
+        f"That of {one.client} " + (f"expires in {span(one.left_s)}" if one.left_s > 0 else "has expired")
+        for one in status.expiring_clients
+        if status.leads
+    )
+
+
+def why_not_ready(status: NodeStatus, *, is_current: bool, is_leader_refusing: bool = False) -> str:
+    """Why no other node may be stopped yet, or "". /ready shows these words to anybody, so they quote nothing.
+
+    is_current: it has applied what its leader had committed a moment ago.
+    """
+    if not status.members_index:
+        return "it belongs to no cluster yet"
+    if not status.is_voter and not status.is_spare:
+        return "it does not vote yet"
+    if status.leader is None:
+        return "it knows no leader"
+    if is_leader_refusing:
+        return "the leader takes no payments"
+    return "" if is_current else "it is catching up, or has no leader with a majority"

@@ -1,0 +1,201 @@
+"""Reads the rows of one account from lookup files, within a piece of work of `Reading`. Called by account_history.py.
+
+`AccountPager` is the specification. native/paging.pyx does the same, and also writes rows straight into a reply when the query
+allows that (`RowQuery.names`).
+
+Answers the queries on the sealed rows of one account. Called by queries.py.
+
+The index by account (index/account_index.py) chooses the segments, and a pager (account_history.py) reads them a slice at a time.
+"""
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import lru_cache, partial
+from itertools import islice
+from typing import Any, Final, cast
+
+import numpy as np
+from msgspec import Raw, Struct, msgpack, structs
+
+from raftpay import native
+from raftpay.history.archive import Archive
+from raftpay.history.columns import BALANCES
+from raftpay.history.index.lookup_reader import LookupFile
+from raftpay.ledger.days import date_of
+from raftpay.ledger.records import BalanceRecord, SentRecord
+from raftpay.ledger.row import COLUMNS, LedgerRow
+from raftpay.ledger.sealed_history import AccountRow, AccountRows, RowQuery
+from raftpay.ledger.slices import Answer, Slices
+from raftpay.ledger.tables.holds import STATUS_NAMES, status_after
+from raftpay.ledger.types import TIME_MAX
+
+# The cells of a row in compiled code. The balances are those of the account that is asked for.
+_BALANCES: Final = BalanceRecord.__struct_fields__[1:5]
+_CELLS: Final = [*(column.name for column in COLUMNS), *_BALANCES, "currency", "pending_status"]
+# The fields of records that have another name than their cell.
+_RENAMED: Final = {"debit_account": "debit", "credit_account": "credit", "by": "caller", "transfer_id": "id"}
+
+
+class AccountPager:
+    """movements: reads the rows at some places of a segment. numbers: of segments, in the order of the answer."""
+
+    def __init__(self, archive: Archive, movements: Callable[[int, Sequence[int]], list[LedgerRow]]) -> None:
+        self._archive, self._movements = archive, movements
+
+    def rows(self, account: int, query: RowQuery, looked_at_max: int, numbers: Iterable[int]) -> AccountRows:
+        """As SealedHistory.account_rows."""
+        rows, looked_at = list[AccountRow](), 0
+        for number in numbers:
+            lookup, first = self._archive.lookup(number), self._archive.sealed.firsts[number]
+            entries = lookup.entries_between(lookup.entries(account), query.first - first, query.last - first)
+            entries = entries[:: -1 if query.newest_first else 1][: looked_at_max - looked_at + 1]
+            places = lookup.entry_places(entries) if entries else []
+            while count := min(len(places), query.limit - len(rows), looked_at_max - looked_at):
+                for row in self._with_balances(account, number, places[:count]):
+                    side = "debit" if row.movement.debit == account else "credit"
+                    if query.direction in ("", side) and query.is_met_by(row.movement, ()):
+                        rows.append(row)
+                places, looked_at = places[count:], looked_at + count
+            if places:
+                return AccountRows(rows, looked_at, first + places[0])
+        return AccountRows(rows, looked_at, None)
+
+    def last_row(self, account: int, last: int, time: int, numbers: Iterable[int]) -> AccountRow | None:
+        """As SealedHistory.last_account_row."""
+        for number in numbers:
+            lookup, first = self._archive.lookup(number), self._archive.sealed.firsts[number]
+            place = _last_until(lookup, lookup.entries_between(lookup.entries(account), 0, last - first), time)
+            if place is not None:
+                return self._with_balances(account, number, [place])[0]
+        return None
+
+    def _with_balances(self, account: int, number: int, places: Sequence[int]) -> list[AccountRow]:
+        balances = self._archive.lookup(number).tuples(places, BALANCES)
+        rows: list[AccountRow] = []
+        for movement, both in zip(self._movements(number, places), balances, strict=True):
+            dp, d, cp, c = both[:4] if movement.debit == account else both[4:]
+            rows.append(AccountRow(movement, (dp, d, cp, c)))
+        return rows
+
+
+def _last_until(lookup: LookupFile, entries: range, time: int) -> int | None:
+    """The place of the account's last row at or before `time`."""
+
+    def time_at(entry: int) -> int:
+        return lookup.number("timestamp", lookup.entry_places(range(entry, entry + 1))[0])
+
+    if lookup.header.is_ascending:
+        count = bisect_right(entries, time, key=time_at)
+        return lookup.entry_places(entries[count - 1 : count])[0] if count else None
+    # After an import dated before an expiry, a row's time says nothing about the rows before it.
+    found = next((entry for entry in reversed(entries) if time_at(entry) <= time), None)
+    return None if found is None else lookup.entry_places(range(found, found + 1))[0]
+
+
+def compiled_pager(archive: Archive) -> AccountPager:
+    plain = SentRecord("", "", "", 0, "", 0, "", 0, "", 0, 0, "", {}, "", "")
+    forms = [*map(_form_of, (plain, structs.replace(plain, value_date=date_of(1)), BalanceRecord(0, 0, 0, 0, 0)))]
+    makers = LedgerRow, AccountRow, AccountRows, Raw, _encoded_date, _encoded_status
+    return cast("AccountPager", native.paging.Pager(archive.lookup, archive.sealed.segment_of_row, makers, forms))
+
+
+@lru_cache(maxsize=1024)
+def _encoded_date(day: int) -> bytes:
+    return msgpack.encode(date_of(day))
+
+
+@lru_cache
+def _encoded_status(flags: int) -> bytes:
+    """Of a hold that a row with these flags has ended."""
+    return msgpack.encode(STATUS_NAMES[status_after(flags)])
+
+
+def _form_of(record: Struct) -> list[bytes | int]:
+    """How such a record is encoded: fixed bytes, and between them the numbers of cells."""
+    rest, form = msgpack.encode(record), list[bytes | int]()
+    for name, value in msgpack.decode(rest, type=dict[str, Raw]).items():
+        if (cell := _RENAMED.get(name, name)) in _CELLS:
+            before, key, rest = rest.partition(msgpack.encode(name))
+            form += before + key, _CELLS.index(cell)
+            rest = rest[len(value) :]
+    return [*form, rest]
+
+
+# The work of a slice. Each row may open the file of its target, which must not close the row's own (archive.py).
+_ROWS_PER_SLICE: Final = 48
+_SEGMENTS_PER_SLICE: Final = 24
+
+# Runs work that uses lookup files. Any: what the work returns.
+Read = Callable[[Callable[[], Any]], Slices[Any]]
+
+
+class AccountHistory:
+    """The methods are those of SealedHistory."""
+
+    def __init__(self, archive: Archive, read: Read, pager: AccountPager) -> None:
+        self._sealed, self._index, self._read, self._pager = archive.sealed, archive.by_account, read, pager
+        # By segment, the earliest time of any row from there on. Unlike the times of imports, it ascends.
+        self._floors = np.empty(0, np.int64)
+
+    def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
+        rows, looked_at = list[AccountRow](), 0
+        numbers = self._segments(account, query.first, query.last)[:: -1 if query.newest_first else 1]
+        while numbers:
+            scan = partial(self._pager.rows, account, query, min(looked_at_max - looked_at, _ROWS_PER_SLICE))
+            found, numbers = yield from self._slice(account, numbers, scan, _has_next_row)
+            rows += found.rows
+            looked_at, limit, row = looked_at + found.looked_at, query.limit - len(found.rows), found.next_row
+            if row is not None:
+                if not limit or looked_at == looked_at_max:
+                    return AccountRows(rows, looked_at, row)
+                first, last = (query.first, row + 1) if query.newest_first else (row, query.last)
+                query = structs.replace(query, first=first, last=last)
+                numbers = self._segments(account, first, last)[:: -1 if query.newest_first else 1]
+            if numbers:
+                query = structs.replace(query, limit=limit)
+                yield
+        return AccountRows(rows, looked_at, None)
+
+    def last_account_row(self, account: int, *, last: int, time: int) -> Slices[AccountRow | None]:
+        found, numbers = None, self._segments(account, 0, last)
+        numbers = range(numbers.start, min(numbers.stop, self._end_until(time)))[::-1]
+        while numbers:
+            scan = partial(self._pager.last_row, account, last, min(time, TIME_MAX))
+            found, numbers = yield from self._slice(account, numbers, scan, bool)
+            if numbers:
+                yield
+        return found
+
+    def _slice(
+        self, account: int, numbers: range, scan: Callable[[Iterator[int]], Answer], is_end: Callable[[Answer], bool]
+    ) -> Slices[tuple[Answer, range]]:
+        """What the scan finds in the account's first few of these segments, and those left unless that is the end."""
+
+        def work() -> tuple[Answer, range]:
+            chosen = self._index.segments_with(account, numbers)
+            found = scan(islice(chosen, _SEGMENTS_PER_SLICE))
+            return found, range(0) if is_end(found) else range(next(chosen, numbers.stop), numbers.stop, numbers.step)
+
+        answer: tuple[Answer, range] = yield from self._read(work)
+        if self._index.damaged:
+            self._index.on_damaged(0)
+        return answer
+
+    def _segments(self, account: int, first: int, last: int) -> range:
+        """Those with the rows [first, last), from the one on in which the account was opened."""
+        sealed = self._sealed
+        count = len(sealed)
+        start = max(bisect_right(sealed.ends, first, 0, count), bisect_right(sealed.account_ends, account, 0, count))
+        return range(start, bisect_right(sealed.firsts, last - 1, 0, count) if first < last else 0)
+
+    def _end_until(self, time: int) -> int:
+        """The number after the last segment that has a row at or before this time."""
+        sealed = self._sealed
+        if len(self._floors) != (count := len(sealed)):
+            firsts, ends, times = (np.asarray(one[:count]) for one in (sealed.firsts, sealed.ends, sealed.time_mins))
+            self._floors = np.minimum.accumulate(np.where(firsts < ends, times, TIME_MAX)[::-1])[::-1]
+        return bisect_right(self._floors.data, time)
+
+
+def _has_next_row(found: AccountRows) -> bool:
+    return found.next_row is not None

@@ -1,0 +1,487 @@
+"""The segments of one data directory: sealing them, reopening them, adding those fetched from a peer.
+
+Only complete segments count, from the first one without a gap, each with the digest of the one before; other files are
+ignored. Derived files (lookup files, catalogs, runs of the index) are rebuilt if missing or corrupt. One thread seals;
+any thread may read meanwhile (queries.py) and sees the segments sealed before.
+
+Derives from sealed segments what makes them quick to search: their lookup files and the runs of the index.
+
+`Archive` does that while a node runs. `derive_all` does it for a whole history on several threads, before an archive is
+opened: a restore would otherwise spend most of its time on it.
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Final, Self
+
+from raftpay import native
+from raftpay.errors import CorruptionError, DiskFullError, StorageError
+from raftpay.history import chain
+from raftpay.history.chain import DERIVED_FOLDER, Manifest, catalog_name, file_name, lookup_name, manifest_of
+from raftpay.history.chain_reader import ChainReader
+from raftpay.history.columns import TABLES, Numbers, SegmentColumns, TableSchema, genesis, segment_of
+from raftpay.history.derivation import BackgroundDeriver
+from raftpay.history.files import parts_of, publish, sha256, state_file
+from raftpay.history.index.account_index import AccountSegmentIndex
+from raftpay.history.index.catalog import Catalog, SealedSegments, SegmentSummary, read_catalog
+from raftpay.history.index.key_index import KeyIndex
+from raftpay.history.index.keys import KeyHasher
+from raftpay.history.index.lookup_format import LookupHeader, encode_lookup, read_header, without_notes
+from raftpay.history.index.lookup_reader import LookupFile
+from raftpay.history.index.pages import PageDamagedError
+from raftpay.history.index.read_cache import CACHE_BYTES, ReadCache
+from raftpay.history.index.run_set import RunSet
+from raftpay.history.index.runs import segments_of
+from raftpay.history.parquet.store import ParquetStore, TableStore
+from raftpay.ledger.sealed_history import SegmentRows
+from raftpay.storage.atomic_files import put_in_place, run_steps, temporary_name
+from raftpay.storage.background import Steps
+from raftpay.storage.disk import Disk, RealDisk
+from raftpay.storage.journal_format import REBUILD_ADVICE
+from raftpay.storage.overlay import file_in_memory
+from raftpay.storage.snapshots import StateFile, encode_list
+
+
+class Archive:
+    """disk: the data directory. sealed: the segments. reading: all reads of derived files.
+
+    indexes: `index`, of their keys, and `by_account`.
+    """
+
+    # How many segments one list covers, and one catalog.
+    list_segments = 256
+    index_type = KeyIndex
+    by_account_type = AccountSegmentIndex
+    # Lookup files that stay open, at least; the others are opened on use, in a thread.
+    open_max = 64
+    # Whether compiled code reads the rows of accounts (account_history.py).
+    is_compiled = native.IS_COMPILED
+
+    def __init__(self, disk: Disk, cluster_id: str, store: TableStore | None, cache_bytes: int) -> None:
+        """Called by `open`."""
+        self.disk = disk
+        self.store: TableStore = store or ParquetStore()
+        self.sealed = SealedSegments()
+        self.read_cache = ReadCache(cache_bytes)
+        self.index = self.index_type(disk, self.read_cache, self._segment)
+        self.by_account = self.by_account_type(disk, self.read_cache, self.sealed, self._moved)
+        self.indexes = self.index, self.by_account
+        self._lists: tuple[StateFile, ...] = ()
+        self._chain_reader = ChainReader(disk, self.store)
+        self._deriver = BackgroundDeriver(disk, self._chain_reader)
+        self._genesis = genesis(cluster_id)
+        self._opened: OrderedDict[int, LookupFile] = OrderedDict()
+        # Called with the name of each derived file that was found corrupt in use and rebuilt, in any thread.
+        self.on_repaired: Callable[[str], None] = lambda name: None
+        self.index.on_repaired = self.by_account.on_repaired = lambda name: self.on_repaired(name)
+
+    @classmethod
+    def open(
+        cls,
+        disk: Disk,
+        cluster_id: str,
+        store: TableStore | None = None,
+        *,
+        cache_bytes: int = CACHE_BYTES,
+        is_thorough: bool = False,
+    ) -> Self:
+        """Opens what is sealed on this disk. store: one shared within the process; None makes a new one.
+
+        is_thorough: look for the files of every segment. Otherwise catalogs are believed, and it is left to the running
+            node to notice that an older file is gone.
+
+        Raises FormatVersionError, and CorruptionError for a segment that differs from what was sealed.
+        """
+        archive = cls(disk, cluster_id, store, cache_bytes)
+        for folder in (chain.FOLDER, chain.DERIVED_FOLDER):
+            disk.make_folder(folder)
+            for name in disk.list(folder):
+                if name.endswith(".tmp"):
+                    disk.remove(f"{folder}/{name}")
+            # A killed process may have renamed files without syncing the folder; from now on they are relied on.
+            disk.fsync_folder(folder)
+        run_steps(archive._start(is_thorough=is_thorough))
+        archive.store.rest()
+        return archive
+
+    @property
+    def segments(self) -> int:
+        """How many segments are sealed, numbered from 0."""
+        return len(self.sealed)
+
+    @property
+    def files(self) -> list[StateFile]:
+        """All files of all segments."""
+        return [file for header in self.sealed.headers for file in header.files]
+
+    def has(self, file: StateFile) -> bool:
+        """Whether it is one of `files`."""
+        return (header := self._header_of(file.name)) is not None and file in header.files
+
+    @property
+    def state_files(self) -> list[StateFile]:
+        """What a snapshot names: the lists, and the files of the segments that are in none yet."""
+        lists = self._lists  # Before the segments, which another thread may be adding to.
+        rest = self.sealed.headers[len(lists) * self.list_segments :]
+        return [*lists, *(file for header in rest for file in header.files)]
+
+    def close(self) -> None:
+        self._deriver.stop()
+        self.index.close()
+        self.by_account.close()
+        while self._opened:
+            self._opened.popitem()[1].close()
+
+    # ---- sealing
+
+    def seal(self, rows: SegmentRows) -> Steps:
+        """Seal a complete segment of the ledger; it counts once the last step is done. If it is already sealed, only
+        compare.
+
+        Raises DiskFullError: nothing has changed, try again. CorruptionError: the sealed segment with that number
+        differs from the ledger's; the node must stop.
+        """
+        self._deriver.stop()  # It may be writing files of the same names.
+        segment = segment_of(rows)
+        yield
+        if segment.number < self.segments:
+            self._check_same(segment)
+            return
+        assert segment.number == self.segments, f"segment {segment.number} comes after {self.segments}"
+        manifest = manifest_of(segment, self._previous(segment.number))
+        yield
+        files = []
+        for table in TABLES:
+            if len(segment.tables[table.name]):
+                sealed: list[StateFile] = []
+                yield from self._seal_table(segment, manifest, table, sealed)
+                files += sealed
+        yield from self._derive(segment, manifest, files)
+        self.by_account.retry_deferred()
+        yield from self._write_lists()
+
+    def _seal_table(
+        self, segment: SegmentColumns, manifest: Manifest, table: TableSchema, sealed: list[StateFile]
+    ) -> Steps:
+        """Write the table's file and append it to `sealed`."""
+        name = file_name(manifest, table.name)
+        data = self.store.encode(segment.tables[table.name], chain.file_metadata(manifest))
+        yield
+        yield from publish(self.disk, name, parts_of(data))
+        sealed.append(StateFile(name, len(data), sha256(data)))
+        yield
+
+    def _check_same(self, segment: SegmentColumns) -> None:
+        found = self.sealed.headers[segment.number].manifest
+        if segment.digest(found.previous) != found.digest:
+            raise CorruptionError(
+                f"segment {segment.number} on this disk differs from what the log gives: one of the two was altered. "
+                f"{REBUILD_ADVICE}"
+            )
+
+    def _previous(self, number: int) -> bytes:
+        return self.sealed.headers[number - 1].manifest.digest if number else self._genesis
+
+    def _derive(self, segment: SegmentColumns, manifest: Manifest, files: list[StateFile]) -> Steps:
+        """Write the files derived from the segment, then let it count."""
+        yield from publish(self.disk, lookup_name(manifest), encode_lookup(segment, manifest, files))
+        header = self._read_header(lookup_name(manifest))
+        if self.index.segments == manifest.number:
+            yield from self.index.add(segment, manifest)
+        self.sealed.append(header)
+
+    def _read_header(self, name: str) -> LookupHeader:
+        file = self.disk.open(name)
+        try:
+            return read_header(file)[0]
+        finally:
+            file.close()
+
+    def _write_lists(self) -> Steps:
+        """List the files of each `list_segments` segments, and write their catalog, unless these are there."""
+        while (end := (len(self._lists) + 1) * self.list_segments) <= self.segments:
+            part = slice(end - self.list_segments, end)
+            group = self.sealed.headers[part]
+            data, last = encode_list([file for header in group for file in header.files]), group[-1].manifest
+            file = StateFile(chain.list_name(last), len(data), sha256(data))
+            if not self._is_here(file):
+                yield from publish(self.disk, file.name, [data])
+            if read_catalog(self.disk, catalog_name(last)) != (catalog := self.sealed.catalog(part, file)):
+                yield from publish(self.disk, catalog_name(last), catalog.encode())
+            self._lists = (*self._lists, file)
+            yield
+
+    def _is_here(self, file: StateFile) -> bool:
+        try:
+            return self.disk.exists(file.name) and state_file(self.disk, file.name) == file
+        except CorruptionError:
+            return False
+
+    # ---- segments found on disk
+
+    def _start(self, *, is_thorough: bool) -> Steps:
+        names = [name for name in self._names(chain.DERIVED_FOLDER) if not name.endswith(chain.LOOKUP_SUFFIX)]
+        for name in () if is_thorough else sorted(filter(chain.is_catalog, names), key=chain.number_in):
+            catalog = read_catalog(self.disk, name)
+            if catalog is not None and self._continues(catalog):
+                self.sealed.extend(catalog)
+                self._lists = (*self._lists, catalog.listed)
+        known = self.segments
+        waiting = list(self._chain_reader.manifests_after(known, self._previous(known)))
+
+        def digest_of(number: int) -> bytes:
+            return self._previous(number + 1) if number < known else waiting[number - known].digest
+
+        self.index.load(names, known + len(waiting), digest_of)
+        while self.index.segments < known:
+            yield from self.index.add(*self._segment(self.index.segments))
+        yield from self._take_all(waiting)
+        self.by_account.load(names, self.segments, digest_of)
+
+    def _continues(self, catalog: Catalog) -> bool:
+        """Whether it is of the next segments. Its list shows that they were sealed here, with these files."""
+        is_next = catalog.manifest(0).previous == self._previous(self.segments)
+        return is_next and len(catalog.summaries) == self.list_segments and self._is_here(catalog.listed)
+
+    def take_in(self, *, waits: bool = True) -> Steps:
+        """Add the segments on disk that continue the chain, once they have been fetched.
+
+        waits: for all of them. Otherwise those that are still being derived are left to a later call.
+        Raises CorruptionError for one that differs from what was sealed. Files outside the chain are ignored.
+        """
+        last = self._deriver.last
+        end = (self.segments, self._previous(self.segments)) if last is None else (last.number + 1, last.digest)
+        try:
+            manifests = list(self._chain_reader.manifests_after(*end))
+            yield from self._take_all(self._deriver.ready(manifests, self.index.hasher, waits=waits))
+        except StorageError:
+            self._deriver.stop()
+            raise
+
+    def _take_all(self, manifests: Iterable[Manifest]) -> Steps:
+        for manifest in manifests:
+            yield
+            yield from self._take(manifest)
+        yield from self._write_lists()
+
+    def take_in_fetched(self, *, waits: bool = True) -> Steps:
+        """Like `take_in`. If a file is corrupt, those that do not count yet are removed, so that they are fetched
+        again: no state needs them so far, and no scrub would repair them.
+        """
+        try:
+            yield from self.take_in(waits=waits)
+        except CorruptionError:
+            for name in self._names(chain.FOLDER):
+                if any(number >= self.segments for number in chain.segments_in([name])):
+                    self.disk.remove(name)
+            raise
+
+    def _take(self, manifest: Manifest) -> Steps:
+        """Add a segment, using the derived files that exist and rebuilding the others."""
+        header = self._chain_reader.header(lookup_name(manifest))
+        if header is not None and header.manifest == manifest and self._has_sizes(header.files):
+            if manifest.number == self.index.segments and not (yield from self.index.take(manifest)):
+                yield from self.index.add(self._chain_reader.segment(manifest), manifest)
+            self.sealed.append(header)
+            return
+        files = [state_file(self.disk, file_name(manifest, table)) for table in manifest.tables]
+        yield
+        segment = self._chain_reader.segment(manifest)
+        yield
+        yield from self._derive(segment, manifest, files)
+
+    def _has_sizes(self, files: Iterable[StateFile]) -> bool:
+        for known in files:
+            file = self.disk.open(known.name)
+            try:
+                if file.size() != known.size_bytes:
+                    return False
+            finally:
+                file.close()
+        return True
+
+    def _names(self, folder: str) -> list[str]:
+        return [f"{folder}/{name}" for name in self.disk.list(folder)]
+
+    # ---- reading
+
+    def lookup(self, number: int) -> LookupFile:
+        """The open lookup file of a segment, for one piece of work of `reading`. Raises CorruptionError."""
+        known = self._opened.get(number)
+        if known is None:
+            known = self._opened[number] = self._open(self.sealed.headers[number].manifest, self.read_cache)
+            if len(self._opened) > self.open_max:
+                self._opened.popitem(last=False)[1].close()
+        self._opened.move_to_end(number)
+        return known
+
+    def _open(self, manifest: Manifest, read_cache: ReadCache) -> LookupFile:
+        """Open the segment's lookup file. A missing file, or another segment's, counts as corrupt."""
+        name = lookup_name(manifest)
+        if (file := read_cache.open(self.disk, name)) is not None:
+            try:
+                found = LookupFile(file, read_cache)
+            except CorruptionError as error:
+                file.close()
+                raise PageDamagedError(name, 0) from error
+            if found.header.manifest == manifest:
+                return found
+            found.close()
+        raise PageDamagedError(name, 0)
+
+    def _moved(self, number: int) -> Numbers:
+        """The accounts that have rows in a segment. Off the event loop, and without holding up its reads."""
+        try:
+            with closing(self._open(self.sealed.headers[number].manifest, ReadCache(0))) as lookup:
+                return lookup.moved()
+        except PageDamagedError:
+            segment, _ = self._segment(number)
+            moves = without_notes(segment.moves, segment.transfers.numbers["flags"])
+            return moves.accounts.compress(moves.starts[:-1] < moves.starts[1:])
+
+    def repair(self, damaged: PageDamagedError) -> None:
+        """Rebuild a lookup file now, in a piece of work of `reading`. Raises CorruptionError if the segment itself is
+        corrupt.
+        """
+        self.read_cache.before_waiting()
+        name, header = damaged.name, self._header_of(damaged.name)
+        if header is None:
+            raise damaged
+        parts = encode_lookup(*self._segment(header.manifest.number), header.files)
+        self._forget(header.manifest.number)
+        # A scrub may be rebuilding it too, in another thread and under the usual temporary name.
+        aside = temporary_name(f"{name}.read")
+        try:
+            run_steps(publish(self.disk, aside, parts))
+            put_in_place(self.disk, aside, name)
+        except DiskFullError:
+            # A committed entry may need it, and cannot be refused. A scrub writes it once there is room.
+            self._opened[header.manifest.number] = LookupFile(file_in_memory(name, parts), self.read_cache)
+        else:
+            self.on_repaired(name)
+
+    def _forget(self, number: int) -> None:
+        """The next read opens the lookup file again."""
+        if (known := self._opened.pop(number, None)) is not None:
+            known.close()
+
+    def _header_of(self, name: str) -> SegmentSummary | None:
+        """That of the segment which is in the name of this file."""
+        number = chain.number_in(name)
+        return self.sealed.headers[number] if 0 <= number < self.segments else None
+
+    def _segment(self, number: int) -> tuple[SegmentColumns, Manifest]:
+        """Read a sealed segment. Raises CorruptionError, also if a file is missing."""
+        if number >= self.segments:  # During a start, the index may be ahead.
+            raise CorruptionError(f"segment {number} is needed to rebuild the index, and has not been opened yet")
+        manifest = self.sealed.headers[number].manifest
+        for name in manifest.file_names:
+            if not self.disk.exists(name):
+                raise CorruptionError(f"{name} is missing. {REBUILD_ADVICE}")
+        return self._chain_reader.segment(manifest), manifest
+
+    # ---- repairing
+
+    def derived_of(self, number: int) -> Iterator[str]:
+        """The files that this node has derived from the segment and can rebuild, besides the index."""
+        manifest = self.sealed.headers[number].manifest
+        yield lookup_name(manifest)
+        if (number + 1) % self.list_segments == 0 and number < len(self._lists) * self.list_segments:
+            yield from (chain.list_name(manifest), catalog_name(manifest))
+
+    @property
+    def derived(self) -> list[str]:
+        """Those of all segments, and the index."""
+        names = [name for number in range(self.segments) for name in self.derived_of(number)]
+        return names + [run.name for index in self.indexes for run in index.runs]
+
+    def is_derived(self, name: str) -> bool:
+        """Whether it is one of `derived`."""
+        if 0 <= (number := chain.number_in(name)) < self.segments:
+            return name in self.derived_of(number)
+        return any(run.name == name for index in self.indexes for run in index.runs)
+
+    def index_of(self, name: str) -> RunSet:
+        """The index to which a run of this name belongs."""
+        return self.by_account if segments_of(name, self.by_account.prefix) else self.index
+
+    def rebuild_derived(self, name: str) -> Steps:
+        """Rebuild one of `derived`; of a long run of the index only a piece, and `index.work` does the rest. Raises
+        CorruptionError if a segment itself is corrupt.
+        """
+        header = self._header_of(name)
+        if header is None:
+            self.index_of(name).distrust(name)
+            yield from self.index_of(name).work()
+        elif name == lookup_name(header.manifest):
+            segment, _ = self._segment(header.manifest.number)
+            yield
+            yield from self._rewrite_lookup(segment, header.manifest, header.files)
+        else:
+            yield from self._rewrite_list(header.manifest.number // self.list_segments)
+
+    def _rewrite_lookup(self, segment: SegmentColumns, manifest: Manifest, files: list[StateFile]) -> Steps:
+        yield from publish(self.disk, lookup_name(manifest), encode_lookup(segment, manifest, files))
+        with self.read_cache.lock:
+            self._forget(manifest.number)
+
+    def replace(self, name: str, copy: str) -> Steps:
+        """Replace a corrupt file of a segment by `copy`, a file fetched from another node.
+
+        The copy must have the bytes that were sealed here, or the same rows, since another release may pack them
+        differently. Otherwise removes the copy and raises CorruptionError.
+        """
+        header = self.sealed.headers[chain.number_in(name)]
+        file = self.disk.open(copy)
+        file.fdatasync()
+        file.close()
+        yield
+        try:
+            found = state_file(self.disk, copy)
+            yield
+            known = next(file for file in header.files if file.name == name)
+            is_same = (found.size_bytes, found.digest) == (known.size_bytes, known.digest)
+            segment = None if is_same else self._chain_reader.segment(header.manifest, {name: copy})
+        except CorruptionError:
+            self.disk.remove(copy)
+            raise
+        yield
+        put_in_place(self.disk, copy, name)
+        if segment is None:
+            return
+        files = [StateFile(name, found.size_bytes, found.digest) if f.name == name else f for f in header.files]
+        yield from self._rewrite_lookup(segment, header.manifest, files)
+        self.sealed.replace_files(header.manifest, files)
+        yield from self._rewrite_list(header.manifest.number // self.list_segments)
+
+    def _rewrite_list(self, place: int) -> Steps:
+        """A list or its catalog is corrupt, or names a file that has been replaced by another."""
+        self._lists = self._lists[:place]
+        yield from self._write_lists()
+
+
+# Fewer are left to the archive, which derives what is missing when it is opened.
+_PARALLEL_SEGMENTS_MIN: Final = 6
+
+
+def derive_all(root: Path, cluster_id: str) -> None:
+    """Write the derived files of all segments in a data directory that has none yet.
+
+    Raises CorruptionError if a segment differs from what was sealed.
+    """
+    disk, store = RealDisk(root), ParquetStore()
+    chain_reader = ChainReader(disk, store)
+    manifests = chain_reader.manifests(cluster_id)
+    if len(manifests) < _PARALLEL_SEGMENTS_MIN:
+        return
+    disk.make_folder(DERIVED_FOLDER)
+    ahead = BackgroundDeriver(disk, chain_reader)
+    try:
+        list(ahead.ready(manifests, KeyHasher(disk.random_u32() << 32 | disk.random_u32()), waits=True))
+    finally:
+        ahead.stop()
+    with closing(Archive.open(disk, cluster_id, store)) as archive, suppress(DiskFullError):
+        while archive.index.has_work:
+            run_steps(archive.index.work())

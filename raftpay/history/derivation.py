@@ -1,0 +1,78 @@
+"""Derives the files of fetched segments on other threads, before it is their turn to count.
+
+The thread that also verifies and merges could not keep up with the link. `Archive` then finds the files and uses them.
+"""
+
+import os
+from collections import deque
+from collections.abc import Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Final
+
+from raftpay.history.chain import Manifest, file_name, lookup_name
+from raftpay.history.chain_reader import ChainReader
+from raftpay.history.files import publish, state_file
+from raftpay.history.index.keys import KeyHasher
+from raftpay.history.index.lookup_format import encode_lookup
+from raftpay.history.index.runs import publish_run, run_name, segment_run
+from raftpay.storage.atomic_files import run_steps
+from raftpay.storage.disk import Disk, RealDisk
+
+_PROCESSORS: Final = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+# Each holds a segment in memory. More would wait for the interpreter.
+_THREADS: Final = min(3, _PROCESSORS)
+# A start derives those that a stop has left, before the node listens.
+_WAITING_MAX: Final = 8
+
+
+def derive(disk: Disk, chain_reader: ChainReader, hasher: KeyHasher, manifest: Manifest) -> None:
+    """Write the segment's lookup file and its run. Raises CorruptionError if it differs from what was sealed."""
+    files = [state_file(disk, file_name(manifest, table)) for table in manifest.tables]
+    segment = chain_reader.segment(manifest)
+    run_steps(publish(disk, lookup_name(manifest), encode_lookup(segment, manifest, files)))
+    name = run_name(range(manifest.number, manifest.number + 1))
+    run_steps(publish_run(disk, name, *segment_run(hasher, segment, manifest)))
+
+
+class BackgroundDeriver:
+    """The segments that are on disk and do not count yet, in order. A simulated disk gets no threads."""
+
+    def __init__(self, disk: Disk, chain_reader: ChainReader) -> None:
+        self._disk, self._chain_reader = disk, chain_reader
+        self._threads: ThreadPoolExecutor | None = None
+        self._waiting: deque[tuple[Manifest, Future[None]]] = deque()
+
+    @property
+    def last(self) -> Manifest | None:
+        return self._waiting[-1][0] if self._waiting else None
+
+    def ready(self, manifests: Iterable[Manifest], hasher: KeyHasher, *, waits: bool) -> Iterator[Manifest]:
+        """Begins with these segments, which follow `last`, and takes out the first ones as they are derived.
+
+        waits: for all. Otherwise only while there are too many. Raises what `derive` has raised for the next one.
+        """
+        for manifest in manifests:
+            if not isinstance(self._disk, RealDisk):
+                yield manifest
+                continue
+            self._threads = self._threads or ThreadPoolExecutor(_THREADS, "raftpay deriving")
+            self._waiting.append(
+                (manifest, self._threads.submit(derive, self._disk, self._chain_reader, hasher, manifest))
+            )
+            yield from self._derived(_WAITING_MAX)
+        yield from self._derived(0 if waits else _WAITING_MAX)
+        if not self._waiting:
+            self.stop()
+
+    def _derived(self, waiting_max: int) -> Iterator[Manifest]:
+        while self._waiting and (len(self._waiting) > waiting_max or self._waiting[0][1].done()):
+            manifest, work = self._waiting.popleft()
+            work.result()
+            yield manifest
+
+    def stop(self) -> None:
+        """Forget the segments, and return when no thread writes any more."""
+        if self._threads is not None:
+            self._threads.shutdown(cancel_futures=True)
+        self._threads = None
+        self._waiting.clear()

@@ -1,0 +1,59 @@
+"""Files of the archive: written whole (storage/atomic_files.py), then read back. This module does not know what they mean."""
+
+import errno
+import hashlib
+from collections.abc import Iterable
+from typing import Final
+
+from raftpay.errors import CorruptionError, StorageError
+from raftpay.storage.atomic_files import read_whole, write_file
+from raftpay.storage.background import Steps
+from raftpay.storage.disk import Disk, DiskFile
+from raftpay.storage.snapshots import StateFile
+
+_PART_BYTES: Final = 1 << 20
+
+
+def publish(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
+    """Replace the file of that name by one with these parts.
+
+    Raises as `write_file`, and CorruptionError where the file is not what was written.
+    """
+    parts = list(parts)
+    yield from write_file(disk, name, parts)
+    file, offset = disk.open(name), 0
+    try:
+        for part in parts:
+            if file.pread(len(part), offset) != part:
+                raise CorruptionError(f"{name}: the data read back differs from what was written, after byte {offset}")
+            offset += len(part)
+            yield
+        if file.size() != offset:
+            raise CorruptionError(f"{name}: {offset} bytes were written, {file.size()} are there")
+    finally:
+        file.close()
+
+
+def parts_of(data: bytes) -> list[bytes]:
+    """The data in parts of a megabyte."""
+    return [data[offset : offset + _PART_BYTES] for offset in range(0, len(data), _PART_BYTES)]
+
+
+def sha256(data: bytes) -> bytes:
+    return hashlib.sha256(data).digest()
+
+
+def state_file(disk: Disk, name: str) -> StateFile:
+    """Describes a file that is here."""
+    data = read_whole(disk, name)
+    return StateFile(name, len(data), sha256(data))
+
+
+def try_open_derived(disk: Disk, name: str) -> DiskFile | None:
+    """None if it is missing or cannot be opened, as after a copy by another user: it is made again then."""
+    try:
+        return disk.open(name) if disk.exists(name) else None
+    except StorageError as error:
+        if getattr(error.__cause__, "errno", None) in (errno.EACCES, errno.EIO, errno.EISDIR, errno.ELOOP):
+            return None
+        raise

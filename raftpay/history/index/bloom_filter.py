@@ -1,0 +1,108 @@
+"""The Bloom filter of a run: rules out nearly all of the ids that are not in it.
+
+A key sets eight bits in one block of 64 bytes. The last word of a block is the checksum of the others and of its place,
+so a block can be read and verified alone. It is never 0, which marks a block in memory as not read yet. Blocks ascend
+with the fingerprints; those of ids come first, and only they are kept in memory.
+
+native/sealing_index.pxi does the same as `fill` and `sift`, and is used if it was built.
+"""
+
+from array import array
+from collections.abc import Callable
+from mmap import mmap
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from raftpay.history.index.keys import MASK, Fingerprints
+from raftpay.history.index.pages import CONTENT_BYTES, PAGE_BYTES
+
+BLOCK_BYTES: Final = 64
+BLOCKS_PER_PAGE: Final = CONTENT_BYTES // BLOCK_BYTES
+# An id that passes costs as much as a thousand that do not. Most runs are small, so they get more bits for each id, and
+# let 1 in 10,000 pass. Most ids are in a few large runs, which let 1 in 700 pass.
+_SMALL_IDS_MAX: Final = 1 << 22
+_IDS_PER_BLOCK_OF_SMALL: Final = 20
+_IDS_PER_BLOCK: Final = 32
+# Other keys are asked for seldom, so 1 in 25 may pass.
+_OTHER_KEYS_PER_BLOCK: Final = 64
+WORDS: Final = 15
+_BITS_PER_KEY: Final = 8
+_ODD: Final = 0x9E3779B97F4A7C15
+_FACTORS: Final = np.array([pow(_ODD, power + 2, 2**64) for power in range(WORDS)], np.uint64)
+
+Blocks = NDArray[np.uint32]
+
+
+class FilterShape(NamedTuple):
+    """first_page: of the filter in its file. salt: differs from file to file."""
+
+    id_blocks: int
+    other_blocks: int
+    first_page: int
+    salt: int
+
+    def block_of(self, fingerprint: int) -> int:
+        share = fingerprint >> 31 & 0xFFFFFFFF
+        return self.id_blocks + (share * self.other_blocks >> 32) if fingerprint >> 63 else share * self.id_blocks >> 32
+
+
+def blocks_for(id_keys: int, other_keys: int) -> tuple[int, int]:
+    per_block = _IDS_PER_BLOCK_OF_SMALL if id_keys <= _SMALL_IDS_MAX else _IDS_PER_BLOCK
+    return id_keys // per_block + 1, other_keys // _OTHER_KEYS_PER_BLOCK + 1
+
+
+def _bits_of(fingerprint: int) -> int:
+    bits = 0
+    for _ in range(_BITS_PER_KEY):
+        fingerprint = fingerprint * _ODD & MASK
+        bits |= 1 << ((fingerprint >> 32) * 32 * WORDS >> 32)
+    return bits
+
+
+def fill(blocks: Blocks, first: int, hashes: Fingerprints, shape: tuple[int, int, int, int]) -> None:
+    """Sets the bits of these fingerprints. first: the number of the first of the blocks."""
+    id_blocks, other_blocks = np.uint64(shape[0]), np.uint64(shape[1])
+    shares, state = hashes >> 31 & 0xFFFFFFFF, hashes.copy()
+    numbers = np.where(hashes >> 63, id_blocks + (shares * other_blocks >> 32), shares * id_blocks >> 32)
+    starts = (numbers.view(np.int64) - first) * 8 * BLOCK_BYTES
+    bits = np.zeros(len(blocks) * 8 * BLOCK_BYTES, np.bool_)
+    for _ in range(_BITS_PER_KEY):
+        state *= np.uint64(_ODD)
+        bits[starts + ((state >> 32) * (32 * WORDS) >> 32).view(np.int64)] = True
+    blocks |= np.packbits(bits, bitorder="little").view("<u4").reshape(blocks.shape)
+
+
+def checksums(blocks: Blocks, numbers: NDArray[np.uint64], salt: int) -> NDArray[np.uint32]:
+    totals = blocks[:, :WORDS].astype(np.uint64) @ _FACTORS + (numbers + np.uint64(salt)) * np.uint64(_ODD)
+    found: NDArray[np.uint32] = np.maximum(totals >> 32, 1).astype(np.uint32)
+    return found
+
+
+def sift(
+    hashes: "array[int]",
+    places: "array[int]",
+    described: tuple[int, int, int, int],
+    memory: mmap | None,
+    read: Callable[["array[int]"], bytes],
+) -> "array[int] | None":
+    """Those of the places whose fingerprints may be in the run, in any order; None if a block is corrupt.
+
+    memory: keeps the first blocks, as many as fit. read: returns the blocks at these offsets of the file.
+    """
+    shape, held = FilterShape(*described), bytearray() if memory is None else memory
+    numbers = [shape.block_of(hashes[place]) for place in places]
+    blocks = {number: held[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES] for number in numbers}
+    if unknown := [number for number, block in blocks.items() if not any(block[4 * WORDS :])]:
+        spots = (divmod(number, BLOCKS_PER_PAGE) for number in unknown)
+        data = read(array("q", ((shape.first_page + page) * PAGE_BYTES + at * BLOCK_BYTES for page, at in spots)))
+        words = np.frombuffer(data, "<u4").reshape(len(unknown), WORDS + 1)
+        if (checksums(words, np.array(unknown, np.uint64), shape.salt) != words[:, WORDS]).any():
+            return None
+        for at, number in enumerate(unknown):
+            blocks[number] = data[at * BLOCK_BYTES : (at + 1) * BLOCK_BYTES]
+            if number * BLOCK_BYTES < len(held):
+                held[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES] = blocks[number]
+    asked = zip(places, numbers, strict=True)
+    return array("q", (at for at, of in asked if not _bits_of(hashes[at]) & ~int.from_bytes(blocks[of], "little")))

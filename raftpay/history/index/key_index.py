@@ -1,0 +1,236 @@
+"""The index of sealed history, on disk: from a key (keys.py) to the rows that have it.
+
+It is a log-structured merge tree. Each segment adds a run (runs.py), and run_set.py merges them, so there are about a
+dozen. In memory are their heads, and a cache (read_cache.py).
+
+An id is ruled out of a run by its bounds, or else by one block of its filter. The newest filters are the smallest, and
+are cached first: each costs the same read.
+
+A corrupt run is rebuilt from its segments by `work`. Until then, a read that meets the damage goes through the segments
+itself. One thread adds and works; reads come in slices, from any other.
+"""
+
+import mmap
+from array import array
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from typing import Final, TypeVar
+
+import numpy as np
+
+from raftpay.errors import CorruptionError, DiskFullError
+from raftpay.history.chain import Manifest
+from raftpay.history.columns import SegmentColumns
+from raftpay.history.index.keys import Bounds, KeyHasher, KeyKind, PackedKeys, places_within, widest
+from raftpay.history.index.pages import PageDamagedError
+from raftpay.history.index.read_cache import ReadCache
+from raftpay.history.index.run_set import PIECE_STEPS, Content, RunSet
+from raftpay.history.index.runs import (
+    IDS,
+    PAGE_ENTRIES,
+    STEP_PAGES,
+    IndexRun,
+    RunHeader,
+    publish_run,
+    run_name,
+    segment_run,
+    write_run,
+)
+from raftpay.ledger.slices import Slices, as_disk_job
+from raftpay.storage.atomic_files import run_steps
+from raftpay.storage.background import Steps
+from raftpay.storage.disk import Disk
+from raftpay.storage.overlay import file_in_memory
+
+# The work of a slice, a few milliseconds: keys asked of the filters, and keys looked up in the trees.
+_SIFTED_PER_SLICE: Final = 4096
+_FOUND_PER_SLICE: Final = 128
+_SORTED_MIN: Final = 512
+_SAMPLED: Final = 32
+# Merges keep up with sealing if each entry pays for being written and read back at this many levels.
+_LEVELS: Final = 8
+
+Found = TypeVar("Found")
+# Reads a segment by its number. Raises CorruptionError.
+ReadSegment = Callable[[int], tuple[SegmentColumns, Manifest]]
+
+
+class KeyIndex(RunSet):
+    """The runs of keys. They cover every segment that counts."""
+
+    prefix = IDS
+    # A node that restarts applies the entries of the newest segments again, and would find each id in a run that it
+    # cannot skip.
+    unmerged = 4
+
+    def __init__(self, disk: Disk, read_cache: ReadCache, source: ReadSegment) -> None:
+        super().__init__(disk, read_cache)
+        self._source = source
+        self.hasher = KeyHasher(disk.random_u32() << 32 | disk.random_u32())
+        self._bounds: Bounds = {}
+
+    # ---- reading
+
+    def suspects(self, ids: Sequence[str], *, segments: int) -> Slices[list[str]]:
+        """The ids that may be in the first so many segments."""
+        packed = PackedKeys.of(ids)
+        places = places_within(packed, None, self._bounds)
+        if not places:
+            return []
+        hashes = self.hasher.of(KeyKind.ID, packed)
+        if len(places) >= _SORTED_MIN:
+            # In the order of the filters, so that neighbours share a read.
+            unsorted = np.asarray(places)
+            places = array("q", unsorted[np.asarray(hashes)[unsorted].argsort()].tobytes())
+
+        def sift(some: "array[int]", run: IndexRun) -> "array[int]":
+            # Bounds rule out no random ids. If a few are all within them, they are not worth asking for the others.
+            if len(some) > _SAMPLED and len(places_within(packed, some[:_SAMPLED], run.head.bounds)) == _SAMPLED:
+                return run.sift(hashes, some)
+            return run.sift(hashes, places_within(packed, some, run.head.bounds))
+
+        found: set[int] = set()
+        for first in range(0, len(places), _SIFTED_PER_SLICE):
+            if first:
+                yield
+            found.update((yield from self._ask(partial(sift, places[first : first + _SIFTED_PER_SLICE]), segments)))
+        return [ids[place] for place in sorted(found)]
+
+    def find(
+        self, kind: KeyKind, keys: PackedKeys, among: range, count: int | None = None
+    ) -> Slices[list[tuple[int, int]]]:
+        """The place of each key with each of these ordinals that its fingerprint leads to.
+
+        count: only the first so many of each key in each run.
+        """
+        hashes = self.hasher.of(kind, keys)
+
+        def find(places: "array[int]", run: IndexRun) -> list[tuple[int, int]]:
+            if run.head.end <= among.start or run.head.base >= among.stop:
+                return []
+            passed = run.sift(hashes, places_within(keys, places, run.head.bounds) if kind == KeyKind.ID else places)
+            if len(passed) > 1:
+                run.read_ahead(hashes[place] for place in passed)
+            return [(place, one) for place in passed for one in islice(run.ordinals(hashes[place], among), count)]
+
+        found: list[tuple[int, int]] = []
+        for first in range(0, len(hashes), _FOUND_PER_SLICE):
+            if first:
+                yield
+            places = array("q", range(first, min(len(hashes), first + _FOUND_PER_SLICE)))
+            found += yield from self._ask(partial(find, places), self.segments)
+        return found
+
+    def walk(self, kind: KeyKind, key: str | PackedKeys, among: range, count: int) -> Slices[list[int]]:
+        """The first so many of these ordinals, ascending or descending, that the key's fingerprint leads to."""
+        hashes = self.hasher.of(kind, PackedKeys.of((key,)) if isinstance(key, str) else key)
+        (low, high), only = sorted((among[0], among[-1])), array("q", (0,))
+
+        def walk(run: IndexRun) -> list[int]:
+            if run.head.end <= low or run.head.base > high or not run.sift(hashes, only):
+                return []
+            return list(islice(run.ordinals(hashes[0], among), count))
+
+        return sorted((yield from self._ask(walk, self.segments)), reverse=among.step < 0)[:count]
+
+    def try_few(self, kind: KeyKind, keys: PackedKeys, first: int, count_max: int) -> list[int] | None:
+        """What a few keys lead to, at least from the ordinal `first` on, within one piece of work of `ReadCache`. None if
+        that is more than so many, or a filter is corrupt. Raises PageDamagedError. Damage is left to `find` and `walk`.
+        """
+        hashes, found, is_whole = self.hasher.of(kind, keys), list[int](), True
+        for run in self.runs:
+            if run.head.end > first:
+                # Most of what is searched for is in the oldest run, and a block of its filter costs as much as a leaf.
+                ordinals = run.few(hashes, count_max, is_sifted=kind == KeyKind.TARGET or run.head.first > 0)
+                is_whole &= ordinals is not None
+                found += ordinals or ()
+                if len(found) > count_max or run.has_bad_filter:
+                    return None
+        if not is_whole:
+            self._read_cache.before_waiting()
+        return found
+
+    def _ask(self, ask: Callable[[IndexRun], Iterable[Found]], segments: int) -> Slices[list[Found]]:
+        """What the runs say that begin within the first so many segments, in any order."""
+
+        def ask_all() -> tuple[list[Found], list[IndexRun], list[IndexRun]]:
+            found, unread = list[Found](), list[IndexRun]()
+            for run in self.runs:
+                try:
+                    found += ask(run) if run.head.first < segments else ()
+                except PageDamagedError:
+                    unread.append(run)
+            met = [run for run in self.runs if run.name not in self.damaged and (run.has_bad_filter or run in unread)]
+            for run in met:
+                self.damaged.add(run.name)
+                self._met.add(run.name)
+            return found, unread, met
+
+        found, unread, met = yield from self._read_cache.do(ask_all)
+        if met or unread:
+            self.on_damaged(sum(len(run.segments) for run in unread))
+        for run in unread:
+            for number in run.segments:
+                found += yield from as_disk_job(partial(self._ask_segment, ask, number))
+        return found
+
+    def _ask_segment(self, ask: Callable[[IndexRun], Iterable[Found]], number: int) -> Iterable[Found]:
+        """Asks a run that is made for the purpose, in memory."""
+        head, entries = segment_run(self.hasher, *self._source(number))
+        file = file_in_memory(f"segment {number}", ())
+        run_steps(write_run(file, head, entries))
+        return ask(IndexRun(head, ReadCache(), lambda _: file))
+
+    # ---- adding
+
+    def _accepts(self, head: RunHeader) -> bool:
+        """The first run decides the seed."""
+        if not self._waiting:
+            self.hasher = KeyHasher(head.seed)
+        return head.seed == self.hasher.seed
+
+    def _content(self, span: range) -> Content:
+        yield from ()
+        return segment_run(self.hasher, *self._source(span[0]))
+
+    def add(self, segment: SegmentColumns, manifest: Manifest) -> Steps:
+        """Add the next segment, and do its share of `work`. Raises DiskFullError, after which it can be tried again."""
+        assert manifest.number == self.segments
+        head, entries = segment_run(self.hasher, segment, manifest)
+        yield
+        yield from publish_run(self._disk, run_name(range(head.first, head.last + 1)), head, entries)
+        del entries
+        yield from self._added(head, self.fan_in)
+
+    def take(self, manifest: Manifest) -> Generator[None, None, bool]:
+        """Like `add`, if the segment's run has been written already. Returns whether it has.
+
+        More segments follow at once, so merges skip every other level. `work` does those that are left in the end.
+        """
+        span = range(self.segments, self.segments + 1)
+        head = self._head(span)
+        if head is None or (head.digest, head.seed) != (manifest.digest, self.hasher.seed):
+            return False
+        yield from self._added(head, self.fan_in**2)
+        return True
+
+    def _added(self, head: RunHeader, fan_in: int) -> Steps:
+        self._waiting[head.first] = head
+        self._append()
+        self.retry_deferred()
+        with suppress(DiskFullError, CorruptionError):
+            yield from self.work(PIECE_STEPS + 2 * _LEVELS * head.count // (STEP_PAGES * PAGE_ENTRIES), fan_in=fan_in)
+
+    def _use(self, runs: Sequence[IndexRun]) -> None:
+        self._bounds = widest(run.head.bounds for run in runs)
+        room = self._read_cache.filter_bytes_max
+        for run in reversed(runs):
+            if run.filter_bytes > room:
+                run.memory = None
+                continue
+            room -= run.filter_bytes
+            # It takes memory only where it is written to, and returns all of it to the system.
+            run.memory = run.memory or mmap.mmap(-1, run.filter_bytes, mmap.MAP_PRIVATE)
+        super()._use(runs)

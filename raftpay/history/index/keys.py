@@ -1,0 +1,236 @@
+"""The keys of the index, and their fingerprints. This module touches no files.
+
+| kind | text | leads to |
+| --- | --- | --- |
+| ID | an id | its row, or its place among the failed ids |
+| REFERENCE | a reference that is not empty | the transfers that have it |
+| PAIR | a pair of metadata, as it stands in the cell | the transfers that have it |
+| TARGET | a row's number | the rows that post, void, expire or reverse it |
+| VALUE | a `ValueKey` as a number | the rows with such a value date |
+
+A fingerprint has 64 bits, under a seed known only to this node, so that nobody can choose keys that collide. Readers
+compare a match with the row itself. Its highest bit is 0 for ids only: every command asks for those.
+
+Ids also have *bounds*: the least and the greatest of each family. A family is the UUIDs of version 7, or the other ids
+of one length. So ids that rise with time stay outside the bounds, whatever other kinds of ids there are.
+
+native/sealing_index.pxi does the same as the functions here that it names, and is used if it was built.
+"""
+
+import re
+from array import array
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from hashlib import sha256
+from itertools import accumulate, pairwise
+from typing import Final, Self
+
+import numpy as np
+from msgspec import Struct
+from numpy.typing import NDArray
+
+from raftpay import native
+from raftpay.history.columns import Ints, SegmentColumns
+from raftpay.ledger.row import MOVES_NOTHING, NOTE, TARGETED, joined_texts
+from raftpay.ledger.sealed_history import ANY_ACCOUNT, DAY_SPANS, RowQuery
+
+MASK: Final = 2**64 - 1
+OTHER_KEYS: Final = 1 << 63
+_UUID_LENGTH: Final = 36
+_UUID_VERSION_PLACE: Final = 14
+_PAIR: Final = re.compile(rb'"(?:[^"\\]|\\.)*":"(?:[^"\\]|\\.)*"')
+
+Fingerprints = NDArray[np.uint64]
+Bounds = dict[int, tuple[bytes, bytes]]
+
+
+class KeyKind(IntEnum):
+    ID = 0
+    REFERENCE = 1
+    PAIR = 2
+    TARGET = 3
+    VALUE = 4
+
+
+class PackedKeys(Struct, frozen=True, gc=False):
+    """Texts as UTF-8. starts: None if each starts where the one before it ends."""
+
+    data: bytes
+    ends: "array[int]"
+    starts: "array[int] | None" = None
+
+    @classmethod
+    def of(cls, texts: Sequence[str]) -> Self:
+        if native.IS_COMPILED:
+            column = texts if isinstance(texts, native.Texts) else joined_texts((texts,))
+            assert isinstance(column, native.Texts)
+            return cls(column.utf8(), column.ends())
+        encoded = [text.encode() for text in texts]
+        return cls(b"".join(encoded), array("q", accumulate(map(len, encoded))))
+
+    @classmethod
+    def of_rows(cls, rows: "Sequence[int] | Ints") -> Self:
+        return cls(np.asarray(rows, np.int64).tobytes(), array("q", np.arange(8, 8 * len(rows) + 1, 8).tobytes()))
+
+    @property
+    def are_filled(self) -> NDArray[np.bool_]:
+        return np.diff(np.frombuffer(self.ends, np.int64), prepend=0) > 0
+
+
+class KeyHasher:
+    """Makes fingerprints. seed: 64 bits unknown to clients."""
+
+    def __init__(self, seed: int) -> None:
+        self.seed = seed
+        digests = [sha256(b"%d %d" % (seed, kind)).digest() for kind in KeyKind]
+        self._keys = [
+            (int.from_bytes(digest[:8]), int.from_bytes(digest[8:16]) | 1, OTHER_KEYS if kind else 0)
+            for kind, digest in enumerate(digests)
+        ]
+
+    def of(self, kind: KeyKind, texts: PackedKeys) -> "array[int]":
+        made = native.sealing.fingerprints if native.IS_COMPILED else fingerprints
+        return made(texts.data, texts.starts, texts.ends, self._keys[kind])
+
+
+def fingerprints(
+    data: bytes, starts: "array[int] | None", ends: "array[int]", key: tuple[int, int, int]
+) -> "array[int]":
+    """Mixes each word of a text, and then its length, into the state, by folding a product of 128 bits."""
+    seed, factor, mark = key
+    found = array("Q")
+    for start, end in zip((0, *ends) if starts is None else starts, ends, strict=False):
+        state, text = seed, data[start:end]
+        for word in (*array("Q", text + bytes(-len(text) % 8)), len(text)):
+            product = (state ^ word) * factor
+            state = product & MASK ^ product >> 64
+        found.append(state >> 1 | mark)
+    return found
+
+
+def pairs(data: bytes, ends: "array[int]") -> tuple["array[int]", "array[int]", "array[int]"]:
+    """Where each pair in these cells of metadata starts and ends, and the place of its cell."""
+    starts, stops, owners = array("q"), array("q"), array("q")
+    for place, (start, end) in enumerate(pairwise((0, *ends))):
+        for match in _PAIR.finditer(data, start, end):
+            starts.append(match.start())
+            stops.append(match.end())
+            owners.append(place)
+    return starts, stops, owners
+
+
+# ---- bounds
+
+
+def _family(id_: bytes) -> int:
+    return 0 if len(id_) == _UUID_LENGTH and id_[_UUID_VERSION_PLACE] == ord("7") else len(id_)
+
+
+def bounds_of(data: bytes, ends: "array[int]") -> Bounds:
+    ids = (data[start:end] for start, end in pairwise((0, *ends)) if start < end)
+    return widest({_family(id_): (id_, id_)} for id_ in ids)
+
+
+def widest(all_bounds: Iterable[Bounds]) -> Bounds:
+    """The bounds that include all of these."""
+    found: Bounds = {}
+    for bounds in all_bounds:
+        for family, (least, greatest) in bounds.items():
+            low, high = found.get(family, (least, greatest))
+            found[family] = min(low, least), max(high, greatest)
+    return dict(sorted(found.items()))
+
+
+def within(data: bytes, ends: "array[int]", places: "array[int] | None", bounds: Bounds) -> "array[int]":
+    """Those of the places whose ids are within the bounds. places: None for all."""
+    found = array("q")
+    for place in range(len(ends)) if places is None else places:
+        id_ = data[ends[place - 1] if place else 0 : ends[place]]
+        known = bounds.get(_family(id_))
+        if known is not None and known[0] <= id_ <= known[1]:
+            found.append(place)
+    return found
+
+
+def places_within(ids: PackedKeys, places: "array[int] | None", bounds: Bounds) -> "array[int]":
+    return (native.sealing.within if native.IS_COMPILED else within)(ids.data, ids.ends, places, bounds)
+
+
+# ---- the keys of a segment
+
+
+@dataclass(frozen=True, slots=True)
+class IndexEntries:
+    """Fingerprints and what they lead to, ascending by both."""
+
+    hashes: Fingerprints
+    offsets: NDArray[np.uint32]
+
+    def __len__(self) -> int:
+        return len(self.hashes)
+
+    def __getitem__(self, part: slice) -> "IndexEntries":
+        return IndexEntries(self.hashes[part], self.offsets[part])
+
+
+def entries_of(hasher: KeyHasher, segment: SegmentColumns) -> tuple[IndexEntries, Bounds]:
+    """All keys of the segment. Their offsets count its rows, then its failed ids."""
+    ids = PackedKeys.of(segment.ids)
+    named = np.flatnonzero(ids.are_filled)
+    parts = [(_array(hasher.of(KeyKind.ID, ids))[named], named), *_other_keys(hasher, segment)]
+    hashes = np.concatenate([part[0] for part in parts])
+    offsets = np.concatenate([part[1] for part in parts]).astype(np.uint32)
+    return _sorted(hashes, offsets), (native.sealing.bounds_of if native.IS_COMPILED else bounds_of)(ids.data, ids.ends)
+
+
+def _other_keys(hasher: KeyHasher, segment: SegmentColumns) -> Iterable[tuple[Fingerprints, Ints]]:
+    texts, numbers = segment.transfers.texts, segment.transfers.numbers
+    is_transfer = (numbers["flags"] & NOTE) == 0
+    if (references := PackedKeys.of(texts["reference"])).data:
+        places = np.flatnonzero(references.are_filled & is_transfer)
+        yield _array(hasher.of(KeyKind.REFERENCE, references))[places], places
+    if (cells := PackedKeys.of(texts.get("metadata", ()))).data:
+        starts, ends, owners = (native.sealing.pairs if native.IS_COMPILED else pairs)(cells.data, cells.ends)
+        hashes, places = _array(hasher.of(KeyKind.PAIR, PackedKeys(cells.data, ends, starts))), np.asarray(owners)
+        yield hashes[is_transfer[places]], places[is_transfer[places]]
+    if len(places := np.flatnonzero(numbers["flags"] & TARGETED)):
+        yield _array(hasher.of(KeyKind.TARGET, PackedKeys.of_rows(numbers["link"][places]))), places
+    if "value_date" in numbers:
+        places = np.flatnonzero((numbers["value_date"] != 0) & ((numbers["flags"] & MOVES_NOTHING) == 0))
+        debits, credits_, days = (numbers[name][places].astype(np.int64) for name in ("debit", "credit", "value_date"))
+        keys = [_value_keys(accounts, days, 1) for accounts in (debits, credits_)]
+        keys += [_value_keys(ANY_ACCOUNT, days - days % span, span) for span in (1, *DAY_SPANS)]
+        yield from ((_array(hasher.of(KeyKind.VALUE, some)), places) for some in keys if len(places))
+
+
+def _value_keys(accounts: "Ints | int", first_days: Ints, days: int) -> PackedKeys:
+    return PackedKeys.of_rows(first_days | (accounts << 28 | days << 16))
+
+
+def key_of(query: RowQuery) -> tuple[KeyKind, PackedKeys]:
+    """What leads to the rows of a keyed query."""
+    if (key := query.value_key) is not None:
+        return KeyKind.VALUE, _value_keys(key.account, np.array([key.first_day], np.int64), key.days)
+    if query.target is not None:
+        return KeyKind.TARGET, PackedKeys.of_rows((query.target,))
+    return KeyKind.REFERENCE if query.reference else KeyKind.PAIR, PackedKeys.of((query.reference or query.pair_text,))
+
+
+def _array(hashes: "array[int]") -> Fingerprints:
+    return np.frombuffer(hashes, np.uint64)
+
+
+def _sorted(hashes: Fingerprints, offsets: NDArray[np.uint32]) -> IndexEntries:
+    """Sorts the fingerprints with their places in the lowest bits, which is faster than argsort and seldom wrong."""
+    low = np.uint64((1 << len(hashes).bit_length()) - 1)
+    keys = hashes & ~low
+    keys |= np.arange(len(keys), dtype=np.uint64)
+    keys.sort()
+    order = (keys & low).view(np.int64)
+    found = IndexEntries(hashes[order], offsets[order])
+    before, after = found[:-1], found[1:]
+    if ((before.hashes > after.hashes) | ((before.hashes == after.hashes) & (before.offsets > after.offsets))).any():
+        order = np.lexsort((offsets, hashes))
+        return IndexEntries(hashes[order], offsets[order])
+    return found

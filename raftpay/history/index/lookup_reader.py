@@ -1,0 +1,364 @@
+"""Reads what lookup_format.py writes: rows of a segment by number, the rows of an account, ids, failed ids.
+
+Many rows are read at once and decoded column by column, texts only on request. Every page read is checked. Rows are
+identified here by their place in the segment, from 0.
+"""
+
+import struct
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from typing import Any, Final
+
+import numpy as np
+from msgspec.structs import astuple
+from numpy.typing import NDArray
+
+from raftpay import native
+from raftpay.history.columns import BALANCES, CALLERS_VERSION, TRANSFERS, Ints, Numbers, tables_of
+from raftpay.history.index.lookup_format import HEAD_STRIDE, UUID_BYTES, LookupField, read_header
+from raftpay.history.index.pages import PagedFile
+from raftpay.history.index.read_cache import ReadCache
+from raftpay.ledger.results import NO_REFUSAL, Refusal
+from raftpay.ledger.row import COLUMNS, EXPIRY, NO_LINK, NOTE, TEXT, Column
+from raftpay.storage.disk import DiskFile
+
+# Rows further apart are read separately instead of with everything between them.
+_GAP_ROWS: Final = 256
+# The same for texts, on average.
+_GAP_BYTES: Final = 16 * 1024
+# Up to this many rows, plain Python is faster than calling numpy.
+_FEW: Final = 16
+# The sections that are in the order of the rows.
+_BY_ROW: Final = {
+    "rows",
+    *(name for one in COLUMNS if one.name in TRANSFERS.texts for name in (one.plural, f"{one.name}_ends")),
+}
+# For each row: as many as the ends of texts take.
+_DENSE_BYTES: Final = 4
+_NO_UUID: Final = "0" * 2 * UUID_BYTES
+_UUID_LINE: Final = np.frombuffer(b"00000000-0000-0000-0000-000000000000 ", np.uint8)
+_UUID_DIGITS: Final = np.flatnonzero(ord("0") == _UUID_LINE)
+_NO_TEXTS: Final[dict[str, Any]] = dict.fromkeys(TRANSFERS.texts, "")
+_NO_FIELDS: Final = dict.fromkeys(TRANSFERS.numbers, LookupField(0, 0, 0))
+# The columns that have a text for each row, with the sections of the texts and of their ends.
+_TEXTS: Final = [
+    (one.name, one.plural, f"{one.name}_ends")
+    for one in COLUMNS
+    if one.name in TRANSFERS.texts and one.name != "caller"
+]
+_TWO_ENDS: Final = struct.Struct("<II")
+_REFUSAL: Final = struct.Struct("<HH")
+
+
+class LookupFile:
+    """The lookup file of one segment. Every method raises CorruptionError if the file differs from what was written."""
+
+    def __init__(self, file: DiskFile, read_cache: ReadCache) -> None:
+        self._pages = PagedFile(file, read_cache)
+        self.header, self._start = read_header(file, self._pages)
+        self._heads: list[int] | None = None
+        # The columns of texts that are not all empty: their sections, and where the ends start.
+        found = self.header.sections
+        self._varying = [
+            (name, plural, self._start + found[ends].start)
+            for name, plural, ends in _TEXTS
+            if ends in found and found[ends].size
+        ]
+        # Those that have been read, by number.
+        self._caller_names: dict[int, str] = {}
+        stored = zip(tables_of(self.header.manifest.version)[0].numbers, self.header.fields, strict=True)
+        # A column that is newer than the segment has 0 in every row.
+        self._fields = _NO_FIELDS | dict(stored)
+        self._bits = {name: (8 * f.offset, (1 << 8 * f.width) - 1, f.least) for name, f in self._fields.items()}
+
+    def __len__(self) -> int:
+        return self.header.manifest.rows.count
+
+    @cached_property
+    def compiled(self) -> "native.paging.File":
+        """The same file for compiled code."""
+
+        def place(name: str) -> tuple[int, int]:
+            found = self.header.sections.get(name)
+            return (0, 0) if found is None else (self._start + found.start, found.size)
+
+        columns = [
+            place(one.plural) + place(f"{one.name}_ends") if one.type == TEXT else astuple(self._fields[one.name])
+            for one in COLUMNS
+        ]
+        columns += [astuple(self._fields[name]) for name in BALANCES]
+        others = ("rows", "accounts", "account_heads", "entry_starts", "entries", "short_entries", "caller_numbers")
+        return native.paging.File(self._pages, self.header, columns, [*map(place, others)])
+
+    def read_ahead(self, places: Sequence[int]) -> None:
+        """Prepares reading all columns of these rows."""
+        rows, sections = len(self), self.header.sections
+        # Without marks, not the texts that only a few rows have: where those are cannot be guessed.
+        names = [
+            name
+            for name, found in sections.items()
+            if name in self.header.marks or (name in _BY_ROW and found.size and found.size >= _DENSE_BYTES * rows)
+        ]
+        self._pages.read_ahead(self._guess(name, place) for name in names for place in places)
+
+    def _guess(self, name: str, place: int) -> int:
+        """Where in the file the row's cell of this section is, if those between two marks are of equal length."""
+        section, marks = self.header.sections[name], memoryview(self.header.marks.get(name, bytes(4))).cast("I")
+        part = max(0, bisect_right(marks, place) - 1)
+        first, end = marks[part], marks[part + 1] if part + 1 < len(marks) else len(self)
+        share = (part + max(0, place - first) / max(1, end - first)) / len(marks)
+        return self._start + section.start + int(section.size * share)
+
+    def row(self, place: int) -> dict[str, Any]:  # Any: numbers or texts, as the column says
+        """All cells of one row, as the other methods give them, for which the disk is mostly asked only once."""
+        header, start = self.header, self._start
+        sections, width = header.sections, header.row_bytes
+        spans = [(width, start + sections["rows"].start + place * width)]
+        if header.has_uuids:
+            spans.append((UUID_BYTES, start + sections["ids"].start + place * UUID_BYTES))
+        # A text starts where the one before it ends; the very first has none before it.
+        spans += [(8, ends + 4 * place - 4) if place else (4, ends) for _, _, ends in self._varying]
+        has_callers = header.manifest.version >= CALLERS_VERSION
+        if is_named := has_callers and not self._caller_names and not sections["caller_numbers"].size:
+            spans.append((sections["callers"].size, start + sections["callers"].start))
+        spans += [(1, self._guess(name, place)) for name in header.marks]
+        pieces = iter(self._pages.pieces(spans))
+        row, cells = int.from_bytes(next(pieces), "little"), _NO_TEXTS.copy()
+        for name, (shift, mask, least) in self._bits.items():
+            cells[name] = (row >> shift & mask) + least
+        if header.has_uuids:
+            digits = next(pieces).hex()
+            cells["id"] = "" if digits == _NO_UUID and self._has_no_id(place) else _uuid_of(digits)
+        spans = []
+        for _, plural, _ in self._varying:
+            first, last = _TWO_ENDS.unpack(next(pieces).rjust(_TWO_ENDS.size, b"\0"))
+            spans.append((last - first, start + sections[plural].start + first))
+        if is_named:
+            self._caller_names[0] = next(pieces).decode()
+        for at, text in enumerate(self._pages.pieces(spans)):
+            cells[self._varying[at][0]] = text.decode()
+        if has_callers:
+            cells["caller"] = self._callers((place,))[0] if sections["caller_numbers"].size else self._caller_names[0]
+        return cells
+
+    # ---- numbers
+
+    def columns(self, places: Sequence[int], names: Sequence[str]) -> dict[str, Ints]:
+        """These columns of the rows at `places`, ascending or descending."""
+        rows = self._rows(places)
+        found: dict[str, Ints] = {}
+        for name in names:
+            field = self._fields[name]
+            wide = np.zeros((len(rows), 8), np.uint8)
+            wide[:, : field.width] = rows[:, field.offset : field.offset + field.width]
+            found[name] = wide.view("<i8").reshape(-1) + np.int64(field.least)
+        return found
+
+    def tuples(self, places: Sequence[int], names: Sequence[str]) -> list[tuple[int, ...]]:
+        """The same, row by row."""
+        if len(places) > _FEW:
+            columns = self.columns(places, names)
+            return list(zip(*(columns[name].tolist() for name in names), strict=True))
+        bits, width = [self._bits[name] for name in names], self.header.row_bytes
+        found: list[tuple[int, ...]] = []
+        for place in places:
+            row = int.from_bytes(self._read("rows", place * width, width), "little")
+            found.append(tuple([(row >> shift & mask) + least for shift, mask, least in bits]))
+        return found
+
+    def number(self, name: str, place: int) -> int:
+        field: LookupField = self._fields[name]
+        data = self._read("rows", place * self.header.row_bytes + field.offset, field.width)
+        return int.from_bytes(data, "little") + field.least
+
+    def _rows(self, places: Sequence[int]) -> NDArray[np.uint8]:
+        width = self.header.row_bytes
+        if isinstance(places, range) and abs(places.step) == 1:
+            whole = np.frombuffer(self._span(places[0], places[-1]) if places else b"", np.uint8)
+            whole = whole.reshape(len(places), width)
+            return whole[:: places.step]
+        parts = [
+            np.frombuffer(self._span(run[0], run[-1]), np.uint8).reshape(-1, width)[
+                np.asarray(run) - min(run[0], run[-1])
+            ]
+            for run in _clusters(places)
+        ]
+        return np.concatenate(parts) if parts else np.empty((0, width), np.uint8)
+
+    def _span(self, one: int, other: int) -> bytes:
+        """All rows between the two, inclusive."""
+        first, last = min(one, other), max(one, other)
+        width = self.header.row_bytes
+        return self._read("rows", first * width, (last + 1 - first) * width)
+
+    # ---- texts
+
+    def id(self, place: int) -> str:
+        """The transfer's id; "" for an expiry."""
+        return self.ids((place,))[0]
+
+    def ids(self, places: Sequence[int]) -> list[str]:
+        """The ids of the rows at `places`, ascending or descending."""
+        if not self.header.has_uuids:
+            return self._texts("ids", "id_ends", places)
+        found: list[str] = []
+        for run in _clusters(places):
+            first, last = min(run[0], run[-1]), max(run[0], run[-1])
+            digits = self._read("ids", first * UUID_BYTES, (last + 1 - first) * UUID_BYTES).hex()
+            if len(run) > _FEW and _NO_UUID not in digits:
+                found += _uuids_of(digits, np.asarray(run) - first)
+                continue
+            for place in run:
+                text = digits[32 * (place - first) : 32 * (place - first) + 32]
+                if text == _NO_UUID and self._has_no_id(place):
+                    found.append("")
+                else:
+                    found.append(_uuid_of(text))
+        return found
+
+    def _has_no_id(self, place: int) -> bool:
+        flags = self.number("flags", place)
+        return flags == EXPIRY or (flags == NOTE and self.number("link", place) == NO_LINK)
+
+    def texts(self, column: Column, places: Sequence[int]) -> list[str]:
+        """The same for any other column of texts."""
+        if column.since > self.header.manifest.version:
+            return [""] * len(places)
+        if column.name == "caller":
+            return self._callers(places)
+        return self._texts(column.plural, f"{column.name}_ends", places)
+
+    def _callers(self, places: Sequence[int]) -> list[str]:
+        numbers: list[int] = [0] * len(places)
+        if width := self.header.sections["caller_numbers"].size // len(self):
+            numbers = []
+            for run in _clusters(places):
+                first, last = min(run[0], run[-1]), max(run[0], run[-1])
+                cells = self._read("caller_numbers", first * width, (last + 1 - first) * width)
+                numbers += np.frombuffer(cells, f"<u{width}")[np.asarray(run) - first].tolist()
+        names = self._caller_names
+        if unread := sorted(set(numbers) - names.keys()):
+            names.update(zip(unread, self._texts("callers", "caller_ends", unread), strict=True))
+        return [names[number] for number in numbers]
+
+    def lack_reference(self, places: Sequence[int]) -> NDArray[np.bool_]:
+        """Whether each row at `places`, ascending or descending, has an empty reference."""
+        if not len(places) or not self.header.sections["reference_ends"].size:
+            return np.full(len(places), True)
+        first, last = min(places[0], places[-1]), max(places[0], places[-1])
+        ends = np.frombuffer(self._read("reference_ends", 4 * first, 4 * (last + 1 - first)), "<u4").astype(np.int64)
+        start = int.from_bytes(self._read("reference_ends", 4 * first - 4, 4), "little") if first else 0
+        found: NDArray[np.bool_] = np.diff(ends, prepend=start)[np.asarray(places) - first] == 0
+        return found
+
+    def failed_id(self, place: int) -> str:
+        """Failed id number `place` of the segment."""
+        return self._texts("failed", "failed_ends", (place,))[0]
+
+    def refusal(self, place: int) -> Refusal:
+        """Why that id failed."""
+        if self.header.manifest.version < CALLERS_VERSION:
+            return NO_REFUSAL
+        result, leg = _REFUSAL.unpack(self._read("refusals", place * _REFUSAL.size, _REFUSAL.size))
+        return Refusal(result, leg, self._texts("failed_callers", "failed_caller_ends", (place,))[0])
+
+    def _texts(self, section: str, ends: str, places: Sequence[int]) -> list[str]:
+        if not self.header.sections[section].size:
+            return [""] * len(places)
+        if len(places) == 1 and places[0]:
+            start, end = _TWO_ENDS.unpack(self._read(ends, 4 * places[0] - 4, 8))
+            return [self._read(section, start, end - start).decode()]
+        found: list[str] = []
+        for run in _clusters(places):
+            first, last = min(run[0], run[-1]), max(run[0], run[-1])
+            # A text starts where the one before it ends; the very first has none before it.
+            data = self._read(ends, 4 * max(0, first - 1), 4 * (last + 1 - max(0, first - 1)))
+            borders = struct.unpack(f"<{len(data) // 4}I", data)
+            borders = borders if first else (0, *borders)
+            spans, base = [(borders[place - first], borders[place - first + 1]) for place in run], borders[0]
+            if borders[-1] - base > len(run) * _GAP_BYTES:
+                found += [self._read(section, start, end - start).decode() for start, end in spans]
+            else:
+                whole = self._read(section, base, borders[-1] - base)
+                found += [whole[start - base : end - base].decode() for start, end in spans]
+        return found
+
+    # ---- accounts
+
+    def moved(self) -> Numbers:
+        """The accounts that have entries."""
+        accounts, starts = (
+            np.frombuffer(self._read(name, 0, self.header.sections[name].size), "<u4")
+            for name in ("accounts", "entry_starts")
+        )
+        return accounts.compress(starts[:-1] < starts[1:])
+
+    def entries(self, account: int) -> range:
+        """The account's range among all entries of the segment; empty if no row moved it."""
+        if self._heads is None:
+            size = self.header.sections["account_heads"].size
+            self._heads = np.frombuffer(self._read("account_heads", 0, size), "<u4").tolist()
+        block = bisect_right(self._heads, account) - 1
+        if block < 0:
+            return range(0)
+        count = self.header.sections["accounts"].size // 4
+        first = block * HEAD_STRIDE
+        known = np.frombuffer(self._read("accounts", first * 4, 4 * min(HEAD_STRIDE, count - first)), "<u4")
+        place = int(np.searchsorted(known, account))
+        if place == len(known) or known[place] != account:
+            return range(0)
+        start, end = _TWO_ENDS.unpack(self._read("entry_starts", (first + place) * 4, 8))
+        return range(start, end)
+
+    def entries_between(self, entries: range, first: int, last: int) -> range:
+        """The part of an account's entries whose rows are in [first, last)."""
+
+        def place_at(entry: int) -> int:
+            return self.entry_places(range(entry, entry + 1))[0]
+
+        start = bisect_left(entries, first, key=place_at) if first > 0 else 0
+        end = bisect_left(entries, last, key=place_at) if last < len(self) else len(entries)
+        return entries[start:end]
+
+    def entry_places(self, entries: range) -> list[int]:
+        """The rows of consecutive entries of one account, in their order: ascending or descending."""
+        first, last = min(entries[0], entries[-1]), max(entries[0], entries[-1]) + 1
+        section, width = ("entries", 4) if "entries" in self.header.sections else ("short_entries", 3)
+        data = self._read(section, first * width, (last - first) * width)
+        return [int.from_bytes(data[at : at + width], "little") >> 1 for at in range(0, len(data), width)][
+            :: entries.step
+        ]
+
+    def close(self) -> None:
+        if "compiled" in vars(self):
+            self.compiled.descriptor = -1
+        self._pages.close()
+
+    def _read(self, section: str, offset: int, size: int) -> bytes:
+        found = self.header.sections[section]
+        assert offset + size <= found.size, (section, offset, size, found)
+        return self._pages.read(size, self._start + found.start + offset) if size else b""
+
+
+def _uuid_of(digits: str) -> str:
+    return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
+
+
+def _uuids_of(digits: str, places: Ints) -> list[str]:
+    """The same for those at these places of many."""
+    lines = np.tile(_UUID_LINE, (len(places), 1))
+    lines[:, _UUID_DIGITS] = np.frombuffer(digits.encode(), np.uint8).reshape(-1, 2 * UUID_BYTES)[places]
+    return lines.tobytes().decode().split()
+
+
+def _clusters(places: Sequence[int]) -> Iterator[Sequence[int]]:
+    """Splits the places into parts whose rows are close together."""
+    if isinstance(places, range) and places and abs(places.step) == 1:
+        yield places
+        return
+    start = 0
+    for at in range(1, len(places) + 1):
+        if at == len(places) or abs(places[at] - places[at - 1]) > _GAP_ROWS:
+            yield places[start:at]
+            start = at

@@ -1,0 +1,260 @@
+"""The runs of one index: loads them, merges those of equal width a piece at a time, and rebuilds corrupt ones.
+
+What their entries mean is left to a subclass. One thread works; any other may read `runs` within `ReadCache.do`.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Generator, Iterable, Sequence
+from functools import partial
+from typing import Final
+
+from raftpay.errors import CorruptionError, DiskFullError, StorageError
+from raftpay.history.files import try_open_derived
+from raftpay.history.index.keys import IndexEntries
+from raftpay.history.index.pages import PAGE_BYTES, PageDamagedError
+from raftpay.history.index.read_cache import ReadCache
+from raftpay.history.index.runs import (
+    ORDINALS_MAX,
+    IndexRun,
+    RunHeader,
+    RunLayout,
+    merged_entries,
+    merged_header,
+    publish_run,
+    read_run_header,
+    run_name,
+    segments_of,
+)
+from raftpay.storage.atomic_files import temporary_name
+from raftpay.storage.background import Steps
+from raftpay.storage.disk import Disk
+
+PIECE_STEPS: Final = 8
+_END: Final = object()
+
+# Steps that return what a run has.
+Content = Generator[None, None, tuple[RunHeader, list[IndexEntries]]]
+
+
+class RunSet(ABC):
+    """runs: of the first segments without a gap, oldest first. damaged: the names of those that must be rebuilt.
+
+    on_damaged: called by a read that meets damage, with the number of segments that it will go through.
+    on_repaired: called with the name of a run that was found damaged in use, when it has been rebuilt.
+    """
+
+    # Of the names of its files.
+    prefix: str
+    # The narrowest runs have so many segments. So many runs are merged into one, but not those of the newest segments.
+    width = 1
+    fan_in = 4
+    unmerged = 0
+
+    def __init__(self, disk: Disk, read_cache: ReadCache) -> None:
+        self._disk, self._read_cache = disk, read_cache
+        self.runs: tuple[IndexRun, ...] = ()
+        self.damaged: set[str] = set()
+        self.on_damaged: Callable[[int], None] = lambda segments: None
+        self.on_repaired: Callable[[str], None] = lambda name: None
+        # Runs that were loaded and come after a gap, by their first segment.
+        self._waiting: dict[int, RunHeader] = {}
+        # Unfinished work with the segments that it is about, the most urgent last; and work that failed.
+        self._tasks: list[tuple[range, Steps]] = []
+        self._deferred: set[range] = set()
+        # The damaged runs that no scrub has reported.
+        self._met: set[str] = set()
+
+    @property
+    def segments(self) -> int:
+        """How many it covers."""
+        runs = self.runs
+        return runs[-1].segments.stop if runs else 0
+
+    def close(self) -> None:
+        """Close the files and give up unfinished work, of which the next start removes the rest."""
+        self._tasks.clear()
+        for run in self.runs:
+            run.close()
+
+    @abstractmethod
+    def _accepts(self, head: RunHeader) -> bool:
+        """Whether a run that was found on disk fits those before it."""
+
+    @abstractmethod
+    def _content(self, span: range) -> Content:
+        """Of one of the narrowest runs. Raises CorruptionError if a segment is corrupt."""
+
+    def _name(self, span: range) -> str:
+        return run_name(span, self.prefix)
+
+    # ---- loading
+
+    def load(self, names: Iterable[str], segments: int, digest_of: Callable[[int], bytes]) -> None:
+        """Take the runs among these files that are intact and of this history, and remove the other runs."""
+        assert not self.runs
+        found = (segments_of(name, self.prefix) for name in names)
+        spans = sorted(filter(None, found), key=lambda span: (span.start, -span.stop))
+        end = 0
+        for span in spans:
+            head = self._head(span) if end <= span.start and span.stop <= segments else None
+            if head is None or head.digest != digest_of(head.last) or not self._accepts(head):
+                self._disk.remove(self._name(span))
+                continue
+            self._waiting[span.start], end = head, span.stop
+        self._append()
+
+    def _head(self, span: range) -> RunHeader | None:
+        if not span or (file := try_open_derived(self._disk, self._name(span))) is None:
+            return None
+        try:
+            head = read_run_header(file)
+            is_whole = (head.first, head.last, file.size()) == (span[0], span[-1], RunLayout(head).pages * PAGE_BYTES)
+        except CorruptionError:
+            return None
+        finally:
+            file.close()
+        return head if is_whole else None
+
+    def _append(self) -> None:
+        """Append the waiting runs that follow without a gap."""
+        runs, end = list(self.runs), self.segments
+        while (head := self._waiting.pop(end, None)) is not None:
+            runs.append(self._run(head))
+            end = head.last + 1
+        self._use(runs)
+
+    def _run(self, head: RunHeader) -> IndexRun:
+        return IndexRun(head, self._read_cache, partial(self._read_cache.open, self._disk), self.prefix)
+
+    def _use(self, runs: Sequence[IndexRun]) -> None:
+        """Read these runs from now on. No read uses the others after it."""
+        with self._read_cache.lock:
+            self.runs = tuple(runs)
+            self.damaged &= {run.name for run in runs}
+
+    # ---- merging and repairing
+
+    @property
+    def has_work(self) -> bool:
+        return bool(self._tasks) or self._next_task(self.fan_in) is not None
+
+    def distrust(self, name: str) -> None:
+        """Have `work` rebuild the run with this name, if there is one."""
+        with self._read_cache.lock:
+            self.damaged.update(run.name for run in self.runs if run.name == name)
+        self.retry_deferred()
+
+    def retry_deferred(self) -> None:
+        """Have `work` take up the tasks that failed."""
+        self._deferred.clear()
+
+    def work(self, steps: int = PIECE_STEPS, *, fan_in: int = 0) -> Steps:
+        """Merge and rebuild runs for so many steps. Narrower runs go first, so that they do not pile up.
+
+        Raises DiskFullError, and CorruptionError if a segment is corrupt. That task then waits for the next segment.
+        """
+        for step in range(steps):
+            if (not step or not self._tasks) and (task := self._next_task(fan_in or self.fan_in)) is not None:
+                self._tasks.append(task)
+            if not self._tasks:
+                return
+            span, rest = self._tasks.pop()
+            try:
+                if next(rest, _END) is not _END:
+                    self._tasks.append((span, rest))
+            except StorageError:
+                self._deferred.add(span)
+                raise
+            yield
+
+    def _next_task(self, fan_in: int) -> tuple[range, Steps] | None:
+        runs, tasks = self.runs, self._tasks[:]
+        free = [run for run in runs if not any(run.head.first in span for span, _ in tasks)]
+        for run in free:
+            if run.name in self.damaged and run.segments not in self._deferred:
+                return run.segments, self._rebuild(run)
+        groups = [group for first in range(len(free)) if self._is_due(group := free[first : first + fan_in], fan_in)]
+        group = min(groups, key=lambda runs: len(runs[0].segments), default=[])
+        if not group or (tasks and len(_span(group)) >= len(tasks[-1][0])):
+            return None
+        return _span(group), self._merge(group)
+
+    def _is_due(self, group: Sequence[IndexRun], fan_in: int) -> bool:
+        """Whether to merge these runs. A run of width w starts at a multiple of w, so all nodes have the same ones."""
+        width, span = len(group[0].segments), _span(group)
+        return (
+            span.start % (width * fan_in) == 0
+            and len(group) == fan_in
+            and len(span) == width * fan_in
+            and all(len(run.segments) == width and run.name not in self.damaged for run in group)
+            and span.stop + self.unmerged <= self.segments
+            and group[-1].head.end - group[0].head.base <= ORDINALS_MAX
+            and span not in self._deferred
+        )
+
+    def _merge(self, group: Sequence[IndexRun]) -> Steps:
+        """Whatever happens, the runs on disk cover all segments."""
+        heads = {run.name: run.head for run in group}
+        head = merged_header(list(heads.values()))
+        self._check_room(head)
+        try:
+            yield from publish_run(self._disk, self._name(_span(group)), head, merged_entries(self._disk, heads))
+        except PageDamagedError as error:
+            if error.name not in heads:
+                raise
+            self._met.add(error.name)
+            self.distrust(error.name)
+            return
+        self._replace(group, head)
+        self._remove(heads)
+
+    def _check_room(self, head: RunHeader) -> None:
+        """The journal needs the last room more than the index does."""
+        size_bytes = RunLayout(head).pages * PAGE_BYTES
+        if self._disk.free_bytes() < 2 * size_bytes:
+            raise DiskFullError(f"no room to write {size_bytes} bytes of the index. Free some space")
+
+    def _replace(self, old: Sequence[IndexRun], head: RunHeader) -> None:
+        self._use(
+            sorted([*(run for run in self.runs if run not in old), self._run(head)], key=lambda it: it.head.first)
+        )
+        for run in old:
+            run.close()
+
+    def _rebuild(self, run: IndexRun) -> Steps:
+        self._check_room(run.head)
+        heads: dict[str, RunHeader] = {}
+        yield from self._build(run.segments, run.name, heads)
+        self._replace((run,), heads[run.name])
+        with self._read_cache.lock:
+            self.damaged.discard(run.name)
+        if run.name in self._met:
+            self._met.discard(run.name)
+            self.on_repaired(run.name)
+
+    def _build(self, span: range, name: str, heads: dict[str, RunHeader]) -> Steps:
+        """Write the run of these segments from the segments themselves, and add its head to `heads`."""
+        parts: dict[str, RunHeader] = {}
+        try:
+            if len(span) <= self.width:
+                head, entries = yield from self._content(span)
+                yield from publish_run(self._disk, name, head, entries)
+            else:
+                width = -(-len(span) // (self.fan_in * self.width)) * self.width
+                for part in (span[first : first + width] for first in range(0, len(span), width)):
+                    yield from self._build(part, temporary_name(f"{self._name(part)}.part"), parts)
+                head = merged_header(list(parts.values()))
+                yield from publish_run(self._disk, name, head, merged_entries(self._disk, parts))
+        except StorageError:
+            self._remove(parts)
+            raise
+        self._remove(parts)
+        heads[name] = head
+
+    def _remove(self, names: Iterable[str]) -> None:
+        for name in filter(self._disk.exists, names):
+            self._disk.remove(name)
+
+
+def _span(group: Sequence[IndexRun]) -> range:
+    return range(group[0].segments.start, group[-1].segments.stop)

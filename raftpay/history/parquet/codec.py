@@ -1,0 +1,330 @@
+"""Columns as a Parquet file.
+
+Numbers are stored as differences, in as few bits as each 32 of them need; texts one after the other, compressed, after
+their lengths. Each row group has the least and the greatest value of every column, so queries need not read all groups.
+codec.py reads the files, and so do DuckDB and anything else that knows Parquet.
+
+The format: https://parquet.apache.org/docs/file-format/ (numbers in comments are those of parquet.thrift).
+
+Reads the files that codec.py writes, several times as fast as DuckDB, which makes an object of each text.
+That sets the pace at which a node takes in the history of its peers, and rebuilds its index.
+
+It needs the compiled module, and knows no other kind of Parquet. The caller compares the rows with their digest.
+"""
+
+from array import array
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from raftpay import native, zstd
+from raftpay.history.columns import Ints, Numbers, TableColumns, TableSchema, ends_of, extremes_of, utf8_of
+from raftpay.history.parquet.thrift import (
+    FALSE,
+    Fields,
+    ThriftReader,
+    Value,
+    binary,
+    int8,
+    int32,
+    int64,
+    list_of,
+    struct,
+    varint,
+    zigzag,
+)
+from raftpay.ledger.row import new_texts
+
+# About 4 groups per segment that can be read separately.
+ROW_GROUP_ROWS: Final = 32_768
+MAGIC: Final = b"PAR1"
+# The writer's own version, not the release's: the same rows then give the same bytes until this module changes.
+AUTHOR: Final = b"raftpay version 0.2.0"
+# Higher levels take several times as long and save nothing.
+_ZSTD_LEVEL: Final = 1
+_BLOCK: Final = 128
+_MINIBLOCK: Final = 32
+_POWERS: Final = np.uint64(1) << np.arange(64, dtype=np.uint64)
+
+# Numbers of the format.
+_INT32, _INT64, _BYTE_ARRAY = map(int32, (1, 2, 6))
+_DELTA_BINARY_PACKED, _DELTA_LENGTH_BYTE_ARRAY = map(int32, (5, 6))
+_UNCOMPRESSED, _ZSTD = map(int32, (0, 6))
+_REQUIRED, _DATA_PAGE, _RLE = map(int32, (0, 0, 3))
+# What schema and metadata say of a column, by its type in the table: the type that is stored, and what it stands for.
+# The latter is said twice, as the format requires: as ConvertedType (6) and as LogicalType (10).
+_TEXT: Final = {1: _BYTE_ARRAY}, {6: int32(0), 10: struct({1: struct({})})}
+_TYPES: Final = {
+    "<i8": ({1: _INT64}, {}),
+    "<i4": ({1: _INT32}, {}),
+    "<u4": ({1: _INT32}, {6: int32(13), 10: struct({10: struct({1: int8(32), 2: FALSE})})}),
+    "<u2": ({1: _INT32}, {6: int32(12), 10: struct({10: struct({1: int8(16), 2: FALSE})})}),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class _Page:
+    """The cells of one column in a row group, with their head. size_unpacked: of both, before compression.
+
+    least, greatest: of the cells, as the format stores single ones.
+    """
+
+    data: bytes
+    count: int
+    size_unpacked: int
+    least: bytes
+    greatest: bytes
+
+
+class _NumberColumn:
+    encoding, codec = _DELTA_BINARY_PACKED, _UNCOMPRESSED
+
+    def __init__(self, cells: Numbers, dtype: str) -> None:
+        self.type, self.meaning = _TYPES[dtype]
+        # The format has no numbers of 16 bits.
+        self._cells = cells.astype("<u4" if dtype == "<u2" else dtype, copy=False)
+
+    def page(self, rows: slice) -> _Page:
+        cells = self._cells[rows]
+        least, greatest = cells.min().tobytes(), cells.max().tobytes()
+        if least == greatest:
+            return _page_of_one_number(least, len(cells))
+        return _page_of_numbers(cells, least, greatest)
+
+
+def _page_of_numbers(cells: Numbers, least: bytes, greatest: bytes) -> _Page:
+    data = _packed(cells)
+    head = _page_head(_NumberColumn.encoding, len(cells), len(data), len(data))
+    return _Page(head + data, len(cells), len(head) + len(data), least, greatest)
+
+
+@lru_cache(maxsize=16)
+def _page_of_one_number(cell: bytes, count: int) -> _Page:
+    """Most ledgers leave some columns 0."""
+    return _page_of_numbers(np.frombuffer(cell * count, f"<i{len(cell)}"), cell, cell)
+
+
+class _TextColumn:
+    encoding, codec = _DELTA_LENGTH_BYTE_ARRAY, _ZSTD
+    type, meaning = _TEXT
+
+    def __init__(self, texts: Sequence[str]) -> None:
+        self._texts = texts
+        self._starts = np.append(0, ends_of(texts))
+
+    @cached_property
+    def _utf8(self) -> bytes:
+        return utf8_of(self._texts)
+
+    def page(self, rows: slice) -> _Page:
+        if not self._starts[-1]:
+            return _page_of_one_text(b"", rows.stop - rows.start)
+        least, greatest = extremes_of(self._texts, rows)
+        if least == greatest:
+            return _page_of_one_text(least, rows.stop - rows.start)
+        starts = self._starts[rows.start : rows.stop + 1]
+        utf8 = memoryview(self._utf8)[starts[0] : starts[-1]]
+        return _page_of_texts(np.diff(starts).astype("<i4"), utf8, (least, greatest))
+
+
+def _page_of_texts(lengths: Numbers, utf8: bytes | memoryview, extremes: tuple[bytes, bytes]) -> _Page:
+    cells = bytearray(_packed(lengths))
+    # In pieces, so that the event loop gets its turns.
+    for at in range(0, len(utf8), 1 << 20):
+        cells += utf8[at : at + (1 << 20)]
+    data = zstd.compress(cells, _ZSTD_LEVEL)
+    if not _unpacks_to(data, cells):
+        raise AssertionError("compressed texts differ from those given: this machine's memory fails")
+    head = _page_head(_TextColumn.encoding, len(lengths), len(cells), len(data))
+    return _Page(head + data, len(lengths), len(head) + len(cells), *extremes)
+
+
+def _unpacks_to(data: bytes, cells: bytearray) -> bool:
+    """In pieces, because a page of metadata may have 100 MB."""
+    reader, at = zstd.ZstdDecompressor(), 0
+    while not reader.eof:
+        piece = reader.decompress(b"" if at else data, 1 << 20)
+        if not (piece or reader.eof) or not cells.startswith(piece, at):
+            return False
+        at += len(piece)
+    return at == len(cells)
+
+
+@lru_cache(maxsize=8)
+def _page_of_one_text(text: bytes, count: int) -> _Page:
+    """Most ledgers leave some columns empty, and many have one caller."""
+    # Unlike `*`, a long join lets other threads run.
+    return _page_of_texts(np.full(count, len(text), "<i4"), b"".join([text] * count), (text, text))
+
+
+def _page_head(encoding: Value, count: int, size_unpacked: int, size: int) -> bytes:
+    cells = struct({1: int32(count), 2: encoding, 3: _RLE, 4: _RLE})
+    return struct({1: _DATA_PAGE, 2: int32(size_unpacked), 3: int32(size), 5: cells})[1]
+
+
+def parquet_file(columns: TableColumns, about: Mapping[str, str]) -> bytes:
+    """The file. columns: at least one row. about: goes into its metadata."""
+    stored: dict[str, _NumberColumn | _TextColumn] = {
+        "row": _NumberColumn(np.arange(columns.first, columns.last), "<i8"),
+        **{name: _TextColumn(columns.texts[name]) for name in columns.table.texts},
+        **{name: _NumberColumn(columns.numbers[name], dtype) for name, dtype in columns.table.numbers.items()},
+    }
+    parts, size = [MAGIC], len(MAGIC)
+    groups: list[Value] = []
+    for start in range(0, len(columns), ROW_GROUP_ROWS):
+        rows = slice(start, min(start + ROW_GROUP_ROWS, len(columns)))
+        chunks, size_unpacked = list[Value](), 0
+        for name, column in stored.items():
+            page = column.page(rows)
+            parts.append(page.data)
+            chunks.append(_chunk(name, column, page, size))
+            size += len(page.data)
+            size_unpacked += page.size_unpacked
+        groups.append(struct({1: list_of(chunks), 2: int64(size_unpacked), 3: int64(rows.stop - start)}))
+    schema = [struct({4: binary(b"rows"), 5: int32(len(stored))})]
+    schema += [
+        struct({**column.type, 3: _REQUIRED, 4: binary(name.encode()), **column.meaning})
+        for name, column in stored.items()
+    ]
+    _, foot = struct(
+        {
+            # Always 1, says parquet.thrift, whatever encodings are used.
+            1: int32(1),
+            2: list_of(schema),
+            3: int64(len(columns)),
+            4: list_of(groups),
+            5: list_of([struct({1: binary(key.encode()), 2: binary(value.encode())}) for key, value in about.items()]),
+            6: binary(AUTHOR),
+            # Least and greatest follow the order of the type.
+            7: list_of([struct({1: struct({})})] * len(stored)),
+        }
+    )
+    return b"".join([*parts, foot, len(foot).to_bytes(4, "little"), MAGIC])
+
+
+def _chunk(name: str, column: _NumberColumn | _TextColumn, page: _Page, place: int) -> Value:
+    """What the metadata say of a page. place: where it is in the file."""
+    described = {
+        **column.type,
+        2: list_of([column.encoding]),
+        3: list_of([binary(name.encode())]),
+        4: column.codec,
+        5: int64(page.count),
+        6: int64(page.size_unpacked),
+        7: int64(len(page.data)),
+        9: int64(place),
+        12: struct({3: int64(0), 5: binary(page.greatest), 6: binary(page.least)}),
+    }
+    # file_offset (2) is deprecated, and 0 when the metadata are only in the footer.
+    return struct({2: int64(0), 3: struct(described)})
+
+
+def _packed(cells: Numbers) -> bytes:
+    """Encodes numbers of 32 or 64 bits as DELTA_BINARY_PACKED."""
+    signed = np.ascontiguousarray(cells).view(f"<i{cells.itemsize}")
+    head = varint(_BLOCK) + varint(_BLOCK // _MINIBLOCK) + varint(len(cells)) + zigzag(int(signed[0]))
+    return head + (native.sealing.packed_deltas if native.IS_COMPILED else packed_deltas)(signed)
+
+
+def packed_deltas(signed: Numbers) -> bytes:
+    """The blocks: each has its least delta, the widths of its miniblocks, then the deltas less the least one."""
+    # Differences wrap around, and so do the sums that a reader makes of them.
+    deltas = np.diff(signed).astype(np.int64, copy=False)
+    if not len(deltas):
+        return b""
+    least: Ints = np.minimum.reduceat(deltas, np.arange(0, len(deltas), _BLOCK))
+    numbers = np.zeros(len(least) * _BLOCK, np.uint64)
+    numbers[: len(deltas)] = (deltas - np.repeat(least, _BLOCK)[: len(deltas)]).view(np.uint64)
+    miniblocks = numbers.reshape(-1, _MINIBLOCK)
+    used_bits: NDArray[np.uint64] = np.bitwise_or.reduce(miniblocks, axis=1)
+    widths = np.searchsorted(_POWERS, used_bits, side="right").astype(np.uint8)
+    bodies = [b""] * len(widths)
+    for width in np.unique(widths[widths > 0]).tolist():
+        places = np.flatnonzero(widths == width)
+        cells = miniblocks[places].astype("<u8", copy=False).view(np.uint8).reshape(len(places), _MINIBLOCK, 8)
+        bits = np.unpackbits(cells, axis=2, count=width, bitorder="little")
+        packed = np.packbits(bits.reshape(len(places), -1), axis=1, bitorder="little")
+        for place, body in zip(places.tolist(), packed, strict=True):
+            bodies[place] = body.tobytes()
+    in_block = _BLOCK // _MINIBLOCK
+    parts: list[bytes] = []
+    for block, number in enumerate(least.tolist()):
+        own = slice(block * in_block, (block + 1) * in_block)
+        parts += (zigzag(number), widths[own].tobytes(), *bodies[own])
+    return b"".join(parts)
+
+
+# What arbitrary bytes can make the code here raise.
+DECODE_ERRORS: Final = (
+    ValueError,
+    LookupError,
+    TypeError,
+    AttributeError,
+    OverflowError,
+    RecursionError,
+    zstd.ZstdError,
+)
+_LENGTH_BYTES: Final = 4
+
+
+def own_footer(data: bytes) -> Fields | None:
+    """The metadata of the file; None unless it was written by codec.py, and they are intact."""
+    end = len(data) - len(MAGIC) - _LENGTH_BYTES
+    if not (native.IS_COMPILED and data.startswith(MAGIC) and data.endswith(MAGIC)):
+        return None
+    try:
+        footer = ThriftReader(data, end - int.from_bytes(data[end : end + _LENGTH_BYTES], "little")).struct()
+    except DECODE_ERRORS:
+        return None
+    return footer if footer.get(6) == AUTHOR else None
+
+
+def metadata_of(footer: Fields) -> dict[str, str]:
+    return {pair[1].decode(): pair[2].decode() for pair in footer[5]}
+
+
+def columns_of(data: bytes, footer: Fields, table: TableSchema, rows: range) -> TableColumns:
+    """Raises one of ERRORS unless the file has these rows."""
+    if [column[4].decode() for column in footer[2][1:]] != ["row", *table.texts, *table.numbers]:
+        raise ValueError("it has other columns")
+    texts = {name: new_texts() for name in table.texts}
+    numbers = {name: np.empty(len(rows), dtype) for name, dtype in {"row": "<i8", **table.numbers}.items()}
+    done = 0
+    for group in footer[4]:
+        count = group[3]
+        if not 0 < count <= len(rows) - done:
+            raise ValueError("it has more rows")
+        for name, chunk in zip(("row", *texts, *table.numbers), group[1], strict=True):
+            reader = ThriftReader(data, chunk[3][9])
+            size = reader.struct()[3]
+            page = data[reader.at : reader.at + size]
+            if name in texts:
+                _add_texts(texts[name], zstd.decompress(page), count)
+            elif numbers[name].dtype == np.int64:
+                _unpack(page, numbers[name][done : done + count])
+            else:
+                _unpack(page, cells := np.empty(count, np.int64))
+                numbers[name][done : done + count] = cells  # Sums of 32 bits wrap around.
+        done += count
+    if done != len(rows) or not np.array_equal(numbers.pop("row"), np.arange(rows.start, rows.stop)):
+        raise ValueError(f"it does not have the rows {rows.start} to {rows.stop - 1} in order")
+    return TableColumns(table, rows.start, texts, numbers)
+
+
+def _unpack(page: bytes, cells: Ints) -> int:
+    """Fills the cells with the numbers at the start of the page. Returns where they end."""
+    reader = ThriftReader(page, 0)
+    if (reader.varint(), reader.varint(), reader.varint()) != (128, 4, len(cells)):
+        raise ValueError("a page has other blocks than expected")
+    cells[0] = reader.zigzag()
+    return native.sealing.unpack_deltas(page, reader.at, cells)
+
+
+def _add_texts(texts: list[str], page: bytes, count: int) -> None:
+    start = _unpack(page, lengths := np.empty(count, np.int64))
+    assert isinstance(texts, native.Texts)
+    texts.extend_utf8(page[start:], array("q", np.cumsum(lengths).tobytes()))

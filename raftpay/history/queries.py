@@ -1,0 +1,426 @@
+"""Sums up the sealed rows that post, void, expire or reverse a row. Called by queries.py.
+
+A payment may be refunded in any number of parts, and each refund needs the sum of those before it. So the sums of rows
+with many are kept, and only newer rows are added. They are no part of the state: after a start each is computed once,
+from whole columns where the refunds are close together.
+
+Answers the ledger's queries on sealed rows from files: implements `raftpay.ledger.sealed_history.SealedHistory`.
+
+A point read costs some ten microseconds and one to three pages of the file; ranges are read and filtered column by
+column. No slice waits for the disk (reading.py). A corrupt lookup file is rebuilt from its segment once before a query
+fails.
+"""
+
+from array import array
+from bisect import bisect_left
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import groupby
+from operator import itemgetter
+from typing import Any, Final, TypeVar
+
+import numpy as np
+from msgspec import structs
+from numpy.typing import NDArray
+
+from raftpay.errors import CorruptionError
+from raftpay.history.account_history import AccountHistory, AccountPager, compiled_pager
+from raftpay.history.archive import Archive
+from raftpay.history.columns import BALANCES, TRANSFERS
+from raftpay.history.index.keys import KeyKind, PackedKeys, key_of
+from raftpay.history.index.pages import PageDamagedError
+from raftpay.ledger.row import COLUMNS, EXPIRY, NOTE, TARGETED, LedgerRow
+from raftpay.ledger.sealed_history import (
+    MOVES,
+    AccountRow,
+    AccountRows,
+    BalancedColumns,
+    FailedId,
+    Moves,
+    RowQuery,
+    TargetTotals,
+)
+from raftpay.ledger.slices import Slices
+
+# From so many targeting rows on, their sum is kept.
+_MANY: Final = 4
+_FEW_ROWS: Final = 32
+# About 15 MB. The least recently used goes first.
+_SUMS_MAX: Final = 65_536
+# The work of a slice: rows that the index has led to, or rows in a row.
+_SINGLE_ROWS: Final = 128
+_SCANNED_ROWS: Final = 16_384
+_COLUMNS: Final = ("link", "flags", "amount")
+_NONE: Final = TargetTotals()
+
+_Cells = list[tuple[int, ...]]
+
+
+class TargetSums:
+    """read: runs work that uses lookup files."""
+
+    def __init__(self, archive: Archive, read: Callable[[Callable[[], _Cells]], Slices[_Cells]]) -> None:
+        self._archive, self._read = archive, read
+        # By row: the ordinal before which its sum is complete, and that sum.
+        self._sums: OrderedDict[int, tuple[int, TargetTotals]] = OrderedDict()
+
+    def of(self, rows: Sequence[int], *, end: int) -> Slices[dict[int, TargetTotals]]:
+        """As SealedHistory.targeting."""
+        sealed, found = self._archive.sealed, dict[int, TargetTotals]()
+        if not rows or min(rows) >= (end := min(end, sealed.end)):
+            return found
+        among = range(sealed.ordinal_of(min(rows)), sealed.ordinal_of(end - 1) + 1)
+        unknown = [row for row in rows if row not in self._sums]
+        if len(unknown) == len(rows) <= _FEW_ROWS:
+            ordinals = yield from self._archive.read_cache.do(partial(self._try_few, rows, among.start))
+            if ordinals is not None:
+                yield from self._add(found, rows, sorted({one for one in ordinals if one in among}))
+                return found
+        hits = yield from self._archive.index.find(KeyKind.TARGET, PackedKeys.of_rows(unknown), among, _MANY)
+        counts = Counter(at for at, _ in hits)
+        few = {row for at, row in enumerate(unknown) if counts[at] < _MANY}
+        yield from self._add(found, few, sorted({ordinal for at, ordinal in hits if counts[at] < _MANY}))
+        for row in dict.fromkeys(rows):
+            if row not in few and (total := (yield from self._sum_of(row, among))) != _NONE:
+                found[row] = total
+        return found
+
+    def _try_few(self, rows: Sequence[int], first: int) -> list[int] | None:
+        """The quick way for rows that have about one targeting row each, or none."""
+        try:
+            return self._archive.index.try_few(KeyKind.TARGET, PackedKeys.of_rows(rows), first, len(rows) + _MANY - 2)
+        except CorruptionError:
+            return None
+
+    def _sum_of(self, row: int, among: range) -> Slices[TargetTotals]:
+        first, total = self._sums.get(row, (among.start, _NONE))
+        if first > among.stop:
+            first, total = among.start, _NONE
+        found, key = {row: total}, PackedKeys.of_rows((row,))
+        while first < among.stop:
+            yield
+            hits = yield from self._archive.index.find(KeyKind.TARGET, key, range(first, among.stop), _SINGLE_ROWS)
+            ordinals = sorted(ordinal for _, ordinal in hits)[:_SINGLE_ROWS]
+            is_last = len(ordinals) < _SINGLE_ROWS
+            if not is_last and ordinals[-1] - ordinals[0] < _SCANNED_ROWS:
+                first = yield from self._scan(found, row, range(ordinals[0], among.stop)[:_SCANNED_ROWS])
+            else:
+                yield from self._add(found, (row,), list(dict.fromkeys(ordinals)))
+                first = among.stop if is_last else ordinals[-1] + 1
+        self._sums[row] = among.stop, found[row]
+        self._sums.move_to_end(row)
+        if len(self._sums) > _SUMS_MAX:
+            self._sums.popitem(last=False)
+        return found[row]
+
+    def _add(self, found: dict[int, TargetTotals], rows: Collection[int], ordinals: Sequence[int]) -> Slices[None]:
+        """Adds those of the ordinals that target one of the rows. Two keys may share a fingerprint."""
+        for first in range(0, len(ordinals), _SINGLE_ROWS):
+            if first:
+                yield
+            cells = yield from self._read(partial(self._cells_at, ordinals[first : first + _SINGLE_ROWS]))
+            for link, flags, amount in cells:
+                if flags & TARGETED and link in rows:
+                    found[link] = found.get(link, _NONE).plus(flags, amount)
+
+    def _cells_at(self, ordinals: Sequence[int]) -> _Cells:
+        cells: _Cells = []
+        for number, group in groupby(map(self._archive.sealed.place_of, ordinals), itemgetter(0)):
+            lookup = self._archive.lookup(number)
+            places = [place for _, place in group if place < len(lookup)]
+            lookup.read_ahead(places)
+            cells += lookup.tuples(places, _COLUMNS)
+        return cells
+
+    def _scan(self, found: dict[int, TargetTotals], row: int, ordinals: range) -> Slices[int]:
+        """Adds those of the ordinals that target the row, up to the end of their first segment. Returns the next."""
+        number, place = self._archive.sealed.place_of(ordinals.start)
+
+        def scan() -> _Cells:
+            lookup = self._archive.lookup(number)
+            places = range(place, len(lookup))[: len(ordinals)]
+            links, flags, amounts = lookup.columns(places, _COLUMNS).values()
+            are_its = (links == row) & (flags & TARGETED != 0)
+            # No overflow: reversals send back at most the amount of their target.
+            return [(len(places), int(np.bitwise_or.reduce(flags[are_its])), int(amounts[are_its].sum()))]
+
+        ((count, flags, amount),) = yield from self._read(scan)
+        found[row] = found[row].plus(flags, amount)
+        return ordinals.start + max(count, 1)
+
+
+_NUMBERS: Final = [name for name in TRANSFERS.numbers if name not in BALANCES]
+_OTHER_TEXTS: Final = [column for column in COLUMNS if column.name in TRANSFERS.texts and column.name != "id"]
+_in_order: Final = itemgetter(*LedgerRow.__struct_fields__)
+_FILTERED: Final = ("flags", "timestamp", "code")
+_FEW: Final = 16
+# The work of a slice, a few milliseconds: rows that the index has led to.
+_ROWS_PER_SLICE: Final = 64
+
+Answer = TypeVar("Answer")
+
+
+class SealedFiles:
+    """A SealedHistory over an archive. Used by one thread while another seals."""
+
+    def __init__(self, archive: Archive) -> None:
+        self._archive = archive
+        self._targets = TargetSums(archive, self._read)
+        pager = compiled_pager(archive) if archive.is_compiled else AccountPager(archive, self._movements)
+        self._accounts = AccountHistory(archive, self._read, pager)
+        # A search with a limit of 0 reads ahead. The next one finds here what that was about, and its few rows.
+        self._prefetched: tuple[object, list[LedgerRow] | None] = None, None
+
+    @property
+    def segments(self) -> int:
+        return self._archive.segments
+
+    def _read(self, answer: Callable[[], Answer]) -> Slices[Answer]:
+        """answer: the only place where lookup files may be used."""
+        return self._archive.read_cache.do(partial(self._repairing, answer))
+
+    def _repairing(self, answer: Callable[[], Answer]) -> Answer:
+        repaired: set[str] = set()
+        while True:
+            try:
+                return answer()
+            except PageDamagedError as error:
+                if error.name in repaired:
+                    raise
+                repaired.add(error.name)
+                self._archive.repair(error)
+
+    # ---- by id
+
+    def may_contain(self, ids: Sequence[str], *, segments: int) -> Slices[list[str]]:
+        return self._archive.index.suspects(ids, segments=segments)
+
+    def find(self, ids: Sequence[str]) -> Slices[Mapping[str, LedgerRow | FailedId]]:
+        archive = self._archive
+        hits = yield from archive.index.find(KeyKind.ID, PackedKeys.of(ids), archive.sealed.ordinals)
+        # Each place with the ids that may be there.
+        suspects: dict[int, list[str]] = {}
+        for at, ordinal in hits:
+            suspects.setdefault(ordinal, []).append(ids[at])
+        if len(suspects) <= _FEW:
+            return (yield from self._read(partial(self._find_few, suspects))) if suspects else {}
+        found: dict[str, LedgerRow | FailedId] = {}
+        for number, places in self._in_parts(sorted(suspects)):
+            base = archive.sealed.bases[number]
+            named = [(place, id_) for place in places for id_ in suspects[base + place]]
+            found |= yield from self._read(partial(self._find_at, number, named))
+            yield
+        return found
+
+    def _find_few(self, suspects: dict[int, list[str]]) -> dict[str, LedgerRow | FailedId]:
+        """In one piece of work, in however many segments they are."""
+        found: dict[str, LedgerRow | FailedId] = {}
+        for ordinal, ids in suspects.items():
+            number, place = self._archive.sealed.place_of(ordinal)
+            if (row := self._row_at(number, place)) is None:
+                found.update(self._failed(number, [(place, id_) for id_ in ids]))
+            elif row.id in ids:
+                found[row.id] = row
+        return found
+
+    def _in_parts(self, ordinals: Sequence[int]) -> Iterator[tuple[int, list[int]]]:
+        """The segments of these ordinals, ascending or descending, and the places there: enough for a slice each."""
+        for number, group in groupby(map(self._archive.sealed.place_of, ordinals), itemgetter(0)):
+            places = [place for _, place in group]
+            for first in range(0, len(places), _ROWS_PER_SLICE):
+                yield number, places[first : first + _ROWS_PER_SLICE]
+
+    def _find_at(self, number: int, places: Sequence[tuple[int, str]]) -> dict[str, LedgerRow | FailedId]:
+        """Which of these ids are really in the segment. places: ascending."""
+        end = bisect_left(places, len(self._archive.lookup(number)), key=itemgetter(0))
+        self._archive.lookup(number).read_ahead([place for place, _ in places[:end]])
+        there = self._archive.lookup(number).ids([place for place, _ in places[:end]])
+        confirmed = {place: id_ for (place, id_), known in zip(places[:end], there, strict=True) if known == id_}
+        found: dict[str, LedgerRow | FailedId] = {
+            movement.id: movement for movement in self._movements(number, list(confirmed), list(confirmed.values()))
+        }
+        found.update(self._failed(number, places[end:]))
+        return found
+
+    def _failed(self, number: int, places: Sequence[tuple[int, str]]) -> Iterator[tuple[str, FailedId]]:
+        """The same for failed ids only. Their places come after those of the rows."""
+        lookup = self._archive.lookup(number)
+        manifest = lookup.header.manifest
+        for place, id_ in places:
+            if lookup.failed_id(at := place - manifest.rows.count) == id_:
+                yield id_, FailedId(manifest.failed.first + at, lookup.refusal(at))
+
+    def _id_of_row(self, row: int) -> str:
+        number = self._archive.sealed.segment_of_row(row)
+        return self._archive.lookup(number).id(row - self._archive.sealed.firsts[number])
+
+    # ---- by row
+
+    def end_before(self, time: int) -> Slices[int]:
+        sealed = self._archive.sealed
+        # Before the search, because another thread may be sealing.
+        count, end = len(sealed), sealed.end
+        if (number := sealed.first_until(time)) >= count:
+            return end
+
+        def count_before() -> int:
+            lookup = self._archive.lookup(number)
+            return bisect_left(range(len(lookup)), time, key=partial(lookup.number, "timestamp"))
+
+        return sealed.firsts[number] + (yield from self._read(count_before))
+
+    def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, TargetTotals]]:
+        return self._targets.of(rows, end=end)
+
+    def _rows_among(self, number: int, places: Sequence[int]) -> list[LedgerRow]:
+        """Two keys may share a fingerprint, so it may even lead to a failed id."""
+        lookup = self._archive.lookup(number)
+        places = [place for place in places if place < len(lookup)]
+        lookup.read_ahead(places)
+        return self._movements(number, places)
+
+    def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[Sequence[LedgerRow]]:
+        if query.is_keyed:
+            return (yield from self._search(query, currencies))
+        found: list[LedgerRow] = []
+        for number, places in self._parts(query):
+            rest = structs.replace(query, limit=query.limit - len(found))
+            found += yield from self._read(partial(self._rows_in, number, places, rest, currencies))
+            if len(found) == query.limit:
+                break
+            yield
+        return found
+
+    def _search(self, query: RowQuery, currencies: Sequence[str]) -> Slices[list[LedgerRow]]:
+        sealed, found = self._archive.sealed, list[LedgerRow]()
+        first, last = max(query.first, sealed.firsts[0] if sealed else 0), min(query.last, sealed.end)
+        if first >= last:
+            return found
+        kind, key = key_of(query)
+        asked, (known, few) = (kind, key, len(sealed)), self._prefetched
+        if asked != known:
+            few = yield from self._archive.read_cache.do(partial(self._try_few, kind, key, 0))
+        self._prefetched = (None if query.limit else asked), few
+        if few is not None:
+            found = [row for row in few if first <= row.row < last and query.is_met_by(row, currencies)]
+            return found[:: -1 if query.newest_first else 1][: query.limit]
+        among = range(sealed.ordinal_of(first), sealed.ordinal_of(last - 1) + 1)[:: -1 if query.newest_first else 1]
+        while among and len(found) < query.limit:
+            count = min(max(query.limit - len(found), _FEW), _ROWS_PER_SLICE)
+            ordinals = yield from self._archive.index.walk(kind, key, among, count)
+            for number, places in self._in_parts(list(dict.fromkeys(ordinals))):
+                rows = yield from self._read(partial(self._rows_among, number, places))
+                found += [row for row in rows if query.is_met_by(row, currencies)]
+            if len(ordinals) < count:
+                break
+            among = among[among.index(ordinals[-1]) + 1 :]
+            yield
+        return found[: query.limit]
+
+    def _try_few(self, kind: KeyKind, keys: PackedKeys, first: int) -> list[LedgerRow] | None:
+        """The rows that `Index.try_few` leads to, ascending; None if they are many, or something is corrupt. Two keys
+        may share a fingerprint, so they may be any rows.
+        """
+        sealed = self._archive.sealed
+        try:
+            if (ordinals := self._archive.index.try_few(kind, keys, first, _FEW)) is None:
+                return None
+            rows = [self._row_at(*sealed.place_of(ordinal)) for ordinal in sorted(set(ordinals))]
+        except CorruptionError:
+            return None
+        return [row for row in rows if row is not None]
+
+    def _row_at(self, number: int, place: int) -> LedgerRow | None:
+        """None if the place is after the segment's rows."""
+        lookup = self._archive.lookup(number)
+        if place >= len(lookup):
+            return None
+        cells = lookup.row(place)
+        cells["row"] = self._archive.sealed.firsts[number] + place
+        cells["target_id"] = self._id_of_row(cells["link"]) if cells["flags"] & TARGETED else ""
+        return LedgerRow(*_in_order(cells))
+
+    def _rows_in(self, number: int, places: range, query: RowQuery, currencies: Sequence[str]) -> list[LedgerRow]:
+        are_wanted = self._are_wanted(number, places, query)
+        if query.currency is not None:
+            debits = self._archive.lookup(number).columns(places, ("debit",))["debit"].tolist()
+            are_wanted &= np.array([currencies[debit] == query.currency for debit in debits], np.bool_)
+        return self._movements(number, np.asarray(places)[are_wanted].tolist()[: query.limit])
+
+    def moves(self, first: int, last: int) -> Slices[list[Moves]]:
+        types, found = {column.name: column.type for column in COLUMNS}, list[Moves]()
+
+        def read(number: int, places: range) -> Moves:
+            columns = self._archive.lookup(number).columns(places, MOVES)
+            return [array(types[name], columns[name].astype(types[name]).tobytes()) for name in MOVES]
+
+        for part in self._parts(RowQuery(first, last, last - first)):
+            found += [(yield from self._read(partial(read, *part)))]
+        return found
+
+    def balanced_columns(self, first: int, last: int) -> Slices[BalancedColumns]:
+        found = BalancedColumns()
+        for part in self._parts(RowQuery(first, last, last - first)):
+            cells = yield from self._read(partial(self._cells, *part, [*TRANSFERS.numbers]))
+            found.extend(BalancedColumns([*_in_order(cells), *(cells[name] for name in BALANCES)]))
+        return found
+
+    def _parts(self, query: RowQuery) -> Iterator[tuple[int, range]]:
+        """The segments with rows in the range, and the places of these rows, in the order asked for."""
+        sealed = self._archive.sealed
+        if query.first >= min(query.last, sealed.end):
+            return
+        first, last = sealed.segment_of_row(query.first), sealed.segment_of_row(min(query.last, sealed.end) - 1)
+        numbers = range(first, last + 1)
+        for number in reversed(numbers) if query.newest_first else numbers:
+            start = sealed.firsts[number]
+            places = range(max(0, query.first - start), min(sealed.ends[number], query.last) - start)
+            if places:
+                yield number, places[::-1] if query.newest_first else places
+
+    def _are_wanted(self, number: int, places: Sequence[int], query: RowQuery) -> NDArray[np.bool_]:
+        lookup = self._archive.lookup(number)
+        if len(places) <= _FEW:
+            rows = lookup.tuples(places, _FILTERED)
+            columns = {name: np.array([row[at] for row in rows], np.int64) for at, name in enumerate(_FILTERED)}
+        else:
+            columns = lookup.columns(places, _FILTERED)
+        timestamps = columns["timestamp"]
+        wanted: NDArray[np.bool_] = (columns["flags"] & (EXPIRY | NOTE)) == 0
+        wanted &= (timestamps >= query.time_from) & (timestamps <= query.time_to)
+        if query.code is not None:
+            wanted &= columns["code"] == query.code
+        if query.reference is not None:
+            assert not query.is_keyed
+            wanted &= lookup.lack_reference(places)
+        return wanted
+
+    def _movements(self, number: int, places: Sequence[int], ids: Sequence[str] | None = None) -> list[LedgerRow]:
+        """The rows at these places of a segment, ascending or descending. ids: theirs, if already read."""
+        return list(map(LedgerRow, *_in_order(self._cells(number, places, _NUMBERS, ids)))) if places else []
+
+    def _cells(
+        self, number: int, places: Sequence[int], numbers: Sequence[str], ids: Sequence[str] | None = None
+    ) -> dict[str, Any]:  # Any: numbers or texts, as the column says
+        """The same by column: all texts, and these numbers."""
+        lookup, first = self._archive.lookup(number), self._archive.sealed.firsts[number]
+        if len(places) > _FEW:
+            cells = {name: column.tolist() for name, column in lookup.columns(places, numbers).items()}
+        else:
+            cells = dict(zip(numbers, zip(*lookup.tuples(places, numbers), strict=True), strict=True))
+        cells["row"] = [first + place for place in places]
+        cells["id"] = lookup.ids(places) if ids is None else ids
+        for column in _OTHER_TEXTS:
+            cells[column.name] = lookup.texts(column, places)
+        links = zip(cells["flags"], cells["link"], strict=True)
+        cells["target_id"] = [self._id_of_row(link) if flags & TARGETED else "" for flags, link in links]
+        return cells
+
+    # ---- by account
+
+    def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
+        return self._accounts.account_rows(account, query, looked_at_max=looked_at_max)
+
+    def last_account_row(self, account: int, *, last: int, time: int) -> Slices[AccountRow | None]:
+        return self._accounts.last_account_row(account, last=last, time=time)

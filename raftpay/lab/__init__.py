@@ -1,0 +1,4 @@
+"""Tools that test and measure raftpay: the simulator, the drills, the demo and the benchmark.
+
+Only the command line imports this package. A running node never does.
+"""

@@ -1,0 +1,78 @@
+"""The accounts of a bench: kept apart from real money by their names and their currency, and at zero after each run.
+
+A ledger forgets nothing, so they stay in it, with every transfer between them. The next bench uses them again.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from raftpay.client import AsyncClient
+from raftpay.errors import Rejected
+from raftpay.ledger import Account, AccountFlag, AccountRecord, AccountsQuery, Transfer
+from raftpay.ledger.internal_accounts import BENCH_PREFIX, TEST_CURRENCY
+from raftpay.ledger.types import BATCH_EVENTS_MAX
+
+PREFIX: Final = BENCH_PREFIX
+# ISO 4217 reserves it for tests: in a trial balance it is a line of its own.
+CURRENCY: Final = TEST_CURRENCY
+# The hot accounts of shapes.py, and one that can never pay.
+PLATFORM: Final = f"{PREFIX}platform"
+FEES: Final = f"{PREFIX}fees"
+MERCHANTS: Final = tuple(f"{PREFIX}merchant:{number}" for number in range(8))
+EMPTY: Final = f"{PREFIX}empty"
+SHAPE_ACCOUNTS: Final = (
+    *(Account(id_, CURRENCY) for id_ in (PLATFORM, FEES, *MERCHANTS)),
+    Account(EMPTY, CURRENCY, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS),
+)
+
+
+def account_id(number: int) -> str:
+    return f"{PREFIX}{number}"
+
+
+async def open_accounts(client: AsyncClient, count: int) -> None:
+    """Open those that are missing. Raises Rejected if the ledger refuses."""
+    await open_missing(client, [Account(account_id(number), CURRENCY) for number in range(count)])
+
+
+async def open_missing(client: AsyncClient, accounts: Sequence[Account]) -> None:
+    """The same for these accounts."""
+    known = {account.id for account in await _accounts(client) if account.currency == CURRENCY}
+    missing = [account for account in accounts if account.id not in known]
+    if not missing:
+        return
+    try:
+        opened = await client.create_accounts(missing)
+    except Rejected as error:
+        # Who is limited to these accounts may use them, but not open them, because they can be overdrawn.
+        raise Rejected(
+            f"the first bench needs the role payer for all accounts: it opens {PREFIX}… ({error})"
+        ) from error
+    for _, refused in opened.refused():
+        raise Rejected(f"the ledger refuses the accounts {PREFIX}…: {refused.result.wire_name}")
+
+
+async def settle(client: AsyncClient) -> int:
+    """Bring all balances back to zero, also after a bench that was killed. Returns how many transfers that took."""
+    accounts = await _accounts(client)
+    # All balances together are zero, so the first account is at zero once the others are.
+    first = account_id(0)
+    back = []
+    for one in accounts:
+        balance = one.credits_posted - one.debits_posted
+        if balance and one.id != first:
+            debit, credit = (one.id, first) if balance > 0 else (first, one.id)
+            # If two benches end at once, both make the same transfer, which takes effect once.
+            id_ = f"{one.id}:{one.debits_posted}:{one.credits_posted}"
+            back.append(Transfer(id_, debit, credit, abs(balance)))
+    for _, refused in (await client.create_transfers(back)).refused() if back else ():
+        raise Rejected(f"the balances of {PREFIX}… are not zero: the ledger refuses a transfer, {refused.result.name}")
+    return len(back)
+
+
+async def are_settled(client: AsyncClient) -> bool:
+    return all(one.credits_posted == one.debits_posted for one in await _accounts(client))
+
+
+async def _accounts(client: AsyncClient) -> list[AccountRecord]:
+    return [account async for account in client.iter_accounts(AccountsQuery(PREFIX, limit=BATCH_EVENTS_MAX))]

@@ -1,0 +1,222 @@
+"""The loads: each uses a cluster in another way, between accounts that `books` has opened."""
+
+import asyncio
+import itertools
+import random
+import time
+from abc import abstractmethod
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftpay.client import AsyncClient, NotCommitted, OutcomeUnknown
+from raftpay.lab.bench.results import CallRecorder
+from raftpay.lab.bench.shapes import (
+    CARDS,
+    DRAWN_MIN,
+    MARKETPLACE,
+    MIXED,
+    OrderSource,
+    Shape,
+    ShapedBatch,
+    batches,
+    drawn_sides,
+)
+from raftpay.lab.drills.load import CallSchedule, LoadGenerator, LoadTarget
+from raftpay.lab.drills.verification import wrong_results
+from raftpay.ledger import CreateTransferResult, Transfer
+from raftpay.ledger.types import BATCH_EVENTS_MAX
+
+PAYERS: Final = 64
+# A call has left the client by then.
+_SENDING_S: Final = 0.002
+# Batches with a shape that are made before a load. Small ones take long to make, and longer to send.
+_READY_MAX: Final = 500
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """A way to use a cluster. payers: how many calls are under way at once. batch: transfers in each.
+
+    is_apart: each payer has a connection of its own; otherwise they share a client, which groups their calls.
+    is_reading: the payers look up accounts instead.
+    shape: what the batches consist of (shapes.py); None for the simplest transfers, with short ids and no reference.
+    is_wallet: the payers send the requests of wallet.py instead; to `gateway`, if that is a URL.
+    """
+
+    name: str
+    title: str
+    payers: int = 1
+    batch: int = 1
+    is_apart: bool = False
+    is_reading: bool = False
+    shape: Shape | None = field(default=None, hash=False)
+    is_wallet: bool = False
+    gateway: str = ""
+
+    @property
+    def has_merchants(self) -> bool:
+        return self.shape is not None or self.is_wallet
+
+    def __str__(self) -> str:
+        return self.title.format(payers=self.payers, batch=f"{self.batch:,}")
+
+
+LOADS: Final = {
+    load.name: load
+    for load in (
+        Load("bulk", "batches of {batch}, {payers} at a time", batch=BATCH_EVENTS_MAX),
+        Load("batches", "batches of {batch}, {payers} at a time", batch=256),
+        Load("tasks", "{payers} tasks on one client", payers=PAYERS),
+        Load("connections", "{payers} connections", payers=PAYERS, is_apart=True),
+        Load("single", "one transfer at a time"),
+        Load("reads", "{payers} tasks read accounts", payers=PAYERS, is_reading=True),
+        Load("cards", "card payments, batches of {batch}", batch=BATCH_EVENTS_MAX, shape=CARDS),
+        Load("marketplace", "marketplace sales, batches of {batch}", batch=BATCH_EVENTS_MAX, shape=MARKETPLACE),
+        Load("mixed", "mixed payments, batches of {batch}", batch=BATCH_EVENTS_MAX, shape=MIXED),
+    )
+}
+# Runs only if it is named.
+WALLET: Final = Load("wallet", "wallet requests, {payers} at a time", payers=PAYERS, is_wallet=True)
+
+
+class TransferSource:
+    """Makes transfers between random ones of so many accounts, with ids of its own."""
+
+    def __init__(self, accounts: int) -> None:
+        ids = map(f"bench:{time.time_ns():x}-%d".__mod__, itertools.count(1))
+        sides = drawn_sides(random.Random(1), accounts, max(DRAWN_MIN, 2 * accounts))
+        self._made = map(Transfer, ids, *sides, itertools.repeat(100))
+
+    def take(self, count: int) -> list[Transfer]:
+        return [next(self._made)] if count == 1 else list(itertools.islice(self._made, count))
+
+
+class _Supply:
+    """The batches of one payer with a shape, in their order. ready: how many are made at once."""
+
+    def __init__(self, source: Iterator[ShapedBatch], ready: int) -> None:
+        self._source, self._ready = source, deque(itertools.islice(source, ready))
+
+    def take(self) -> ShapedBatch:
+        """Once the stock is used up, the next batch is made while the cluster works on this one."""
+        self._fill()
+        if len(self._ready) == 1:
+            asyncio.get_running_loop().call_later(_SENDING_S, self._fill)
+        return self._ready.popleft()
+
+    def _fill(self) -> None:
+        if not self._ready:
+            self._ready.append(next(self._source))
+
+
+class MeasuredLoad(LoadGenerator):
+    """Payers whose calls go into a record."""
+
+    def __init__(self, place: LoadTarget, schedule: CallSchedule, payers: int, *, is_apart: bool = False) -> None:
+        super().__init__(place, schedule, payers, is_apart=is_apart)
+        self.record = CallRecorder(schedule)
+
+    @property
+    @abstractmethod
+    def made(self) -> int:
+        """How many transfers they have added to the ledger."""
+
+    async def run(self) -> CallRecorder:
+        """Call until the time is over and everything is answered. Raises Rejected if the nodes will never take it."""
+        await self._generate()
+        for planned_s in self._schedule.missed():
+            self.record.give_up(planned_s)
+        return self.record
+
+    def _note(self, began_s: float, done: int) -> None:
+        self.record.note(began_s, done)
+
+    def _gives_up(self, began_s: float, error: Exception) -> bool:
+        self.record.errors[type(error).__name__] += 1
+        if is_over := self._schedule.is_over():
+            self.record.give_up(began_s)
+        return is_over
+
+
+class BenchPayers(MeasuredLoad):
+    """Those of one load. calls_per_s: of all together; None if each calls again as soon as it has its answer.
+
+    made_before: batches are made before the load begins, up to so many transfers of some 200 bytes each. Later ones
+        take their time from the load, and from nodes on the same cores.
+    """
+
+    def __init__(
+        self,
+        place: LoadTarget,
+        load: Load,
+        accounts: int,
+        *,
+        seconds: float,
+        calls_per_s: float | None = None,
+        made_before: int = 200_000,
+    ) -> None:
+        self._load = load
+        ready = made_before // load.batch if load.batch > 1 else 0
+        if load.shape is None:
+            self._made = TransferSource(accounts)
+            self._ready = [self._made.take(load.batch) for _ in range(ready)][::-1]
+        else:
+            orders, each = OrderSource(accounts), min(ready, _READY_MAX) // load.payers
+            self._supplies = [_Supply(batches(load.shape, load.batch, orders), each) for _ in range(load.payers)]
+        super().__init__(place, CallSchedule(seconds, calls_per_s), load.payers, is_apart=load.is_apart)
+
+    @property
+    def made(self) -> int:
+        return 0 if self._load.is_reading else self.record.done_in_all
+
+    async def _pay(self, client: AsyncClient) -> None:
+        if self._load.shape is not None:
+            return await self._pay_shape(client)
+        call = self._read if self._load.is_reading else self._create
+        while True:
+            transfers = self._ready.pop() if self._ready else self._made.take(self._load.batch)
+            began_s = await self._schedule.turn()
+            if began_s is None:
+                return None
+            # The first attempt is made here, where it adds the least to what is measured.
+            try:
+                self.record.note(began_s, await call(client, transfers))
+            except (NotCommitted, OutcomeUnknown) as error:
+                if not await self._tries_again(began_s, error):
+                    return None
+                if not await self._run_to_completion(call, client, transfers, began_s):
+                    return None
+
+    async def _pay_shape(self, client: AsyncClient) -> None:
+        supply, last = self._supplies.pop(), None
+        while (began_s := await self._schedule.turn()) is not None:
+            last = supply.take()
+            if not await self._run_to_completion(self._create_checked, client, last, began_s):
+                return
+        if last is not None:
+            # Holds that stay open expire.
+            with suppress(NotCommitted, OutcomeUnknown):
+                voided = await self._create_checked(client, last.closing())
+                self.record.done_in_all += voided
+
+    async def _create_checked(self, client: AsyncClient, batch: ShapedBatch) -> int:
+        """Returns how many transfers it has added to the ledger: intended refusals and repeats do not count."""
+        numbers = (await client.create_transfers(batch.transfers)).numbers
+        wrong = wrong_results(numbers, batch.expected)
+        self.record.wrong_results.update(f"{found.wire_name} instead of {due.wire_name}" for found, due in wrong)
+        return (numbers if wrong else batch.expected).count(CreateTransferResult.CREATED)
+
+    async def _create(self, client: AsyncClient, transfers: list[Transfer]) -> int:
+        outcomes = await client.create_transfers(transfers)
+        if outcomes.are_ok:
+            return len(transfers)
+        refused = [outcome.result.wire_name for _, outcome in outcomes.refused()]
+        self.record.errors.update(refused)
+        return len(transfers) - len(refused)
+
+    async def _read(self, client: AsyncClient, transfers: list[Transfer]) -> int:
+        """Look up the accounts that the transfers would have debited."""
+        return len(await client.lookup_accounts([transfer.debit_account for transfer in transfers]))

@@ -1,0 +1,181 @@
+"""One bench: opens the accounts, runs the loads, watches the nodes meanwhile, and brings the balances back to zero."""
+
+import asyncio
+import contextlib
+import datetime
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Final
+
+from raftpay.client import AsyncClient, NodeStatus
+from raftpay.errors import ClientError, Rejected
+from raftpay.lab.bench.accounts import SHAPE_ACCOUNTS, are_settled, open_accounts, open_missing, settle
+from raftpay.lab.bench.loads import BenchPayers, Load, MeasuredLoad
+from raftpay.lab.bench.results import BenchResult, CallRecorder, LoadResult, NodeUse
+from raftpay.lab.bench.wallet import WalletCustomers
+from raftpay.lab.charts.timeline import ChartMark, MarkKind
+from raftpay.lab.drills.load import LoadTarget
+
+_STATUS_TIMEOUT_S: Final = 1.0
+# How late a new leader may be noticed.
+_WATCH_EVERY_S: Final = 0.1
+
+
+class Bench:
+    """calls_per_s, accounts: as for Payers. on_load: told of each load that begins.
+
+    on_rejected: if given, it is told of a load with a shape that the caller may not send, and the bench goes on. A
+        limited token can neither open their accounts nor reverse a transfer.
+    """
+
+    def __init__(
+        self,
+        place: LoadTarget,
+        loads: Sequence[Load],
+        *,
+        accounts: int,
+        seconds: float,
+        per_s: float | None = None,
+        on_load: Callable[[Load], None] = lambda _: None,
+        on_rejected: Callable[[Load, Rejected], None] | None = None,
+    ) -> None:
+        self._place, self._loads, self._on_load, self._on_rejected = place, loads, on_load, on_rejected
+        self._accounts, self._seconds, self._per_s = accounts, seconds, per_s
+        self._payers: MeasuredLoad | None = None
+        self._is_stopped = False
+
+    def stop(self) -> None:
+        """End the load under way, once what was sent is answered, and begin no other."""
+        self._is_stopped = True
+        if self._payers is not None:
+            self._payers.stop()
+
+    async def run(self) -> BenchResult:
+        """Raises ClientError if the cluster takes no transfers at all."""
+        async with self._place.client() as client:
+            status, members = await client.status(), (await client.members()).members
+            await open_accounts(client, self._accounts)
+            runs: list[LoadResult] = []
+            made = 0
+            for load in self._loads:
+                if self._is_stopped:
+                    break
+                self._on_load(load)
+                self._payers = None
+                try:
+                    runs.append(await self._run(load, client, [member.client for member in members]))
+                except Rejected as error:
+                    if load.shape is None or self._on_rejected is None:
+                        raise
+                    self._on_rejected(load, error)
+                made += self._made()
+            try:
+                made += await settle(client)
+                is_settled = await are_settled(client)
+            except ClientError:
+                is_settled = False  # What was measured is worth more; the next bench settles it.
+        return BenchResult(
+            cluster_id=status.cluster_id,
+            version=status.version,
+            members=len(members),
+            accounts=self._accounts,
+            runs=runs,
+            left=made,
+            is_settled=is_settled,
+            is_stopped=self._is_stopped,
+        )
+
+    def _made(self) -> int:
+        return 0 if self._payers is None else self._payers.made
+
+    async def _run(self, load: Load, client: AsyncClient, addresses: Sequence[str]) -> LoadResult:
+        if load.has_merchants:
+            await open_missing(client, SHAPE_ACCOUNTS)
+        calls_per_s = None if self._per_s is None else self._per_s / load.batch
+        began_at = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
+        before = await _ask(client, addresses)
+        payers = self._payers = (WalletCustomers if load.is_wallet else BenchPayers)(
+            self._place, load, self._accounts, seconds=self._seconds, calls_per_s=calls_per_s
+        )
+        if self._is_stopped:
+            payers.stop()
+        used_s = time.process_time()
+        leaders = _Leaders(payers.record)
+        for status in before.values():
+            leaders.see(status)
+        watching = asyncio.create_task(leaders.watch(client))
+        try:
+            record = await payers.run()
+        finally:
+            watching.cancel()
+        used_s = time.process_time() - used_s
+        after = await _ask(client, addresses)
+        for status in after.values():
+            leaders.see(status)
+        return LoadResult(
+            load=load.name,
+            title=str(load),
+            payers=load.payers,
+            batch=load.batch,
+            wanted_per_s=self._per_s,
+            began_at=began_at,
+            seconds=record.seconds,
+            done=record.done,
+            done_in_all=record.done_in_all,
+            done_per_s=record.rate,
+            latency_ms=record.latency_ms,
+            errors=dict(record.errors),
+            wrong_results=dict(record.wrong_results),
+            unanswered=record.unanswered,
+            nodes=list(_used(before, after)),
+            client_processor_s=used_s,
+            leaders=leaders.marks,
+            slice_s=record.slice_s,
+            slices=record.slices,
+        )
+
+
+async def _ask(client: AsyncClient, addresses: Sequence[str]) -> dict[str, NodeStatus]:
+    """The status of each node that answers, by name."""
+    asked = (client.status(address=address, deadline_s=_STATUS_TIMEOUT_S) for address in addresses if address)
+    answers = await asyncio.gather(*asked, return_exceptions=True)
+    return {status.name: status for status in answers if isinstance(status, NodeStatus)}
+
+
+def _used(before: Mapping[str, NodeStatus], after: Mapping[str, NodeStatus]) -> Iterator[NodeUse]:
+    """Without nodes that were down or have started again: their counters began anew."""
+    for name, now in after.items():
+        then = before.get(name)
+        if then is None or then.usage is None or now.usage is None:
+            continue
+        if now.pid != then.pid or now.uptime_s < then.uptime_s:
+            continue
+        old, new = then.usage, now.usage
+        yield NodeUse(
+            name,
+            now.role == "leader",
+            new.processor_s - old.processor_s,
+            new.sent_bytes - old.sent_bytes,
+            new.written_bytes - old.written_bytes,
+        )
+
+
+class _Leaders:
+    """Notes each new leader."""
+
+    def __init__(self, record: CallRecorder) -> None:
+        self._record, self._term = record, 0
+        self.marks: list[ChartMark] = []
+
+    async def watch(self, client: AsyncClient) -> None:
+        """Until cancelled."""
+        while True:
+            with contextlib.suppress(ClientError):
+                self.see(await client.status(deadline_s=_STATUS_TIMEOUT_S))
+            await asyncio.sleep(_WATCH_EVERY_S)
+
+    def see(self, status: NodeStatus) -> None:
+        if status.leader is not None and status.term > self._term:
+            if self._term:
+                self.marks.append(ChartMark(MarkKind.ELECTED, self._record.now_s, f"{status.leader} elected"))
+            self._term = status.term

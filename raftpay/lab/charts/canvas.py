@@ -1,0 +1,119 @@
+"""Round numbers for axes, and how to write them. Pure; used by the terminal plot and the SVG.
+
+What the SVG pictures share: the page with its title, and text on it. Pure.
+
+There are two sets of colours, for light and dark pages, so a file needs no styles from the page that shows it.
+"""
+
+import math
+from typing import Final
+from xml.sax.saxutils import escape
+
+_STEPS: Final = (1.0, 2.0, 2.5, 5.0, 10.0)
+
+
+def ticks(top: float, *, count_max: int) -> list[float]:
+    """Round values from 0 to the first one not below `top`, at most `count_max` steps; [0, 1] when top is 0."""
+    if top <= 0:
+        return [0.0, 1.0]
+    power = 10.0 ** math.floor(math.log10(top / count_max))
+    candidates = (step * scale for scale in (power, power * 10) for step in _STEPS)
+    step = next(step for step in candidates if math.ceil(round(top / step, 9)) <= count_max)
+    return [round(step * number, 9) for number in range(math.ceil(round(top / step, 9)) + 1)]
+
+
+def ticks_within(top: float, *, count_max: int) -> list[float]:
+    """Round values from 0 up to at most `top`: for an axis that ends where the data ends."""
+    return [value for value in ticks(top, count_max=count_max) if value <= top + 1e-9]
+
+
+def rate_label(value: float) -> str:
+    """Payments per second, short: 950, 2.5 k, 40 k, 1.2 M."""
+    for unit, size in (("M", 1e6), ("k", 1e3)):
+        if value >= size:
+            return f"{value / size:g} {unit}"
+    return f"{value:g}"
+
+
+def seconds_label(value: float) -> str:
+    return f"{value:g} s"
+
+
+WIDTH: Final = 960
+
+_LIGHT: Final = {
+    "page": "#ffffff",
+    "ink": "#16202b",
+    "quiet": "#566372",
+    "grid": "#e4e9ee",
+    "axis": "#8a97a5",
+    "bar": "#2f6fd0",
+    "gap": "#d5382f",
+    "killed": "#c22a22",
+    "elected": "#9a5b00",
+    "started": "#6a3fb5",
+    "caught_up": "#14774a",
+    "paid": "#455261",
+}
+_DARK: Final = {
+    "page": "#10161d",
+    "ink": "#e8edf3",
+    "quiet": "#9dabba",
+    "grid": "#232d38",
+    "axis": "#5f6e7d",
+    "bar": "#6aa5ff",
+    "gap": "#ff6b60",
+    "killed": "#ff7b72",
+    "elected": "#f0b34a",
+    "started": "#b99bff",
+    "caught_up": "#4fd093",
+    "paid": "#b4c0cc",
+}
+_MARK_KINDS: Final = ("killed", "elected", "started", "caught_up", "paid")
+
+
+def head(title: str, subtitle: str, *, height: int) -> str:
+    """The beginning of the file: size, names, styles, title."""
+    return f"""\
+<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" height="{height}" role="img" \
+aria-labelledby="title summary">
+<title id="title">{escape(title)}</title>
+<desc id="summary">{escape(subtitle)}</desc>
+<style>
+text {{ font: 12px system-ui, -apple-system, "Segoe UI", "DejaVu Sans", sans-serif; }}
+.title {{ font-size: 19px; font-weight: 600; }}
+.subtitle {{ font-size: 13px; }}
+.label, .gap-name {{ font-weight: 600; }}
+.tick {{ font-variant-numeric: tabular-nums; }}
+.area {{ stroke: none; fill-opacity: 0.2; }}
+.outline {{ fill: none; stroke-width: 1.6; stroke-linejoin: round; }}
+.mark {{ stroke-width: 1.5; stroke-dasharray: 4 3; }}
+.silence {{ fill-opacity: 0.12; }}
+.band {{ fill-opacity: 0.75; }}
+.gap-name {{ paint-order: stroke; stroke-width: 5px; stroke-linejoin: round; }}
+{_colours(_LIGHT)}
+@media screen and (prefers-color-scheme: dark) {{
+{_colours(_DARK)}
+}}
+</style>
+<rect class="page" width="{WIDTH}" height="{height}"/>
+<text class="title ink" x="24" y="36">{escape(title)}</text>
+<text class="subtitle quiet" x="24" y="58">{escape(subtitle)}</text>"""
+
+
+def _colours(colours: dict[str, str]) -> str:
+    rules = [f".{name} {{ fill: {colours[name]}; }}" for name in ("page", "ink", "quiet")]
+    rules += [f".{name} {{ stroke: {colours[name]}; }}" for name in ("grid", "axis")]
+    rules += [f".area {{ fill: {colours['bar']}; }} .outline {{ stroke: {colours['bar']}; }}"]
+    # The name may overlap the bars: an outline in the page's colour keeps it legible.
+    rules += [f".silence, .band, .gap-name {{ fill: {colours['gap']}; }} .gap-name {{ stroke: {colours['page']}; }}"]
+    rules += [
+        f".mark.{kind} {{ stroke: {colours[kind]}; }} .label.{kind} {{ fill: {colours[kind]}; }}"
+        for kind in _MARK_KINDS
+    ]
+    return "\n".join(rules)
+
+
+def text_at(x: float, y: float, text: str, kind: str, anchor: str) -> str:
+    """anchor: start, middle or end. kind: its classes."""
+    return f'<text class="{kind}" x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}">{escape(text)}</text>'

@@ -1,0 +1,264 @@
+"""The demo's folder: used by one demo at a time, and cleared only of what a demo created. Called by the drill.
+
+The demo itself, step by step: a new cluster, a town of accounts, payments, a kill on the way, the proof.
+
+`raftpay demo` calls `run_demo`. It pays with `raftpay.payments`, like `raftpay pay`, and relies on nothing that this
+reports: the proof is in proof.py. However it ends, it leaves no process behind.
+"""
+
+import contextlib
+import datetime
+import fcntl
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from raftpay.errors import ConfigError, LocalClusterError, NotCommitted, RaftpayError
+from raftpay.lab.charts.throughput_chart import render
+from raftpay.lab.charts.timeline import Ack
+from raftpay.lab.demo.failover import FailoverMoments, LeaderKiller
+from raftpay.lab.demo.proof import observe, prove, read_payment_file, read_refused
+from raftpay.lab.demo.result import DemoObservations, DemoResult, DemoSetting, conclude
+from raftpay.local.cluster import LocalCluster
+from raftpay.payments import Acknowledgement, Noun, PayOptions, Summary, pay_file
+from raftpay.payments.sample import SampleOptions, SamplePaths, write_sample
+from raftpay.payments.worker_pool import BATCHES_PER_WORKER
+
+MARKER_NAME: Final = ".raftpay-demo"
+_MARKER_TEXT: Final = "This folder belongs to `raftpay demo`, which clears away what it made here before.\n"
+CLUSTER_NAME: Final = "cluster"
+RESULT_NAME: Final = "result.json"
+PICTURE_NAME: Final = "throughput.svg"
+REFUSED_NAME: Final = "refused.csv"
+# What a demo creates, and the next one may therefore remove, including the sample and unfinished reports.
+MADE: Final = (
+    CLUSTER_NAME,
+    RESULT_NAME,
+    PICTURE_NAME,
+    "accounts.csv",
+    "payments.csv",
+    *(f"{kind}{REFUSED_NAME}{ending}" for kind in ("", "accounts-") for ending in ("", ".partial", ".new")),
+)
+
+
+@contextlib.contextmanager
+def locked_folder(folder: Path) -> Iterator[Path]:
+    """Create the folder or take over an earlier demo's, clear it, and hold it within the context.
+
+    Raises ConfigError if another demo is running there, or if no demo created the folder.
+    """
+    marker = folder / MARKER_NAME
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        if not marker.exists() and any(folder.iterdir()):
+            raise ConfigError(
+                f"{folder} is not empty, and no demo created it: nothing was touched. Name another with --out"
+            )
+        handle = os.open(marker, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    except OSError as error:
+        raise ConfigError(f"{folder} cannot be used for the demo: {error.strerror}") from error
+    try:
+        try:
+            fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            raise ConfigError(f"a demo is running in {folder}: wait for it, or name another with --out") from error
+        os.truncate(handle, 0)
+        os.write(handle, _MARKER_TEXT.encode())
+        clear(folder)
+        yield folder
+    finally:
+        os.close(handle)
+
+
+def clear(folder: Path) -> None:
+    """Remove what a demo created in its folder, and nothing else."""
+    for name in MADE:
+        path = folder / name
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink(missing_ok=True)
+
+
+PAYMENTS_MIN: Final = 300
+PAYMENTS_MAX: Final = 5_000_000
+# Small enough for an acknowledgement every few milliseconds, so that the gap shows the cluster and not the batches.
+_BATCH_MAX: Final = 250
+WORKERS_DEFAULT: Final = 2
+# One payment in so many is flawed on purpose; not a divisor of the sample's cycle of four flaws.
+_FLAWED_EVERY: Final = 4_321
+_FLAWED_MIN: Final = 7
+_ACCOUNTS_BATCH: Final = 2_000
+_PAY_PATIENCE_S: Final = 20.0
+_BOOKS_DEADLINE_S: Final = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class DemoOptions:
+    """out: the folder, new or from an earlier demo. nodes: 3 or 5. seed: determines the accounts and payments.
+    is_kept: keep the nodes' data for inspection; their logs are always kept.
+    """
+
+    out: Path
+    payments: int = 100_000
+    nodes: int = 3
+    seed: int = 1
+    accounts: int = 10_000
+    workers: int = WORKERS_DEFAULT
+    is_kept: bool = False
+
+    @property
+    def flawed(self) -> int:
+        """How many payments the sample flaws on purpose."""
+        return max(_FLAWED_MIN, self.payments // _FLAWED_EVERY)
+
+    @property
+    def batch(self) -> int:
+        """Payments per request: so few that each third of the file has more requests than the workers hold at once."""
+        return max(1, min(_BATCH_MAX, self.payments // 3 // (self.workers * BATCHES_PER_WORKER + 1)))
+
+
+@dataclass(frozen=True, slots=True)
+class DemoListener:
+    """Receives progress. say: a message. paid: how many payments are answered, and how many there are."""
+
+    say: Callable[[str], None]
+    paid: Callable[[int, int], None]
+
+
+@dataclass(slots=True)
+class _AckCollector:
+    """Collects the answers as they come. seen: monotonic time, payments and latency of each batch."""
+
+    total: int
+    failover: LeaderKiller
+    audience: DemoListener
+    answered: int = 0
+    seen: list[Ack] = field(default_factory=list)
+
+    def on_acknowledged(self, answer: Acknowledgement) -> None:
+        self.seen.append(Ack(time.monotonic(), answer.lines, answer.latency_s))
+        self.answered += answer.lines
+        self.failover.acknowledged(self.answered)
+        self.audience.paid(self.answered, self.total)
+
+
+def run_demo(options: DemoOptions, audience: DemoListener) -> DemoResult:
+    """Run the whole demo and return its result, which is also written to the folder, with the picture.
+
+    Raises ConfigError (nothing was started) or another RaftpayError; then the audience is told where the logs are.
+    """
+    with locked_folder(options.out) as folder:
+        audience.say(f"making {options.accounts:,} accounts and {options.payments:,} payments (seed {options.seed})")
+        size = SampleOptions(options.accounts, options.payments, options.seed, options.flawed)
+        sample = write_sample(folder, size)
+        try:
+            result = _run_on_cluster(options, audience, sample, folder / CLUSTER_NAME)
+        except RaftpayError:
+            logs = ", ".join(str(log) for log in sorted((folder / CLUSTER_NAME).glob("*.log")))
+            audience.say(f"the nodes' logs: {logs or 'none'}")
+            raise
+        (folder / RESULT_NAME).write_bytes(msgspec.json.format(msgspec.json.encode(result), indent=2) + b"\n")
+        (folder / PICTURE_NAME).write_text(render_chart(result), encoding="utf-8")
+        if result.is_good and not options.is_kept:
+            _remove_data(folder / CLUSTER_NAME)
+        return result
+
+
+def render_chart(result: DemoResult) -> str:
+    """The SVG of a result."""
+    count, gap = result.setting.payments, result.longest_gap_ms
+    overall = result.payments_per_s.overall or 0.0
+    verdict = "ledger balanced · digests equal" if result.is_good else "CHECKS FAILED"
+    return render(
+        result.throughput,
+        result.marks,
+        result.failover.silence,
+        title=f"The leader is killed while {count:,} payments are made",
+        subtitle=f"raftpay, {result.setting.nodes} nodes · {overall:,.0f} payments/s · longest gap "
+        f"{'-' if gap is None else f'{gap:.0f} ms'} · lost {result.lost} · doubled {result.doubled} · {verdict}",
+    )
+
+
+def _run_on_cluster(options: DemoOptions, audience: DemoListener, sample: SamplePaths, directory: Path) -> DemoResult:
+    began_at = datetime.datetime.now(tz=datetime.UTC).isoformat(timespec="seconds")
+    audience.say(f"starting {options.nodes} nodes in {directory}")
+    with LocalCluster(directory, nodes=options.nodes) as cluster:
+        leader = cluster.wait_ready()
+        audience.say(f"{leader} leads; opening {options.accounts:,} accounts")
+        _open_accounts(options, cluster, sample)
+        audience.say(f"paying {sample.payments} with {options.workers} workers, {options.batch} payments a request")
+        paying, moments, summary = _pay(options, audience, cluster, sample)
+        audience.say("all answered; checking the ledger against the file")
+        sheet = read_payment_file(sample.accounts, sample.payments)
+        addresses = {name: cluster.address(name) for name in cluster.names}
+        # Walk the ledger of the node that was killed: it is the most likely to be wrong.
+        observed = observe(addresses, sheet.ids, asked=moments.killed, deadline_s=_BOOKS_DEADLINE_S)
+        proof = prove(sheet, read_refused(summary.report), observed, flawed=options.flawed)
+        audience.say("stopping the nodes")
+    processors = os.cpu_count() or 1
+    setting = DemoSetting(
+        nodes=options.nodes,
+        payments=options.payments,
+        accounts=options.accounts,
+        seed=options.seed,
+        workers=options.workers,
+        batch=options.batch,
+        processors=processors,
+    )
+    story = DemoObservations(setting, began_at, paying.seen, moments, summary.rejected, options.flawed)
+    return conclude(story, proof, observed.ledger_check)
+
+
+def _open_accounts(options: DemoOptions, cluster: LocalCluster, sample: SamplePaths) -> None:
+    report = sample.accounts.with_name(f"accounts-{REFUSED_NAME}")
+    opening = PayOptions(sample.accounts, cluster.addresses, Noun.ACCOUNTS, batch=_ACCOUNTS_BATCH, report=report)
+    opened = pay_file(opening)
+    if opened.created != options.accounts:
+        raise LocalClusterError(
+            f"{opened.created} of {options.accounts} accounts were opened ({opened.ending} {opened.trouble})".rstrip()
+        )
+
+
+def _pay(
+    options: DemoOptions, audience: DemoListener, cluster: LocalCluster, sample: SamplePaths
+) -> tuple[_AckCollector, FailoverMoments, Summary]:
+    """Pay the file while the leader dies and returns. Ends when everything is answered and the node has caught up."""
+    failover = LeaderKiller(cluster, kill_at=options.payments // 3, start_at=options.payments * 2 // 3)
+    paying = _AckCollector(options.payments, failover, audience)
+    orders = PayOptions(
+        sample.payments,
+        cluster.addresses,
+        workers=options.workers,
+        batch=options.batch,
+        patience_s=_PAY_PATIENCE_S,
+        report=sample.payments.with_name(REFUSED_NAME),
+        skips_malformed=True,
+    )
+    with ThreadPoolExecutor(max_workers=1, thread_name_prefix="raftpay-failover") as thread:
+        try:
+            # Inside the `try`: Ctrl-C may arrive when the thread is running but we do not have its future yet.
+            playing = thread.submit(failover.run)
+            summary = pay_file(orders, on_acknowledged=paying.on_acknowledged, on_notice=audience.say)
+            if summary.ending != "done":
+                if playing.done():
+                    # A problem with the nodes explains it better than the payer can.
+                    playing.result()
+                raise NotCommitted(f"only {summary.lines} of {options.payments} lines were answered: {summary.trouble}")
+            return paying, playing.result(), summary
+        finally:
+            failover.abandon()
+
+
+def _remove_data(directory: Path) -> None:
+    """Delete the nodes' data, which takes the most space; logs and configuration stay."""
+    for path in directory.iterdir():
+        if path.is_dir():
+            shutil.rmtree(path)

@@ -1,0 +1,292 @@
+"""What drills have in common in which a cluster is lost: the loss, and a new cluster that goes on with its books.
+
+`raftpay drill quorum`: the majority of the disks is lost, and a new cluster begins with what the last one has.
+
+`raftpay drill restore`: every disk of a cluster is lost, and the books come back from the backup.
+
+On clusters made for the drill the disks are lost indeed. Of a cluster in use the backup is restored into a temporary
+copy beside it, as if it had been lost at that moment; it is only read.
+"""
+
+import shutil
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+from raftpay.admin.discovery import survey_cluster
+from raftpay.admin.probe import ask_or_raise
+from raftpay.backup.repository import BackupHistory, BackupRepository, RestoreRecipe, SavedState, open_backups
+from raftpay.client import Client, NodeStatus
+from raftpay.config import ClusterConfig, load, render_local
+from raftpay.errors import NotCommitted
+from raftpay.failover.quorum_loss import execute_plan, make_plan
+from raftpay.failover.restore import RestoreSummary, preview, restore
+from raftpay.lab.drills.load import Payers
+from raftpay.lab.drills.report import DrillLog, PaymentSums, payments
+from raftpay.lab.drills.verification import DrillFinding, LedgerSize, ledger_size, verify_ledger
+from raftpay.ledger import CreateTransferResult, TransferQuery
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.local.cluster import CONFIG_NAME, LocalCluster
+from raftpay.local.ports import free_pairs
+from raftpay.protocol import DigestAt, Operations, ReadRequest, Request, TransfersRequest
+
+RECOVERY_TIMEOUT_S: Final = 60.0
+_SENT_AT_A_TIME: Final = 5_000
+_PAUSE_S: Final = 0.02
+
+
+@dataclass(frozen=True, slots=True)
+class Recovered:
+    """A cluster with the old books that takes payments again. sums: posted debits in them, by currency."""
+
+    cluster: LocalCluster
+    restored: RestoreSummary
+    sums: dict[str, int]
+
+
+def lose_nodes(cluster: LocalCluster, names: Sequence[str], payers: Payers, drill_log: DrillLog) -> None:
+    """Lose these nodes with their disks, so that nobody can pay any more, and stop the others."""
+    drill_log.ledger = ledger_size(cluster.address(names[0]))
+    drill_log.struck_at = time.monotonic()
+    for name in names:
+        cluster.kill(name)
+    for name in names:
+        shutil.rmtree(cluster.config.node(name).data)
+    while survey_cluster(nodes_of(cluster)).leader is not None:
+        time.sleep(_PAUSE_S)
+    drill_log.moments["detected"] = time.monotonic()
+    payers.abandon()
+    cluster.kill_all()
+
+
+@contextmanager
+def recovered(
+    folder: Path, drill_log: DrillLog, begin: Callable[[ClusterConfig], RestoreSummary]
+) -> Iterator[Recovered]:
+    """Begin a new cluster in this folder, open its books, and pay there.
+
+    begin: writes the data directories of all nodes of the cluster file.
+    """
+    drill_log.moments["decided"] = time.monotonic()
+    restored = begin(write_config(folder, drill_log))
+    with LocalCluster(folder) as cluster:
+        address = cluster.address(cluster.wait_leader())
+        drill_log.moments["restored"] = time.monotonic()
+        totals = ask_or_raise(address, Operations.trial_balance, ReadRequest()).totals
+        with Client(cluster.addresses, deadline_s=RECOVERY_TIMEOUT_S) as client:
+            client.open_books()
+        finding = pay_after_recovery(cluster, drill_log)
+        yield Recovered(cluster, restored, {line.currency: line.debits_posted for line in totals})
+        drill_log.findings.append(finding)
+        cluster.kill_all()
+
+
+def write_config(folder: Path, drill_log: DrillLog, settings: str = "") -> ClusterConfig:
+    """The cluster file of another cluster for the books of the one that is drilled."""
+    folder.mkdir()
+    text = render_local(cluster_id=drill_log.cluster_id, ports=free_pairs(drill_log.nodes))
+    (folder / CONFIG_NAME).write_text(text + settings)
+    return load(folder / CONFIG_NAME)
+
+
+def pay_after_recovery(cluster: LocalCluster, drill_log: DrillLog) -> DrillFinding:
+    """Pay in the cluster that has replaced the lost one. Returns whether its books have these payments."""
+    with Payers(cluster.addresses) as payers:
+        payers.wait_for_more(1)
+        drill_log.moments["first_payment"] = payers.acks[0].at_s
+        cluster.wait_ready()
+        drill_log.moments["redundant"] = time.monotonic()
+        payers.wait_for_more(drill_log.step)
+        payers.finish()
+    drill_log.acks = [*drill_log.acks, *payers.acks]
+    said = f"{payers.sent:,} on each of {drill_log.nodes} nodes"
+    return verify_ledger(nodes_of(cluster), payers).summary("payments made after the recovery are in the ledger", said)
+
+
+def verify_and_resend(
+    payers: Payers, cluster: LocalCluster, drill_log: DrillLog, say: Callable[[str], None], *, until_ns: int
+) -> None:
+    """Find what the cluster lacks of what these payers were told before the disaster, and send it again.
+
+    until_ns: the time of the books with which it began, and at least one that was seen to be safe before the disaster.
+        Otherwise a recovery that leaves out too much would set its own mark.
+    """
+    verdict = verify_ledger(nodes_of(cluster), payers, until_ns=until_ns)
+    drill_log.findings += verdict.findings
+    drill_log.lost = payments(payers, verdict.missing)
+    drill_log.at_risk = payments(payers, [*verdict.missing, *payers.open()])
+    if verdict.missing:
+        told_ns = [payers.acknowledged_at(number) or 0 for number in payers.acknowledged()]
+        oldest_ns = min(payers.acknowledged_at(number) or 0 for number in verdict.missing)
+        drill_log.lost_age_s = (max(told_ns) - oldest_ns) / 1e9
+    say(f"{len(verdict.missing):,} acknowledged payments are missing; sending all of them again")
+    made = _send_again(cluster, payers)
+    claim = "sent again, what was lost is made, and nothing is paid twice"
+    drill_log.findings.append(
+        verify_ledger(nodes_of(cluster), payers).summary(claim, f"{made:,} made, all others were there")
+    )
+
+
+def restore_into(
+    backups: BackupRepository, recipe: RestoreRecipe, config: ClusterConfig, *, is_copy: bool = False
+) -> RestoreSummary:
+    """Restore the books into the data directories of this cluster file."""
+    return restore(backups, recipe, config, time.time_ns(), sizes=WindowSizes(), is_copy=is_copy)
+
+
+def wait_backed_up(
+    backups: BackupRepository, cluster_id: str, bootstrap_id: int | None, *, index: int
+) -> BackupHistory:
+    """Wait until the backup has everything up to that log entry. Raises NotCommitted."""
+    give_up_at = time.monotonic() + RECOVERY_TIMEOUT_S
+    while time.monotonic() < give_up_at:
+        if backups.histories(cluster_id, is_whole=False):
+            history = backups.history(cluster_id, bootstrap_id, is_whole=False)
+            if history.end >= index:
+                return history
+        time.sleep(_PAUSE_S)
+    raise NotCommitted(
+        f"the backup does not reach log entry {index:,} after {RECOVERY_TIMEOUT_S:g} s: it has stalled, or belongs to "
+        "another cluster. See `raftpay status`"
+    )
+
+
+def nodes_of(cluster: LocalCluster) -> dict[str, str]:
+    """The client addresses, by name."""
+    return dict(zip(cluster.names, cluster.addresses, strict=True))
+
+
+def _send_again(cluster: LocalCluster, payers: Payers) -> int:
+    """Send everything again that was acknowledged. Returns how many payments were made by that."""
+    made, numbers = 0, payers.acknowledged()
+    with Client(cluster.addresses, deadline_s=RECOVERY_TIMEOUT_S) as client:
+        while some := list(islice(numbers, _SENT_AT_A_TIME)):
+            outcomes = client.create_transfers([payers.transfer(number) for number in some], sent_before=True)
+            made += sum(outcome.result is CreateTransferResult.CREATED for outcome in outcomes)
+    return made
+
+
+def drill_quorum(folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:
+    """Lose the leader's disk and another one of a cluster made for this drill."""
+    with LocalCluster(folder / "lost") as cluster, Payers(cluster.addresses) as payers:
+        drill_log.cluster_id, drill_log.acks = cluster.config.cluster_id, payers.acks
+        payers.wait_for_more(drill_log.step)
+        leader = cluster.wait_leader()
+        *others, left = sorted(cluster.names, key=lambda name: name != leader)
+        drill_log.disaster = f"the disks of {' and '.join(others)} are lost"
+        safe_ns = cluster.wait_answer(left).ledger_time
+        lose_nodes(cluster, others, payers, drill_log)
+        survivor = cluster.config.node(left).data
+    plan = make_plan([survivor], WindowSizes())
+    say(f"{left} is left, with {len(plan.doubtful):,} transfers in doubt; a new cluster begins with its ledger")
+    with recovered(
+        folder / "recovered", drill_log, lambda config: execute_plan(plan, config, time.time_ns(), sizes=WindowSizes())
+    ) as found:
+        verify_and_resend(payers, found.cluster, drill_log, say, until_ns=max(found.restored.time, safe_ns))
+
+
+# The backup is usually a second behind.
+_BEHIND_S_MAX: Final = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class LiveNode:
+    """A node of a cluster in use, which is only asked. leader: the client address of its leader."""
+
+    status: NodeStatus
+    address: str
+    leader: str
+    certificate: Path | None
+
+
+def drill_restore(folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:
+    """Destroy a cluster made for this drill, and bring its books back."""
+    target = folder / "backup"
+    target.mkdir()
+    backups, drill_log.target = open_backups(target.as_uri(), None), target.as_uri()
+    with (
+        LocalCluster(folder / "lost", settings=f'[backup]\ntarget = "{target.as_uri()}"\n') as cluster,
+        Payers(cluster.addresses) as payers,
+    ):
+        drill_log.cluster_id, drill_log.acks = cluster.config.cluster_id, payers.acks
+        payers.wait_for_more(drill_log.step)
+        # So that the payers' accounts are in the backup, however soon the disks are lost.
+        safe = cluster.wait_answer(cluster.wait_leader())
+        wait_backed_up(backups, drill_log.cluster_id, None, index=safe.applied_index)
+        payers.wait_for_more(drill_log.step)
+        drill_log.disaster = "all disks are lost"
+        lose_nodes(cluster, cluster.names, payers, drill_log)
+    say(f"{payers.sent:,} payments were sent when all disks were lost; restoring from the backup")
+    history = backups.history(drill_log.cluster_id)
+    recipe = history.recipe(history.end)
+    with recovered(folder / "restored", drill_log, lambda config: restore_into(backups, recipe, config)) as found:
+        verify_and_resend(payers, found.cluster, drill_log, say, until_ns=max(found.restored.time, safe.ledger_time))
+
+
+def drill_restore_live(live: LiveNode, backups: BackupRepository, folder: Path, drill_log: DrillLog) -> None:
+    """Restore the backup of a running cluster beside it, as it is now. What reaches the backup later does not count."""
+    drill_log.struck_at, drill_log.disaster = time.monotonic(), "as if lost now"
+    began_ns = time.time_ns()
+    # The backup first: a payment between the two looks counts as lost, never as saved.
+    history = backups.history(live.status.cluster_id, live.status.founding_id, is_whole=False)
+    recipe = history.recipe(history.end)
+    now = ask_or_raise(live.leader, Operations.status, Request(), certificate=live.certificate)
+    totals = ask_or_raise(live.leader, Operations.trial_balance, ReadRequest(), certificate=live.certificate).totals
+    # The ledger's time is that of its last entry, which may be seconds old.
+    now_ns = max(now.ledger_time, began_ns)
+    drill_log.ledger = LedgerSize(now.accounts, now.transfers)
+    with recovered(
+        folder / "restored", drill_log, lambda config: restore_into(backups, recipe, config, is_copy=True)
+    ) as found:
+        sums = {line.currency: line.debits_posted - found.sums.get(line.currency, 0) for line in totals}
+    if (missing := now.transfers - found.restored.transfers) > 0:
+        drill_log.lost = drill_log.at_risk = PaymentSums(
+            missing, {currency: some for currency, some in sums.items() if some}
+        )
+        drill_log.lost_age_s = (now_ns - _first_missing_ns(live, found.restored)) / 1e9
+    behind = f"{drill_log.lost.count:,} payments were in no backup, the oldest for {drill_log.lost_age_s:.1f} s"
+    drill_log.findings.append(
+        DrillFinding(
+            f"the backup was at most {_BEHIND_S_MAX:g} s behind when the drill began",
+            drill_log.lost_age_s <= _BEHIND_S_MAX,
+            behind if drill_log.lost.count else "it had every payment",
+        )
+    )
+    drill_log.findings.insert(0, _compare(live, backups, recipe))
+
+
+def _first_missing_ns(live: LiveNode, restored: RestoreSummary) -> int:
+    """The time of the oldest transfer that the restored ledger lacks."""
+    asked = TransfersRequest(TransferQuery(time_from=restored.time + 1, limit=1))
+    page = ask_or_raise(live.leader, Operations.query_transfers, asked, certificate=live.certificate)
+    return page.items[0].timestamp if page.items else restored.time
+
+
+def _compare(live: LiveNode, backups: BackupRepository, restored: RestoreRecipe) -> DrillFinding:
+    """Rebuild the ledger through the restored point to one of which the node gives a digest: it has none of the past.
+
+    Raises CorruptionError if they differ; NotCommitted if the backup does not get there.
+    """
+    cluster_id, bootstrap_id = live.status.cluster_id, live.status.founding_id
+    memory = ask_or_raise(live.address, Operations.state_digest, DigestAt(restored.index), certificate=live.certificate)
+    recipe = wait_backed_up(backups, cluster_id, bootstrap_id, index=memory.index).recipe(memory.index)
+    while recipe.first > restored.first and recipe.older is not None:
+        recipe = recipe.older()
+    state = SavedState(
+        cluster_id=cluster_id,
+        founding_id=bootstrap_id,
+        node=live.status.name,
+        taken_ns=time.time_ns(),
+        index=memory.index,
+        digest=memory.digest,
+        snapshot=None,
+    )
+    preview(
+        backups, replace(recipe, states={**recipe.states, memory.index: state}), time.time_ns(), sizes=WindowSizes()
+    )
+    said = f"digest {memory.digest[:16]} at log entry {memory.index:,}, as in the memory of {live.status.name}"
+    return DrillFinding("the restored ledger is that of the running cluster", True, said)

@@ -1,0 +1,146 @@
+"""The routes behind the dashboard's buttons: they start a load, and kill, pause and slow nodes. Only `raftpay up` has
+them, and only without TLS, because no role is meant to allow that.
+"""
+
+import asyncio
+import time
+from collections import deque
+from typing import TYPE_CHECKING, Final, Literal
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from raftpay.errors import ConfigError, LocalClusterError
+from raftpay.gateway.api.cluster import ActivityParams
+from raftpay.gateway.handlers import ApiInput
+from raftpay.gateway.problems import problem
+from raftpay.gateway.routes import ApiCall, Route, route
+from raftpay.local.cluster import LocalCluster
+from raftpay.local.control import ControlRequest, send
+from raftpay.local.sickness import USUAL
+
+if TYPE_CHECKING:
+    from raftpay.lab.drills.dashboard_load import DashboardLoad
+
+_DEEDS_MAX: Final = 200
+_STRENGTHS: Final = {"disk": "disk_ms", "cpu": "cpu_percent", "link": "link_ms"}
+_LABELS: Final = {
+    "kill": "{} killed",
+    "start": "{} started",
+    "pause": "{} paused",
+    "resume": "{} resumed",
+    "cure": "{} cured",
+    "disk": "{}: slow disk",
+    "cpu": "{}: slow CPU",
+    "link": "{}: slow link",
+}
+
+
+class NodeOrder(ApiInput, frozen=True):
+    """node: a name, or "leader". disk, cpu, link: slow that as well."""
+
+    node: str
+    action: Literal["kill", "start", "pause", "resume", "cure", "disk", "cpu", "link"]
+
+
+class LoadOrder(ApiInput, frozen=True):
+    is_running: bool
+
+
+class TesterAction(Struct, frozen=True):
+    """What the tester did. time_s: in seconds since the epoch."""
+
+    time_s: float
+    label: str
+
+
+class NodeProcessState(Struct, frozen=True):
+    """state: a NodeState. sickness: in words; empty for none."""
+
+    name: str
+    state: str
+    sickness: str
+
+
+class TesterState(Struct, frozen=True):
+    """load: the last one, as a watched_load.Progress; None before the first."""
+
+    nodes: list[NodeProcessState]
+    deeds: list[TesterAction]
+    load: Struct | None
+
+
+class DashboardTester:
+    """Runs on the supervisor's loop, and gives it orders as `raftpay local` does."""
+
+    def __init__(self, cluster: LocalCluster) -> None:
+        self._cluster = cluster
+        self._deeds: deque[TesterAction] = deque(maxlen=_DEEDS_MAX)
+        self._load: DashboardLoad | None = None
+        self._load_lock = asyncio.Lock()
+
+    def routes(self) -> list[Route]:
+        """Call it once the cluster is open."""
+        if self._cluster.config.tls is not None:
+            return []
+        options = {"is_described": False, "writes_ledger": False}
+        return [
+            route("GET", "/v1/tester", **options)(self._get),
+            route("POST", "/v1/tester/node", **options)(self._order_node),
+            route("POST", "/v1/tester/load", **options)(self._order_load),
+        ]
+
+    async def aclose(self) -> None:
+        async with self._load_lock:
+            if self._load is not None:
+                await asyncio.to_thread(self._load.abandon)
+
+    async def _get(self, call: ApiCall, query: ActivityParams) -> TesterState:
+        cluster = self._cluster
+        nodes = [NodeProcessState(name, cluster.state(name), str(cluster.sickness(name))) for name in cluster.names]
+        return TesterState(nodes, list(self._deeds), self._load.progress(query.seconds) if self._load else None)
+
+    async def _order_node(self, call: ApiCall, body: NodeOrder) -> TesterAction:
+        asked_s = time.time()
+        try:
+            name = await asyncio.to_thread(self._send, body)
+        except ConfigError as error:
+            raise problem("field", str(error), field="node") from error
+        except LocalClusterError as error:
+            raise problem("outcome_unknown", str(error)) from error
+        return self._note(_LABELS[body.action].format(name), asked_s)
+
+    def _send(self, asked: NodeOrder) -> str:
+        """Blocks. Returns the node's name."""
+        cluster, node, action = self._cluster, asked.node, asked.action
+        match action:
+            case "disk" | "cpu" | "link":
+                strength = _STRENGTHS[action]
+                order = ControlRequest(
+                    "slow", node, replace(cluster.sickness(node), **{strength: getattr(USUAL, strength)})
+                )
+            case _:
+                order = ControlRequest(action, node)
+        return send(cluster.directory, order).node
+
+    async def _order_load(self, call: ApiCall, body: LoadOrder) -> TesterAction:
+        async with self._load_lock:
+            if body.is_running == bool(self._load and self._load.is_running):
+                return TesterAction(time.time(), "the load runs already" if body.is_running else "no load runs")
+            if self._load is not None and not body.is_running:
+                self._load.stop()
+                return self._note("load stopped", time.time())
+            self._load = await asyncio.to_thread(self._start_load)
+            return self._note("load started", time.time())
+
+    def _start_load(self) -> "DashboardLoad":
+        # Not at the top, so that `raftpay up` starts sooner.
+        from raftpay.lab.drills.dashboard_load import DashboardLoad  # noqa: PLC0415
+
+        if self._load is not None:
+            self._load.abandon()
+        return DashboardLoad(self._cluster.addresses).start()
+
+    def _note(self, label: str, time_s: float) -> TesterAction:
+        self._deeds.append(deed := TesterAction(time_s, label))
+        return deed

@@ -1,0 +1,134 @@
+"""An armed standby in the simulator: its operator arms it, and then only watches. Called by failover.py.
+
+A lull may come before the disaster: the first cluster is silent, but the target is away or full, or a pause is in
+force. New faults strike the standby once it has decided, and the first cluster may come back just then. Besides all
+that must hold of any promotion,
+1. it decides only a whole silence after it was armed, and after a lull; or AFTER_FULL_S after the target was full;
+2. it does take over, unless it says what holds it back. Then the operator promotes it.
+"""
+
+import asyncio
+import math
+import random
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftpay.client import AsyncClient
+from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
+from raftpay.failover.auto_promotion import ArmingRecord
+from raftpay.lab.sim.backup_scenario import TARGET, QuietPeriod, SimBackup
+from raftpay.lab.sim.cluster import SimCluster
+from raftpay.lab.sim.linearizability import CLOCK_RATE_ERROR_MAX
+from raftpay.lab.sim.node import leader_of
+from raftpay.lab.sim.object_store import EVERYONE, StoreCondition, StoreRoute
+from raftpay.lab.sim.settings import CLUSTER
+from raftpay.protocol.recovery import SILENCE_S_MIN
+
+QUIET_PERIOD_S: Final = SILENCE_S_MIN + 6.0
+# A standby does not notice a full target early in a silence, so less of the silence may be left once there is room.
+AFTER_FULL_S: Final = 5.0
+# The standby's weather stays as it is for so long after the disaster. It never has a whole silence of good weather.
+STORM_S: Final = (0.0, 6.0)
+# Faults go on for so long after the decision.
+AFTER_DECISION_S: Final = 10.0
+# The operator steps in if the standby has been held back for so long.
+WAIT_TIMEOUT_S: Final = 10.0
+POLL_S: Final = 0.25
+# In this share of runs the first cluster comes back during the promotion.
+FALSE_ALARMS: Final = 0.3
+
+
+class ArmedStandby:
+    """standby: gives its present cluster. needs_operator: he must promote it."""
+
+    def __init__(
+        self, seed: int, first: SimCluster, backup: SimBackup, standby: Callable[[], SimCluster | None]
+    ) -> None:
+        self._rng = random.Random(f"unattended {seed}")
+        self._first, self._backup, self._standby = first, backup, standby
+        self._schedule, self._trace = first.world.schedule, first.world.invariants.trace
+        self.record = ArmingRecord(
+            StoreRoute(self._schedule, self._rng, backup.route.buckets).open_store(TARGET), CLUSTER
+        )
+        self.needs_operator, self.decided_s = not backup.scenario.is_armed, math.inf
+        self._quiet_s, self._held_s = 0.0, 0.0
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the faults may end."""
+        return self.needs_operator or self._schedule.now_s > self.decided_s + AFTER_DECISION_S
+
+    async def arm(self, client: AsyncClient, strike: Callable[[], None], on_decided: Callable[[], None]) -> None:
+        """strike: the disaster, which follows. on_decided: begins more faults."""
+        self._quiet_s = self._schedule.now_s
+        while self._schedule.now_s < self._quiet_s + WAIT_TIMEOUT_S:
+            with suppress(NotCommitted, OutcomeUnknown, Rejected):
+                await client.arm_standby(SILENCE_S_MIN, admits=self._rng.random() < 0.5, deadline_s=1.0)
+                break
+            await asyncio.sleep(POLL_S)
+        self._schedule.after(0.0, self._begin, strike, on_decided)
+
+    def _begin(self, strike: Callable[[], None], on_decided: Callable[[], None]) -> None:
+        quiet_period, route, struck_s = self._backup.scenario.quiet_period, self._backup.route, 0.0
+        if quiet_period is not None and (cluster := self._standby()) is not None:
+            self._trace.note("a lull", quiet_period.value)
+            self._quiet_s, struck_s = (
+                self._schedule.now_s + QUIET_PERIOD_S,
+                QUIET_PERIOD_S + self._rng.uniform(0.5, 4.0),
+            )
+            routes = route, cluster.world.site.route
+            self._set_store_health(is_sound=True)
+            if quiet_period is QuietPeriod.PAUSE:
+                self.record.change(
+                    lambda old: replace(old, paused_until_ns=route.clock_ns() + int(QUIET_PERIOD_S * 1e9))
+                )
+                self._first.switch_off()
+            else:
+                for one in routes:
+                    one.cuts[EVERYONE] = (
+                        StoreCondition.FULL if quiet_period is QuietPeriod.FULL else self._backup.scenario.cut
+                    )
+            self._schedule.after(QUIET_PERIOD_S, self._bring_back, *routes)
+        self._schedule.after(struck_s, strike)
+        self._schedule.after(struck_s + self._rng.uniform(*STORM_S), lambda: self._set_store_health(is_sound=True))
+        self._schedule.after(struck_s, self._look, on_decided)
+
+    def _bring_back(self, *routes: StoreRoute) -> None:
+        self._first.switch_on()
+        for route in routes:
+            route.cuts.pop(EVERYONE, None)
+
+    def _set_store_health(self, *, is_sound: bool) -> None:
+        if (cluster := self._standby()) is not None:
+            cluster.world.site.route.is_sound = is_sound or not self._backup.scenario.healthy_weight
+
+    def _look(self, on_decided: Callable[[], None]) -> None:
+        now_s = self._schedule.now_s
+        if self.decided_s == math.inf and (evidence := self.record.read()[1].evidence):
+            self._trace.note("the standby has decided", evidence)
+            self.decided_s = now_s
+            needed_s = AFTER_FULL_S if self._backup.scenario.quiet_period is QuietPeriod.FULL else SILENCE_S_MIN
+            if (silent_s := now_s - self._quiet_s) < needed_s * (1 - CLOCK_RATE_ERROR_MAX):
+                self._trace.violated("no needless promotion", f"{silent_s:.1f} s after a lull or arming: {evidence}")
+            on_decided()
+            if self._rng.random() < FALSE_ALARMS:
+                self._schedule.after(self._rng.uniform(0.0, AFTER_DECISION_S), self._bring_back, self._backup.route)
+        self._held_s = self._held_s + POLL_S if self._is_held_back() else 0.0
+        self.needs_operator = self._held_s > WAIT_TIMEOUT_S
+        if not self.needs_operator:
+            self._schedule.after(POLL_S, self._look, on_decided)
+
+    def _is_held_back(self) -> bool:
+        """As `raftpay standby status` shows it. A promotion that waits for the lease is not."""
+        leader = None if (cluster := self._standby()) is None else leader_of(cluster.members)
+        if leader is None or leader.process is None or leader.process.replica.machine.epoch.is_open:
+            return cluster is None
+        info = leader.process.node.service.reporter.following()
+        if info is None or info.arming is None:
+            return True
+        return "promote --accept-loss" in info.arming.held_back or (
+            info.arming.state in ("armed", "paused") and info.arming.held_back != ""
+        )

@@ -1,0 +1,262 @@
+"""Harms the backup of the first cluster, and then compares what `raftpay status` says with what a restore gives.
+
+During the faults the target loses objects, and the node that ships is cut off from it. In some runs a long outage
+follows, while all else is well. It must hold that
+1. the status is not healthy while a restore fails, or lacks what was committed, for longer than REPORTED_S;
+2. if only the node that ships is cut off, another one has shipped within REPLACED_S;
+3. once the target answers, the backup is whole and the status healthy within REPAIRED_S.
+
+Called by simulation.py.
+
+Test restores: beside the running cluster, the operator restores its backup with production's own cluster file.
+
+He opens the result, and pays in it. If he has forgotten `--copy`, he keeps trying `raftpay open` until the target's
+outage is over, and only then does what its error says. It must hold that
+1. nothing but a copy opens;
+2. neither of them writes or removes any object, so production is never fenced;
+3. the copy takes test payments, and none of a payer who has the addresses of both.
+
+Called by simulation.py.
+"""
+
+import asyncio
+import random
+from collections.abc import Callable
+from typing import Final
+
+from raftpay.client import ClientError
+from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
+from raftpay.health import backup_problem
+from raftpay.lab.sim.backup_scenario import SHIPPER, STANDBY_CONFIG, BackupSite, ScenarioEnding, SimBackup, TrialKind
+from raftpay.lab.sim.clients import ClientProcess
+from raftpay.lab.sim.cluster import SimCluster, program_for, restored_cluster
+from raftpay.lab.sim.linearizability import ANSWERED
+from raftpay.lab.sim.node import SimNode
+from raftpay.lab.sim.node_process import SimProcess
+from raftpay.lab.sim.object_store import EVERYONE
+from raftpay.lab.sim.settings import client_address
+from raftpay.ledger.types import Account
+from raftpay.protocol import NodeStatus
+
+# As docs/guides/backup.md states them.
+REPORTED_S: Final = 60.0
+REPLACED_S: Final = 15.0
+REPAIRED_S: Final = 30.0
+# For so long after REPORTED_S the status must stay unhealthy.
+WATCHED_S: Final = 8.0
+RESTARTS_S: Final = (5.0, 15.0)
+POLL_S: Final = 0.5
+RESTORE_EVERY_S: Final = 2.0
+ANSWER_S: Final = 0.05
+
+
+class BackupHealthChecker:
+    """wait: lets so many seconds pass. pay: makes a payment, and returns once it is acknowledged."""
+
+    def __init__(
+        self, seed: int, first: SimCluster, backup: SimBackup, *, wait: Callable[[float], None], pay: Callable[[], None]
+    ) -> None:
+        self._rng = random.Random(f"upkeep {seed}")
+        self._first, self._backup, self._wait, self._pay = first, backup, wait, pay
+        self._schedule, self._trace = first.world.schedule, first.world.invariants.trace
+        self._is_over = False
+
+    def begin(self) -> None:
+        for at_s, kind in self._backup.scenario.losses:
+            self._schedule.at(at_s, self._backup.lose, kind)
+        for at_s, lasts_s in self._backup.scenario.shipper_cuts:
+            self._schedule.at(at_s, self._cut_alone, lasts_s)
+
+    def _cut_alone(self, lasts_s: float) -> None:
+        if not self._is_over and (name := self._shipper()):
+            self._cut(name)
+            self._schedule.after(lasts_s, lambda: self._is_over or self._backup.route.cuts.pop(name, None))
+
+    def _cut(self, name: str) -> None:
+        self._trace.note("cut off from the target", name, self._backup.scenario.cut.name)
+        self._backup.route.cuts[name] = self._backup.scenario.cut
+
+    def _shipper(self) -> str:
+        """The first follower by name, which is the one that ships unless it has made way."""
+        return min((member.name for member in self._first.present() if member.role == "follower"), default="")
+
+    def stop_faults(self) -> None:
+        self._is_over = True
+        for member in self._first.members:
+            self._backup.route.cuts.pop(member.name, None)
+
+    # ---- after the faults
+
+    def check(self) -> None:
+        """Go through the outage, if there is one, and wait for the repair. Raises ViolationError."""
+        scenario, cuts = self._backup.scenario, self._backup.route.cuts
+        if not self._backup.is_used or scenario.ending is not ScenarioEnding.KEPT:
+            return
+        if scenario.outage == EVERYONE:
+            self._cut(EVERYONE)
+            # With a lease, payments may have to wait for the target.
+            if scenario.lease_s is None:
+                self._pay()
+            self._watch()
+        elif scenario.outage == SHIPPER:
+            self._wait_until_whole("the backup is repaired", REPAIRED_S)
+            self._cut(self._shipper())
+            self._pay()
+            self._wait_until_whole("a node that cannot ship is replaced", REPLACED_S)
+        cuts.clear()
+        self._wait_until_whole("the backup is repaired", REPAIRED_S)
+
+    def _watch(self) -> None:
+        """Nothing can be shipped meanwhile, so what a restore lacks now it lacks until the end."""
+        index, begun_s = self._first.world.invariants.commit_max, self._schedule.now_s
+        restart_s = begun_s + self._rng.uniform(*RESTARTS_S)
+        while (lasted_s := self._schedule.now_s - begun_s) < REPORTED_S + WATCHED_S:
+            if self._backup.scenario.restarts and self._schedule.now_s > restart_s:
+                restart_s += self._rng.uniform(*RESTARTS_S)
+                self._rng.choice(self._first.present()).end(why="restarted by its operator")
+            self._wait(POLL_S)
+            if lasted_s > REPORTED_S and not self._complaint() and (lack := self._lack(index)):
+                raise self._trace.violated("a healthy status is true", f"for {lasted_s:.0f} s {lack}")
+
+    def _wait_until_whole(self, promise: str, within_s: float) -> None:
+        index, end_s = self._first.world.invariants.commit_max, self._schedule.now_s + within_s
+        while problem := self._complaint() or self._lack(index):
+            if self._schedule.now_s > end_s:
+                raise self._trace.violated(promise, f"after {within_s:.0f} s {problem}")
+            self._wait(RESTORE_EVERY_S)
+
+    def _lack(self, index: int) -> str:
+        """Why a plain `raftpay restore` does not give the ledger up to that entry, or ""."""
+        with self._backup.rebuilt(self._backup.objects, accepts_gap=False) as state:
+            if isinstance(state, str):
+                return f"a restore fails: {state}"
+            return f"a restore ends at entry {state.index}, before {index}" if state.index < index else ""
+
+    def _complaint(self) -> str:
+        """Why `raftpay status` does not exit with 0, or ""."""
+        nodes: list[NodeStatus] = []
+
+        def ask(process: SimProcess) -> None:
+            nodes.append(process.node.service.reporter.status())
+
+        for process in filter(None, map(_open_process, self._first.present())):
+            process.loop.deliver(ask, process)
+        self._wait(ANSWER_S)
+        leader = max((node for node in nodes if node.is_ready and node.has_quorum), key=_term, default=None)
+        problem = "there is no leader" if leader is None else leader.refusal or backup_problem(leader, nodes)
+        return problem and f"the status says: {problem}"
+
+
+def _open_process(member: SimNode) -> SimProcess | None:
+    return member.process if member.process is not None and member.process.is_open else None
+
+
+def _term(node: NodeStatus) -> int:
+    return node.term
+
+
+NODES: Final = 3
+BEGINS_S: Final = (2.0, 6.0)
+RETRY_S: Final = 1.0
+# Long enough for every node of the copy to begin shipping, if it did.
+RUNS_S: Final = 4.0
+ADVICE: Final = "raftpay restore --copy"
+ACCOUNT: Final = "a test"
+
+
+class RestoreTrial:
+    """first: production. number: of the restored cluster's first node. is_done: the copy is used and stopped."""
+
+    def __init__(self, seed: int, first: SimCluster, backup: SimBackup, *, number: int) -> None:
+        self._rng = random.Random(f"trial {seed}")
+        self._first, self._backup = first, backup
+        self._schedule, self._trace = first.world.schedule, first.world.invariants.trace
+        self.is_done = backup.scenario.trial is None
+        self._is_copy = backup.scenario.trial is TrialKind.COPY
+        self._is_stubborn = backup.scenario.outage == EVERYONE
+        self._names = [] if self.is_done else [f"n{number + place}" for place in range(NODES)]
+        self._cluster: SimCluster | None = None
+        self._operator: ClientProcess | None = None
+
+    @property
+    def addresses(self) -> list[str]:
+        """Those that payers are given by mistake."""
+        return [client_address(name) for name in self._names] if self._is_copy else []
+
+    def begin(self) -> None:
+        if not self.is_done:
+            self._schedule.after(self._rng.uniform(*BEGINS_S), self._restore)
+
+    def relent(self) -> None:
+        """The outage is over."""
+        self._is_stubborn = False
+
+    def close(self) -> None:
+        """Leave no task behind."""
+        if self._cluster is not None:
+            self._cluster.close()
+        if self._operator is not None:
+            self._operator.loop.die()
+
+    def _restore(self) -> None:
+        # A firewall may stand between the test and production.
+        knock = self._rng.choice([self._first.knock, lambda _address: None])
+        follows = self._rng.choice([None, STANDBY_CONFIG]) if self._is_copy else None
+        site = BackupSite(self._backup.new_route(), self._backup.config, follows, knock, on_open=self._opening)
+        with self._backup.rebuilt(self._backup.objects) as state:
+            try:
+                if isinstance(state, str):
+                    raise Rejected(state)
+                cluster = restored_cluster(
+                    self._first.world, state, self._names, site, self._rng, is_copy=self._is_copy
+                )
+            except Rejected:
+                self._schedule.after(RETRY_S, self._restore)
+                return
+        self._trace.note("test restore", state.index, f"is_copy={self._is_copy}")
+        self._cluster = cluster
+        cluster.start()
+        self._operator = program_for(self._first.world, "127.0.0.4:1", self._names, self._rng)
+        self._operator.begin(self._try_out)
+
+    def _opening(self, _time: int) -> None:
+        if not self._is_copy:
+            raise self._trace.violated("a test restore leaves production alone", "it opens, and is not a copy")
+
+    async def _try_out(self) -> None:
+        assert self._operator is not None
+        client = self._operator.client
+        while True:
+            try:
+                await client.open_books(deadline_s=RETRY_S)
+                await client.create_accounts([Account(ACCOUNT, "EUR")], deadline_s=RETRY_S)
+            except ClientError as error:
+                self._check()
+                if ADVICE in str(error) and not self._is_copy:
+                    if not self._is_stubborn:
+                        break
+                elif not isinstance(error, NotCommitted | OutcomeUnknown):
+                    raise
+                await asyncio.sleep(RETRY_S)
+            else:
+                await asyncio.sleep(RUNS_S)
+                break
+        self._schedule.after(0.0, self._stop)
+
+    def _stop(self) -> None:
+        assert self._cluster is not None
+        self._check()
+        self._cluster.retire()
+        self.close()
+        self.is_done, self._is_copy = self._is_copy, True
+        if not self.is_done:
+            self._restore()
+
+    def _check(self) -> None:
+        assert self._cluster is not None
+        world = self._cluster.world
+        if changed := world.site.route.changes:
+            raise self._trace.violated("a test restore leaves production alone", f"it has written {changed[0]}")
+        for attempt in world.history.attempts:
+            if attempt.outcome == ANSWERED and attempt.key != (ACCOUNT,):
+                raise self._trace.violated("a copy is not taken for the original", f"it has acknowledged {attempt}")

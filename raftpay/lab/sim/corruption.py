@@ -1,0 +1,198 @@
+"""Disk faults: bits that flip, sectors that cannot be read, writes that land elsewhere. Called by faults.py.
+
+Each hits one file of a node, silently: the test is what the node makes of it. It must report the damage and stay away,
+or not need what was damaged; it must not vote without entries that it had acknowledged.
+
+Corrupts a balance in one node's memory, and checks that it is noticed.
+
+The balance belongs to an account that clients open but never query: what the node answers until it stops is not judged.
+Called by faults.py and simulation.py.
+"""
+
+import random
+from collections import Counter
+from collections.abc import Callable, Sized
+from typing import Final
+
+from raftpay.lab.sim.node import SimNode
+from raftpay.lab.sim.trace import SimTrace
+from raftpay.storage.disk import SECTOR_BYTES
+
+HEADER_BYTES = 64
+# The newest record of a journal and a bit more.
+NEWEST_BYTES = 600
+# The number of correct writes before a misdirected one.
+WRITES_BEFORE_MAX = 40
+# Within the room that the next write does not use.
+AHEAD_BYTES = 4096
+KEEPS_RUNNING_SHARE = 0.8
+
+
+def flip_bit(member: SimNode, rng: random.Random) -> None:
+    """One bit of a file. Only on a killed node: recovery.py explains what stays ambiguous after a power loss."""
+    place = _place(member, rng)
+    if place is not None:
+        name, offset = place
+        # A third of them in the beginning of the file, which describes the rest.
+        offset = rng.choice([offset % HEADER_BYTES, offset, offset])
+        member.disk.flip_bit(name, offset, rng.randrange(8))
+
+
+def flip_bit_of_snapshot(leader: SimNode, rng: random.Random, asker: SimNode | None = None) -> None:
+    """One bit of the newest snapshot, or of one of its files that whoever asks for it lacks."""
+    process = leader.process
+    newest = process.snapshots.newest if process is not None and process.is_open else None
+    if newest is None:
+        return
+    leader.is_damaged = True
+    lacked = [file.name for file in newest.header.files if asker is not None and not asker.disk.exists(file.name)]
+    name = rng.choice(lacked or [newest.name])
+    leader.disk.flip_bit(name, rng.randrange(leader.disk.used_bytes(name)), rng.randrange(8))
+
+
+def flip_bit_of_entry(leader: SimNode, follower: str, rng: random.Random) -> bool:
+    """One bit of an entry that the follower lacks and the leader will read from disk, if there is one."""
+    process = leader.process
+    if process is None or not process.is_open:
+        return False
+    journal = process.journal
+    match_index = next((peer.match_index for peer in process.raft.peers() if peer.name == follower), None)
+    if match_index is None:
+        return False
+    lacked = range(max(journal.first_index, match_index + 1), journal.synced_index + 1)
+    read = [index for index in lacked if journal.payload_in_memory(index) is None]
+    if not read:
+        return False
+    name, start, stop = journal.place_of(rng.choice(read))
+    leader.disk.flip_bit(name, rng.randrange(start, stop), rng.randrange(8))
+    return True
+
+
+def fail_sectors(member: SimNode, rng: random.Random, trace: SimTrace) -> None:
+    """Some sectors of a file cannot be read until they are written again."""
+    place = _place(member, rng)
+    if place is not None:
+        length = rng.choice([1, SECTOR_BYTES, 8 * SECTOR_BYTES])
+        member.disk.fail_sectors(*place, length)
+        trace.note("unreadable", member.name, *place, length)
+
+
+def misdirect(member: SimNode, rng: random.Random, trace: SimTrace, landed: Callable[[], None]) -> None:
+    """One of the node's next writes lands in another sector of its file, in another file, or nowhere."""
+
+    def landing(name: str, offset: int) -> tuple[str, int] | None:
+        landed()
+        way = rng.random()
+        size = member.disk.open(name).size() if member.disk.exists(name) else 0
+        place = (name, rng.randrange(size)) if way < 0.5 and size > 0 else _place(member, rng)
+        if way > 0.9 or place is None:
+            trace.note("misdirected", member.name, name, offset, "nowhere")
+            return None
+        target, start = place
+        start += offset % SECTOR_BYTES - start % SECTOR_BYTES
+        trace.note("misdirected", member.name, name, offset, target, start)
+        return target, start
+
+    member.disk.misdirect(rng.randint(0, WRITES_BEFORE_MAX), landing)
+
+
+def misdirect_newest(member: SimNode, rng: random.Random, trace: SimTrace) -> None:
+    """One of the next entries lands in the free space after its place, in the same segment; soon after, the power fails
+    and takes the marks.
+
+    Then only the misplaced entry shows that this is no torn write. Nothing may overwrite it, so there must be room, and
+    the power fails before much else is written.
+    """
+
+    def behind(offset: int, size: int) -> int:
+        return offset + (size - offset - HEADER_BYTES) // SECTOR_BYTES * SECTOR_BYTES
+
+    def is_wanted(name: str, offset: int) -> bool:
+        process = member.process
+        is_append = process is not None and process.is_open and process.journal.next_place == (name, offset)
+        return is_append and behind(offset, member.disk.open(name).size()) >= offset + AHEAD_BYTES
+
+    def landing(name: str, offset: int) -> tuple[str, int]:
+        member.is_damaged = True
+        target = behind(offset, member.disk.open(name).size())
+        trace.note("misdirected", member.name, name, offset, name, target)
+        member.crash_soon(rng.randint(1, 3), is_power_lost=True)
+        return name, target
+
+    member.disk.misdirect(rng.randint(0, WRITES_BEFORE_MAX), landing, is_wanted)
+
+
+def keeps_running(member: SimNode, rng: random.Random) -> bool:
+    """Whether a node with a damaged disk keeps running and must find that by itself: usually, if it can."""
+    return member.is_scrubbed and rng.random() < KEEPS_RUNNING_SHARE
+
+
+def _place(member: SimNode, rng: random.Random) -> tuple[str, int] | None:
+    """A byte in a file of the journal, the snapshots, the archive, or the hard state; None if there is none."""
+    disk = member.disk
+    folder = rng.choice(["journal", "journal", "snapshots", "snapshots", "index", "archive", ""])
+    names = [f"{folder}/{name}" for name in disk.list(folder)] if folder else ["hard_state"]
+    names = [name for name in names if disk.exists(name) and disk.open(name).size() > 0]
+    if not names:
+        return None
+    name = rng.choice(names)
+    # A journal is preallocated: most of it is zeros. A torn tail must be told from the last writes.
+    used, way = disk.used_bytes(name), rng.random()
+    if used == 0 or way < 0.1:
+        return name, rng.randrange(disk.open(name).size())
+    first = max(0, used - NEWEST_BYTES) if way < 0.4 else 0
+    return name, rng.randrange(first, used)
+
+
+# Without other faults, no node answers from wrong books for longer. Time in which nobody is answered does not count:
+# nobody pays, or the leader is in doubt because the correct, up-to-date nodes are not a majority. Nor does time in
+# which the node is behind: it has no new entry to compare at.
+DETECTION_S_MAX: Final = 2.5
+# How often to check whether anybody was answered: as often as payers start something.
+POLL_S: Final = 0.25
+IMPOSSIBLE_ALTERATIONS: Final = {("alter", role) for role in ("leader", "candidate", "down")}
+
+
+def corrupt_balance(member: SimNode, rng: random.Random, struck: Counter[tuple[str, str]], under_way: Sized) -> bool:
+    """Flip a bit of a balance; returns whether there was one. Never on a leader: nobody may take a snapshot of it.
+
+    struck, under_way: the faults so far.
+    """
+    process = member.process
+    # A state that it backed up before it stopped would have to be removed by hand.
+    if process is None or member.role != "follower" or member.is_damaged or member.world.site.is_used:
+        return False
+    accounts = process.replica.ledger._tables.accounts
+    rows = [row for row, account_id in enumerate(accounts.ids) if account_id.startswith("x")]
+    if not rows:
+        return False
+    member.altered_row = rng.choice(rows)
+    accounts.credits_posted[member.altered_row] ^= 1 << rng.randrange(40)
+    member.is_threatened = True
+    before, schedule, history = struck.total(), member.world.schedule, member.world.history
+
+    def look(floor: int, answered_s: float) -> None:
+        is_alone = struck.total() == before + 1 and not under_way
+        if member.process is not process or not is_altered(member) or not is_alone:
+            return
+        if history.floor > floor and process.replica.ledger.time >= floor:
+            answered_s += POLL_S
+        if answered_s >= DETECTION_S_MAX:
+            raise member.world.invariants.trace.violated(
+                "a diverged ledger is noticed",
+                f"{member.name} has answered for {DETECTION_S_MAX} s from a corrupt balance",
+            )
+        schedule.after(POLL_S, look, history.floor, answered_s)
+
+    if not under_way:
+        schedule.after(POLL_S, look, history.floor, 0.0)
+    return True
+
+
+def is_altered(member: SimNode) -> bool:
+    """Whether a node runs with such a balance, from this life or from a snapshot taken in an earlier one."""
+    process, row = member.process, member.altered_row
+    if row is None or process is None or not process.is_open:
+        return False
+    balances = process.replica.ledger._tables.accounts.credits_posted
+    return row < len(balances) and balances[row] != 0

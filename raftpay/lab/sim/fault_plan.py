@@ -1,0 +1,87 @@
+"""Which faults strike in a run, and when: a list drawn from the seed. Called by simulation.py; faults.py carries it out."""
+
+import random
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from raftpay.lab.sim import slow_nodes, volume_faults
+
+# The mean time between two faults of a storm.
+PAUSE_S: Final = 0.45
+# An exile lasts until another node leads, and has entries that conflict with the old leader's.
+EXILE_S: Final = (0.5, 2.5)
+# For the last fault, which strikes when the clients are done: no load and no other fault then hides its consequences.
+AT_THE_END_S: Final = float("inf")
+LAST_KINDS: Final = ("kill", "power", "blackout", "wipe", "wipe")
+# Faults come in storms, and most runs have lulls between them, without any faults: a cluster that never recovers has
+# nothing to lose.
+STORM_S: Final = (0.8, 3.0)
+LULL_S: Final = (0.5, 2.0)
+# In this share of runs only some kinds are drawn, which then strike often and meet each other ("swarm testing").
+SWARMS: Final = 0.4
+SWARM_KINDS_MAX: Final = 5
+# In this share of runs directories change under their nodes.
+VOLUMES_SHARE: Final = 0.35
+# In this share of runs nodes are sick, for longer than a storm lasts.
+SICKNESS_SHARE: Final = 0.4
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """number: its position in the plan. whom: "leader", "follower" or "any". seed: for its own random choices."""
+
+    number: int
+    at_s: float
+    kind: str
+    whom: str
+    lasts_s: float
+    seed: int
+
+    def __str__(self) -> str:
+        when = "at the end" if self.at_s == AT_THE_END_S else f"at {self.at_s:.3f} s"
+        return f"#{self.number} {when}: {self.kind} of {self.whom}, {self.lasts_s:.2f} s"
+
+
+def draw_fault_plan(rng: random.Random, kinds: Sequence[str], *, first_s: float, last_s: float) -> list[Fault]:
+    """Faults of these kinds over that time, in order. Each run has its own mix and pace."""
+    others = [kind for kind in kinds if kind in volume_faults.KINDS]
+    has_sickness = slow_nodes.KIND in kinds
+    kinds = [kind for kind in kinds if kind not in (*volume_faults.KINDS, slow_nodes.KIND)]
+    if len(kinds) > SWARM_KINDS_MAX and rng.random() < SWARMS:
+        swarm = rng.sample(kinds, rng.randint(1, SWARM_KINDS_MAX))
+        kinds = [kind for kind in kinds if kind in swarm]
+    weights = [rng.choice([0.2, 1.0, 1.0, 3.0]) for _ in kinds]
+    pause_s = PAUSE_S * rng.choice([0.5, 1.0, 2.0])
+    has_lulls = rng.random() < 0.9
+    storm_end_s = first_s + rng.uniform(*STORM_S) if has_lulls else last_s
+    faults: list[Fault] = []
+    at_s = first_s
+    while kinds and (at_s := at_s + rng.expovariate(1 / pause_s)) < last_s:
+        if at_s >= storm_end_s:
+            at_s = storm_end_s + rng.uniform(*LULL_S)
+            storm_end_s = at_s + rng.uniform(*STORM_S)
+        kind = rng.choices(kinds, weights)[0]
+        whom = rng.choice(["leader", "leader", "follower", "any"])
+        lasts_s = rng.choice([rng.uniform(0.02, 0.3), rng.uniform(0.2, 2.0), rng.uniform(1.0, 7.0)])
+        if has_lulls:
+            lasts_s = min(lasts_s, storm_end_s - at_s)
+        if kind == "exile":
+            lasts_s = rng.uniform(*EXILE_S)
+            storm_end_s = max(storm_end_s, at_s + lasts_s)
+        faults.append(Fault(len(faults), at_s, kind, whom, lasts_s, rng.getrandbits(48)))
+    last = rng.choice([*LAST_KINDS, ""])
+    if last in kinds:
+        whom = rng.choice(["leader", "follower", "follower"])
+        faults.append(Fault(len(faults), AT_THE_END_S, last, whom, 0.0, rng.getrandbits(48)))
+    # Drawn last, so that a seed's other faults are the same with and without them.
+    if others and (not kinds or rng.random() < VOLUMES_SHARE):
+        for _ in range(rng.randint(1, 3)):
+            at_s, lasts_s = rng.uniform(first_s, last_s - 2.0), rng.uniform(0.3, 2.5)
+            faults.append(Fault(len(faults), at_s, rng.choice(others), "any", lasts_s, rng.getrandbits(48)))
+    if has_sickness and (not kinds or rng.random() < SICKNESS_SHARE):
+        for _ in range(rng.randint(1, 4)):
+            at_s, lasts_s = rng.uniform(first_s, last_s - 5.0), rng.uniform(*slow_nodes.LASTS_S)
+            whom = rng.choice(["leader", "leader", "any"])
+            faults.append(Fault(len(faults), at_s, slow_nodes.KIND, whom, lasts_s, rng.getrandbits(48)))
+    return faults

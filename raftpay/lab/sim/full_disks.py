@@ -1,0 +1,97 @@
+"""The last act of some runs: all disks fill up, each at its own time, and a neighbour takes every byte that gets free.
+
+It must hold that
+1. writes end in a refusal that names the disks;
+2. reads are answered, also without the leader, and after all nodes have restarted without some derived files;
+3. a write succeeds once there is room, without a restart.
+
+linearizability.py checks these answers and refusals like all others. Called by simulation.py.
+"""
+
+import asyncio
+import random
+from itertools import count
+from typing import Final
+
+from raftpay.errors import ClientError, NotCommitted, OutcomeUnknown
+from raftpay.history.chain import DERIVED_FOLDER
+from raftpay.lab.sim.cluster import SimCluster, program_for
+from raftpay.lab.sim.disk import PLENTY_BYTES
+from raftpay.lab.sim.node import SimNode, leader_of
+from raftpay.ledger.types import Account
+
+# Of the runs with the fault "full".
+SHARE: Final = 0.1
+LASTS_S_MAX: Final = 90.0
+# Nodes refill the reserves that earlier faults have used.
+_CALM_S: Final = 0.3
+_PATIENCE_S: Final = 15.0
+_NEIGHBOUR_EVERY_S: Final = 0.2
+
+
+def is_drawn(seed: int) -> bool:
+    return random.Random(f"all disks {seed}").random() < SHARE
+
+
+class AllDisksFull:
+    """Begins when it is made. cluster: all its members are well."""
+
+    def __init__(self, seed: int, cluster: SimCluster) -> None:
+        self._rng = random.Random(f"full disks {seed}")
+        self._cluster, self._members = cluster, cluster.present()
+        self._schedule, self._trace = cluster.world.schedule, cluster.world.invariants.trace
+        self._numbers = count()
+        self.is_done = self._has_room = False
+        self.program = program_for(cluster.world, "127.0.0.9:1", [one.name for one in self._members], self._rng)
+        self.program.begin(self._run)
+        for member in self._members:
+            self._schedule.after(_CALM_S + self._rng.choice([0.0, self._rng.random()]), self._fill, member)
+
+    def _fill(self, member: SimNode) -> None:
+        member.disk.capacity_bytes = PLENTY_BYTES
+        if not self._has_room:
+            member.disk.capacity_bytes -= member.disk.free_bytes()
+            self._schedule.after(_NEIGHBOUR_EVERY_S, self._fill, member)
+
+    def _kill(self, member: SimNode) -> None:
+        member.is_off = True
+        member.end(why="killed, all disks are full")
+        for name in member.disk.list(DERIVED_FOLDER):
+            if name.endswith(".run") and self._rng.random() < 0.5:
+                member.disk.remove(f"{DERIVED_FOLDER}/{name}")
+        member.disk.capacity_bytes -= member.disk.free_bytes()
+
+    async def _run(self) -> None:
+        await asyncio.gather(*(self._write_until_refused() for _ in range(3)))
+        await self._read("after the disks filled")
+        if len(self._members) > 2 and (leader := leader_of(self._members)) is not None:
+            self._schedule.after(0.0, self._kill, leader)
+            await self._read("without the leader")
+        for member in self._members:
+            self._schedule.after(0.0, self._kill, member)
+        self._schedule.after(0.1, self._cluster.switch_on)
+        await self._read("after a restart")
+        await self._write_until_refused()
+        self._has_room = True
+        await self._write(_PATIENCE_S)
+        self.is_done = True
+
+    async def _write(self, deadline_s: float) -> None:
+        ids = [f"ballast-{next(self._numbers):050}" for _ in range(self._rng.randint(1, 12))]
+        await self.program.client.create_accounts([Account(id, "EUR") for id in ids], deadline_s=deadline_s)
+
+    async def _write_until_refused(self) -> None:
+        while True:
+            try:
+                await self._write(1.0)
+            except (NotCommitted, OutcomeUnknown) as error:
+                if isinstance(error, NotCommitted) and "disk_full" in str(error):
+                    return
+            await asyncio.sleep(0.05)
+
+    async def _read(self, when: str) -> None:
+        await asyncio.sleep(0.2)
+        try:
+            await self.program.client.lookup_accounts([f"ballast-{0:050}"], deadline_s=_PATIENCE_S)
+        except ClientError as error:
+            self._trace.violated("full disks leave the ledger readable", f"{when}: {error}; {self._cluster.states()}")

@@ -1,0 +1,430 @@
+"""Answers to queries that waited for the disk while their node applied commands. linearizability.py calls it.
+
+Such an answer must be that of one state in between. Only what has become of a transfer, which is read last, may be of
+another.
+
+What nodes were asked and answered, and the proof that it is linearizable.
+
+The ledger's time numbers the log: every command has a later one than all before it. An answered write contains the time
+at which it took effect; for an answered query, the time of the state that it saw is recorded when the node answers.
+Order all answered requests by these times (queries after the write with their time). Two things are checked:
+
+1. During the run: a request that arrived after another had been answered comes later in that order (a query not
+   earlier). So the order respects real time.
+2. At the end: a fresh ledger that applies the committed commands in this order gives every write the answer it got, and
+   every query the same answer, byte for byte. So a single ledger could have produced this order.
+
+An order with both properties is what linearizability requires (Herlihy and Wing 1990), so what passes is linearizable;
+no search is needed, because the log provides the order. The check is stricter than necessary: it also rejects a stale
+answer that some other order would excuse, because a promise is broken either way. A request without an answer may take
+effect at any later time or never, but not twice; a refused one never does. For a query that may be answered from the
+node's own state (`local`) only the second is checked; for one whose answer may be so many seconds old, the first as of
+so long before. A query that has waited for the disk may have seen several states (linearizability.py).
+
+Requests are recorded where they enter a node (`record_requests`), whoever sent them.
+"""
+
+from bisect import bisect_left
+from collections.abc import Callable, Generator
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from raftpay.errors import ClientError
+from raftpay.lab.sim.invariants import CommittedEntry
+from raftpay.lab.sim.trace import SimTrace
+from raftpay.ledger import Ledger, TransferQuery
+from raftpay.ledger.change_feed import lineage_of
+from raftpay.ledger.slices import run_slices
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.ledger.types import Command, CreateAccounts, CreateTransactions, CreateTransfers
+from raftpay.protocol import Operation, Operations, Read
+from raftpay.raft.log import REGULAR
+from raftpay.replica.epochs import Epoch, advance
+from raftpay.server.calls import UNKNOWN as UNKNOWN_CODE
+from raftpay.server.calls import Call
+from raftpay.server.query_replies import strip_lineage, with_lineage
+from raftpay.server.requests import CheckedRequest
+from raftpay.server.rpc_calls import BeginRequest, RpcCall
+from raftpay.server.service import HANDLERS, QueryContext
+from raftpay.wire.rpc import RpcResponse
+
+_STATUS: Final = ("pending_status", "captured", "remaining", "expires_at", "refunded")
+# The id of a transfer, and those fields.
+_Status = tuple[str, tuple[object, ...]]
+
+
+class SpanningAnswer:
+    """answer: as it was sent."""
+
+    def __init__(self, answer: bytes) -> None:
+        self._unseen = set[_Status]()
+        self._rest = _without_statuses(msgspec.msgpack.decode(answer), self._unseen)
+        self._is_rest_seen = False
+
+    @property
+    def is_explained(self) -> bool:
+        return self._is_rest_seen and not self._unseen
+
+    def compare(self, ledger: Ledger, answer: bytes) -> None:
+        """Called with each of those states, and its answer."""
+        self._is_rest_seen |= _without_statuses(msgspec.msgpack.decode(answer), set()) == self._rest
+        for found in filter(None, ledger.lookup_transfers(sorted(id_ for id_, _ in self._unseen))):
+            listed = ledger.query_transfers(TransferQuery(time_from=found.timestamp, time_to=found.timestamp)).items
+            self._unseen -= {(one.id, tuple(getattr(one, name) for name in _STATUS)) for one in (found, *listed)}
+
+
+def _without_statuses(part: Any, statuses: set[_Status]) -> object:  # Any: of any answer
+    if isinstance(part, list):
+        return [_without_statuses(item, statuses) for item in part]
+    if not isinstance(part, dict):
+        return part
+    if "sequence" in part:
+        return part  # An event never changes.
+    if part.get("pending_status") or "refunded" in part:
+        statuses.add((part["id"], tuple(map(part.get, _STATUS))))
+    return {name: _without_statuses(value, statuses) for name, value in part.items() if name not in _STATUS}
+
+
+# A node measures the age of its state by its own clock.
+CLOCK_RATE_ERROR_MAX = 0.05
+# CreateAccountResult and CreateTransferResult both start with it.
+CREATED = 0
+
+FOUNDED = 0, Epoch()
+
+_decode_command = msgspec.msgpack.Decoder(Command).decode
+
+OPEN, ANSWERED, REFUSED, UNKNOWN = "open", "answered", "refused", "unknown"
+
+# Identifies a write: the ids of its events.
+Key = tuple[str, ...]
+# Returns the time of a node's ledger, the index of its entry, and how many of its reads have waited for the disk.
+State = Callable[[], tuple[int, int, int]]
+
+
+# Structs: much faster to create than dataclasses, and there are thousands in a run.
+class Attempt(msgspec.Struct, eq=False, gc=False):
+    """One arrival of a write. floor: the latest time in any answer given before it arrived."""
+
+    key: Key
+    floor: int
+    outcome: str = OPEN
+    time: int = 0
+    results: bytes = b""
+    answered_s: float = 0.0
+
+
+class RecordedQuery(msgspec.Struct, eq=False, gc=False):
+    """One arrival of a query. response: as sent. index: of the last entry applied at that moment.
+
+    since: if it may have waited for the disk, the time of the earliest state that it may have seen.
+    """
+
+    operation: Operation[Any, Any]  # Any: each row has its own types
+    request: Any  # Any: of that type
+    is_local: bool
+    floor: int
+    outcome: str = OPEN
+    time: int = 0
+    index: int = 0
+    response: bytes = b""
+    since: int | None = None
+
+
+class RequestHistory:
+    """All requests that came to any node of a cluster, in order of arrival.
+
+    sizes: of all ledgers in the run.
+    """
+
+    def __init__(self, trace: SimTrace, sizes: WindowSizes) -> None:
+        self._trace, self._sizes = trace, sizes
+        # The latest time in any answer so far: later requests must not be earlier.
+        self.floor = 0
+        # Each value of it, by when it was reached.
+        self._floors: list[tuple[float, int]] = []
+        # See `close`.
+        self._end: int | None = None
+        self.attempts: list[Attempt] = []
+        self.questions: list[RecordedQuery] = []
+
+    def attempt(self, *key: str) -> Attempt:
+        made = Attempt(key, self.floor)
+        self.attempts.append(made)
+        return made
+
+    # Any: as in Question.
+    def question(self, operation: Operation[Any, Any], request: Any) -> RecordedQuery:
+        made = RecordedQuery(operation, request, request.read != "linearizable", self._floor_for(request.read))
+        self.questions.append(made)
+        return made
+
+    def _floor_for(self, read: Read) -> int:
+        if read == "linearizable":
+            return self.floor
+        if read == "local":
+            return 0
+        before = bisect_left(self._floors, (self._trace.now_s() - read * (1 + CLOCK_RATE_ERROR_MAX), 0))
+        return self._floors[before - 1][1] if before else 0
+
+    def answered(self, attempt: Attempt, result: object) -> None:
+        """result: the time and the result numbers."""
+        assert isinstance(result, tuple)
+        attempt.time, attempt.results = result[:2]
+        attempt.answered_s = self._trace.now_s()
+        if self._end is not None and attempt.time > self._end:
+            raise self._trace.violated(
+                "never two ledgers that acknowledge",
+                f"{attempt} was answered, and another cluster has taken over as of {self._end}",
+            )
+        self._note_answer(attempt, is_late_enough=attempt.time > attempt.floor)
+
+    def seen(self, question: RecordedQuery, response: bytes, *, time: int, index: int) -> None:
+        """time, index: of the state that the answer is based on."""
+        question.response, question.time, question.index = response, time, index
+        self._note_answer(question, is_late_enough=time >= question.floor)
+
+    def _note_answer(self, request: Attempt | RecordedQuery, *, is_late_enough: bool) -> None:
+        assert request.outcome == OPEN, "a request has one outcome"
+        request.outcome = ANSWERED
+        if not is_late_enough:
+            raise self._trace.violated(
+                "linearizability",
+                f"{request} came when time {request.floor} had been answered, and is of time {request.time}",
+            )
+        if request.time > self.floor and (isinstance(request, Attempt) or not request.is_local):
+            self.floor = request.time
+            self._floors.append((self._trace.now_s(), self.floor))
+
+    def close(self, time: int) -> None:
+        """Another cluster goes on with the books as of that time: nothing later may be acknowledged any more."""
+        self._end = time
+
+    def refused(self, request: Attempt | RecordedQuery, *, is_unknown: bool) -> None:
+        assert request.outcome == OPEN, "a request has one outcome"
+        request.outcome = UNKNOWN if is_unknown else REFUSED
+
+    # ---- at the end
+
+    def inherit(self, before: "RequestHistory", time: int) -> None:
+        """These books have what was acknowledged by that other cluster up to that time."""
+        self.attempts += [attempt for attempt in before.attempts if attempt.outcome != ANSWERED or attempt.time <= time]
+
+    def audit(
+        self, committed: dict[int, CommittedEntry], restored: dict[int, str], begun: tuple[int, Epoch] = FOUNDED
+    ) -> Ledger:
+        """Replay the log and compare every answer, and every state restored, by index; returns the ledger.
+
+        begun: the epoch with which this cluster began, and the last entry before it, which is of another cluster.
+        """
+        audit, epoch = _Audit(self._trace, self.attempts, self.questions, self._sizes), Epoch()
+        for index in sorted(committed):
+            if index == begun[0] + 1:
+                epoch = audit.epoch = begun[1]
+            payload = committed[index].payload
+            if payload[:1] == REGULAR:
+                epoch, command = advance(epoch, payload[1:])
+                if command is not None:
+                    audit.replay(_decode_command(command[1:]))
+                audit.epoch = epoch
+            if index in restored and audit.ledger.state_digest() != restored[index]:
+                raise self._trace.violated(
+                    "digests are equal", f"a snapshot of entry {index} held another ledger than the log gives"
+                )
+        audit.conclude()
+        return audit.ledger
+
+
+# ---- where requests enter a node
+
+
+class _Named(msgspec.Struct, array_like=True):
+    """The first field of every event."""
+
+    id: str
+
+
+_names_of = msgspec.msgpack.Decoder(tuple[int, list[_Named]]).decode
+
+
+class _Write(RpcCall):
+    """A write whose outcome is recorded."""
+
+    __slots__ = ("_attempt", "_history")
+
+    def __init__(self, call: RpcCall, history: RequestHistory, attempt: Attempt) -> None:
+        super().__init__(call.connection, call.message_id, call.size_bytes)
+        self._history, self._attempt = history, attempt
+
+    def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
+        self._history.answered(self._attempt, reply)
+        super().answer(reply, size_bytes_max=size_bytes_max)
+
+    def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
+        self._history.refused(self._attempt, is_unknown=code == UNKNOWN_CODE)
+        super().refuse(code, message, leader=leader)
+
+
+class _Ask(RpcCall):
+    """A query whose answer is recorded."""
+
+    __slots__ = ("_arrived", "_history", "_is_altered", "_question", "_state")
+
+    def __init__(
+        self,
+        call: RpcCall,
+        history: RequestHistory,
+        question: RecordedQuery,
+        state: State,
+        is_altered: Callable[[], bool],
+    ) -> None:
+        super().__init__(call.connection, call.message_id, call.size_bytes)
+        self._history, self._question, self._state = history, question, state
+        self._arrived, self._is_altered = state(), is_altered
+
+    def send(self, response: bytes) -> None:
+        # A trial balance is there to show such a balance.
+        is_excused = self._question.operation is Operations.trial_balance and self._is_altered()
+        if self._question.outcome == OPEN and not is_excused:
+            time, index, jobs = self._state()
+            if jobs > self._arrived[2]:
+                self._question.since = max(self._arrived[0], self._question.floor)
+            self._history.seen(self._question, response, time=time, index=index)
+        super().send(response)
+
+    def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
+        self._history.refused(self._question, is_unknown=False)
+        super().refuse(code, message, leader=leader)
+
+
+def record_requests(
+    history: RequestHistory, begin: BeginRequest, state: State, is_altered: Callable[[], bool]
+) -> BeginRequest:
+    """Service.begin, with every request and reply recorded. is_altered: see corruption.py."""
+
+    def watch(call: Call, operation: Operation[Any, Any], read: Callable[[], Any]) -> None:
+        assert isinstance(call, RpcCall)
+        request = read()
+        if isinstance(request, CheckedRequest):
+            _, events = _names_of(request.encoded)
+            call = _Write(call, history, history.attempt(*(event.id for event in events)))
+        # How a sum is split depends on what is paid meanwhile. observers.py checks the whole.
+        elif operation.is_about_books and operation not in (Operations.balances, Operations.clock):
+            call = _Ask(call, history, history.question(operation, request), state, is_altered)
+        begin(call, operation, lambda: request)
+
+    return watch
+
+
+_decode_response = msgspec.msgpack.Decoder(RpcResponse).decode
+
+
+def _ask_again(ledger: Ledger, question: RecordedQuery, epoch: Epoch) -> bytes:
+    """The encoded answer of this ledger, with cursors of that epoch."""
+    setting, lineage = QueryContext(question.index), epoch.lineage
+    if question.operation in (Operations.changes, Operations.packed_changes):
+        page = Operations.changes.reply_decoder.decode(_decode_response(question.response).result)
+        setting = QueryContext(question.index, epoch, epoch.lineage or int(lineage_of(page.cursor), 16))
+    ask = HANDLERS[question.operation].answer
+    assert ask is not None
+    answer = ask(ledger, setting, strip_lineage(question.request, lineage))
+    reply = with_lineage(run_slices(answer) if isinstance(answer, Generator) else answer, lineage)
+    return _meaning(question, msgspec.msgpack.encode(reply))
+
+
+def _sent(question: RecordedQuery) -> bytes:
+    return _meaning(question, bytes(_decode_response(question.response).result))
+
+
+def _meaning(question: RecordedQuery, answer: bytes) -> bytes:
+    """Which events of a page are packed depends on when they came."""
+    if question.operation is not Operations.packed_changes:
+        return answer
+    return msgspec.msgpack.encode(Operations.packed_changes.reply_decoder.decode(answer).unpacked())
+
+
+class _Audit:
+    def __init__(
+        self, trace: SimTrace, attempts: list[Attempt], questions: list[RecordedQuery], sizes: WindowSizes
+    ) -> None:
+        self._trace = trace
+        # epoch: of the books so far.
+        self.ledger, self.epoch = Ledger(sizes=sizes), Epoch()
+        self._by_key: dict[Key, list[Attempt]] = {}
+        for attempt in attempts:
+            self._by_key.setdefault(attempt.key, []).append(attempt)
+        # How often each write is in the log, and the answers that it got there, by time.
+        self._seen: dict[Key, int] = {}
+        self._answers: dict[tuple[Key, int], bytes] = {}
+        self._created: set[str] = set()
+        answered = [question for question in questions if question.outcome == ANSWERED]
+        self._questions = sorted(answered, key=lambda question: question.time, reverse=True)
+        self._spanning = {
+            question: SpanningAnswer(_sent(question))
+            for question in answered
+            if question.since is not None and question.since < question.time
+        }
+
+    def replay(self, command: Command) -> None:
+        self._ask(lambda question: question.time < command.time)
+        for request, results in zip(command.requests, self.ledger.apply(command), strict=True):
+            if not isinstance(request, CreateAccounts | CreateTransfers | CreateTransactions):
+                continue  # Carries no id: what it changed is seen by questions and digests.
+            key = tuple(event.id for event in request.events)
+            self._seen[key] = self._seen.get(key, 0) + 1
+            self._answers[key, results.timestamp] = bytes(results.results)
+            for name, result in zip(key, results.results, strict=True):
+                if result == CREATED:
+                    if name in self._created:
+                        raise self._trace.violated("at most once", f"{name} was created again at {results.timestamp}")
+                    self._created.add(name)
+
+    def _ask(self, is_due: Callable[[RecordedQuery], bool]) -> None:
+        for question, spanning in self._spanning.items():
+            if (question.since or 0) <= self.ledger.time and not spanning.is_explained:
+                # The cursor of a waiting reader may be of a later state.
+                with suppress(ValueError, ClientError):
+                    spanning.compare(self.ledger, _ask_again(self.ledger, question, self.epoch))
+        while self._questions and is_due(self._questions[-1]):
+            question = self._questions.pop()
+            if question in self._spanning and self._spanning.pop(question).is_explained:
+                continue
+            sent, found = _sent(question), _ask_again(self.ledger, question, self.epoch)
+            if found != sent or question.time != self.ledger.time:
+                raise self._trace.violated(
+                    "linearizability",
+                    f"{question.operation.name} {question.request} was answered "
+                    f"{msgspec.msgpack.decode(sent)} at time {question.time}; the log gives "
+                    f"{msgspec.msgpack.decode(found)} at time {self.ledger.time}",
+                )
+
+    def conclude(self) -> None:
+        self._ask(lambda _question: True)
+        for key, attempts in self._by_key.items():
+            self._check(key, attempts)
+        for line in self.ledger.recount():
+            if (line.debits_posted, line.debits_pending) != (line.credits_posted, line.credits_pending):
+                raise self._trace.violated("the ledger balances", str(line))
+
+    def _check(self, key: Key, attempts: list[Attempt]) -> None:
+        answered = 0
+        for attempt in attempts:
+            if attempt.outcome == ANSWERED:
+                answered += 1
+                found = self._answers.get((key, attempt.time))
+                if found != attempt.results:
+                    what = "is not in the log" if found is None else f"has the answer {list(found)} in the log"
+                    raise self._trace.violated(
+                        "no acknowledged command lost",
+                        f"{key} was answered {list(attempt.results)} at {attempt.time}; it {what}",
+                    )
+        possible = sum(attempt.outcome in (OPEN, UNKNOWN) for attempt in attempts)
+        seen = self._seen.get(key, 0)
+        if not answered <= seen <= answered + possible:
+            raise self._trace.violated(
+                "errors are classified correctly",
+                f"{key} is in the log {seen} times; of its {len(attempts)} attempts {answered} were answered and "
+                f"{possible} have an unknown outcome, so the others, which were refused, took effect",
+            )

@@ -1,0 +1,155 @@
+"""Which disks may be lost without breaking a promise, and a run's membership changes. Called by faults.py.
+
+Acknowledged writes survive, and a leader can be elected, as long as a majority of the voters keeps its disk, in every
+configuration that is in force somewhere or may still be. Losing more would prove nothing.
+"""
+
+import random
+from collections.abc import Sequence
+
+from raftpay.errors import RaftError, StorageError
+from raftpay.lab.sim.invariants import RaftInvariants
+from raftpay.lab.sim.node import SimNode, leader_of
+from raftpay.lab.sim.node_process import NEXT_COMMAND_VERSION, SimProcess
+from raftpay.lab.sim.runtime import SimScheduler
+from raftpay.lab.sim.settings import client_address
+from raftpay.raft.configurations import (
+    Member,
+    Members,
+    intended_voters,
+    new_member,
+    voters,
+    with_replacement_begun,
+    without_vote,
+)
+
+# A removed node keeps running for so long, and calls nodes that no longer listen.
+RETIRES_S = (0.2, 3.0)
+
+
+class MembershipChanger:
+    """founders: the initial number of voters; the cluster never gets smaller."""
+
+    def __init__(
+        self, schedule: SimScheduler, members: Sequence[SimNode], invariants: RaftInvariants, founders: int
+    ) -> None:
+        self._schedule, self._members, self.invariants = schedule, members, invariants
+        self._founders = founders
+        # The leaders that were asked to add a node and have not answered. A stalled one has not even logged it.
+        self._adding: list[tuple[str, SimNode, SimProcess]] = []
+        # Nodes that have their own disk again. A leader may have yet to read the hello of the one that stood in for it.
+        self.remounted: set[str] = set()
+        # Changes that were acknowledged.
+        self.added = self.removed = 0
+
+    def may_lose(self, name: str) -> bool:
+        """Whether this node's disk may be lost now, in addition to those already damaged."""
+        self.remounted -= {member.name for member in self._members if _is_led(member)}
+        unsound = {member.name for member in self._members if not member.is_sound} | self.remounted | {name}
+        known = {member.name: self._possible(member) for member in self._members if member.name not in unsound}
+        if not any(known.values()):
+            return False
+        possible = [members for configurations in known.values() for members in configurations]
+        # The node that made a change may be the one that is lost, while the entry is still on its way to the others.
+        possible += self.invariants.uncommitted_changes()
+        possible += [later for members in possible for later in _after_replacements(members)]
+        # A member that does not know the others yet is about to be counted.
+        is_joining = any(not known.get(other, [{}]) for members in possible for other in members)
+        return not is_joining and all(
+            len(self.invariants.sound_voters(members, unsound)) > _voters(members) // 2 for members in possible
+        )
+
+    def is_settled(self, name: str) -> bool:
+        """Whether all nodes know this one as a voter: a learner may become one with damage that nobody has noticed."""
+        configurations = [members for member in self._members for members in self._possible(member)]
+        return all(name in members and members[name].is_voter for members in configurations)
+
+    def _possible(self, member: SimNode) -> list[Members]:
+        """The configurations that a node uses or may return to."""
+        process = member.process
+        if process is not None and process.is_open:
+            return process.raft.configurations
+        return self.invariants.configurations_at_end.get(member.name, [])
+
+    def change(self, rng: random.Random) -> None:
+        """Add a node, or remove a member; now and then both at once, of which one is refused."""
+        self._change(rng)
+        if rng.random() < 0.3:
+            self._change(rng)
+
+    def _change(self, rng: random.Random) -> None:
+        leader = leader_of(self._members)
+        if leader is None or leader.process is None or not leader.process.raft.is_ready:
+            return
+        process = leader.process
+        present = process.raft.members
+        # A program that is too old would stop at the first entry in a version that the others have agreed on meanwhile.
+        # One that was removed with damage would become a voter that `may_lose` has not reckoned with.
+        absent = [
+            member
+            for member in self._members
+            if member.name not in present and member.release == NEXT_COMMAND_VERSION and member.is_sound
+        ]
+        staying = {*voters(present)} & {*intended_voters(present)}
+        leavers = [name for name in present if self.may_lose(name)] if len(staying) > self._founders else []
+        if leavers and (not absent or rng.random() < 0.6):
+            name = rng.choice(leavers)
+            process.loop.deliver(lambda: process.loop.create_task(self._remove(process, name, rng.uniform(*RETIRES_S))))
+        elif absent:
+            node, layout = rng.choice(absent), leader.world.layout
+            node.is_absent = False
+            node.start()
+            old = rng.choice(list(present)) if layout.spares and rng.random() < 0.7 else ""
+            new = new_member(
+                f"{node.name}:1", client_address(node.name), zone=layout.zones.get(node.name, ""), replaces=old
+            )
+            self._adding.append((node.name, leader, process))
+            process.loop.deliver(lambda: process.loop.create_task(self._add(node.name, new, leader, process)))
+
+    async def _add(self, name: str, new: Member, leader: SimNode, process: SimProcess) -> None:
+        try:
+            await process.raft.add_member(name, new)
+            self.added += 1
+        except (RaftError, StorageError):
+            return  # Another change in progress, leadership lost, no room: as for an operator.
+        finally:
+            self._adding.remove((name, leader, process))
+
+    async def _remove(self, process: SimProcess, name: str, retires_s: float) -> None:
+        try:
+            await process.raft.remove_member(name)
+        except (RaftError, StorageError):
+            return
+        self.removed += 1
+        self._schedule.after(retires_s, self._retire, name)
+
+    def _retire(self, name: str) -> None:
+        """The operator shuts down a removed node, unless it was added again meanwhile."""
+        leader = leader_of(self._members)
+        is_asked_for = any(name == wanted and asked.process is process for wanted, asked, process in self._adding)
+        if leader is None or leader.process is None or is_asked_for:
+            self._schedule.after(1.0, self._retire, name)
+        elif name not in leader.process.raft.members and leader.process.raft.is_ready:
+            member = next(member for member in self._members if member.name == name)
+            member.wipe()
+            member.is_absent, member.release = True, NEXT_COMMAND_VERSION
+
+
+def _after_replacements(members: Members) -> list[Members]:
+    """The configurations through which each spare may take the place of each voter, before any damage is noticed."""
+    pairs = [
+        (old, new)
+        for old in intended_voters(members)
+        for new in members
+        if members[new].is_spare and members[new].incarnation
+    ]
+    begun = [members, *(with_replacement_begun(members, old=old, new=new) for old, new in pairs)]
+    return begun[1:] + [without_vote(one, name) for one in begun for name in voters(one) if one[name].is_spare]
+
+
+def _is_led(member: SimNode) -> bool:
+    return member.process is not None and member.process.is_open and member.process.raft.leader is not None
+
+
+def _voters(members: Members) -> int:
+    return len([member for member in members.values() if member.is_voter])

@@ -1,0 +1,112 @@
+"""An application's copy of the ledger, built from its events alone, that checks each event against those before it.
+
+It shares no arithmetic with the ledger. The simulator's reader (observers.py) and the tests with real processes use it.
+"""
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from raftpay.ledger import AccountRecord, Change, TransferFlag, TransferRecord
+
+
+class WrongChangeError(AssertionError):
+    """An event that does not follow from those before it."""
+
+
+class LedgerMirror:
+    """accounts: as the events have left them. ids: of all transfers and transactions. cursor: after the last event."""
+
+    def __init__(self) -> None:
+        self.sequence, self.cursor = 0, "start"
+        self.accounts: dict[str, AccountRecord] = {}
+        self.ids: set[str] = set()
+        self._holds: dict[str, TransferRecord] = {}
+        self._frozen: set[str] = set()
+        # The transfers of a chain or transaction that has not ended.
+        self._linked: list[TransferRecord] = []
+
+    def add(self, change: Change) -> None:
+        """Raises WrongChangeError."""
+        _expect(change.sequence, self.sequence + 1, change)
+        self.sequence, self.cursor = change.sequence, change.cursor
+        touched: set[str] = set()
+        if change.transfer is not None:
+            self._move(change, change.transfer)
+            touched = {change.transfer.debit_account, change.transfer.credit_account}
+        elif change.transaction is not None:
+            self._note_id(change.transaction.id, change)
+            _expect(change.transaction.legs, self._linked, change)
+            touched = {name for leg in self._linked for name in (leg.debit_account, leg.credit_account)}
+        elif change.account is not None:
+            _expect(self.accounts.setdefault(change.account_id, change.account) is change.account, True, change)
+            touched = {change.account_id}
+        elif change.account_id:
+            self._alter(change)
+        if not change.is_linked:
+            self._linked = []
+        shown = {name: _balances(after) for name, after in change.balances.items()}
+        _expect(shown, {name: _balances(self.accounts[name]) for name in touched}, change)
+
+    def check(self, accounts: Iterable[AccountRecord]) -> None:
+        """accounts: all that the ledger has after the same events. Raises WrongChangeError."""
+        real = {account.id: account for account in accounts}
+        for name in {**self.accounts, **real}:
+            own = self.accounts.get(name)
+            if own is not None and own.status == "open" and name in self._frozen:
+                own = replace(own, status="frozen")
+            _expect(real.get(name), own, name)
+
+    def _note_id(self, id_: str, change: Change) -> None:
+        _expect(id_ in self.ids, False, change)
+        self.ids.add(id_)
+
+    def _move(self, change: Change, transfer: TransferRecord) -> None:
+        pending, posted = 0, transfer.amount
+        if change.kind != "hold.expired":
+            self._note_id(transfer.id, change)
+            self._linked.append(transfer)
+        if change.kind == "hold.placed":
+            self._holds[transfer.id], pending, posted = transfer, transfer.amount, 0
+            self._close(transfer, "closed")
+        elif change.kind.startswith("hold."):
+            hold = self._holds.pop(transfer.target_id or transfer.id)
+            pending = -hold.amount
+            if change.kind != "hold.posted":
+                posted = 0
+                self._close(hold, "open")
+        debit, credit = self.accounts[transfer.debit_account], self.accounts[transfer.credit_account]
+        self._set(debit.id, debits_pending=debit.debits_pending + pending, debits_posted=debit.debits_posted + posted)
+        self._set(
+            credit.id, credits_pending=credit.credits_pending + pending, credits_posted=credit.credits_posted + posted
+        )
+
+    def _close(self, hold: TransferRecord, status: str) -> None:
+        if hold.flags & TransferFlag.CLOSING_DEBIT:
+            self._set(hold.debit_account, status=status)
+        if hold.flags & TransferFlag.CLOSING_CREDIT:
+            self._set(hold.credit_account, status=status)
+
+    def _alter(self, change: Change) -> None:
+        name = change.account_id
+        _expect(name in self.accounts, True, change)
+        if change.kind == "account.frozen":
+            self._frozen.add(name)
+        elif change.kind == "account.unfrozen":
+            self._frozen.discard(name)
+        elif change.kind == "account.limit_set":
+            self._set(name, overdraft_limit=change.overdraft_limit)
+        else:
+            self._set(name, metadata=change.metadata)
+
+    def _set(self, name: str, **fields: object) -> None:
+        self.accounts[name] = replace(self.accounts[name], **fields)
+
+
+def _balances(record: object) -> list[int]:
+    return [getattr(record, f"{side}_{state}") for side in ("debits", "credits") for state in ("pending", "posted")]
+
+
+def _expect(found: object, expected: object, where: object) -> None:
+    if found != expected:
+        raise WrongChangeError(f"{where}: found {found}, but the events before give {expected}")

@@ -1,0 +1,428 @@
+"""One simulated node: the product's `Node` on a simulated disk, network, clock and backup store.
+
+A life begins with `start` and ends with `end`; the disk outlives it. faults.py decides which faults it meets.
+"""
+
+import random
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Final
+
+from raftpay.errors import CorruptionError, DiskFullError, DivergedLedgerError, StorageError
+from raftpay.lab.sim import clocks
+from raftpay.lab.sim.backup_scenario import BackupSite
+from raftpay.lab.sim.disk import PowerLossError, SimDelays, SimDisk
+from raftpay.lab.sim.instrumented_parts import (
+    FETCH,
+    WatchedArchive,
+    WatchedHardState,
+    WatchedJournal,
+    WatchedRaft,
+    WatchedStore,
+)
+from raftpay.lab.sim.invariants import RaftInvariants
+from raftpay.lab.sim.linearizability import RequestHistory, record_requests
+from raftpay.lab.sim.message_checks import CHECKED_MESSAGES, MessageChecker, TimingChecker
+from raftpay.lab.sim.network import Network, SimLinks
+from raftpay.lab.sim.node_process import NEXT_COMMAND_VERSION, SimProcess, WatchedMachine, WatchedReplica
+from raftpay.lab.sim.plain_store import PlainStore
+from raftpay.lab.sim.runtime import SimScheduler, SimSteps, SimSyncs, ThreadHost
+from raftpay.lab.sim.scrub_checks import WatchedScrubbing
+from raftpay.lab.sim.settings import (
+    CLUSTER,
+    EPOCH_NS,
+    SimSettings,
+    SpareLayout,
+    client_address,
+    cluster_config,
+    peer_address,
+)
+from raftpay.lab.sim.slow_nodes import STEP_ASIDE_S, StepAsideChecker
+from raftpay.lab.sim.sockets import ConnectedLoop, Sockets
+from raftpay.lease_clock import LeaseClock
+from raftpay.raft.messages import AppendEntries, AppendReply, FileFetch, Heartbeat, HeartbeatReply, Message, Ping, Pong
+from raftpay.raft.node import RaftParts
+from raftpay.raft.options import RaftOptions
+from raftpay.raft.transport import PeerEvents
+from raftpay.replica.epochs import advance
+from raftpay.replica.replica import ReplicaParts
+from raftpay.replica.state_machine import COMMAND_VERSION
+from raftpay.server.node import Node, NodeParts
+from raftpay.storage.snapshots import FOLDER
+
+# After stopping for damage so often a node needs another disk, as its message tells the operator.
+DAMAGE_STOPS_MAX: Final = 3
+# So that a fault often strikes while an entry is in flight.
+SYNC_S: Final = (0.0002, 0.03)
+# The vast majority of messages; only the invariants check them.
+_MOST: Final = (Heartbeat, HeartbeatReply, AppendEntries, AppendReply, Ping, Pong)
+
+
+@dataclass(frozen=True, slots=True)
+class SimWorld:
+    """What all nodes share.
+
+    names: of the founders.
+    """
+
+    schedule: SimScheduler
+    network: Network
+    sockets: Sockets
+    history: RequestHistory
+    invariants: RaftInvariants
+    message_checker: MessageChecker
+    rng: random.Random
+    names: list[str]
+    settings: SimSettings
+    site: BackupSite
+    layout: SpareLayout = field(default_factory=SpareLayout)
+
+
+class SimNode:
+    """A node through all its lives.
+
+    is_damaged: something on its disk is wrong, or was and may not be repaired yet. is_threatened: that may happen at
+        any moment.
+    has_stray_write: a write went elsewhere, in this life or, if none is running, in the last one. stray_write_start: the number of
+        the start in whose life that last happened.
+    sync_s: shortest and longest duration of its fsyncs. wall_offset_ns: how far its wall clock is off.
+    clock_right_s: when it was last set right.
+    clock_error_max_s: as configured. altered_row: of the account whose balance was corrupted in its memory.
+    damage_stops: how often it has stopped because this disk is damaged. is_corrupt: it refuses to start for that
+        reason, or has stopped too often; it stays down until it gets another disk. is_absent: it is not a member, and
+        does not run. is_off: its whole site is down.
+    crashes_by_power_loss: whether power loss rather than a kill ends it within a coming write, if that is armed.
+    ambushes: what happens, once, when the node starts an act.
+    on_end: called when its process has ended, with whether it may start again.
+    """
+
+    def __init__(self, world: SimWorld, name: str, seed: int, *, is_absent: bool = False) -> None:
+        self.world, self.name = world, name
+        self.disk = self._new_disk(seed)
+        self.process: SimProcess | None = None
+        self.sync_s = SYNC_S
+        self.clock_drift = 0.0
+        self.wall_offset_ns = 0
+        self.clock_right_s = float("-inf")
+        self.clock_error_max_s = 10.0
+        self.altered_row: int | None = None
+        self.is_damaged = False
+        self.is_threatened = False
+        self.has_stray_write = False
+        self.stray_write_start = 0
+        self.is_corrupt = False
+        self.damage_stops = 0
+        self.is_absent, self.is_off = is_absent, False
+        # The newest version of commands that its program knows. An added node has the newest program.
+        self.release = NEXT_COMMAND_VERSION if is_absent else COMMAND_VERSION
+        self.crashes_by_power_loss = False
+        self.triggers: dict[str, Callable[[], None]] = {}
+        self.on_end: Callable[[bool], None] = lambda _may_start: None
+        self.starts = 0
+        self.rng = random.Random(seed)
+
+    # ---- lives
+
+    def start(self) -> None:
+        """Start a life, if none is running and the disk allows it."""
+        if self.process is not None or self.is_corrupt or self.is_absent or self.is_off:
+            return
+        self.starts += 1
+        rate = 1.0 + self.clock_drift * self.rng.uniform(-1.0, 1.0)
+        loop = ConnectedLoop(  # type: ignore[abstract]  # nothing calls the rest of a loop
+            self.world.sockets,
+            client_address(self.name),
+            rate=rate,
+            offset_s=self.rng.uniform(100.0, 10_000.0),
+        )
+        self.process = process = SimProcess(self.name, loop, self.release)
+        loop.after_iteration = partial(self.after_iteration, process)
+        self.world.invariants.trace.note("start", self.name)
+        loop.deliver(self._open, process)
+
+    def _open(self, process: SimProcess) -> None:
+        try:
+            self._open_disk(process)
+            self._join(process)
+        except CorruptionError as error:
+            if not self.is_damaged and self.altered_row is None:
+                raise self.world.invariants.trace.violated(
+                    "durability", f"{self.name} refuses to start, undamaged: {error}"
+                ) from error
+            self.is_corrupt = True
+            self.world.invariants.counts.refusals += 1
+            self.end(why=f"refuses to start: {error}")
+        except StorageError as error:  # no room to start; tried again later
+            self.end(why=str(error))
+
+    def begins(self, act: str) -> None:
+        """The node starts something that a fault may be waiting for."""
+        trigger = self.triggers.pop(act, None)
+        if trigger is not None:
+            trigger()
+
+    def _open_disk(self, process: SimProcess) -> None:
+        invariants = self.world.invariants
+        self.begins("start")
+        process.replica = replica = WatchedReplica.open(self.disk, self.world.settings.replica, self._parts(process))
+        process.journal, process.hard_state, process.snapshots = replica.journal, replica.hard_state, replica.snapshots
+        process.first_incarnation = replica.hard_state.incarnation
+        replica.snapshots.counts = invariants.counts
+        for part in (replica.journal, replica.hard_state, replica.snapshots, replica.archive):
+            part.on_activity = self.begins
+        invariants.starting(process, is_damaged=self.is_damaged, is_read=self.stray_write_start < self.starts)
+        process.journal.is_damaged = lambda: self.is_damaged
+        self.has_stray_write = False
+
+    def _parts(self, process: SimProcess) -> ReplicaParts:
+        invariants = self.world.invariants
+        return ReplicaParts(
+            journal=WatchedJournal.open,
+            hard_state=partial(WatchedHardState.open, draw=lambda: self.rng.getrandbits(62) + 1),
+            snapshots=WatchedStore.open,
+            archive=partial(WatchedArchive.open, store=PlainStore()),
+            machine=partial(WatchedMachine, process=process, invariants=invariants),
+            raft=WatchedRaft,
+            steps=lambda _loop: SimSteps(self._host(process)),
+            scrubber=partial(WatchedScrubbing, name=self.name, invariants=invariants, on_whole=self._is_whole),
+        )
+
+    def _host(self, process: SimProcess) -> ThreadHost:
+        return ThreadHost(self.world.schedule, self.world.rng, process.loop, partial(self.after_iteration, process))
+
+    def _join(self, process: SimProcess) -> None:
+        world, loop = self.world, process.loop
+        known = {name: peer_address(name) for name in [*world.names, self.name]}
+        options = RaftOptions(
+            self.name,
+            CLUSTER,
+            known,
+            heartbeat_s=world.settings.heartbeat_s,
+            append_bytes_max=4096,
+            founders=tuple(world.names),
+            spares=world.layout.spares,
+            replace_after_s=world.layout.replace_after_s,
+            zones=world.layout.zones,
+            command_version=process.release,
+            clock_error_max_s=self.clock_error_max_s,
+            step_aside_s=STEP_ASIDE_S,
+        )
+
+        timing_checker = process.timing_checker = TimingChecker(options, world.invariants.trace, loop.reading)
+        asides = StepAsideChecker(self.name, world.invariants.trace, world.invariants.counts)
+
+        def received(peer: str, message: Message) -> None:
+            timing_checker.received(process.raft, message)
+            if isinstance(message, HeartbeatReply) and message.term == process.raft.term:
+                process.heard_s[peer] = world.schedule.now_s
+            process.events.received(peer, message)
+            if isinstance(message, HeartbeatReply | AppendReply):
+                timing_checker.answered(process.raft, peer, message)
+            elif isinstance(message, Ping):
+                asides.received(peer, message)
+
+        def hung_up(peer: str) -> None:
+            timing_checker.hung_up(process.raft, peer)
+            process.events.hung_up(peer)
+
+        def links(options: RaftOptions, events: PeerEvents) -> SimLinks:
+            process.events = events
+            host = world.network.attach(loop, options, replace(events, received=received, hung_up=hung_up))
+            return SimLinks(world.network, host, self._sending)
+
+        parts = RaftParts(
+            links=links,
+            syncs=lambda _loop, done: SimSyncs(self._host(process), lambda: self.sync_s, done),
+            rng=random.Random(self.rng.getrandbits(64)),
+            clock_ns=self._wall_clock_ns,
+            cpu_s=lambda: 0.0,
+        )
+        process.replica.join(options, parts)
+        process.raft = raft = process.replica.raft
+        raft.watch_asides(asides.stepping_aside)
+        raft.on_propose = partial(self._proposing, process)
+        raft.on_activity, raft.successor, process.journal.commit_index = (
+            self.begins,
+            lambda: process.successor,
+            lambda: raft.commit_index,
+        )
+        raft.failure.add_done_callback(lambda future: self._failed(future.result()))
+        process.node = self._make_node(process)
+        process.is_open = True
+        loop.create_task(process.node.take_part())
+
+    def _proposing(self, process: SimProcess, payload: bytes) -> None:
+        epoch = process.replica.machine.epoch
+        after, command = advance(epoch, payload)
+        # What closed books follow has times of its own.
+        if epoch.is_open and command is not None:
+            clocks.check(
+                self.world.invariants.trace, self, command, self._true_ns(), suspended_s=process.loop.suspended_s
+            )
+        elif after.is_open and not epoch.is_open:
+            self.world.site.on_open(process.replica.ledger.time)
+
+    def _make_node(self, process: SimProcess) -> Node:
+        """The product's node, with requests and answers recorded."""
+        world, site = self.world, self.world.site
+
+        def state() -> tuple[int, int, int]:
+            return process.replica.ledger.time, process.raft.applied_index, process.replica.jobs.count
+
+        config = cluster_config([*world.names, self.name], world.settings.commit, site.backup, site.standby)
+        environment = site.route.environment(self._host(process), self.name, site.knock)
+        environment = replace(
+            environment, lease_clock=partial(LeaseClock, process.loop.boot_clock_ns, self._wall_clock_ns)
+        )
+        if site.has_own_clocks:
+            environment = replace(environment, clock_ns=lambda: max(0, site.route.clock_ns() + self.wall_offset_ns))
+        watch = partial(record_requests, world.history, state=state, is_altered=lambda: self.altered_row is not None)
+        parts = NodeParts(environment, watch)
+        return Node(config, self.name, process.replica, parts, ExitStack())
+
+    def _is_whole(self) -> None:
+        """Nothing on its disk is damaged any more: treat it as if it never was."""
+        if self.is_damaged:
+            self.world.invariants.trace.note("whole again", self.name)
+            self.world.invariants.counts.healed += 1
+            self.is_damaged = self.has_stray_write = False
+            self.damage_stops = 0
+
+    def hand_over(self, successor: str = "") -> bool:
+        """Make it hand over leadership, to this node or to any that has everything. False if it is not running."""
+        process = self.process
+        if process is None or not process.is_open or process.raft.failure.done():
+            return False
+
+        async def transfer() -> None:
+            process.successor = successor
+            await process.raft.transfer_leadership(1.0)
+            process.successor = ""
+
+        process.loop.deliver(lambda: process.loop.create_task(transfer()))
+        return True
+
+    def end(self, *, why: str, is_power_lost: bool = False) -> None:
+        """End the process: by a kill, or by a power loss, which takes what was not synced."""
+        process, self.process = self.process, None
+        if process is None:
+            return
+        self.world.invariants.trace.note("end", self.name, why)
+        process.loop.die()
+        if process.is_open:
+            self.world.invariants.ending(process)
+            process.journal.invariants = None
+        self.world.network.detach(self.name, is_power_lost=is_power_lost)
+        self.disk.interrupt(0, None)
+        # If a misdirected write is then lost as well, recovery.py cannot tell it from a torn tail.
+        if is_power_lost and not self.has_stray_write:
+            self.disk.crash()
+        self.world.sockets.end(process.loop.host, is_power_lost=is_power_lost)
+        self.on_end(not self.is_corrupt)
+
+    def _failed(self, error: Exception) -> None:
+        """The engine has stopped itself. That is correct after a disk error, and only then."""
+        if self.process is not None and self.process.loop.has_crashed:
+            return  # after_iteration ends this life.
+        if isinstance(error, DivergedLedgerError) and self.altered_row is not None:
+            self.world.invariants.counts.wrong_books += 1
+            self.end(why=f"stops: {error}")
+            return
+        is_of_damage = isinstance(error, CorruptionError) or isinstance(error.__cause__, CorruptionError)
+        if isinstance(error, DiskFullError) or (is_of_damage and self.is_damaged):
+            self.damage_stops += is_of_damage
+            if self.damage_stops >= DAMAGE_STOPS_MAX:
+                self.is_corrupt = True
+                self.world.invariants.counts.refusals += 1
+            self.end(why=f"stops: {error}")
+            return
+        raise self.world.invariants.trace.violated(
+            "the engine keeps running", f"{self.name} stopped: {error!r}"
+        ) from error
+
+    def after_iteration(self, process: SimProcess) -> None:
+        if process is not self.process:
+            return
+        if process.loop.has_crashed:
+            self.end(why="within a write", is_power_lost=self.crashes_by_power_loss)
+        elif process.is_open:
+            standing = self.world.invariants.check_iteration(process)
+            if process.role_seen == "leader":
+                process.timing_checker.check_iteration(process.raft, standing)
+            if process.node.shipping is not None:
+                self.world.site.on_shipped(process.node.shipping.shipped_index)
+
+    def crash_soon(self, after: int, *, is_power_lost: bool) -> None:
+        """End the process within a write or fsync, after so many others."""
+        self.crashes_by_power_loss = is_power_lost
+        self.disk.interrupt(after, PowerLossError())
+
+    def _cut(self) -> None:
+        if self.process is not None:
+            self.process.loop.has_crashed = True
+
+    def _sending(self, receiver: str, message: Message) -> None:
+        process = self.process
+        if process is not None:
+            self.world.invariants.sending(process, receiver, message)
+            if isinstance(message, _MOST):
+                return
+            process.timing_checker.sending(message)
+            if isinstance(message, CHECKED_MESSAGES):
+                self.world.message_checker.sending(process, receiver, message)
+            elif isinstance(message, FileFetch) and message.name.startswith(FOLDER) and not message.offset:
+                self.begins(FETCH)
+
+    def _new_disk(self, seed: int) -> SimDisk:
+        return SimDisk(seed, on_delay=self._disk_delayed, on_interruption=self._cut)
+
+    def wipe(self) -> None:
+        """End the process; the next one finds an empty disk."""
+        self.end(why="killed, its disk is replaced")
+        self.disk = self._new_disk(self.rng.getrandbits(64))
+        self.is_damaged = self.is_threatened = self.has_stray_write = self.is_corrupt = False
+        self.damage_stops, self.altered_row = 0, None
+        self.world.invariants.forget(self.name)
+
+    # ---- clocks and disk
+
+    @property
+    def is_sound(self) -> bool:
+        """Whether nothing is wrong on its disk or in its memory, or about to be."""
+        return not (self.is_damaged or self.is_threatened or self.is_corrupt or self.altered_row is not None)
+
+    @property
+    def is_scrubbed(self) -> bool:
+        """Whether it reads its disk again and again, to find and repair damage."""
+        return self.world.settings.replica.scrub.rate_bytes_max > 0
+
+    def _wall_clock_ns(self) -> int:
+        # The kernel's clocks do not go beyond these nanoseconds either.
+        return min(max(self._true_ns() + self.wall_offset_ns, -(2**63)), 2**63 - 1)
+
+    def _true_ns(self) -> int:
+        return EPOCH_NS + int(self.world.schedule.moment_s * 1e9)
+
+    def slow_disk(self, sync_s: tuple[float, float]) -> None:
+        """Set how long fsyncs of the journal take; those of the hard state block the loop."""
+        self.sync_s = sync_s
+        self.disk.delays = SimDelays(sync_s=sync_s[1] / 4 if sync_s is not SYNC_S else 0.0)
+
+    def _disk_delayed(self, seconds: float) -> None:
+        process = self.process
+        if process is not None and self.world.schedule.running is process.loop:
+            process.loop.spend(seconds)
+
+    @property
+    def role(self) -> str:
+        """leader, follower, candidate, or down."""
+        process = self.process
+        return process.role_seen if process is not None and process.is_open else "down"
+
+
+def leader_of(members: Sequence[SimNode]) -> SimNode | None:
+    """The leader in the highest term, or None."""
+    leading = [member for member in members if member.role == "leader"]
+    return max(leading, key=lambda member: member.process.raft.term if member.process else 0, default=None)

@@ -1,0 +1,113 @@
+"""What a simulated node has in memory while it lives: the product's own parts, instrumented."""
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, Final
+
+from raftpay.history.archive import Archive
+from raftpay.lab.sim.instrumented_parts import (
+    WatchedArchive,
+    WatchedHardState,
+    WatchedJournal,
+    WatchedRaft,
+    WatchedStore,
+)
+from raftpay.lab.sim.invariants import RaftInvariants
+from raftpay.lab.sim.message_checks import TimingChecker
+from raftpay.lab.sim.scrub_checks import WatchedScrubbing
+from raftpay.lab.sim.sockets import ConnectedLoop
+from raftpay.ledger import Command, Ledger, Results
+from raftpay.raft.node import RaftNode
+from raftpay.raft.transport import PeerEvents
+from raftpay.replica.replica import Replica
+from raftpay.replica.state_machine import COMMAND_VERSION, LedgerStateMachine, ReplicaSnapshot
+from raftpay.server.node import Node
+from raftpay.storage.hard_state import HardStateFile
+from raftpay.storage.snapshots import SnapshotStore
+
+if TYPE_CHECKING:
+    from raftpay.native.applying import TransferCommand
+
+NEXT_COMMAND_VERSION: Final = COMMAND_VERSION + 1
+
+
+class _NumberedImage(ReplicaSnapshot):
+    """An image that tells the last applied entry, so that the audit can compare it with the log."""
+
+    def __init__(self, snapshot: ReplicaSnapshot, applied_index: int) -> None:
+
+        def chunks() -> Iterator[bytes]:
+            yield applied_index.to_bytes(8, "big")
+            yield from snapshot.chunks()
+
+        self.chunks, self.release, self.files = chunks, snapshot.release, snapshot.files
+
+
+class WatchedMachine(LedgerStateMachine):
+    def __init__(self, ledger: Ledger, archive: Archive, process: "SimProcess", invariants: RaftInvariants) -> None:
+        super().__init__(ledger, archive)
+        self._process, self._invariants, self._observed_ledger = process, invariants, ledger
+
+    def snapshot(self) -> ReplicaSnapshot:
+        return _NumberedImage(super().snapshot(), self._process.applied_index)
+
+    def load(self, chunks: Iterable[bytes]) -> Callable[[], object]:
+        stream = iter(chunks)
+        index = int.from_bytes(next(stream), "big")
+        become = super().load(stream)
+
+        def watched() -> object:
+            was = become()
+            self._invariants.counts.snapshots_installed += self._process.is_open
+            self._invariants.restored(self._process, index, self._observed_ledger.state_digest())
+            return was
+
+        return watched
+
+    def _decode(self, index: int, payload: bytes) -> "Command | TransferCommand":
+        """The next release has another version byte for the same commands, which this one does not know."""
+        is_next = self._process.release > COMMAND_VERSION and payload[0] == NEXT_COMMAND_VERSION
+        return super()._decode(index, bytes((COMMAND_VERSION,)) + payload[1:] if is_next else payload)
+
+    def apply(self, index: int, payload: bytes) -> list[Results]:
+        results = super().apply(index, payload)
+        self._invariants.applied(self._process, index, payload, results)
+        return results
+
+
+class WatchedReplica(Replica):
+    """A replica with instrumented parts."""
+
+    journal: WatchedJournal
+    hard_state: WatchedHardState
+    snapshots: WatchedStore
+    archive: WatchedArchive
+    raft: WatchedRaft
+    scrubber: WatchedScrubbing
+
+
+class SimProcess:
+    """One life of a node's process. release: the newest version of commands that it knows."""
+
+    def __init__(self, name: str, loop: ConnectedLoop, release: int) -> None:
+        self.name, self.loop, self.release = name, loop, release
+        self.replica: WatchedReplica
+        self.journal: WatchedJournal
+        self.hard_state: HardStateFile
+        self.snapshots: SnapshotStore
+        self.raft: RaftNode
+        self.timing_checker: TimingChecker
+        self.events: PeerEvents
+        self.node: Node
+        # False until everything was opened.
+        self.is_open = False
+        self.commit_seen = 1
+        self.role_seen = "follower"
+        # The value of RaftNode.standing at the last check.
+        self.standing_seen: tuple[int, int, int, int] | None = None
+        self.applied_index = 1
+        # The data directory's when this life began.
+        self.first_incarnation = 0
+        # By peer: when it last answered a heartbeat of this node, in true time.
+        self.heard_s: dict[str, float] = {}
+        # The next leader; "" for any.
+        self.successor = ""

@@ -1,0 +1,175 @@
+"""The backup target in the simulator: S3 buckets, and each cluster's way to them.
+
+Only the requests are simulated. The product's BucketStore reads the replies, so a reply that it misreads shows here.
+All requests of one step of a node's thread take effect at one moment. Called by backup_scenario.py.
+"""
+
+import random
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from enum import Enum
+from functools import partial
+from http import HTTPStatus
+from typing import Final
+
+from raftpay.backup.environment import BackupEnvironment
+from raftpay.backup.stores.bucket import BucketStore, S3ReplyError
+from raftpay.backup.stores.store import ObjectStore
+from raftpay.lab.sim.runtime import SimScheduler, SimSteps, ThreadHost
+from raftpay.lab.sim.settings import EPOCH_NS
+
+# How long the weather stays as it is.
+CONDITION_S: Final = (0.2, 3.0)
+QUICK_S: Final = (0.001, 0.03)
+SLOW_S: Final = (0.2, 2.0)
+# A request that its sender has given up may still take effect within this time.
+LATE_S: Final = 3.0
+# Of the requests, in flaky weather.
+FLAKY_SHARE: Final = 0.2
+# Far fewer than S3's thousand, so that listings have several pages.
+PAGE_KEYS: Final = 16
+# The largest object that a full target takes. The records of a promotion fit, and a block with a few payments does not.
+ROOM_BYTES: Final = 300
+EVERYONE: Final = "all nodes"
+
+# The objects of each bucket, by URL and name.
+Buckets = defaultdict[str, dict[str, bytes]]
+
+
+class StoreCondition(Enum):
+    """How the target answers."""
+
+    WELL = "in time"
+    SLOW = "late"
+    THROTTLING = "503 SlowDown"
+    AWAY = "not at all, until the caller gives up"
+    LOSING_ANSWERS = "not at all, but stores what it was sent, sooner or later"
+    GATEWAY = "a gateway's 404, to every request"
+    NO_BUCKET = "404 NoSuchBucket"
+    WELCOME_PAGE = "a web server's 200, which the library reads as an empty listing"
+    CONFLICTS = "409 to writes, and stores nothing"
+    STORED_BUT_500 = "500 to writes that it has stored; the library's retry then gets 412"
+    FLAKY = "well, but now and then in any of these ways"
+    FULL = "507 to writes of large objects, and well otherwise"
+
+
+# Those in which no request succeeds, with the status and code of each reply.
+OUTAGES: Final = {
+    StoreCondition.THROTTLING: (HTTPStatus.SERVICE_UNAVAILABLE, "SlowDown"),
+    StoreCondition.AWAY: (0, ""),
+    StoreCondition.LOSING_ANSWERS: (0, ""),
+    StoreCondition.GATEWAY: (HTTPStatus.NOT_FOUND, ""),
+    StoreCondition.NO_BUCKET: (HTTPStatus.NOT_FOUND, "NoSuchBucket"),
+    StoreCondition.WELCOME_PAGE: (HTTPStatus.OK, ""),
+}
+_SLOW: Final = (StoreCondition.SLOW, StoreCondition.AWAY, StoreCondition.LOSING_ANSWERS)
+_FLAKES: Final = (*OUTAGES, StoreCondition.CONFLICTS, StoreCondition.STORED_BUT_500)
+
+
+class StoreRoute:
+    """How one cluster reaches the buckets. fair: the more, the rarer is bad weather.
+
+    is_sound: no more bad weather. cuts: lasting outages, by the name of a node or EVERYONE.
+    changes: the objects that this cluster has tried to write or remove.
+    """
+
+    def __init__(
+        self, schedule: SimScheduler, rng: random.Random, buckets: Buckets, *, healthy_weight: int = 0
+    ) -> None:
+        self.schedule, self.rng, self.buckets = schedule, rng, buckets
+        # A target stays full for longer than weather lasts, so that comes only as a cut.
+        self._conditions = [StoreCondition.WELL] * healthy_weight + [
+            condition for condition in StoreCondition if condition is not StoreCondition.FULL
+        ]
+        self._condition, self._until_s = StoreCondition.WELL, 0.0
+        self.is_sound = not healthy_weight
+        self.cuts: dict[str, StoreCondition] = {}
+        self.changes: list[str] = []
+
+    def environment(self, host: ThreadHost, name: str, knock: Callable[[str], bool | None]) -> BackupEnvironment:
+        """What a life of that node needs to reach the buckets."""
+        return BackupEnvironment(
+            open_store=partial(self.open_store, name=name),
+            threads=lambda _loop: SimSteps(host, partial(self._lasts_s, name)),
+            clock_ns=self.clock_ns,
+            knock=knock,
+        )
+
+    def open_store(self, url: str, name: str = "") -> ObjectStore:
+        return BucketStore(SimRequests(self, self.buckets[url], name), url, pause=lambda _seconds: None)
+
+    def clock_ns(self) -> int:
+        return EPOCH_NS + int(self.schedule.moment_s * 1e9)
+
+    def condition(self, name: str) -> StoreCondition:
+        """As that node finds it now."""
+        if self.schedule.now_s >= self._until_s and not self.is_sound:
+            self._until_s = self.schedule.now_s + self.rng.uniform(*CONDITION_S)
+            self._condition = self.rng.choice(self._conditions)
+        return (
+            self.cuts.get(EVERYONE)
+            or self.cuts.get(name)
+            or (StoreCondition.WELL if self.is_sound else self._condition)
+        )
+
+    def _lasts_s(self, name: str) -> float:
+        return self.rng.uniform(*(SLOW_S if self.condition(name) in _SLOW else QUICK_S))
+
+
+class SimRequests:
+    """The requests of one node to one bucket."""
+
+    def __init__(self, route: StoreRoute, objects: dict[str, bytes], name: str) -> None:
+        self._route, self._objects, self._name = route, objects, name
+
+    def put(self, name: str, data: bytes, *, has_checksum: bool) -> None:
+        route, condition = self._route, self._condition()
+        route.changes.append(name)
+        if condition is StoreCondition.LOSING_ANSWERS:
+            route.schedule.after(
+                route.rng.choice([0.0, LATE_S]) * route.rng.random(), self._objects.setdefault, name, data
+            )
+        _check(condition)
+        if condition is StoreCondition.CONFLICTS:
+            raise S3ReplyError(HTTPStatus.CONFLICT, "ConditionalRequestConflict")
+        if condition is StoreCondition.FULL and len(data) > ROOM_BYTES:
+            raise S3ReplyError(HTTPStatus.INSUFFICIENT_STORAGE, "StorageFull")
+        is_new = name not in self._objects
+        self._objects.setdefault(name, data)
+        if condition is StoreCondition.STORED_BUT_500 and route.rng.random() < 0.5:
+            raise S3ReplyError(HTTPStatus.INTERNAL_SERVER_ERROR, "InternalError")
+        if condition is StoreCondition.STORED_BUT_500 or not is_new:
+            raise S3ReplyError(HTTPStatus.PRECONDITION_FAILED, "PreconditionFailed")
+
+    def get(self, name: str) -> bytes:
+        _check(self._condition())
+        if name not in self._objects:
+            raise S3ReplyError(HTTPStatus.NOT_FOUND, "NoSuchKey")
+        return self._objects[name]
+
+    def peek(self, name: str) -> None:
+        self.get(name)
+
+    def pages(self, folder: str, after: str) -> Iterator[Mapping[str, int]]:
+        # A wrong server is no flake: it also answers the next request.
+        if self._route.condition(self._name) is StoreCondition.WELCOME_PAGE:
+            return
+        prefix = f"{folder}/"
+        names = sorted(name for name in self._objects if name.startswith(prefix) and name > prefix + after)
+        for first in range(0, len(names) or 1, PAGE_KEYS):
+            _check(self._condition())
+            yield {name: len(self._objects[name]) for name in names[first : first + PAGE_KEYS]}
+
+    def delete(self, name: str) -> None:
+        self._route.changes.append(name)
+        _check(self._condition())
+        self._objects.pop(name, None)
+
+    def _condition(self) -> StoreCondition:
+        condition, rng = self._route.condition(self._name), self._route.rng
+        return rng.choice(_FLAKES) if condition is StoreCondition.FLAKY and rng.random() < FLAKY_SHARE else condition
+
+
+def _check(condition: StoreCondition) -> None:
+    if condition in OUTAGES:
+        raise S3ReplyError(*OUTAGES[condition], f"the target answers {condition.value}")

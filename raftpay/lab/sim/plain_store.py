@@ -1,0 +1,48 @@
+"""A Store without DuckDB, a hundred times faster, for simulations and for tests of everything but the Parquet files. It
+stores columns as msgpack with a crc.
+"""
+
+import msgspec
+import numpy as np
+from crc32c import crc32c
+
+from raftpay.errors import CorruptionError
+from raftpay.history.columns import TableColumns
+from raftpay.history.parquet.store import ExpectedRows
+
+
+class _File(msgspec.Struct, frozen=True, array_like=True):
+    about: dict[str, str]
+    first: int
+    texts: dict[str, list[str]]
+    numbers: dict[str, bytes]
+
+
+class PlainStore:
+    """A `raftpay.history.parquet.store.Store`."""
+
+    def encode(self, columns: TableColumns, about: dict[str, str]) -> bytes:
+        numbers = {name: column.tobytes() for name, column in columns.numbers.items()}
+        texts = {name: list(column) for name, column in columns.texts.items()}
+        body = msgspec.msgpack.encode(_File(about, columns.first, texts, numbers))
+        return crc32c(body).to_bytes(4, "little") + body
+
+    def about(self, name: str, data: bytes) -> dict[str, str]:
+        return _read(name, data).about
+
+    def decode(self, name: str, data: bytes, rows: ExpectedRows) -> TableColumns:
+        file, table = _read(name, data), rows.table
+        numbers = {number: np.frombuffer(file.numbers[number], dtype) for number, dtype in table.numbers.items()}
+        found = TableColumns(table, file.first, file.texts, numbers)
+        if (found.first, len(found)) != (rows.first, rows.count):
+            raise CorruptionError(f"{name}: has {len(found)} rows from {found.first} on, expected {rows}")
+        return found
+
+    def rest(self) -> None:
+        """Holds no resources."""
+
+
+def _read(name: str, data: bytes) -> _File:
+    if len(data) < 4 or crc32c(data[4:]) != int.from_bytes(data[:4], "little"):
+        raise CorruptionError(f"{name}: the crc is wrong")
+    return msgspec.msgpack.decode(data[4:], type=_File)

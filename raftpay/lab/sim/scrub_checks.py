@@ -1,0 +1,159 @@
+"""Scrubbing in the simulator: how a run configures it, and what must hold whatever it finds.
+
+1. Reported damage is real: no false alarm, whatever is compacted, truncated or replaced meanwhile.
+2. A rewritten entry is, byte for byte, the one with that index and term, and does not count as synced before it is
+   (WatchedJournal checks the disk at each such write).
+3. Repairs are right: entries and header of a journal segment are as appended, a file of history and the files derived
+   from it as before the fault.
+4. Once the faults are over, everything that a running node reads again is repaired in time, except what must wait for
+   the next snapshot.
+5. Only damage stops a node (node.py); once its disk is intact again, not even that.
+
+A disk without damage counts as one that never had any: what its node claims is checked in full again, and another disk
+may be damaged. Created by node.py, which knows whose disk it is; independent of faults.
+"""
+
+import random
+from collections.abc import Callable
+from typing import Final
+
+from raftpay.config import ScrubConfig
+from raftpay.errors import StorageError
+from raftpay.lab.sim.disk import SimDisk
+from raftpay.lab.sim.instrumented_parts import WatchedJournal
+from raftpay.lab.sim.invariants import RaftInvariants
+from raftpay.lab.sim.trace import ViolationError
+from raftpay.replica.scrubber import Scrubber, ScrubItem, ScrubParts
+from raftpay.storage.journal_format import RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, decode_segment_header
+from raftpay.storage.journal_scrub import ExpectedSegment
+from raftpay.storage.overlay import SpillDisk
+from raftpay.storage.segment import segment_number
+from raftpay.storage.snapshots import FOLDER
+
+# In this share of runs the disks are scrubbed; in the others damage is found when a node reads there, or starts.
+SCRUBBED: Final = 0.5
+NEVER: Final = ScrubConfig(rate_bytes_max=0)
+# The meaningful part of a journal segment's header.
+HEADER_BYTES: Final = 48
+
+
+def draw_scrub_config(seed: int) -> ScrubConfig:
+    """The configuration for that seed's run. Uses its own random numbers, so that other draws stay the same."""
+    rng = random.Random(f"scrub {seed}")
+    if rng.random() >= SCRUBBED:
+        return NEVER
+    return ScrubConfig(
+        interval_s=rng.choice([0.5, 1.0, 2.5]), rate_bytes_max=rng.choice([128 << 10, 512 << 10, 4 << 20])
+    )
+
+
+class WatchedScrubbing(Scrubber):
+    """Scrubbing in one life of a node. on_whole: called when nothing on the disk is damaged."""
+
+    def __init__(
+        self,
+        config: ScrubConfig,
+        parts: ScrubParts,
+        clock_ns: Callable[[], int],
+        *,
+        name: str,
+        invariants: RaftInvariants,
+        on_whole: Callable[[], None],
+    ) -> None:
+        assert isinstance(parts.journal, WatchedJournal)
+        super().__init__(config, parts, clock_ns)
+        self._name, self._journal, self._invariants, self._on_whole = name, parts.journal, invariants, on_whole
+        # Damage found: the number of disk faults until then, and the file's earlier content.
+        self._found: dict[str, tuple[int, bytes | None]] = {}
+        # The number of disk faults when the current check began, and whether its file was damaged.
+        self._looked = (0, False)
+
+    @property
+    def _sim_disk(self) -> SimDisk:
+        disk = self._disk.disk if isinstance(self._disk, SpillDisk) else self._disk
+        assert isinstance(disk, SimDisk)
+        return disk
+
+    async def _pass(self) -> None:
+        await super()._pass()
+        self._invariants.counts.scrubs += 1
+        if not self._sim_disk.damaged():
+            self._on_whole()
+
+    async def _look_at(self, item: ScrubItem) -> None:
+        self._looked = self._sim_disk.strikes, self._sim_disk.is_damaged(item.name)
+        await super()._look_at(item)
+
+    def _note_found(self, name: str) -> None:
+        super()._note_found(name)
+        self._invariants.counts.scrub_found += 1
+        self._invariants.trace.note("scrub found", self._name, name)
+        disk = self._sim_disk
+        if self._looked == (disk.strikes, False):
+            raise self._violated("scrubbing reports only damage", f"calls {name} damaged, and it is not")
+        self._found[name] = disk.strikes, disk.undamaged_bytes(name)
+
+    def _note_repaired(self, name: str) -> None:
+        super()._note_repaired(name)
+        self._invariants.counts.scrub_repaired += 1
+        self._invariants.trace.note("scrub repaired", self._name, name)
+        strikes, right = self._found.pop(name)
+        disk = self._sim_disk
+        # It may have been removed with what it belonged to, or damaged again after the check.
+        if not disk.exists(name) or disk.strikes > strikes:
+            return
+        number = segment_number(name.rpartition("/")[2])
+        if number is not None:
+            self._check_segment(name, number)
+        elif not name.startswith(FOLDER) and right is not None and disk.undamaged_bytes(name) is not None:
+            self._check_same(name, right)
+
+    def unrepaired(self) -> list[str]:
+        """Damage on the disk that a pass would find and could have repaired.
+
+        Not the snapshots: if nothing has been applied since the newest one, no other can be taken. Nor segments of the
+        journal that wait for a snapshot to be compacted away.
+        """
+        archive, damaged = self._parts.archive, self._sim_disk.damaged()
+        names = {*(file.name for file in archive.files), *archive.derived}
+        segments = [reading for number in self._journal.segment_numbers if (reading := self._journal.reading(number))]
+        return sorted(damaged & names) + [
+            reading.name
+            for reading in segments
+            if reading.name in damaged - self._left.keys() and self._is_damaged(reading)
+        ]
+
+    def _is_damaged(self, reading: ExpectedSegment) -> bool:
+        """Whether header or entries differ from what was written; the bytes between them do not matter."""
+        disk, entries, first = self._sim_disk, self._invariants.entries, reading.header.first_index
+        places = [(0, HEADER_BYTES)]
+        for index, (offset, term) in enumerate(zip(reading.offsets, reading.terms, strict=True), first):
+            places.append((offset, offset + RECORD_HEADER_BYTES + len(entries[index, term][0])))
+        return any(disk.is_damaged_within(reading.name, *place) for place in places)
+
+    def _check_segment(self, name: str, number: int) -> None:
+        """The part of it that counts as synced is what was appended."""
+        reading = self._journal.reading(number)
+        if reading is None:
+            return
+        if self._is_damaged(reading):
+            raise self._violated("repairs are right", f"reports {name} as repaired: not all of it is")
+        file = self._sim_disk.open(name)
+        try:
+            header = decode_segment_header(file.pread(SEGMENT_HEADER_BYTES, 0), name, reading.header.cluster)
+        except StorageError as error:
+            raise self._violated("repairs are right", f"reports {name} as repaired: {error}") from error
+        if header != reading.header:
+            raise self._violated("repairs are right", f"gives {name} the header {header}")
+        for index in range(reading.header.first_index, reading.header.first_index + len(reading.terms)):
+            payload = self._invariants.entries[index, self._journal.term_at(index)][0]
+            if self._journal.found(index, len(payload)) != payload:
+                raise self._violated("repairs are right", f"reports entry {index} as repaired, and it differs")
+
+    def _check_same(self, name: str, right: bytes) -> None:
+        file = self._sim_disk.open(name)
+        if file.pread(file.size(), 0) != right:
+            raise self._violated("repairs are right", f"reports {name} as repaired, and it differs from before")
+
+    def _violated(self, promise: str, what: str) -> ViolationError:
+        return self._invariants.trace.violated(promise, f"{self._name} {what}")

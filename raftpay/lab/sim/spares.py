@@ -1,0 +1,75 @@
+"""Spares in a run: whether it has one, the long outages that it is for, and what a replacement must respect.
+
+The checks judge each configuration as its leader writes it, by true time and by the messages that have arrived there.
+"""
+
+import random
+from collections import Counter
+from typing import Final
+
+from raftpay.lab.sim.fault_plan import Fault
+from raftpay.lab.sim.invariants import RaftInvariants
+from raftpay.lab.sim.node_process import SimProcess
+from raftpay.lab.sim.settings import SpareLayout
+from raftpay.raft.configurations import Members, intended_voters, voters
+from raftpay.replica.automatic_steps import pause_of
+
+# Of the runs.
+SHARE: Final = 0.25
+_OUTAGES: Final = ("kill", "wipe", "pause", "partition")
+# After all other faults of a run, whose numbers stay what they are.
+_FIRST_NUMBER: Final = 1000
+# A node's monotonic clock may be fast by less than this factor.
+_DRIFT: Final = 1.05
+
+
+def draw_layout(seed: int, nodes: int) -> SpareLayout:
+    rng = random.Random(f"spares {seed}")
+    if rng.random() >= SHARE:
+        return SpareLayout()
+    zones = rng.choice(["", "", "abc", "abcd", "aab"]) * nodes
+    names = [f"n{number}" for number in range(1, nodes + 3)]
+    return SpareLayout((names[nodes],), rng.choice([0.6, 1.0, 2.0]), dict(zip(names, zones, strict=False)))
+
+
+def outages(seed: int, layout: SpareLayout, kinds: tuple[str, ...], *, first_s: float) -> list[Fault]:
+    """Some end just before a replacement is due, some during it, and some long after."""
+    rng, usable = random.Random(f"outages {seed}"), [kind for kind in _OUTAGES if kind in kinds]
+    faults, at_s = [], first_s
+    for number in range(_FIRST_NUMBER, _FIRST_NUMBER + 3) if layout.spares and usable else ():
+        at_s += rng.uniform(0.3, 1.5)
+        lasts_s = layout.replace_after_s + rng.choice([rng.uniform(-0.3, 0.3), rng.uniform(0.5, 3.0), 3.0])
+        faults.append(Fault(number, at_s, rng.choice(usable), "any", lasts_s, rng.getrandbits(48)))
+        at_s += lasts_s
+    return faults
+
+
+def check_change(
+    invariants: RaftInvariants, layout: SpareLayout, leader: SimProcess, after: Members, configured: int
+) -> None:
+    """The leader writes this configuration. configured: the number of voters at the bootstrap."""
+    before, trace = leader.raft.members, invariants.trace
+    if len({*voters(before)} ^ {*voters(after)}) > 1:
+        raise trace.violated("one voter changes at a time", f"{voters(before)} become {voters(after)}")
+    # A lost disk takes its vote with it, but keeps its seat.
+    demoted = [name for name in voters(before) if name in after and not after[name].is_voter]
+    has_disk = any(before[name].incarnation == after[name].incarnation for name in demoted)
+    if len(voters(after) if has_disk else intended_voters(after)) < configured:
+        raise trace.violated("never fewer voters than configured", f"{leader.name} leaves {voters(after)}")
+    for name, member in after.items():
+        if member.replaced is None or member.replaced == before[name].replaced:
+            continue
+        invariants.counts.replacements += 1
+        what = f"{leader.name} replaces {name} by {member.replaced.by}"
+        silent_s = trace.now_s() - leader.heard_s.get(name, 0.0)
+        if silent_s * _DRIFT < layout.replace_after_s:
+            raise trace.violated("a reboot changes nothing", f"{what}, and heard it {silent_s:.2f} s ago")
+        if gained := _majorities(layout, after) - _majorities(layout, before):
+            raise trace.violated("no zone gains a majority", f"{what}, in favour of {min(gained)}")
+        if pause_of(leader.replica) is not None:
+            raise trace.violated("a pause holds back replacements", what)
+
+
+def _majorities(layout: SpareLayout, members: Members) -> set[str]:
+    counts = Counter(layout.zones.get(name, "") for name in intended_voters(members))
+    return {zone for zone, count in counts.items() if zone and 2 * count > counts.total()}

@@ -1,0 +1,73 @@
+"""Whether single values are well-formed. The callers decide which result follows.
+
+Metadata: a small map of strings, and the one text in which it is stored.
+
+The text is a JSON object without whitespace, with its keys sorted, or "" for no pairs. Equal maps have equal texts, so
+rows are compared and hashed by it, and SQL reads it as JSON. It must never change. native/applying_metadata.pxi writes
+the same.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from raftpay.ledger.types import (
+    AMOUNT_MAX,
+    CODE_MAX,
+    CURRENCY_LENGTH_MAX,
+    ID_LENGTH_MAX,
+    METADATA_BYTES_MAX,
+    METADATA_KEY_LENGTH_MAX,
+    METADATA_PAIRS_MAX,
+    METADATA_VALUE_LENGTH_MAX,
+    REFERENCE_LENGTH_MAX,
+)
+
+_CURRENCY: Final = re.compile(rf"[A-Z0-9._-]{{1,{CURRENCY_LENGTH_MAX}}}")
+
+
+def is_id(text: str) -> bool:
+    """Whether text may name an account or a transfer: 1-64 characters, each of 0x21-0x7e."""
+    # Printable ASCII is 0x20-0x7e. These checks run in C and take half the time of a regular expression.
+    return 0 < len(text) <= ID_LENGTH_MAX and text.isascii() and text.isprintable() and " " not in text
+
+
+def is_currency(text: str) -> bool:
+    return _CURRENCY.fullmatch(text) is not None
+
+
+def is_code(number: int) -> bool:
+    return 0 <= number <= CODE_MAX
+
+
+def is_reference(text: str) -> bool:
+    return len(text) <= REFERENCE_LENGTH_MAX
+
+
+def is_amount(number: int) -> bool:
+    return 0 <= number <= AMOUNT_MAX
+
+
+_encode: Final = msgspec.json.Encoder(order="sorted").encode
+_decode: Final = msgspec.json.Decoder(dict[str, str]).decode
+
+
+def encode_metadata(pairs: Mapping[str, str] | None) -> str:
+    return _encode(pairs).decode() if pairs else ""
+
+
+def decode_metadata(text: str) -> dict[str, str]:
+    return _decode(text) if text else {}
+
+
+def is_valid_metadata(pairs: Mapping[str, str] | None) -> bool:
+    """Whether the pairs are within the limits."""
+    return not pairs or (
+        len(pairs) <= METADATA_PAIRS_MAX
+        and "" not in pairs
+        and max(map(len, pairs)) <= METADATA_KEY_LENGTH_MAX
+        and max(map(len, pairs.values())) <= METADATA_VALUE_LENGTH_MAX
+        and len(_encode(pairs)) <= METADATA_BYTES_MAX
+    )

@@ -1,0 +1,193 @@
+"""Queries on the rows in memory, with the same interface as the sealed ones. history.py joins the two.
+
+Finds the rows in memory that have a key of the index, such as a reference. history.py calls it.
+
+They are at most a few segments, and each block's column is searched as one piece of memory. That takes about as long as
+a lookup in the index of sealed rows, and costs a payment nothing.
+"""
+
+from array import array
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Iterator, Sequence
+from itertools import chain
+from typing import Final
+
+from raftpay import native
+from raftpay.ledger.row import EXPIRY, NOTE, LedgerRow, RowBlock, balance_change
+from raftpay.ledger.sealed_history import ANY_ACCOUNT, AccountRow, AccountRows, BalancedColumns, Balances, RowQuery
+from raftpay.ledger.tables.ledger_tables import LedgerTables
+
+_NOT_ASKED_FOR: Balances = (0, 0, 0, 0)
+_NO_ROWS: Final = AccountRows((), 0, None)
+# Balances in the middle of an account's history are slow to find. So those at the end of a read are kept for the next:
+# for so many readers, of so many accounts, and for a read that begins within so many rows.
+_WALKS_MAX: Final = 4
+_WALK_ACCOUNTS_MAX: Final = 16_384
+_WALK_ROWS_MAX: Final = 2048
+
+
+class RecentHistory:
+    """Rows from the base on. The answers mean the same as in SealedHistory."""
+
+    def __init__(self, tables: LedgerTables) -> None:
+        self._tables = tables
+        # A row, and the balances of some accounts before it.
+        self._walks: deque[tuple[int, dict[int, Balances]]] = deque(maxlen=_WALKS_MAX)
+
+    def end_before(self, time: int) -> int | None:
+        """The row after the last one with a timestamp before `time`; None if there is none. Requires ascending
+        timestamps.
+        """
+        transfers = self._tables.transfers
+        for block in reversed(transfers.blocks):
+            end = block.first + bisect_left(block.timestamps, time)
+            if end > max(block.first, transfers.base):
+                return end
+        return None
+
+    def rows(self, query: RowQuery) -> list[LedgerRow]:
+        found: list[LedgerRow] = []
+        for block, offset in self._walk(query):
+            if len(found) == query.limit:
+                break
+            if self._is_wanted(query, block, offset):
+                found.append(block.movement(offset))
+        return found
+
+    def balanced_columns(self, first: int, last: int) -> BalancedColumns:
+        found, known = BalancedColumns(), self._known_before(first, min(_WALK_ROWS_MAX, 32 * (last - first)))
+        found["row"].extend(range(first, last))
+        for block, span in self._spans(first, last):
+            for cells, stored in zip(found.all[1:], block.all, strict=False):
+                cells.extend(stored[span])
+        balances: list[int] = []
+        for row, (debit, credit, flags, amount, reserved) in enumerate(self._moves(first, last), first):
+            if flags == NOTE:
+                balances += 2 * _NOT_ASKED_FOR
+                continue
+            pending, posted = balance_change(flags, amount, reserved) if flags else (0, amount)
+            b = known.get(debit)
+            b = known[debit] = (b[0] + pending, b[1] + posted, b[2], b[3]) if b else self._balances_after(debit, row)
+            balances += b
+            b = known.get(credit)
+            b = known[credit] = (b[0], b[1], b[2] + pending, b[3] + posted) if b else self._balances_after(credit, row)
+            balances += b
+        found.all[-8:] = [balances[place::8] for place in range(8)]
+        if len(known) <= _WALK_ACCOUNTS_MAX:
+            self._walks.append((last, known))
+        return found
+
+    def _known_before(self, row: int, distance_max: int) -> dict[int, Balances]:
+        """Takes the nearest walk, and moves it to this row."""
+        near = [(abs(at - row), n) for n, (at, _) in enumerate(self._walks) if at >= self._tables.transfers.base]
+        if not near or min(near)[0] > distance_max:
+            return {}
+        at, known = self._walks[min(near)[1]]
+        del self._walks[min(near)[1]]
+        sign = 1 if at < row else -1
+        for debit, credit, flags, amount, reserved in self._moves(min(at, row), max(at, row)):
+            pending, posted = (0, 0) if flags == NOTE else balance_change(flags, sign * amount, sign * reserved)
+            if b := known.get(debit):
+                known[debit] = b[0] + pending, b[1] + posted, b[2], b[3]
+            if b := known.get(credit):
+                known[credit] = b[0], b[1], b[2] + pending, b[3] + posted
+        return known
+
+    def _spans(self, first: int, last: int) -> Iterator[tuple[RowBlock, slice]]:
+        while first < last:
+            block = self._tables.transfers.block_of(first)
+            yield block, slice(first - block.first, last - block.first)
+            first = block.end
+
+    def _moves(self, first: int, last: int) -> Iterator[tuple[int, ...]]:
+        for block, span in self._spans(first, last):
+            columns = block.debits, block.credits, block.flags, block.amounts, block.target_amounts
+            yield from zip(*(cells[span] for cells in columns), strict=True)
+
+    def _balances_after(self, account: int, row: int) -> Balances:
+        rows = self._tables.histories.rows[account]
+        if rows[-1] != row:
+            return self._tables.histories.balances_at(account, [bisect_left(rows, row)])[0]
+        dp, d, cp, c = self._tables.accounts.balance_columns()
+        return dp[account], d[account], cp[account], c[account]
+
+    def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> AccountRows:
+        rows = self._tables.histories.rows[account]
+        if not rows or rows[-1] < query.first:
+            return _NO_ROWS
+        live = self._tables.histories.first_live(account)
+        span = range(bisect_left(rows, query.first, live), bisect_left(rows, query.last, live))
+        walk = span[::-1] if query.newest_first else span
+        # By position among the account's rows.
+        found: dict[int, LedgerRow] = {}
+        looked_at, side = 0, query.direction
+        for block, offset in self._tables.transfers.places(map(rows.__getitem__, walk[:looked_at_max])):
+            if len(found) == query.limit:
+                break
+            is_of_side = not side or (block.debits[offset] == account) == (side == "debit")
+            if is_of_side and self._is_wanted(query, block, offset):
+                found[walk[looked_at]] = block.movement(offset)
+            looked_at += 1
+        balances = [_NOT_ASKED_FOR] * len(found)
+        if query.with_balances:
+            balances = self._tables.histories.balances_at(account, sorted(found))[:: walk.step]
+        next_row = rows[walk[looked_at]] if looked_at < len(walk) else None
+        return AccountRows([*map(AccountRow, found.values(), balances)], looked_at, next_row)
+
+    def last_account_row(self, account: int, *, time: int) -> AccountRow | None:
+        position = self._tables.histories.last_not_after(account, time)
+        if position is None:
+            return None
+        balances = self._tables.histories.balances_at(account, [position])[0]
+        return AccountRow(self._movement(account, position), balances)
+
+    def _movement(self, account: int, position: int) -> LedgerRow:
+        return self._tables.transfers.movement(self._tables.histories.rows[account][position])
+
+    def _walk(self, query: RowQuery) -> Iterator[tuple[RowBlock, int]]:
+        rows = range(query.first, query.last)
+        return self._tables.transfers.places(rows[::-1] if query.newest_first else rows)
+
+    def _is_wanted(self, query: RowQuery, block: RowBlock, offset: int) -> bool:
+        return (
+            not block.flags[offset] & (EXPIRY | NOTE)
+            and (query.code is None or block.codes[offset] == query.code)
+            and (query.reference is None or block.references[offset] == query.reference)
+            and (query.currency is None or self._tables.accounts.currencies[block.debits[offset]] == query.currency)
+            and query.time_from <= block.timestamps[offset] <= query.time_to
+        )
+
+
+def search(tables: LedgerTables, query: RowQuery) -> Iterator[LedgerRow]:
+    """The matches of a keyed query, whatever its limit."""
+    order, currencies = -1 if query.newest_first else 1, tables.accounts.currencies
+    for block in tables.transfers.blocks[::order]:
+        if block.first >= query.last or block.end <= query.first:
+            continue
+        for offset in _candidates(block, query)[::order]:
+            row = block.first + offset
+            if query.first <= row < query.last and query.is_met_by(found := block.at(offset, row), currencies):
+                yield found
+
+
+def _candidates(block: RowBlock, query: RowQuery) -> Sequence[int]:
+    if query.value_key is not None:
+        account, first_day, days = query.value_key
+        found = sorted(chain(*(some for day, some in block.dated().items() if 0 <= day - first_day < days)))
+        if account == ANY_ACCOUNT:
+            return found
+        return [offset for offset in found if account in (block.debits[offset], block.credits[offset])]
+    if query.target is not None:
+        if block.is_plain or array("q", (query.target,)).tobytes() not in block.links.tobytes():
+            return ()
+        return [offset for offset, link in enumerate(block.links) if link == query.target]
+    if query.reference:
+        return _places_with(block.references, query.reference, is_whole=True)
+    return _places_with(block.metadata, query.pair_text, is_whole=False)
+
+
+def _places_with(texts: list[str], part: str, *, is_whole: bool) -> Sequence[int]:
+    if native.IS_COMPILED and isinstance(texts, native.Texts):
+        return texts.places_with(part.encode(), is_whole)
+    return [place for place, text in enumerate(texts) if (part == text if is_whole else part in text)]

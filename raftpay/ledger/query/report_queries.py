@@ -1,0 +1,279 @@
+"""Rows in the order of their value dates. A place in that order is a day and a row.
+
+Most rows have no value date, and are in that order already. Only the others are indexed (`ValueKey`): by day for each
+account and for all accounts, and by spans of days, so that a search skips the years that have none.
+
+Sums by prefix, in parts of bounded work, which the client adds up (client/reports.py).
+
+A node remembers nothing between two parts, so any node can give the next one. A past time is a sum that has fallen
+behind from the start: the rows since then are subtracted (tables/totals.py). If they are many for the accounts that are
+left, each account's balances are looked up instead, so that the work does not grow with the age of the ledger.
+"""
+
+import re
+from bisect import bisect_left, bisect_right
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftpay.ledger.change_feed import LedgerPosition
+from raftpay.ledger.days import DAY_MAX, Calendar, day_number
+from raftpay.ledger.internal_accounts import SYSTEM_PREFIX
+from raftpay.ledger.query.history import ROWS_PER_SLICE, RowHistory
+from raftpay.ledger.reports import BalancesQuery, SumProgress, ValueQuery
+from raftpay.ledger.row import MOVES_NOTHING, LedgerRow
+from raftpay.ledger.sealed_history import ANY_ACCOUNT, DAY_SPANS, Balances, Moves, RowQuery, ValueKey
+from raftpay.ledger.slices import Slices
+from raftpay.ledger.tables.ledger_tables import IMPORTED, LedgerTables
+from raftpay.ledger.tables.totals import AccountGroups, moves_in_memory, new_sums
+from raftpay.ledger.types import TIME_MAX, TransferFlag
+
+Place = tuple[int, int]
+
+_END: Final[Place] = (1 << 32, 0)
+# Days, or spans of days, that one call searches.
+_SEARCHES_MAX: Final = 256
+# The end of the ledger at the first page, the next booked row, and the place of the next back-dated one.
+_CURSOR: Final = re.compile("v" + "-".join(["([0-9]{1,18})"] * 4))
+
+
+def dated_rows(
+    history: RowHistory, account: int, among: range, start: Place, last_day: int, *, limit: int
+) -> Slices[tuple[list[LedgerRow], Place | None]]:
+    """Some rows that moved money and have a value date up to `last_day`, and where to go on; None at the end."""
+    found, (day, row) = list[LedgerRow](), start
+    # The spans that are known to have some.
+    filled = set[ValueKey]()
+    for _ in range(_SEARCHES_MAX):
+        if day > min(last_day, DAY_MAX) or not among:
+            return found, None
+        yield
+        spans = (ValueKey(ANY_ACCOUNT, day - day % days, days) for days in DAY_SPANS)
+        if span := next((key for key in spans if key not in filled), None):
+            if (yield from history.rows(RowQuery(among.start, among.stop, 1, value_key=span))):
+                filled.add(span)
+            else:
+                day, row = span.first_day + span.days, 0
+            continue
+        asked = RowQuery(max(row, among.start), among.stop, limit - len(found), value_key=ValueKey(account, day, 1))
+        found += yield from history.rows(asked)
+        if len(found) == limit:
+            return found, (day, found[-1].row + 1)
+        day, row = day + 1, 0
+    return found, (day, row)
+
+
+def value_page(
+    tables: LedgerTables, history: RowHistory, query: ValueQuery, end: int
+) -> Slices[tuple[list[LedgerRow], str]]:
+    """A page and its cursor: the account's rows of those days, merged with the back-dated ones. Raises ValueError.
+
+    end: the row from which nothing counts, as `end_of_cursor` gives it for a later page.
+    """
+    calendar, account = Calendar.of(tables.settings.values), tables.accounts.rows.get(query.account_id)
+    first_day = min(max(0, day_number(query.date_from)), DAY_MAX) if query.date_from else -1
+    last_day = min(day_number(query.date_to), DAY_MAX) if query.date_to else DAY_MAX
+    if account is None or last_day < first_day:
+        return [], ""
+    _, row, *start = _numbers(query.cursor) if query.cursor else (end, 0, max(0, first_day), 0)
+    limit, since, until = (
+        min(query.limit, ROWS_PER_SLICE),
+        calendar.end_of(first_day - 1) + 1,
+        calendar.end_of(last_day),
+    )
+    first, last = yield from history.rows_between(since, until)
+    asked = RowQuery(max(first, row), min(last, end), limit, time_from=max(0, since), time_to=until)
+    page = yield from history.account_rows(account, asked, looked_at_max=4 * ROWS_PER_SLICE)
+    dated, rest = yield from dated_rows(
+        history, account, range(first, end), (start[0], start[1]), last_day, limit=limit
+    )
+
+    def is_late(one: LedgerRow) -> bool:
+        return 0 < one.value_date < calendar.day_of(one.timestamp)
+
+    booked = {(calendar.day_of(one.movement.timestamp), one.movement.row): one.movement for one in page.rows}
+    late = {(one.value_date, one.row): one for one in dated if is_late(one)}
+    # From here on, one of the two may have rows that are not read yet.
+    horizon = min(rest or _END, _END if page.next_row is None else (max(booked, default=(-1, 0))[0], page.next_row))
+    booked = {place: one for place, one in booked.items() if not is_late(one) and not one.flags & MOVES_NOTHING}
+    taken = sorted(place for place in (*booked, *late) if place < horizon)[:limit]
+    rows = [(booked if place in booked else late).pop(place) for place in taken]
+    next_row, rest = min(booked)[1] if booked else page.next_row, min(late, default=rest)
+    if next_row is None and rest is None:
+        return rows, ""
+    return rows, "v" + "-".join(map(str, (end, end if next_row is None else next_row, *(rest or _END))))
+
+
+def end_of_cursor(cursor: str) -> int:
+    """Raises ValueError."""
+    return _numbers(cursor)[0]
+
+
+def _numbers(cursor: str) -> tuple[int, ...]:
+    if (found := _CURSOR.fullmatch(cursor)) is None:
+        raise ValueError(f"cursor: found {cursor!r}, expected one from an earlier page of the same query")
+    return tuple(map(int, found.groups()))
+
+
+# Accounts or rows in a slice: a few milliseconds without compiled code.
+_STEP: Final = 2048
+# Looking up an account's balances, or a back-dated row, takes about as long as subtracting so many rows.
+_LOOKUP_WORK: Final = 128
+# A part ends once it has so many lines.
+_LINES_MAX: Final = 2048
+_LINKED: Final = int(TransferFlag.LINKED)
+
+
+class PartialSum:
+    """One part. end: the ledger's when the sum began. names: `after` and `until` of Groups. Raises ValueError."""
+
+    def __init__(
+        self,
+        tables: LedgerTables,
+        history: RowHistory,
+        query: BalancesQuery,
+        end: LedgerPosition,
+        names: tuple[str, str],
+    ) -> None:
+        if query.account_id and query.prefix:
+            raise ValueError("account_id: found a prefix too, expected only one of them")
+        if query.value_date and query.at != TIME_MAX:
+            raise ValueError("value_date: found `at` too, expected only one of them")
+        self._tables, self._history, self._end = tables, history, end
+        self._day = None if query.value_date is None else day_number(query.value_date)
+        self._time = query.at if self._day is None else Calendar.of(tables.settings.values).end_of(self._day)
+        self._time = min(max(0, self._time), TIME_MAX)
+        self._groups = AccountGroups(query.account_id or query.prefix, query.depth, SYSTEM_PREFIX, *names)
+        self.sums = new_sums(tables.accounts, self._groups)
+        opened = bisect_right(tables.accounts.created_at, self._time, hi=end.account)
+        self._only = tables.accounts.rows.get(query.account_id, end.account) if query.account_id else ANY_ACCOUNT
+        self._accounts = range(opened)[self._only : self._only + 1] if query.account_id else range(opened)
+        self._work_left = 0
+
+    def run(self, progress: SumProgress | None, work_max: int) -> Slices[SumProgress | None]:
+        """Fills `sums`. Returns where the next part begins; None if this is the last."""
+        self._work_left = work_max
+        at = (yield from self._start()) if progress is None else replace(progress)
+        if at.row < self._tables.transfers.first_number or at.account < self._accounts.start:
+            raise ValueError("position: expected one from an earlier answer")
+        if at.time != self._time:
+            raise ValueError("value_date: the offset of the ledger's days has changed during the sum; ask again")
+        at.looks_up = at.looks_up or (yield from self._is_far_behind(at, _LOOKUP_WORK))
+        yield from self._look_up(at) if at.looks_up else self._add_present(at)
+        if len(self.sums) >= _LINES_MAX:
+            # With so many groups, each subtracted row is lines in a reply, which cost as much as a lookup.
+            at.looks_up = at.looks_up or (yield from self._is_far_behind(at, 1))
+        yield from self._add_back_dated(at)
+        return at if at.account < self._accounts.stop or at.late else None
+
+    @property
+    def _has_room(self) -> bool:
+        return self._work_left > 0 and len(self.sums) < _LINES_MAX
+
+    def _start(self) -> Slices[SumProgress]:
+        transfers, row = self._tables.transfers, self._end.row
+        if self._time >= TIME_MAX:
+            return SumProgress(self._time, self._accounts.start, row)
+        # If timestamps do not ascend, no row stands for the time, and only lookups can tell.
+        is_out_of_order = transfers.is_out_of_order
+        row = min(row, (yield from self._history.rows_between(0, self._time))[1])
+        # By value date each row has its own day, as on a statement.
+        if self._day is None:
+            row = yield from self._start_of_chain(row)
+        return SumProgress(
+            self._time, self._accounts.start, row, is_out_of_order, None if self._day is None else (0, 0)
+        )
+
+    def _start_of_chain(self, row: int) -> Slices[int]:
+        """The rows of a chain are nanoseconds apart, but took effect at once. Imported ones keep their own times."""
+        while (first := max(self._tables.transfers.first_number, row - ROWS_PER_SLICE)) < row:
+            for bits in reversed([bits for moves in (yield from self._moves(first, row)) for bits in moves[2]]):
+                if bits & (_LINKED | IMPORTED) != _LINKED:
+                    return row
+                row -= 1
+        return row
+
+    def _moves(self, first: int, end: int) -> Slices[list[Moves]]:
+        transfers, found = self._tables.transfers, list[Moves]()
+        while first < (sealed_end := min(end, transfers.base)):
+            found += yield from self._history.sealed.moves(first, sealed_end)
+            first = sealed_end
+        return [*found, *moves_in_memory(transfers, first, end)]
+
+    def _is_far_behind(self, at: SumProgress, rows_per_lookup: int) -> Slices[bool]:
+        """Whether looking up the accounts that are left is less work than subtracting the rows."""
+        lookups_max = (len(self._tables.transfers) - at.row) // rows_per_lookup
+        for first in range(at.account, self._accounts.stop, _STEP):
+            if lookups_max <= 0:
+                break
+            lookups_max -= self._count(first, min(first + _STEP, self._accounts.stop))
+            yield
+        return lookups_max > 0
+
+    def _count(self, first: int, end: int) -> int:
+        counted = new_sums(self._tables.accounts, self._groups)
+        counted.add_present(first, end)
+        return sum(line[0] for line in counted.lines().values())
+
+    def _add_present(self, at: SumProgress) -> Slices[None]:
+        transfers, stop = self._tables.transfers, self._accounts.stop
+        while at.account < stop and self._has_room:
+            # Each slice ends nearer to the present than the one before, however fast payments come.
+            behind_max = max(0, len(transfers) - at.row - _STEP)
+            yield
+            while len(transfers) - at.row > behind_max and self._has_room:
+                end = self._take(at.row, len(transfers))
+                for moves in (yield from self._moves(at.row, end)):
+                    self.sums.subtract(moves, at.account, stop)
+                at.row = end
+            if at.row == len(transfers):
+                first, at.account = at.account, self._take(at.account, stop)
+                self.sums.add_present(first, at.account)
+
+    def _take(self, first: int, end: int) -> int:
+        """Where a step over these accounts or rows ends."""
+        end = min(end, first + _STEP, first + self._work_left)
+        self._work_left -= end - first
+        return end
+
+    def _look_up(self, at: SumProgress) -> Slices[None]:
+        ids = self._tables.accounts.ids
+        while at.account < self._accounts.stop and self._has_room:
+            end = self._take(at.account, self._accounts.stop)
+            for account in range(at.account, end) if self._count(at.account, end) else ():
+                if self._groups.name_of(ids[account]) is not None:
+                    self.sums.add(account, (1, *(yield from self._balances_before(account, at.row))))
+                    self._work_left -= _LOOKUP_WORK
+                    yield
+                    if not self._has_room:
+                        end = account + 1
+                        break
+            at.account = end
+            yield
+
+    def _balances_before(self, account: int, row: int) -> Slices[Balances]:
+        transfers, histories = self._tables.transfers, self._tables.histories
+        time = self._time if transfers.is_out_of_order else TIME_MAX
+        place = bisect_left(histories.rows[account], row) - 1
+        if time < TIME_MAX:
+            last = histories.last_not_after(account, time)
+            place = -1 if last is None else min(place, last)
+        if place >= histories.first_live(account):
+            return histories.balances_at(account, [place])[0]
+        found = yield from self._history.sealed.last_account_row(account, last=min(row, transfers.base), time=time)
+        return (0, 0, 0, 0) if found is None else found.balances
+
+    def _add_back_dated(self, at: SumProgress) -> Slices[None]:
+        if self._day is None or at.late is None:
+            at.late = None
+            return
+        later = range((yield from self._history.rows_between(self._time + 1, TIME_MAX))[0], self._end.row)
+        while at.late and self._has_room:
+            limit = min(ROWS_PER_SLICE, 1 + self._work_left // _LOOKUP_WORK)
+            rows, at.late = yield from dated_rows(self._history, self._only, later, at.late, self._day, limit=limit)
+            self._work_left -= limit * _LOOKUP_WORK
+            for row in rows:
+                sides = (row.debit, (0, 0, row.amount, 0, 0)), (row.credit, (0, 0, 0, 0, row.amount))
+                for account, figures in sides:
+                    if row.timestamp > self._time and self._only in (ANY_ACCOUNT, account):
+                        self.sums.add(account, figures)

@@ -1,0 +1,152 @@
+"""What has become of a transfer since it was made, and which holds are open. queries.py calls this.
+
+Nothing is stored for it, so payments pay nothing: it follows from the rows that target the transfer.
+
+The transfers of one payment: its hold, the changes and captures of that, refunds, and their reversals.
+"""
+
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from heapq import nsmallest
+from itertools import compress
+from operator import attrgetter
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from raftpay.ledger.query.history import RefundReader, RowHistory
+from raftpay.ledger.records import PendingStatus, TransferRecord
+from raftpay.ledger.reports import RELATED_MAX
+from raftpay.ledger.row import PENDING, VOID, LedgerRow, RowColumns
+from raftpay.ledger.sealed_history import RowQuery
+from raftpay.ledger.slices import Slices
+from raftpay.ledger.system_rows import captured_before
+from raftpay.ledger.tables.holds import PENDING_OPEN, POSTED, STATUS_NAMES, expiry_of, status_after
+from raftpay.ledger.tables.ledger_tables import LedgerTables
+
+
+class HoldState(NamedTuple):
+    """As in TransferRecord."""
+
+    pending_status: PendingStatus
+    captured: int
+    remaining: int
+    expires_at: int
+
+    @classmethod
+    def of(cls, newest: LedgerRow, status: int = PENDING_OPEN, posted: int = 0) -> "HoldState":
+        """posted: by the row that ended it."""
+        remaining = newest.amount if status == PENDING_OPEN else 0
+        return cls(STATUS_NAMES[status], captured_before(newest) + posted, remaining, expiry_of(newest))
+
+    def applied_to(self, record: TransferRecord) -> TransferRecord:
+        status, captured, remaining, expires_at = self
+        return replace(record, pending_status=status, captured=captured, remaining=remaining, expires_at=expires_at)
+
+
+class TransferStatusReader:
+    """Holds no state of the ledger."""
+
+    def __init__(self, tables: LedgerTables, history: RowHistory) -> None:
+        self._tables, self._all = tables, history
+
+    def complete(self, rows: Sequence[LedgerRow], records: dict[str, TransferRecord]) -> Slices[None]:
+        """Adds to the records of these rows, which are by id, what has become of each as of the first slice."""
+        transfers, holds, old = self._tables.transfers, list[LedgerRow](), dict[int, str]()
+        amounts, end = transfers.reversed_amounts, transfers.firsts[0]
+        for row in rows:
+            if row.flags & PENDING:
+                holds.append(row)
+            elif not row.flags & VOID:
+                if refunded := amounts.in_memory(row.row) - amounts.reversed_refunds.get(row.row, 0):
+                    records[row.id] = replace(records[row.id], refunded=refunded)
+                if row.row < end:
+                    old[row.row] = row.id
+        # Commands may be applied from the next slice on, so whatever they can change is read now.
+        unknown = [row for row in old if row not in amounts.reversed_refunds]
+        reader = RefundReader(self._tables, self._all.sealed) if unknown else None
+        changes, evicts_outcomes = amounts.reversed_refund_changes, self._tables.evicts_outcomes
+        if holds:
+            for id_, state in (yield from self._states(holds)).items():
+                records[id_] = state.applied_to(records[id_])
+        if old and evicts_outcomes:
+            for number, reversals in (yield from self._all.targeting(list(old), end=end)).items():
+                record = records[old[number]]
+                records[record.id] = replace(record, refunded=(record.refunded or 0) + reversals.amount)
+        for number in unknown:
+            record = records[old[number]]
+            if reader and record.refunded:
+                reversed_refunds = yield from reader.reversed_refunds(number)
+                amounts.cache_reversed_refunds(number, reversed_refunds, changes=changes)
+                records[record.id] = replace(record, refunded=record.refunded - reversed_refunds)
+
+    def _states(self, holds: Sequence[LedgerRow]) -> Slices[dict[str, HoldState]]:
+        """Only the first slice looks at open holds. What has ended by then never changes."""
+        transfers, status_of = self._tables.transfers, self._tables.pendings.try_status
+        newest = {hold.id: replace(transfers.newest_successor(hold.id) or hold, metadata="") for hold in holds}
+        statuses = {row.row: status_of(row.link) for row in newest.values()}
+        newest |= yield from self._all.last_successors(holds)
+        endings = yield from self._all.endings(
+            {row.row for row in newest.values() if statuses.get(row.row) in (None, POSTED)}
+        )
+        states = {}
+        for id_, row in newest.items():
+            if ending := endings.get(row.row):
+                status = status_after(ending.flags)
+                states[id_] = HoldState.of(row, status, ending.amount if status == POSTED else 0)
+            else:
+                states[id_] = HoldState.of(row, statuses[row.row] or PENDING_OPEN)
+        return states
+
+    def open_holds(
+        self, first: int, account: int | None, is_shown: Callable[[int], bool], take: Callable[[LedgerRow], bool]
+    ) -> Slices[int | None]:
+        """Passes on the newest row of each open hold, from the row `first` on. They are all in memory.
+
+        account: only those that debit or credit it. is_shown: whether the caller may see an account.
+        take: returns False if it has no room for the row, whose number is then returned.
+        """
+        while found := self._rows_from(first):
+            rows, cells = found
+            start, first = bisect_left(rows, first), rows[-1] + 1
+            if account is None or account in cells.debits or account in cells.credits:
+                for place in compress(range(start, len(rows)), self._tables.pendings.open_among(cells)[start:]):
+                    sides = cells.debits[place], cells.credits[place]
+                    is_wanted = (account is None or account in sides) and any(map(is_shown, sides))
+                    if is_wanted and not take(cells.at(place, rows[place])):
+                        return rows[place]
+            if cells is self._tables.transfers.open:
+                break
+            yield
+        return None
+
+    def _rows_from(self, first: int) -> tuple[Sequence[int], RowColumns] | None:
+        """The next part of the remains, or block with holds, that reaches this row."""
+        transfers = self._tables.transfers
+        if (part := transfers.retained.part_from(first)) is not None:
+            return part.rows, part.cells
+        blocks = (block for block in transfers.blocks if block.pending_rows and block.pending_rows[-1] >= first)
+        return next(((range(block.first, block.end), block) for block in blocks), None)
+
+
+def related_ids(history: RowHistory, row: LedgerRow, end: int) -> Slices[list[str]]:
+    """The first RELATED_MAX before the row `end`, in order, without the rows that only continue a hold."""
+    for _ in range(RELATED_MAX):
+        # The id of such a row is that of the hold, a space and a number.
+        earlier = (row.id if row.flags & PENDING else row.target_id).partition(" ")[0]
+        if earlier in ("", row.id):
+            break
+        row = (yield from history.lookup([earlier]))[0] or row
+        yield
+    found, waiting = list[str](), [row]
+    while waiting and len(found) < RELATED_MAX:
+        row, *waiting = waiting
+        hold_id, _, number = row.id.partition(" ") if row.flags & PENDING else ("", "", "")
+        if not number:
+            found.append(row.id)
+        if hold_id:
+            waiting += filter(None, (yield from history.lookup([f"{hold_id} {int(number or 0) + 1}"])))
+        waiting += yield from history.rows(RowQuery(row.row + 1, end, RELATED_MAX - len(found), target=row.row))
+        waiting = nsmallest(RELATED_MAX, (one for one in waiting if one.row < end), key=attrgetter("row"))
+        yield
+    return found

@@ -1,0 +1,163 @@
+"""Changes to one account: freeze, unfreeze, set the overdraft limit, change its metadata. Called by ledger.py.
+
+Since command version 4 each of them leaves a note (ledger/system_rows.py).
+
+Acts of people and programs known by name: what they change, and the record of who did what, when.
+
+The record is an account, so it is sealed, kept and queried like any other: each act is a transfer of amount 0, its
+reference says who and what. Its ids contain a space, which no request may use, so nobody else can write there.
+ledger.py calls this.
+"""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftpay.ledger.days import PERIOD_SETTINGS
+from raftpay.ledger.fields import decode_metadata, encode_metadata, is_amount, is_valid_metadata
+from raftpay.ledger.internal_accounts import NO_CURRENCY
+from raftpay.ledger.results import AccessResult, OperatorResult, Result, SettingResult
+from raftpay.ledger.system_rows import NoteDetails, NoteKind
+from raftpay.ledger.tables.accounts import FROZEN, LIMITS_DEBITS, Accounts
+from raftpay.ledger.tables.ledger_tables import LedgerTables
+from raftpay.ledger.types import (
+    AUDIT_ACCOUNT,
+    BACKDATE_RIGHT_VERSION,
+    Access,
+    Account,
+    AccountFlag,
+    AuditEvent,
+    Operate,
+    OperatorAction,
+    SetSetting,
+    Transfer,
+    UpdateAccount,
+)
+
+
+def operate(tables: LedgerTables, act: Operate, time: int) -> OperatorResult:
+    """Executes the action, or returns why not. Freezing a frozen account succeeds."""
+    accounts, limit = tables.accounts, 0
+    row = accounts.rows.get(act.account_id)
+    if row is None:
+        return OperatorResult.ACCOUNT_NOT_FOUND
+    is_forced = act.action == OperatorAction.FORCE_OVERDRAFT_LIMIT
+    if is_forced or act.action == OperatorAction.SET_OVERDRAFT_LIMIT:
+        limit = act.overdraft_limit
+        if result := _set_overdraft_limit(accounts, row, limit, is_forced=is_forced):
+            return result
+        if is_forced:
+            tables.use_cards()
+    elif act.action == OperatorAction.FREEZE:
+        accounts.guards[row] |= FROZEN
+    else:
+        assert act.action == OperatorAction.UNFREEZE
+        accounts.guards[row] &= ~FROZEN
+    if tables.v4_start is not None:
+        tables.note(NoteKind.OVERDRAFT_LIMIT if is_forced else NoteKind(act.action), row, NoteDetails(time, limit))
+    return OperatorResult.DONE
+
+
+def _set_overdraft_limit(accounts: Accounts, row: int, limit: int, *, is_forced: bool) -> OperatorResult:
+    if not is_amount(limit) or not accounts.guards[row] & LIMITS_DEBITS:
+        return OperatorResult.OVERDRAFT_LIMIT_INVALID
+    used = accounts.debits_pending[row] + accounts.debits_posted[row] - accounts.credits_posted[row]
+    if used > limit and not is_forced:
+        return OperatorResult.OVERDRAFT_LIMIT_BELOW_USE
+    accounts.first_limits.setdefault(row, accounts.limits[row])
+    accounts.limits[row] = limit
+    return OperatorResult.DONE
+
+
+def update_account(tables: LedgerTables, update: UpdateAccount, time: int) -> OperatorResult:
+    """Changes the metadata, or returns why not. The limits apply to what would result."""
+    accounts = tables.accounts
+    row = accounts.rows.get(update.account_id)
+    if row is None:
+        return OperatorResult.ACCOUNT_NOT_FOUND
+    merged = decode_metadata(accounts.metadata_of(row)) | update.metadata
+    pairs = {key: value for key, value in merged.items() if value is not None}
+    if not is_valid_metadata(pairs):
+        return OperatorResult.METADATA_INVALID
+    accounts.changed_metadata[row] = text = encode_metadata(pairs)
+    accounts.stale[row] = None
+    tables.note(NoteKind.METADATA, row, NoteDetails(time), text)
+    return OperatorResult.DONE
+
+
+def note_freezes_and_limits(tables: LedgerTables, time: int) -> None:
+    """At the switch to version 4: notes for the freezes and limits that are in force, which may have left no row."""
+    accounts = tables.accounts
+    for row in [row for row, guards in enumerate(accounts.guards) if guards & FROZEN]:
+        tables.note(NoteKind.FREEZE, row, NoteDetails(time))
+    for row, first_limit in sorted(accounts.first_limits.items()):
+        if accounts.limits[row] != first_limit:
+            tables.note(NoteKind.OVERDRAFT_LIMIT, row, NoteDetails(time, accounts.limits[row]))
+
+
+_OTHER_SIDE: Final = "raftpay people"
+
+
+def apply_audit_event(tables: LedgerTables, act: AuditEvent, time: int) -> Result:
+    """Makes the change and records the act, or returns why not. time: the act's, nanoseconds."""
+    if isinstance(act.change, Access):
+        known = tables.access.get(act.change.name)
+        entry = act.change
+        if known is not None and not entry.role and tables.v4_start is not None:
+            entry = replace(entry, accounts=known.accounts)
+        if known == entry:
+            return AccessResult.DONE  # sent again
+        if known is not None and entry.role:
+            return AccessResult.NAME_TAKEN
+        _set_access(tables, entry)
+    elif isinstance(act.change, SetSetting):
+        if tables.settings.values.get(act.change.key, b"") == act.change.value:
+            return SettingResult.DONE  # sent again
+        if act.change.key.startswith(PERIOD_SETTINGS) and (refusal := tables.calendar.judge(act.change, time)):
+            return refusal
+        if refusal := tables.settings.change(act.change):
+            return refusal
+    elif isinstance(act.change, Operate) and (result := operate(tables, act.change, time)):
+        return result
+    _record(tables, act, time)
+    return OperatorResult.DONE
+
+
+def withhold_later_rights(tables: LedgerTables) -> None:
+    """For a ledger that skips version 4, which gave limited payers more rights than they were granted."""
+    for entry in list(tables.access.values()):
+        if entry.accounts and entry.role == "payer":
+            _set_access(tables, entry.without("capture", "metadata"))
+
+
+def _set_access(tables: LedgerTables, entry: Access) -> None:
+    tables.access[entry.name] = entry
+    if "backdate" in entry.withheld:
+        tables.require_version(BACKDATE_RIGHT_VERSION)
+    if "force" in entry.extra:
+        tables.use_cards()
+    if entry.withheld or "relay" in entry.extra:
+        # With a setting there is no way back to a version whose nodes would misread the role.
+        tables.settings.put("access/withholds", b"yes")
+
+
+def _record(tables: LedgerTables, act: AuditEvent, time: int) -> None:
+    """Enters the act, with its time in the id.
+
+    The entry itself is dated like the last one in the books. With a later date, the older accounts and transfers of
+    another ledger could not be imported after an act.
+    """
+    accounts, transfers = tables.accounts, tables.transfers
+    opened_at = accounts.created_at[-1] if accounts else 0
+    for account_id in (AUDIT_ACCOUNT, _OTHER_SIDE):
+        if account_id not in accounts.rows:
+            tables.open_account(Account(account_id, NO_CURRENCY, flags=AccountFlag.CLOSED), opened_at)
+    entry = Transfer(f"act {time}", AUDIT_ACCOUNT, _OTHER_SIDE, 0, reference=f"{act.by} {act.what}")
+    tables.enter(
+        entry,
+        debit=accounts.rows[AUDIT_ACCOUNT],
+        credit=accounts.rows[_OTHER_SIDE],
+        amount=0,
+        timestamp=max(transfers.last_timestamp, transfers.last_expiry_at),
+        code=0,
+    )

@@ -1,0 +1,236 @@
+"""Transactions: several transfers under one id, all or none. Since command version 4. ledger.py calls this.
+
+The legs are entered like a chain, by the rules of transfers.py but at one time, and a note with the id of the
+transaction follows them (ledger/system_rows.py). The compiled path (native/applying_rules.pxi) repeats the common case.
+
+1. Every refusal spends the id, unless the id is invalid or taken. The ids of the legs are not spent.
+2. A leg is always new: one whose id exists refuses the transaction, however alike the two are.
+3. A retry is compared with the rows. Its receipt is made from them too, later and in slices (server/write_replies.py).
+4. The successors of its holds (ledger/system_rows.py) lie among its rows, but are not legs of its request or its receipt.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from raftpay.ledger.fields import decode_metadata, encode_metadata, is_id, is_valid_metadata
+from raftpay.ledger.results import AccountBalances, CreateTransferResult, MovedLeg, Receipt
+from raftpay.ledger.row import NOTE, PENDING, REVERSAL, VOID, LedgerRow
+from raftpay.ledger.rules.batches import LINKED
+from raftpay.ledger.rules.permissions import is_visible
+from raftpay.ledger.rules.transfers import CREATED, TransferCreator
+from raftpay.ledger.system_rows import (
+    NoteDetails,
+    NoteKind,
+    captured_before,
+    has_successor,
+    hold_id,
+    is_successor,
+    note_details,
+)
+from raftpay.ledger.tables.holds import EXPIRED, VOIDED
+from raftpay.ledger.tables.ledger_tables import IMPORTED, LedgerTables
+from raftpay.ledger.types import CONDITIONS_MAX, LEGS_MAX, SETTINGS_VERSION, Condition, Transaction, Transfer
+
+_R: Final = CreateTransferResult
+# A result, and the number from 1 of the leg or condition that it is about, or 0.
+_Verdict = tuple[CreateTransferResult, int]
+_PASSED: Final[_Verdict] = CREATED, 0
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+def leg_id(transaction_id: str, index: int) -> str:
+    """The id of a leg that has none of its own."""
+    return f"{transaction_id}/{index}"
+
+
+def ids_named_by(transaction: Transaction) -> Iterator[str]:
+    """The ids that it may look up; some may be empty. Only the ledger knows how many legs a reversal has."""
+    if not is_id(transaction.id):
+        return
+    yield from (transaction.id, transaction.reverses)
+    for index, leg in enumerate(transaction.legs):
+        yield from (leg.id or leg_id(transaction.id, index), leg.target_id)
+    if transaction.reverses:
+        yield from (leg_id(transaction.id, index) for index in range(LEGS_MAX))
+
+
+class TransactionCreator:
+    """Holds nothing but the books and the rules for a leg."""
+
+    def __init__(self, tables: LedgerTables, legs: TransferCreator) -> None:
+        self._tables, self._transfers, self._legs = tables, tables.transfers, legs
+
+    def create(self, event: Transaction, time: int) -> tuple[int, bytes]:
+        """Enters the transaction or refuses it. Returns the result and the encoded Receipt; none for a retry."""
+        tables, transfers = self._tables, self._transfers
+        if not is_id(event.id):
+            return _refused(_R.ID_INVALID)
+        if (found := transfers.find(event.id)) is not None:
+            result = self._compare(event, found)
+            return (int(result), b"") if result.is_ok else _refused(result)
+        if event.id in tables.failed_ids:
+            return int(_R.ID_ALREADY_FAILED), b""
+        first, mark = len(transfers), self._legs.mark()
+        tables.transaction_id = event.id
+        result, place = self._try(event, time)
+        tables.transaction_id = ""
+        if result:
+            self._legs.roll_back_to(mark)
+            tables.record_failure(event.id, result, place)
+            return int(result), _encode(tables.failed_ids[event.id].receipt())
+        legs = [transfers.movement(row) for row in range(first, len(transfers))]
+        found_details = NoteDetails(conditions=tuple(event.conditions), reverses=event.reverses)
+        metadata, target = encode_metadata(event.metadata), transfers.find(event.reverses) if event.reverses else None
+        if target is not None and not metadata and self._legs.version >= SETTINGS_VERSION:
+            metadata = target.metadata  # as each leg has got its target's
+        tables.note(NoteKind.TRANSACTION, legs[0].debit, found_details, metadata, (event.id, first))
+        return int(CREATED), _encode(self._receipt([leg for leg in legs if not is_successor(leg.flags)]))
+
+    def _try(self, event: Transaction, time: int) -> _Verdict:
+        """Enters the legs and checks the conditions. After a refusal the caller takes the legs back."""
+        if (verdict := _check_form(event))[0]:
+            return verdict
+        legs = event.legs
+        if event.reverses:
+            undone = self._legs_of(event.reverses)
+            if self._is_partly_captured(undone):
+                return _R.PENDING_TRANSFER_ALREADY_POSTED, 0
+            if not (legs := self._undoing(undone)):
+                return _R.REVERSED_TRANSFER_NOT_POSTED if undone else _R.REVERSED_TRANSACTION_NOT_FOUND, 0
+        for place, leg in enumerate(complete_legs(event.id, legs, event.metadata), start=1):
+            if leg.id == event.id or leg.id in self._tables.failed_ids or self._transfers.find(leg.id) is not None:
+                return _R.LEG_ID_TAKEN, place
+            if result := self._legs.create(leg, time):
+                return result, place
+        verdicts = ((self._check(condition), place) for place, condition in enumerate(event.conditions, start=1))
+        return next((verdict for verdict in verdicts if verdict[0]), _PASSED)
+
+    def _undoing(self, legs: Sequence[LedgerRow]) -> list[Transfer]:
+        """The legs that undo these. A void leaves nothing to undo, nor does a hold that is released or posted here."""
+        status, targets = self._tables.pendings.status, {leg.target_id for leg in legs}
+        ended = {
+            id_
+            for id_, newest in self._holds_of(legs)
+            if newest.id in targets or status(newest.link) in (VOIDED, EXPIRED)
+        }
+        return [
+            Transfer("", "", "", None, flags=VOID if leg.flags & PENDING else REVERSAL, target_id=leg.id)
+            for leg in reversed(legs)
+            if not (leg.flags & VOID or is_successor(leg.flags) or leg.id in ended)
+        ]
+
+    def _is_partly_captured(self, legs: Sequence[LedgerRow]) -> bool:
+        """Whether a later request has posted a part of one of their holds. Voiding the rest would not undo that."""
+        then = {hold_id(leg.id): captured_before(leg) for leg in legs if leg.flags & PENDING}
+        return any(
+            captured_before(newest) > then[id_] and is_visible(self._tables, newest)
+            for id_, newest in self._holds_of(legs)
+        )
+
+    def _holds_of(self, legs: Sequence[LedgerRow]) -> list[tuple[str, LedgerRow]]:
+        """The id of each hold that they placed, and its newest row."""
+        holds = (leg for leg in legs if leg.flags & PENDING and not is_successor(leg.flags))
+        return [(hold.id, self._transfers.target(hold.id) or hold) for hold in holds]
+
+    def _legs_of(self, transaction_id: str) -> list[LedgerRow]:
+        """Those of a transaction that the command reverses; none if the caller may see none of them."""
+        transfers, note = self._transfers, self._transfers.find(transaction_id)
+        if note is None or note.flags != NOTE:
+            return []
+        legs = transfers.legs_of(note)
+        return legs if any(is_visible(self._tables, leg) for leg in legs) else []
+
+    def _check(self, condition: Condition) -> CreateTransferResult:
+        accounts = self._tables.accounts
+        row = accounts.rows.get(condition.account_id)
+        if row is None:
+            return _R.CONDITION_ACCOUNT_NOT_FOUND
+        least = most = accounts.credits_posted[row] - accounts.debits_posted[row]
+        if condition.with_holds:
+            least, most = least - accounts.debits_pending[row], most + accounts.credits_pending[row]
+        is_low = condition.balance_min is not None and least < condition.balance_min
+        is_high = condition.balance_max is not None and most > condition.balance_max
+        return _R.CONDITION_NOT_MET if is_low or is_high else CREATED
+
+    def _compare(self, event: Transaction, note: LedgerRow) -> CreateTransferResult:
+        """How the event compares with the row that has its id."""
+        if note.flags != NOTE:
+            return _R.ID_BELONGS_TO_A_TRANSFER
+        known = note_details(note)
+        if (
+            event.reverses != known.reverses
+            or bool(event.legs) == bool(known.reverses)
+            or len(event.legs) > note.row - note.link
+        ):
+            return _R.EXISTS_WITH_DIFFERENT_LEGS
+        if known.reverses and not self._legs_of(known.reverses):
+            return _R.EXISTS_WITH_DIFFERENT_LEGS  # The caller may not know of it.
+        shared = decode_metadata(note.metadata)
+        has_other_metadata = bool(event.metadata) and event.metadata != shared
+        row = note.link
+        for sent, leg in zip(event.legs, complete_legs(event.id, event.legs, shared), strict=True):
+            found = self._transfers.find(leg.id)
+            if found is None or found.row != row or _is_misplaced(sent) or sent.timestamp:
+                return _R.EXISTS_WITH_DIFFERENT_LEGS
+            result = self._legs.compare(leg if sent.metadata else replace(leg, metadata=None), found)
+            has_other_metadata |= result is _R.EXISTS_WITH_DIFFERENT_METADATA
+            if result not in (_R.EXISTS, _R.EXISTS_WITH_DIFFERENT_METADATA):
+                return _R.EXISTS_WITH_DIFFERENT_LEGS
+            row += 1 + has_successor(found.flags, found.amount, found.target_amount)
+        if event.legs and row != note.row:
+            return _R.EXISTS_WITH_DIFFERENT_LEGS
+        if tuple(event.conditions) != known.conditions:
+            return _R.EXISTS_WITH_DIFFERENT_CONDITIONS
+        return _R.EXISTS_WITH_DIFFERENT_METADATA if has_other_metadata else _R.EXISTS
+
+    def _receipt(self, legs: Sequence[LedgerRow]) -> Receipt:
+        accounts = self._tables.accounts
+        ids, columns = accounts.ids, accounts.balance_columns()
+        touched = dict.fromkeys(account for leg in legs for account in (leg.debit, leg.credit))
+        return Receipt(
+            legs[0].timestamp,
+            tuple(MovedLeg(leg.id, ids[leg.debit], ids[leg.credit], leg.amount) for leg in legs),
+            tuple(AccountBalances(ids[account], *(column[account] for column in columns)) for account in touched),
+        )
+
+
+def _refused(result: CreateTransferResult) -> tuple[int, bytes]:
+    return int(result), _encode(Receipt(reason=int(result)))
+
+
+def _is_misplaced(leg: Transfer) -> bool:
+    return bool(leg.flags & (LINKED | IMPORTED))
+
+
+def _check_form(event: Transaction) -> _Verdict:
+    """What needs only the event itself. The form of each leg is checked in its turn."""
+    if not is_valid_metadata(event.metadata):
+        return _R.METADATA_INVALID, 0
+    if bool(event.legs) == bool(event.reverses) or len(event.legs) > LEGS_MAX:
+        return _R.LEGS_INVALID, 0
+    for place, leg in enumerate(event.legs, start=1):
+        if _is_misplaced(leg) or leg.timestamp:
+            return _R.LEGS_INVALID if _is_misplaced(leg) else _R.TIMESTAMP_MUST_BE_ZERO, place
+        if leg.value_date != event.legs[0].value_date:
+            return _R.LEGS_INVALID, place
+    for place, condition in enumerate(event.conditions, start=1):
+        bounds = [bound for bound in (condition.balance_min, condition.balance_max) if bound is not None]
+        if place > CONDITIONS_MAX or not is_id(condition.account_id) or not bounds or bounds[0] > bounds[-1]:
+            return _R.CONDITION_INVALID, place
+    return _PASSED
+
+
+def complete_legs(transaction_id: str, legs: Sequence[Transfer], shared: dict[str, str] | None) -> Iterable[Transfer]:
+    """The legs as they are entered: named, linked to the next one, and with the transaction's metadata."""
+    return (
+        replace(
+            leg,
+            id=leg.id or leg_id(transaction_id, index),
+            flags=leg.flags | LINKED * (index < len(legs) - 1),
+            metadata=(shared or {}) | (leg.metadata or {}),
+        )
+        for index, leg in enumerate(legs)
+    )

@@ -1,0 +1,89 @@
+"""The checks of a transfer that need only the event itself. transfers.py calls them first."""
+
+from collections.abc import Container
+from typing import Final
+
+from raftpay.ledger.fields import is_amount, is_code, is_id, is_reference, is_valid_metadata
+from raftpay.ledger.results import CreateTransferResult
+from raftpay.ledger.row import ADJUST, CARD_FLAGS, FORCED, KEEP_REST, PENDING, POST, REVERSAL, TAKE_REST, VOID
+from raftpay.ledger.rules.permissions import MAKER_ONLY
+from raftpay.ledger.tables.ledger_tables import CLOSING, IMPORTED
+from raftpay.ledger.types import Transfer, TransferFlag
+
+BALANCING_DEBIT: Final = int(TransferFlag.BALANCING_DEBIT)
+BALANCING_CREDIT: Final = int(TransferFlag.BALANCING_CREDIT)
+BALANCING: Final = BALANCING_DEBIT | BALANCING_CREDIT
+HAS_TARGET: Final = POST | VOID | ADJUST | REVERSAL
+_KINDS: Final = PENDING | HAS_TARGET
+# Which of the CARD_FLAGS go with each kind.
+_ALLOWED: Final = {0: FORCED | TAKE_REST, REVERSAL: FORCED | TAKE_REST, POST: FORCED | KEEP_REST, ADJUST: ADJUST}
+
+
+def check_form(event: Transfer, known: Container[str]) -> CreateTransferResult:
+    """The checks that need only the event itself. Returns CREATED if its form is valid.
+
+    known: ids of existing accounts. Looking one up costs a third of validating it again.
+    """
+    flags = event.flags
+    kind = flags & _KINDS
+    if flags and _are_exclusive(flags, kind):
+        return CreateTransferResult.FLAGS_ARE_MUTUALLY_EXCLUSIVE
+    debit_account, credit_account = event.debit_account, event.credit_account
+    # Every kind but a reversal may name a known account, so most events skip both calls.
+    is_known = not kind & REVERSAL and debit_account in known and credit_account in known
+    if not is_known and not _may_name_account(debit_account, kind, known):
+        return CreateTransferResult.DEBIT_ACCOUNT_ID_INVALID
+    if not is_known and not _may_name_account(credit_account, kind, known):
+        return CreateTransferResult.CREDIT_ACCOUNT_ID_INVALID
+    if debit_account == credit_account and debit_account:
+        return CreateTransferResult.ACCOUNTS_MUST_BE_DIFFERENT
+    if kind & HAS_TARGET:
+        result = _check_target_form(event)
+        if result:
+            return result
+    elif event.target_id:
+        return CreateTransferResult.TARGET_ID_MUST_BE_EMPTY
+    if not kind & PENDING:
+        if event.timeout_s and kind != ADJUST:
+            return CreateTransferResult.TIMEOUT_RESERVED_FOR_PENDING_TRANSFER
+        if flags & CLOSING:
+            return CreateTransferResult.CLOSING_TRANSFER_MUST_BE_PENDING
+    amount, reference = event.amount, event.reference
+    if not flags & (HAS_TARGET | TAKE_REST) if amount is None else flags & TAKE_REST or not is_amount(amount):
+        return CreateTransferResult.AMOUNT_INVALID
+    if reference and not is_reference(reference):
+        return CreateTransferResult.REFERENCE_INVALID
+    if not is_code(event.code):
+        return CreateTransferResult.CODE_INVALID
+    if event.metadata and not is_valid_metadata(event.metadata):
+        return CreateTransferResult.METADATA_INVALID
+    if flags & MAKER_ONLY and not kind & PENDING:
+        return CreateTransferResult.MAKER_ONLY_TRANSFER_MUST_BE_PENDING
+    return CreateTransferResult.CREATED
+
+
+def _are_exclusive(flags: int, kind: int) -> bool:
+    return bool(
+        kind & (kind - 1)
+        or flags & CARD_FLAGS & ~_ALLOWED.get(kind, 0)
+        or (flags & (HAS_TARGET | CARD_FLAGS) and flags & (BALANCING | CLOSING))
+        or (flags & IMPORTED and flags & (KEEP_REST | ADJUST))
+    )
+
+
+def _may_name_account(account_id: str, kind: int, known: Container[str]) -> bool:
+    if kind & REVERSAL or not account_id:
+        return not account_id and bool(kind & HAS_TARGET)
+    return account_id in known or is_id(account_id)
+
+
+def _check_target_form(event: Transfer) -> CreateTransferResult:
+    if not event.target_id:
+        return CreateTransferResult.TARGET_ID_MUST_NOT_BE_EMPTY
+    if not is_id(event.target_id):
+        return CreateTransferResult.TARGET_ID_INVALID
+    return (
+        CreateTransferResult.TARGET_ID_MUST_BE_DIFFERENT
+        if event.target_id == event.id
+        else CreateTransferResult.CREATED
+    )

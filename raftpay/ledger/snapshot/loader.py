@@ -1,0 +1,426 @@
+"""Reading an image back into books.
+
+Whatever can be derived (ids to rows, histories, balances at cuts, the queue of expiries) is derived again rather than
+trusted, and the rest is checked for consistency. Only ledger.py calls this.
+"""
+
+import sys
+from array import array
+from collections.abc import Iterable, Iterator, MutableSequence, Sequence
+from itertools import chain, compress, pairwise, repeat
+from operator import lt
+from typing import Final
+
+from msgspec import Struct
+
+from raftpay import native
+from raftpay.ledger.results import NO_REFUSAL
+from raftpay.ledger.row import FIRST_VERSION, PENDING, REVERSAL, LedgerRow, RowBlock, RowColumns
+from raftpay.ledger.sealed_history import BalanceColumns
+from raftpay.ledger.slices import run_slices
+from raftpay.ledger.snapshot.digest import HasherState, pack_numbers, unpack_numbers
+from raftpay.ledger.snapshot.messages import (
+    PART_ROWS,
+    AccessPart,
+    AccountDetailsPart,
+    AccountsPart,
+    BlockHead,
+    FailedPart,
+    FirstLimitsPart,
+    Item,
+    LedgerHead,
+    LedgerPart,
+    MetadataPart,
+    OpeningPart,
+    RefusalsPart,
+    RetainedHoldsPart,
+    ReversedPart,
+    RowsPart,
+    RunsPart,
+    SettingsPart,
+    StatusesPart,
+    Version4Part,
+    read_ledger_snapshot,
+    spans,
+)
+from raftpay.ledger.snapshot.window import SegmentBoundary, WindowSizes
+from raftpay.ledger.system_rows import hold_id, is_successor
+from raftpay.ledger.tables import holds
+from raftpay.ledger.tables.accounts import Accounts
+from raftpay.ledger.tables.holds import EXPIRED, NANOSECONDS, PENDING_OPEN
+from raftpay.ledger.tables.ledger_tables import LedgerTables, Version4Start
+from raftpay.ledger.tables.row_store import remember
+from raftpay.ledger.tables.totals import trial_balance
+
+# For the lowest byte of flags.
+_IS_PENDING: Final = bytes(byte & PENDING for byte in range(256))
+
+
+class LoadedTables(Struct, frozen=True):
+    """The content of an image. cuts: empty for new books."""
+
+    books: LedgerTables
+    fold: HasherState
+    cuts: list[SegmentBoundary]
+    time: int
+
+
+def load(chunks: Iterable[bytes], sizes: WindowSizes) -> LoadedTables:
+    """The state in the image. sizes: must be those that it was made with.
+
+    Raises ImageVersionError, and ValueError for bytes that are no image or whose parts contradict each other.
+    """
+    head, parts = read_ledger_snapshot(chunks)
+    found = WindowSizes(*head.sizes)
+    if found != sizes:
+        raise ValueError(f"the ledger snapshot was made with {found}, expected {sizes}")
+    loading = _SnapshotLoader(head)
+    for part in parts:
+        loading.add(part)
+    try:
+        return loading.finish()
+    except IndexError as error:
+        raise ValueError("the ledger snapshot is corrupt: a link points to a row that is not in it") from error
+    except OverflowError as error:
+        raise ValueError("the ledger snapshot is corrupt: a balance exceeds what an account can hold") from error
+
+
+class _SnapshotLoader:
+    """Books under construction: collects the parts, then derives and checks everything."""
+
+    def __init__(self, head: LedgerHead) -> None:
+        self._head = head
+        self._tables = LedgerTables(WindowSizes(*head.sizes).first_number)
+        self._blocks: list[RowBlock] = []
+        self._retained: list[holds.RetainedPart] = []
+        # Of the last RunsPart, for the RowsPart that follows.
+        self._later_texts: list[list[str]] = []
+        self._open_count = 0
+        self._opening: BalanceColumns = (array("q"), array("q"), array("q"), array("q"))
+
+    def add(self, part: LedgerPart) -> None:
+        tables = self._tables
+        if isinstance(part, AccountsPart):
+            _add_accounts(tables.accounts, part)
+        elif isinstance(part, AccountDetailsPart):
+            _complete_accounts(tables.accounts, part)
+        elif isinstance(part, MetadataPart):
+            tables.accounts.changed_metadata.update(part.pairs)
+        elif isinstance(part, Version4Part):
+            tables.v4_start, tables.transfers.notes = Version4Start(part.row, part.account), part.notes
+            self._open_count = part.open_count
+        elif isinstance(part, RunsPart):
+            self._later_texts = [_expanded(unpack_numbers("i", counts), texts) for counts, texts in part.columns]
+        elif isinstance(part, OpeningPart):
+            _extend(self._opening, part.balances, rows=len(part.balances[0]) // 8 if part.balances else 0)
+        elif isinstance(part, StatusesPart):
+            tables.pendings.statuses.frombytes(part.statuses)
+        elif isinstance(part, FirstLimitsPart):
+            tables.accounts.first_limits.update(part.pairs)
+        elif isinstance(part, ReversedPart):
+            tables.transfers.reversed_amounts.update(part.pairs)
+        elif isinstance(part, AccessPart):
+            tables.access.update((entry.name, entry) for entry in part.entries)
+        elif isinstance(part, SettingsPart):
+            for key, value in part.pairs:
+                tables.settings.put(key, value)
+        elif isinstance(part, RetainedHoldsPart):
+            self._retained += [_kept(part.movements)] if part.movements else []
+        elif isinstance(part, BlockHead):
+            self._blocks.append(RowBlock(part.first, part.first_slot, part.first_failed))
+        else:
+            self._add_to_block(part)
+
+    def _add_to_block(self, part: RowsPart | FailedPart | RefusalsPart) -> None:
+        if not self._blocks:
+            raise ValueError("the ledger snapshot is corrupt: rows come before the first block")
+        block = self._blocks[-1]
+        if not isinstance(part, RowsPart):
+            block.failed.extend(part.ids)
+            block.refusals.extend([NO_REFUSAL] * len(part.ids) if isinstance(part, FailedPart) else part.refusals)
+            if len(block.failed) != len(block.refusals):
+                raise ValueError("the ledger snapshot is corrupt: failed ids and their reasons differ in number")
+            return
+        version, all_texts, self._later_texts = self._head.version, [*part.texts, *self._later_texts], []
+        columns, rows = block.texts(version - 1), len(part.texts[0]) if part.texts else 0
+        if (found := list(map(len, all_texts))) != [rows] * len(columns):
+            raise ValueError(f"columns of the ledger snapshot have {found} texts, expected {len(columns)} of {rows}")
+        for column, texts in zip(columns, all_texts, strict=True):
+            column.extend(texts)
+        numbers, data = block.columns(version - 1), _widened(part.columns) if version == 2 else part.columns
+        for place in range(len(block.columns(FIRST_VERSION)), min(len(numbers), len(data))):
+            data[place] = data[place] or bytes(rows * numbers[place].itemsize)
+        _extend(numbers, data, rows=rows)
+        block.pad()
+
+    def finish(self) -> LoadedTables:
+        """The books, once all parts have been added."""
+        head, tables = self._head, self._tables
+        tables.transfers.last_timestamp, tables.transfers.last_expiry_at = head.last_timestamp, head.last_expiry_at
+        tables.transfers.is_out_of_order, tables.transfers.expiries = head.is_out_of_order, head.expiries
+        tables.volume = int(head.volume)
+        self._number_accounts()
+        self._join_blocks()
+        self._check_accounts_of_transfers()
+        self._check_pendings()
+        self._number_transfers()
+        if tables.uses_cards:
+            self._number_successors()
+        self._count_empty_holds()
+        self._count_reversed_refunds()
+        self._check_cuts()
+        boundaries = self._replay()
+        for line in run_slices(trial_balance(tables.accounts, tables.transfers)):
+            if not line.is_balanced:
+                raise ValueError(f"debits and credits in {line.currency} differ: {line}")
+        return LoadedTables(tables, head.fold, boundaries, head.time)
+
+    def _number_accounts(self) -> None:
+        accounts, head = self._tables.accounts, self._head
+        accounts.rows.update((id_, row) for row, id_ in enumerate(accounts.ids))
+        if not len(accounts.rows) == len(accounts.ids) == head.accounts:
+            raise ValueError(
+                f"the ledger snapshot has {len(accounts.ids)} accounts with {len(accounts.rows)} distinct ids, "
+                f"its head says {head.accounts}"
+            )
+        if head.fold.folded > head.accounts:
+            raise ValueError("the ledger snapshot is corrupt: its digest covers more accounts than it has")
+        if accounts.names is not None:
+            # A million of them take longer than a command may.
+            accounts.names.update(accounts.ids)
+
+    def _join_blocks(self) -> None:
+        """Adds the blocks to the books, each starting where the one before ends, with the rows of their pending
+        transfers.
+        """
+        transfers, head = self._tables.transfers, self._head
+        for block in self._blocks:
+            if block.is_plain:
+                continue
+            are_pending = _are_pending(block)
+            block.pending_rows.extend(compress(range(block.first, block.end), are_pending))
+            own = range(block.first_slot, block.first_slot + len(block.pending_rows))
+            if list(compress(block.links, are_pending)) != list(own):
+                raise ValueError(f"a row of the ledger snapshot, from {block.first} on, has the slot of another row")
+        for block, following in pairwise(self._blocks):
+            behind = block.next_block()
+            expected = (behind.first, behind.first_slot, behind.first_failed)
+            if (following.first, following.first_slot, following.first_failed) != expected:
+                raise ValueError(
+                    f"a block of the ledger snapshot starts at row {following.first}, expected {behind.first}"
+                )
+        if not self._blocks:
+            raise ValueError("the ledger snapshot has no block")
+        transfers.begin_with(self._blocks, dropped_blocks=head.dropped_blocks)
+        slots = transfers.open.first_slot + len(transfers.open.pending_rows) - transfers.first_number
+        pendings = self._tables.pendings
+        if self._tables.v4_start is not None:
+            self._tables.evicts_outcomes = True
+            transfers.reversed_amounts.begin_with(self._blocks)
+            pendings.slots[:] = array(
+                "q", chain(*(kept.cells.links for kept in self._retained), transfers.first_slots[:1])
+            )
+            pendings.statuses[:0] = array("B", bytes(len(pendings.slots) - 1))
+        found = (len(transfers), transfers.failed_count, slots, pendings.next_slot - transfers.first_number)
+        expected_counts = (head.movements, head.failed, head.pendings, head.pendings)
+        if found != expected_counts:
+            raise ValueError(f"the tables of the ledger snapshot have {found} rows, its head says {expected_counts}")
+
+    def _number_transfers(self) -> None:
+        tables, transfers = self._tables, self._tables.transfers
+        count = sum(map(len, self._retained))
+        for part in self._retained:
+            transfers.rows.update(zip(part.cells.ids[:], part.rows, strict=True))
+        for block in self._blocks:
+            count += remember(transfers.rows, block)
+            tables.failed_ids.update(zip(block.failed, block.refusals, strict=True))
+        failed_count = transfers.failed_count - self._blocks[0].first_failed
+        if len(transfers.rows) != count or len(tables.failed_ids) != failed_count:
+            raise ValueError("the ledger snapshot has the same transfer id twice")
+
+    def _number_successors(self) -> None:
+        tables: list[tuple[Sequence[int], RowColumns]] = [(part.rows, part.cells) for part in self._retained]
+        tables += [(range(block.first, block.end), block) for block in self._blocks if block.pending_rows]
+        for rows, cells in tables:
+            for place in compress(range(len(rows)), map(is_successor, cells.flags)):
+                self._tables.transfers.newest[hold_id(cells.ids[place])] = rows[place]
+
+    def _count_empty_holds(self) -> None:
+        pendings = self._tables.pendings
+        for cells in (*(kept.cells for kept in self._retained), *(b for b in self._blocks if b.pending_rows)):
+            if 0 in cells.amounts:
+                rows = zip(cells.debits, cells.credits, cells.amounts, strict=True)
+                for debit, credit, amount in compress(rows, pendings.open_among(cells)):
+                    if not amount:
+                        pendings.count_empty_hold(debit, credit, 1)
+
+    def _count_reversed_refunds(self) -> None:
+        """Count them for the rows in memory. All reversals of such a row are later, so they are in memory too."""
+        transfers, reversals = self._tables.transfers, set[int]()
+        for block in self._blocks:
+            for offset in block.offsets_with(REVERSAL):
+                if block.links[offset] in reversals:
+                    transfers.count_reversed_refund(transfers.movement(block.links[offset]), block.amounts[offset])
+                reversals.add(block.first + offset)
+
+    def _check_accounts_of_transfers(self) -> None:
+        size = len(self._tables.accounts)
+        tables = (*self._blocks, *(part.cells for part in self._retained))
+        columns = (column for cells in tables for column in (cells.debits, cells.credits))
+        if any(column and not (min(column) >= 0 and max(column) < size) for column in columns):
+            raise ValueError("a transfer of the ledger snapshot names an account that is not in it")
+
+    def _check_pendings(self) -> None:
+        """Checks that exactly the open transfers from before the first block are there, and queues everything that can
+        expire.
+        """
+        pendings, transfers = self._tables.pendings, self._tables.transfers
+        # Not max(): with ten million slots it would hold the interpreter for a tenth of a second.
+        known = bytes(range(EXPIRED + 1))
+        parts = (pendings.statuses[first:last].tobytes() for first, last in spans(len(pendings.statuses)))
+        if any(part.translate(None, known) for part in parts):
+            raise ValueError("a pending transfer of the ledger snapshot has an unknown status")
+        first = self._blocks[0]
+        rows, slots = array("q"), array("q")
+        for kept in self._retained:
+            rows += kept.rows
+            slots += kept.cells.links
+        if self._tables.evicts_outcomes:
+            is_ascending = all(map(lt, pendings.slots, pendings.slots[1:]))
+            are_all = is_ascending and pendings.statuses.count(PENDING_OPEN) == self._open_count
+        else:
+            are_all = slots == array("q", pendings.open_slots(first.first_slot))
+        if (
+            not are_all
+            or not all(all(_are_pending(kept.cells)) for kept in self._retained)
+            or not all(row < following for row, following in pairwise(chain(rows, [first.first])))
+        ):
+            raise ValueError("the pending transfers kept in the ledger snapshot are not those that are open")
+        for kept in self._retained:
+            transfers.retained.add(kept)
+        pendings.requeue(self._expiries())
+
+    def _expiries(self) -> Iterator[tuple[int, int]]:
+        """The open slots that can expire, and when."""
+        for cells in (*(kept.cells for kept in self._retained), *(b for b in self._blocks if b.pending_rows)):
+            rows = zip(cells.links, cells.timestamps, cells.timeouts, cells.deadlines, strict=True)
+            for slot, timestamp, timeout_s, expires_at in compress(rows, self._tables.pendings.open_among(cells)):
+                if timeout_s:
+                    yield slot, expires_at or timestamp + timeout_s * NANOSECONDS
+
+    def _check_cuts(self) -> None:
+        head = self._head
+        for number, cut in enumerate(head.boundaries, start=head.boundaries[0].number if head.boundaries else 0):
+            place = cut.block - head.dropped_blocks
+            block = self._blocks[place] if 0 <= place < len(self._blocks) else None
+            if (
+                block is None
+                or (cut.number, cut.row, cut.failed) != (number, block.first, block.first_failed)
+                or cut.accounts > head.accounts
+            ):
+                raise ValueError(f"a cut of the ledger snapshot, at row {cut.row}, is not at the start of a block")
+        if not head.boundaries or len(self._opening[0]) != head.boundaries[0].accounts:
+            raise ValueError("the opening balances of the ledger snapshot are not those of its first cut")
+
+    def _replay(self) -> list[SegmentBoundary]:
+        """Replays all rows from the opening balances; the result must equal the balances in the image.
+
+        Builds the histories and the balances at each cut on the way.
+        """
+        head, histories = self._head, self._tables.histories
+        columns = self._tables.accounts.balance_columns()
+        self._tables.transfers.base = head.boundaries[0].row
+        self._tables.transfers.base_segment = head.boundaries[0].number
+        histories.begin_with(self._opening)
+        # Comparing bytes is one operation, comparing numbers one per account.
+        final = [column.tobytes() for column in columns]
+        for column, opening in zip(columns, self._opening, strict=True):
+            column[:] = opening
+            column.frombytes(bytes(8 * (head.accounts - len(opening))))
+        for _ in range(head.accounts):
+            histories.open_account()
+        boundaries: list[SegmentBoundary] = []
+        waiting = head.boundaries[::-1]
+        for number, block in enumerate(self._blocks, start=head.dropped_blocks):
+            if waiting and waiting[-1].block == number:
+                at = waiting.pop()
+                debits_pending, debits_posted, credits_pending, credits_posted = (c[: at.accounts] for c in columns)
+                balances = debits_pending, debits_posted, credits_pending, credits_posted
+                boundaries.append(
+                    SegmentBoundary(at.number, at.block, at.row, at.failed, at.accounts, at.time, balances)
+                )
+            if boundaries and native.IS_COMPILED:
+                native.applying.replay(self._tables, block)
+            elif boundaries:
+                histories.replay(block)
+        if any(column.tobytes() != known for column, known in zip(columns, final, strict=True)):
+            raise ValueError("the ledger snapshot is corrupt: the account balances do not follow from the transfers")
+        return boundaries
+
+
+def _are_pending(cells: RowColumns) -> bytes:
+    """For each row, a byte that is not 0 if it is a pending transfer."""
+    return pack_numbers(cells.flags)[::2].translate(_IS_PENDING)
+
+
+def _kept(pendings: Sequence[LedgerRow]) -> holds.RetainedPart:
+    cells = RowColumns()
+    try:
+        cells.extend(pendings)
+        return holds.RetainedPart(array("q", [pending.row for pending in pendings]), cells)
+    except OverflowError as error:
+        raise ValueError("the ledger snapshot is corrupt: a number of a pending transfer is too large") from error
+
+
+def _add_accounts(accounts: Accounts, part: AccountsPart) -> None:
+    accounts.ids.extend(part.ids)
+    shared = accounts.shared_currencies
+    accounts.currencies.extend(shared.setdefault(currency, currency) for currency in part.currencies)
+    accounts.references.extend(part.references)
+    accounts.callers.extend([""] * len(part.ids))
+    accounts.first_metadata.extend([""] * len(part.ids))
+    accounts.first_rows.frombytes(bytes(8 * len(part.ids)))
+    columns = (accounts.codes, accounts.flags, accounts.guards, accounts.limits, accounts.created_at)
+    data = (part.codes, part.flags, part.guards, part.limits, part.created_at)
+    _extend((*columns, *accounts.balance_columns()), (*data, *part.balances), rows=len(part.ids))
+
+
+def _complete_accounts(accounts: Accounts, part: AccountDetailsPart) -> None:
+    first_rows = unpack_numbers("q", part.first_rows)
+    if not len(part.callers) == len(part.first_metadata) == len(first_rows):
+        raise ValueError("the ledger snapshot is corrupt: columns of its accounts differ in length")
+    _replace_last(accounts.callers, list(map(sys.intern, part.callers)))
+    _replace_last(accounts.first_metadata, part.first_metadata)
+    _replace_last(accounts.first_rows, first_rows)
+
+
+def _replace_last(column: MutableSequence[Item], cells: MutableSequence[Item]) -> None:
+    """Overwrites the defaults that the part before has left at the end of a column."""
+    if len(cells) > len(column):
+        raise ValueError(f"a part of the ledger snapshot completes {len(cells)} rows, but there are {len(column)}")
+    column[len(column) - len(cells) :] = cells
+
+
+def _expanded(counts: "array[int]", texts: list[str]) -> list[str]:
+    """The inverse of digest.runs_of."""
+    if len(counts) != len(texts) or min(counts, default=1) < 1 or sum(counts) > PART_ROWS:
+        raise ValueError("the ledger snapshot is corrupt: a column has runs of impossible lengths")
+    return list(chain.from_iterable(map(repeat, texts, counts)))
+
+
+def _widened(columns: list[bytes]) -> list[bytes]:
+    """Converts columns of version 2, whose links have 32 bits."""
+    *others, links, target_amounts, timeouts = columns
+    return [*others, pack_numbers(array("q", unpack_numbers("i", links))), target_amounts, timeouts]
+
+
+def _extend(columns: Sequence["array[int]"], data: Sequence[bytes], *, rows: int) -> None:
+    """Appends its bytes to each column. They must be exactly `rows` cells."""
+    if len(columns) != len(data):
+        raise ValueError(f"a table of the ledger snapshot has {len(data)} columns, expected {len(columns)}")
+    for column, cells in zip(columns, data, strict=True):
+        if len(cells) != rows * column.itemsize:
+            raise ValueError(
+                f"a column of the ledger snapshot has {len(cells)} bytes, expected {rows} of {column.itemsize}"
+            )
+        column.extend(unpack_numbers(column.typecode, cells))

@@ -1,0 +1,247 @@
+"""The ledger as bytes: an image of the whole state at one moment.
+
+Taking a `LedgerSnapshot` is cheap and happens between two commands. It copies what changes in place (balances, guards,
+limits, statuses of pending transfers), keeps references to the blocks in memory, and only notes the length of columns
+that grow at the end. `LedgerSnapshot.chunks` serialises it later, while the ledger goes on, in another thread if the
+caller wishes: the noted parts no longer change, and the image keeps blocks that the ledger drops. Rows dropped earlier
+are not in the image; they are in the sealed history.
+
+Only ledger.py calls this. loader.py reads images back.
+"""
+
+from array import array
+from collections.abc import Iterator, Sequence
+from itertools import compress
+from typing import Final, cast
+
+from msgspec import Raw, Struct, msgpack, structs
+
+from raftpay import native
+from raftpay.ledger.row import FIRST_VERSION, LedgerRow, RowBlock, columns_of
+from raftpay.ledger.snapshot.digest import HasherState, pack_numbers, runs_of
+from raftpay.ledger.snapshot.messages import (
+    ACCESS_VERSION,
+    PART_ROWS,
+    AccessPart,
+    AccountDetailsPart,
+    AccountsPart,
+    BlockHead,
+    BoundaryHead,
+    FailedPart,
+    FirstLimitsPart,
+    LedgerHead,
+    MetadataPart,
+    OpeningPart,
+    RefusalsPart,
+    RetainedHoldsPart,
+    ReversedPart,
+    RowsPart,
+    RunsPart,
+    SettingsPart,
+    StatusesPart,
+    Version4Part,
+    in_parts,
+    packed_message,
+    spans,
+)
+from raftpay.ledger.snapshot.window import RowWindow
+from raftpay.ledger.tables.holds import PendingTable, place_of
+from raftpay.ledger.tables.ledger_tables import LedgerTables
+from raftpay.ledger.tables.reversed_amounts import entries_of
+from raftpay.ledger.types import CALLERS_VERSION, SETTINGS_VERSION
+
+# The limits and the four balances.
+_COPIED: Final = 5
+
+
+class SnapshotBuffers:
+    """Preallocated buffers for the copies of one image at a time.
+
+    Copying 8 MB spends most of its time on fresh memory from the system, so the buffers grow with the accounts, a
+    little with each command that opens some.
+    """
+
+    def __init__(self) -> None:
+        self._arrays = [array("q") for _ in range(_COPIED)]
+        self._is_lent = False
+
+    def make_room(self, rows: int) -> None:
+        """Grows the buffers to columns of `rows`."""
+        lacking = rows - len(self._arrays[0])
+        if lacking > 0:
+            for buffer in self._arrays:
+                buffer.frombytes(bytes(lacking * buffer.itemsize))
+
+    def lend(self, columns: Sequence["array[int]"]) -> list["array[int]"]:
+        """Copies the columns; the copies may have extra cells at the end. They are the caller's until `give_back`."""
+        if self._is_lent:
+            return [column[:] for column in columns]
+        self._is_lent = True
+        self.make_room(len(columns[0]))
+        for buffer, column in zip(self._arrays, columns, strict=True):
+            memoryview(buffer)[: len(column)] = memoryview(column)
+        return self._arrays
+
+    def give_back(self, arrays: list["array[int]"]) -> None:
+        if arrays is self._arrays:
+            self._is_lent = False
+
+
+class LedgerSnapshot:
+    """The ledger at the moment this was created, between two commands."""
+
+    def __init__(
+        self, tables: LedgerTables, fold: HasherState, window: RowWindow, buffers: SnapshotBuffers, *, time: int
+    ) -> None:
+        accounts, transfers, pendings = tables.accounts, tables.transfers, tables.pendings
+        self._columns = accounts
+        left_out = window.count_needless_blocks()
+        self._v4_start = (
+            None if tables.v4_start is None else Version4Part(*tables.v4_start, transfers.notes, pendings.open_count)
+        )
+        version = CALLERS_VERSION + 1 if self._v4_start else ACCESS_VERSION if tables.access else ACCESS_VERSION - 1
+        if tables.settings.values:
+            version = SETTINGS_VERSION + 1
+        self._head = LedgerHead(
+            version=max(version, transfers.open.version + 1),
+            sizes=structs.astuple(window.sizes),
+            time=time,
+            volume=str(tables.volume),
+            last_timestamp=transfers.last_timestamp,
+            last_expiry_at=transfers.last_expiry_at,
+            is_out_of_order=transfers.is_out_of_order,
+            expiries=transfers.expiries,
+            accounts=len(accounts),
+            movements=len(transfers),
+            failed=transfers.failed_count,
+            dropped_blocks=transfers.dropped_blocks + left_out,
+            pendings=pendings.next_slot - transfers.first_number,
+            boundaries=[
+                BoundaryHead(c.number, c.block, c.row, c.failed, c.accounts, c.time) for c in window.boundaries
+            ],
+            fold=fold,
+        )
+        # These change in place. Everything else only grows, or is replaced or copied before it changes.
+        self._guards = accounts.guards[:]
+        self._statuses, self._slots = pendings.statuses[:], pendings.slots[:]
+        self._first_limits = accounts.first_limits.copy()
+        self._changed_metadata = accounts.changed_metadata.copy()
+        self._access = [*tables.access.values()]
+        self._settings = tables.settings.values.copy()
+        self._reversed_amounts = [] if self._v4_start else transfers.reversed_amounts.shared_parts()
+        self._retained = transfers.retained.parts()
+        self._blocks = transfers.blocks[left_out:]
+        self._first_status = place_of(self._slots, self._blocks[0].first_slot) if self._v4_start else 0
+        self._opening = window.boundaries[0].balances
+        self._buffers = buffers
+        self._limits_and_balances = buffers.lend((accounts.limits, *accounts.balance_columns()))
+
+    def release(self) -> None:
+        """Returns the buffers; `chunks` must not be called afterwards. An image that is never released only costs
+        memory.
+        """
+        self._buffers.give_back(self._limits_and_balances)
+        self._limits_and_balances = []
+        self._blocks, self._retained = [], []
+
+    def chunks(self) -> Iterator[bytes]:
+        """The image as bytes, a few hundred kilobytes at a time. May run in another thread, and more than once."""
+        return map(packed_message, self._messages())
+
+    def _messages(self) -> Iterator[Struct]:
+        # The head already covers the open block, which goes on changing. Reading the others can wait until now.
+        closed = (*self._blocks[:-1], *(part.cells for part in self._retained))
+        row_version = max([self._head.version - 1, *(cells.version for cells in closed)])
+        yield structs.replace(self._head, version=row_version + 1)
+        yield from [self._v4_start] if self._v4_start else []
+        for first, last in spans(self._head.accounts):
+            yield self._accounts(first, last)
+            if self._v4_start and last > self._v4_start.account:
+                accounts, part = self._columns, slice(first, last)
+                yield AccountDetailsPart(
+                    accounts.callers[part], accounts.first_metadata[part], pack_numbers(accounts.first_rows[part])
+                )
+        yield from map(MetadataPart, in_parts(self._changed_metadata.items()))
+        for first, last in spans(len(self._opening[0])):
+            yield OpeningPart([pack_numbers(column[first:last]) for column in self._opening])
+        statuses = self._statuses[self._first_status :]
+        for first, last in spans(len(statuses)):
+            yield StatusesPart(pack_numbers(statuses[first:last]))
+        for pairs in in_parts(self._first_limits.items()):
+            yield FirstLimitsPart(pairs)
+        for pairs in in_parts(entries_of(self._reversed_amounts)):
+            yield ReversedPart(pairs)
+        for entries in in_parts(self._access):
+            yield AccessPart(entries)
+        yield from map(SettingsPart, in_parts(self._settings.items()))
+        yield from self._open_remains(row_version)
+        for block in self._blocks:
+            yield from self._block(block, row_version)
+
+    def _open_remains(self, row_version: int) -> Iterator[RetainedHoldsPart]:
+        """There may be a million of them in every image, so they are encoded straight from their columns."""
+        pendings = PendingTable(0)
+        pendings.statuses, pendings.slots = self._statuses, self._slots
+        pieces, count = list[bytes](), 0
+        for part in self._retained:
+            columns = (part.rows, *part.cells.all[: len(columns_of(row_version))])
+            places = array("q", compress(range(len(part)), pendings.open_among(part.cells)))
+            while places:
+                some, places = places[: PART_ROWS - count], places[PART_ROWS - count :]
+                pieces.append(_packed_rows(columns, some))
+                count += len(some)
+                if count == PART_ROWS:
+                    yield _remains_part(pieces, count)
+                    pieces, count = [], 0
+        if count:
+            yield _remains_part(pieces, count)
+
+    def _block(self, block: RowBlock, row_version: int) -> Iterator[Struct]:
+        """The part of the block that existed then: the open block goes on growing."""
+        yield BlockHead(block.first, block.first_slot, block.first_failed)
+        for first, last in spans(min(len(block.ids), self._head.movements - block.first)):
+            oldest = block.texts(FIRST_VERSION)
+            if later := [runs_of(column, first, last) for column in block.texts(row_version)[len(oldest) :]]:
+                yield RunsPart([(pack_numbers(counts), _texts(texts, 0, len(texts))) for counts, texts in later])
+            numbers = [pack_numbers(column[first:last]) for column in block.columns(row_version)]
+            for place in range(len(block.columns(FIRST_VERSION)), len(numbers)):
+                if numbers[place] == bytes(len(numbers[place])):
+                    numbers[place] = b""
+            yield RowsPart([_texts(column, first, last) for column in oldest], numbers)
+        for first, last in spans(min(len(block.failed), self._head.failed - block.first_failed)):
+            ids = block.failed[first:last]
+            yield RefusalsPart(ids, block.refusals[first:last]) if self._v4_start else FailedPart(ids)
+
+    def _accounts(self, first: int, last: int) -> AccountsPart:
+        accounts = self._columns
+        limits, *balances = self._limits_and_balances
+        return AccountsPart(
+            ids=accounts.ids[first:last],
+            currencies=accounts.currencies[first:last],
+            references=accounts.references[first:last],
+            codes=pack_numbers(accounts.codes[first:last]),
+            flags=pack_numbers(accounts.flags[first:last]),
+            guards=pack_numbers(self._guards[first:last]),
+            limits=pack_numbers(limits[first:last]),
+            created_at=pack_numbers(accounts.created_at[first:last]),
+            balances=[pack_numbers(column[first:last]) for column in balances],
+        )
+
+
+def _packed_rows(columns: tuple["array[int] | list[str]", ...], places: "array[int]") -> bytes:
+    """The rows at these places, each as a msgpack array, like a Movement."""
+    if native.IS_COMPILED:
+        return native.sealing.packed_rows(columns, places)
+    return b"".join(map(msgpack.encode, zip(*(map(cells.__getitem__, places) for cells in columns), strict=True)))
+
+
+def _remains_part(pieces: list[bytes], count: int) -> RetainedHoldsPart:
+    array_head = bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
+    return RetainedHoldsPart(cast(list[LedgerRow], Raw(b"".join((array_head, *pieces)))))
+
+
+def _texts(column: list[str], first: int, last: int) -> list[str]:
+    """Some texts of a column, for the encoder."""
+    if native.IS_COMPILED and isinstance(column, native.Texts):
+        return cast(list[str], Raw(column.as_msgpack(first, last)))
+    return column[first:last]

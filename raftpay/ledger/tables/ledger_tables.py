@@ -1,0 +1,371 @@
+"""The books: all tables of the ledger, and the only Python code that moves balances.
+
+`enter` runs after every check has passed. `roll_back_to` is its exact inverse, in reverse order: the movements
+themselves are the undo log of a chain. Neither refuses anything. ledger/rules/transfers.py, ledger/rules/accounts.py and the sweep
+decide, then call this; history.py, queries.py and digest.py read the tables. The compiled path does the same to
+the same tables (native/applying_rows.pxi).
+"""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftpay.ledger.days import Calendar, day_number
+from raftpay.ledger.fields import encode_metadata
+from raftpay.ledger.results import NO_REFUSAL, Refusal
+from raftpay.ledger.row import (
+    EXPIRY,
+    KINDS,
+    NO_LINK,
+    NOTE,
+    PENDING,
+    POST,
+    REVERSAL,
+    TAKE_REST,
+    VOID,
+    LedgerRow,
+    balance_change,
+)
+from raftpay.ledger.system_rows import (
+    SUCCESSOR,
+    NoteDetails,
+    NoteKind,
+    encode_note_details,
+    hold_id,
+    is_successor,
+    next_successor_id,
+)
+from raftpay.ledger.tables.accounts import CLOSED, AccountHistories, Accounts
+from raftpay.ledger.tables.holds import EXPIRIES_PER_COMMAND_MAX, NANOSECONDS, PendingTable, deadline, status_after
+from raftpay.ledger.tables.row_store import RowStore
+from raftpay.ledger.tables.settings import SettingsTable
+from raftpay.ledger.types import Access, Account, Transfer, TransferFlag
+
+CLOSING_DEBIT: Final = int(TransferFlag.CLOSING_DEBIT)
+CLOSING_CREDIT: Final = int(TransferFlag.CLOSING_CREDIT)
+IMPORTED: Final = int(TransferFlag.IMPORTED)
+CLOSING: Final = CLOSING_DEBIT | CLOSING_CREDIT
+_USES_CARDS: Final = "ledger/cards"
+_VERSION_MIN: Final = "ledger/version_min"
+
+# The event behind an expiry row: no id, no reference, and no client sent it.
+_EXPIRY_EVENT: Final = Transfer("", "", "", None, flags=EXPIRY)
+_STEPS_PER_PROGRESS: Final = 128
+
+
+class Version4Start(NamedTuple):
+    """Where command version 4 began: the next row and the next account at that moment."""
+
+    row: int
+    account: int
+
+
+class LedgerTables:
+    """Every table. Between commands debits equal credits in each currency, pending and posted alike.
+
+    access: by name, also those whose access was taken back.
+    failed_ids: ids of transfers refused because of the state at that moment: those of the blocks in memory, and older
+        ones recalled for the current command. Each with the reason.
+    switch: None until the first command of version 4. Before that nothing is stored that older releases do not store.
+    forgets: from the end of that command on, outcomes of holds and reversed amounts leave memory with their rows.
+    caller, prefix: who makes the request that is being applied, and the accounts that it is limited to; "" for none.
+    transaction_id: of the legs that are being entered.
+    volume: the sum of all amounts ever entered. Images have it.
+    """
+
+    __slots__ = (
+        "access",
+        "accounts",
+        "caller",
+        "evicts_outcomes",
+        "failed_ids",
+        "histories",
+        "on_progress",
+        "pendings",
+        "prefix",
+        "settings",
+        "steps",
+        "transaction_id",
+        "transfers",
+        "v4_start",
+        "volume",
+    )
+
+    def __init__(self, first_number: int = 0) -> None:
+        self.access: dict[str, Access] = {}
+        self.settings = SettingsTable()
+        self.accounts = Accounts()
+        self.transfers = RowStore(first_number)
+        self.histories = AccountHistories(self.accounts, self.transfers)
+        self.pendings = PendingTable(first_number)
+        self.failed_ids: dict[str, Refusal] = {}
+        self.volume = 0
+        self.v4_start: Version4Start | None = None
+        self.evicts_outcomes = False
+        self.caller = self.prefix = self.transaction_id = ""
+        self.steps = 0
+        self.on_progress: Callable[[], None] = lambda: None
+
+    def step(self) -> None:
+        """Counts an event that Python tries or compares. Neither the count nor the callback is part of the state."""
+        self.steps += 1
+        if not self.steps % _STEPS_PER_PROGRESS:
+            self.on_progress()
+
+    def begin_request(self, caller: str) -> None:
+        """Begins a request of this caller."""
+        self.caller = "" if self.v4_start is None else caller
+        entry = self.access.get(self.caller)
+        self.prefix = "" if entry is None else entry.accounts
+
+    @property
+    def calendar(self) -> Calendar:
+        return Calendar.of(self.settings.values)
+
+    @property
+    def uses_cards(self) -> bool:
+        """Whether anything of CARDS_VERSION was ever tried."""
+        return _USES_CARDS in self.settings.values
+
+    def use_cards(self) -> None:
+        """With a setting there is no way back to a version whose nodes would misread the rows. Never taken back."""
+        if not self.uses_cards:
+            self.settings.put(_USES_CARDS, b"yes")
+
+    @property
+    def required_version(self) -> int:
+        """The highest version that was passed to `require_version`, or 0."""
+        return int(self.settings.values.get(_VERSION_MIN, 0))
+
+    def require_version(self, version: int) -> None:
+        """Record that the rules of older command versions would misread this state. A rollback does not undo it."""
+        if version > self.required_version:
+            self.settings.put(_VERSION_MIN, b"%d" % version)
+
+    def open_account(self, event: Account, created_at: int) -> None:
+        first_row = 0 if self.v4_start is None else len(self.transfers)
+        self.accounts.add(event, created_at, caller=self.caller, first_row=first_row)
+        self.histories.open_account()
+
+    def roll_back_accounts_to(self, count: int) -> None:
+        """Undoes every opening after the first `count` accounts."""
+        while len(self.accounts) > count:
+            self.accounts.roll_back()
+            self.histories.roll_back_account()
+
+    def record_failure(self, transfer_id: str, result: int, place: int = 0) -> None:
+        """Spends the id. place: as in Refusal."""
+        if transfer_id not in self.failed_ids:
+            refusal = NO_REFUSAL if self.v4_start is None else Refusal(int(result), place, self.caller)
+            self.failed_ids[transfer_id] = refusal
+            self.transfers.open.failed.append(transfer_id)
+            self.transfers.open.refusals.append(refusal)
+
+    def enter(
+        self,
+        event: Transfer,
+        *,
+        debit: int,
+        credit: int,
+        amount: int,
+        timestamp: int,
+        code: int,
+        target: LedgerRow | None = None,
+        hold_total: int = 0,
+        expires_at: int = 0,
+    ) -> None:
+        """Enters a transfer that has passed all checks, or an expiry. Cannot fail.
+
+        debit, credit: account rows. amount: what actually moves. target: the transfer being posted, voided, reversed or
+        expired, or the row that a successor continues. hold_total, expires_at: as in Movement.
+        """
+        transfers, accounts, flags = self.transfers, self.accounts, event.flags & ~TAKE_REST
+        block = transfers.open
+        row = block.first + len(block.ids)
+        link, target_id, target_amount = NO_LINK, "", 0
+        if flags & KINDS:
+            if target is not None and not flags & PENDING:
+                target_id, target_amount = target.id, target.amount
+            link = self._note_kind(row, flags, amount, expires_at or deadline(timestamp, event.timeout_s), target)
+            self._move(debit, credit, balance_change(flags, amount, target_amount))
+            if step := _change_in_empty_holds(flags, amount, target_amount):
+                self.pendings.count_empty_hold(debit, credit, step)
+        else:
+            accounts.debits_posted[debit] += amount
+            accounts.credits_posted[credit] += amount
+        self._note_row(row, event.id, flags, timestamp)
+        block.ids.append(event.id)
+        block.references.append(event.reference)
+        block.target_ids.append(target_id)
+        block.debits.append(debit)
+        block.credits.append(credit)
+        block.amounts.append(amount)
+        block.timestamps.append(timestamp)
+        block.codes.append(code)
+        block.flags.append(flags)
+        block.links.append(link)
+        block.target_amounts.append(target_amount)
+        block.timeouts.append(event.timeout_s)
+        block.callers.append(target.caller if target is not None and flags & PENDING else self.caller)
+        block.metadata.append(
+            encode_metadata(event.metadata) or ("" if target is None or flags == EXPIRY else target.metadata)
+        )
+        block.transaction_ids.append(self.transaction_id)
+        block.value_dates.append(day_number(event.value_date) if event.value_date else 0)
+        block.hold_totals.append(hold_total)
+        block.deadlines.append(expires_at)
+        block.pad()
+        self.volume += amount
+        if flags & CLOSING:
+            self._set_closed(flags, debit, credit, is_closed=True)
+        elif target is not None and flags & (VOID | EXPIRY):
+            self._set_closed(target.flags, debit, credit, is_closed=False)
+        self.histories.add(row, debit=debit, credit=credit)
+
+    def continue_hold(self, hold: LedgerRow, *, rest: int, total: int, expires_at: int) -> None:
+        """Enters the successor of the hold that the last row has ended."""
+        block, time = self.transfers.open, self.transfers.last_timestamp
+        flags = int(SUCCESSOR | hold.flags & TransferFlag.MAKER_ONLY | block.flags[-1] & TransferFlag.LINKED)
+        timeout_s = -((time - expires_at) // NANOSECONDS) if expires_at else 0
+        event = Transfer(
+            next_successor_id(hold.id), "", "", rest, flags=flags, reference=hold.reference, timeout_s=timeout_s
+        )
+        self.enter(
+            event,
+            debit=hold.debit,
+            credit=hold.credit,
+            amount=rest,
+            timestamp=time,
+            code=hold.code,
+            target=hold,
+            hold_total=total,
+            expires_at=expires_at,
+        )
+        self.transfers.newest[hold_id(hold.id)] = block.end - 1
+
+    def note(
+        self, kind: NoteKind, account: int, found: NoteDetails, metadata: str = "", of: tuple[str, int] = ("", NO_LINK)
+    ) -> None:
+        """Enters a note, which is never taken back. of: the id of a transaction and the row of its first leg."""
+        transfers, (id_, link) = self.transfers, of
+        row, timestamp = len(transfers), max(transfers.last_timestamp, transfers.last_expiry_at)
+        reference = encode_note_details(found)
+        note = LedgerRow(row, id_, account, account, 0, timestamp, kind, NOTE, reference, link, "", 0, 0)
+        transfers.open.extend([replace(note, caller=self.caller, metadata=metadata)])
+        transfers.notes += 1
+        if id_:
+            transfers.rows[id_] = row
+
+    def _note_row(self, row: int, id_: str, flags: int, timestamp: int) -> None:
+        transfers = self.transfers
+        if flags == EXPIRY:
+            transfers.expiries += 1
+            transfers.last_expiry_at = timestamp
+        else:
+            # Equal only for the record of acts, the legs of a transaction, and successors.
+            assert timestamp >= transfers.last_timestamp
+            transfers.rows[id_] = row
+            transfers.last_timestamp = timestamp
+            if flags & IMPORTED and timestamp < transfers.last_expiry_at:
+                transfers.is_out_of_order = True
+
+    def _note_kind(self, row: int, flags: int, amount: int, expires_at: int, target: LedgerRow | None) -> int:
+        """Applies the effects on other transfers. Returns the link of the new row."""
+        transfers = self.transfers
+        if flags & PENDING:
+            transfers.open.pending_rows.append(row)
+            return self.pendings.open(expires_at)
+        assert target is not None
+        if flags & REVERSAL:
+            transfers.reversed_amounts.add(target.row, amount)
+            transfers.count_reversed_refund(target, amount)
+        else:
+            self.pendings.end(target.link, status_after(flags))
+            transfers.note_ended(target, 1)
+        return target.row
+
+    def _move(self, debit: int, credit: int, change: tuple[int, int]) -> None:
+        pending, posted = change
+        accounts = self.accounts
+        accounts.debits_pending[debit] += pending
+        accounts.credits_pending[credit] += pending
+        accounts.debits_posted[debit] += posted
+        accounts.credits_posted[credit] += posted
+
+    def _set_closed(self, flags: int, debit: int, credit: int, *, is_closed: bool) -> None:
+        """Closes the accounts that a pending transfer with these flags closes, or reopens them."""
+        guards = self.accounts.guards
+        for flag, account in ((CLOSING_DEBIT, debit), (CLOSING_CREDIT, credit)):
+            if flags & flag:
+                guards[account] = guards[account] | CLOSED if is_closed else guards[account] & ~CLOSED
+
+    def roll_back_to(self, count: int, last_timestamp: int) -> None:
+        """Undoes every transfer after the first `count` movements. last_timestamp: its value at that point."""
+        while len(self.transfers) > count:
+            self._roll_back()
+        self.transfers.last_timestamp = last_timestamp
+
+    def _roll_back(self) -> None:
+        transfers = self.transfers
+        row = len(transfers) - 1
+        movement = transfers.movement(row)
+        flags, debit, credit = movement.flags, movement.debit, movement.credit
+        assert not flags & EXPIRY, "a sweep is not part of a chain"
+        self.histories.roll_back(credit)
+        self.histories.roll_back(debit)
+        if flags & CLOSING:
+            self._set_closed(flags, debit, credit, is_closed=False)
+        pending, posted = balance_change(flags, movement.amount, movement.target_amount)
+        self._move(debit, credit, (-pending, -posted))
+        self.volume -= movement.amount
+        if step := _change_in_empty_holds(flags, movement.amount, movement.target_amount):
+            self.pendings.count_empty_hold(debit, credit, -step)
+        if flags & PENDING:
+            self.pendings.roll_back_open(movement)
+            if is_successor(flags):
+                self._roll_back_successor(hold_id(movement.id), transfers.movement(row - 1))
+        elif flags & REVERSAL:
+            transfers.reversed_amounts.add(movement.link, -movement.amount)
+            target = transfers.find(movement.target_id)
+            assert target is not None, "its target was found in this command"
+            transfers.count_reversed_refund(target, -movement.amount)
+        elif flags & (POST | VOID):
+            self._roll_back_settlement(movement)
+        transfers.pop()
+
+    def _roll_back_successor(self, hold: str, ending: LedgerRow) -> None:
+        if ending.target_id == hold:
+            del self.transfers.newest[hold]
+        else:
+            self.transfers.newest[hold] = ending.link
+
+    def _roll_back_settlement(self, settlement: LedgerRow) -> None:
+        target = self.transfers.find(settlement.target_id)
+        assert target is not None, "its target was found in this command"
+        self.pendings.roll_back_end(target.link)
+        self.transfers.note_ended(target, -1)
+        if settlement.flags & VOID:
+            self._set_closed(target.flags, target.debit, target.credit, is_closed=True)
+
+    def release_due(self, time: int) -> None:
+        """The sweep: expires what is due at `time`, oldest expiry first, up to a fixed number per command."""
+        for _ in range(EXPIRIES_PER_COMMAND_MAX):
+            first = self.pendings.deadlines.first()
+            if first is None or first[0] > time:
+                return
+            self.expire(self.transfers.open_pending(first[1]), time)
+
+    def expire(self, hold: LedgerRow, time: int) -> None:
+        """Ends the current request: an expiry has no caller."""
+        self.begin_request("")
+        self.enter(
+            _EXPIRY_EVENT, debit=hold.debit, credit=hold.credit, amount=hold.amount, timestamp=time, code=0, target=hold
+        )
+
+
+def _change_in_empty_holds(flags: int, amount: int, reserved: int) -> int:
+    """Return 1 if the row opens a hold of amount 0, -1 if it ends one, and otherwise 0."""
+    if flags & PENDING:
+        return 0 if amount else 1
+    return -1 if flags & (POST | VOID | EXPIRY) and not reserved else 0

@@ -1,0 +1,145 @@
+"""Makes a node of a local cluster sick, from inside its process. Loaded only by a node that a `LocalCluster` started.
+
+1. Orders come through stdin, a pipe that only the owner of the cluster holds. No port, file or signal slows a node.
+2. The end of that pipe cures the node, so it cannot stay sick when its owner dies.
+3. A healthy node runs none of this: the delays are put in the way when they are ordered, and taken out afterwards.
+4. Nothing is logged or reported. The node and its peers see only the symptoms.
+"""
+
+import asyncio
+import ctypes
+import os
+import random
+import stat
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Final, cast
+
+import msgspec
+
+from raftpay.local.sickness import Link, Symptoms
+from raftpay.raft.transport import PeerTransport
+from raftpay.server.node import Node
+from raftpay.storage import syscalls
+
+# The period in which Linux hands out a container's quota of CPU time.
+QUOTA_PERIOD_S: Final = 0.1
+# TCP's shortest retransmission timeout on Linux.
+RETRANSMIT_S: Final = 0.2
+# A new connection to a peer falls sick within this time.
+_LOOK_S: Final = 0.02
+_STDIN: Final = 0
+# The calls that wait for the disk, and their module. macOS does that in fcntl, which also does much else.
+_SYNCING, _SYNC_NAMES = (
+    (os, ("fsync", "fdatasync")) if hasattr(os, "fdatasync") else (syscalls, ("sync_file", "sync_folder"))
+)
+_SYNCS: Final = {name: getattr(_SYNCING, name) for name in _SYNC_NAMES}
+
+
+def listen_for_faults(node: Node) -> None:
+    """Suffer what stdin orders, if that is a pipe. Call this on the node's loop."""
+    if stat.S_ISFIFO(os.fstat(_STDIN).st_mode):
+        assert isinstance(node.raft.links, PeerTransport)
+        asyncio.get_running_loop().add_reader(_STDIN, _Patient(node.raft.links).read)
+
+
+class _Patient:
+    """Reads the orders, and keeps the process as sick as the last one says."""
+
+    def __init__(self, transport: PeerTransport) -> None:
+        self._transport = transport
+        self._loop = asyncio.get_running_loop()
+        self._symptoms = Symptoms()
+        self._unread = b""
+        # Ends the thread that starves the process.
+        self._fed = threading.Event()
+        self._next_look: asyncio.TimerHandle | None = None
+
+    def read(self) -> None:
+        received = os.read(_STDIN, 64 * 1024)
+        *lines, self._unread = (self._unread + received).split(b"\n")
+        if not received:
+            self._loop.remove_reader(_STDIN)
+            self._suffer(Symptoms())
+        elif lines:
+            self._suffer(msgspec.json.decode(lines[-1], type=Symptoms))
+
+    def _suffer(self, symptoms: Symptoms) -> None:
+        before, self._symptoms = self._symptoms, symptoms
+        for name, sync in _SYNCS.items():
+            setattr(_SYNCING, name, _slowed(sync, symptoms.disk_s) if symptoms.disk_s else sync)
+        if symptoms.cpu_share != before.cpu_share:
+            self._fed.set()
+            self._fed = threading.Event()
+            if symptoms.cpu_share < 1:
+                threading.Thread(target=_starve, args=(symptoms.cpu_share, self._fed), daemon=True).start()
+        if self._next_look is None:
+            self._look_at_links()
+
+    def _look_at_links(self) -> None:
+        """Put a `_SickLine` under each sick connection, and take it out again once it is cured and empty."""
+        is_any_sick = bool(self._symptoms.links)
+        for peer, connection in self._transport.outgoing().items():
+            link, line = self._symptoms.links.get(peer), connection.transport
+            if isinstance(line, _SickLine):
+                line.link = link or Link()
+                if link is None and not line.under_way:
+                    connection.transport = line.below
+                else:
+                    is_any_sick = True
+            elif link is not None and line is not None:
+                connection.transport = cast(asyncio.Transport, _SickLine(line, link))
+        self._next_look = self._loop.call_later(_LOOK_S, self._look_at_links) if is_any_sick else None
+
+
+def _slowed(sync: Callable[[int], None], delay_s: float) -> Callable[[int], None]:
+    def slow_sync(fd: int) -> None:
+        time.sleep(delay_s)
+        sync(fd)
+
+    return slow_sync
+
+
+def _starve(share: float, fed: threading.Event) -> None:
+    """Stall all threads for the rest of each period, as an exhausted quota does. That costs the machine nothing."""
+    # A function called through PyDLL keeps the interpreter's lock.
+    sleep_us = ctypes.PyDLL(None).usleep
+    while not fed.wait(QUOTA_PERIOD_S * share):
+        sleep_us(round(QUOTA_PERIOD_S * (1 - share) * 1e6))
+
+
+class _SickLine:
+    """Stands in for a connection's transport, and passes on what is written late but in order.
+
+    under_way: what has been written and not passed on, each piece with the time at which it is due.
+    """
+
+    def __init__(self, below: asyncio.Transport, link: Link) -> None:
+        self.below, self.link = below, link
+        self.under_way: deque[tuple[float, bytes]] = deque()
+        self._loop = asyncio.get_running_loop()
+        self._stalled_until_s = 0.0
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self.below, name)
+
+    def write(self, data: bytes) -> None:
+        now_s = time.monotonic()
+        # What is written during a stall follows the retransmission.
+        if now_s >= self._stalled_until_s and random.random() < self.link.loss:
+            self._stalled_until_s = now_s + RETRANSMIT_S
+        self.under_way.append((max(now_s, self._stalled_until_s) + self.link.delay_s, data))
+        if len(self.under_way) == 1:
+            self._pass_on()
+
+    def _pass_on(self) -> None:
+        while self.under_way and not self.below.is_closing():
+            due_s, data = self.under_way[0]
+            if (early_s := due_s - time.monotonic()) > 0:
+                # uvloop rounds a delay to milliseconds, and would spin on a shorter one.
+                self._loop.call_later(max(early_s, 0.001), self._pass_on)
+                return
+            self.below.write(data)
+            self.under_way.popleft()

@@ -1,0 +1,134 @@
+"""What `pay` asks when only a person knows what a file means. Each piece of advice must be safe to follow. Pure.
+
+Notices a paid file whose ids have lost their leading zeros in a spreadsheet: 101 would pay 000101 again, as
+would 101.0.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from raftpay.client import AsyncClient
+from raftpay.errors import ConfigError
+from raftpay.ledger import Transfer
+from raftpay.payments.lines import LineBatch
+from raftpay.payments.overlap import Overlap
+from raftpay.payments.register import FileRun, before_payments, moment
+from raftpay.payments.versions import FileVersion, VersionDifference
+
+_FILES_SHOWN_MAX: Final = 10
+_RESTORE: Final = (
+    "If it is the same file, corrected: only you can tell which of its lines stand for payments that were made in "
+    "another form. Restore those as they were paid, and run the command again for what is left. If somebody was paid "
+    "too little, add a line for the difference; if too much, take the difference back with another payment. For "
+    "payments that were refused, run the original file with --retry-refused."
+)
+
+
+def check_confirmed(
+    version: FileVersion,
+    earlier: Sequence[FileRun],
+    difference: VersionDifference,
+    overlap: Overlap,
+    *,
+    rest: str,
+    hint: str,
+) -> None:
+    """Raises ConfigError asking a person what this file means, unless --rest has answered.
+
+    If a paid line is gone and there are new ones, one of these may be its altered form: then no answer will do.
+    """
+    left = difference.unpaid if earlier else overlap.left
+    is_altered = bool(left and (difference.gone or overlap.altered))
+    # Valid for this version only: the same command may be run again with another one.
+    answer = f"{left}-{version.content[:4]}"
+    if rest == answer and not is_altered:
+        return
+    parts = [*_findings(version, earlier, difference, overlap), *filter(None, [hint])]
+    if is_altered:
+        parts.append(_RESTORE)
+    elif left:
+        # A line keeps its id when it is corrected, and the id of a refused one is spent.
+        retry = "--retry-refused " if version.has_ids else ""
+        what = "these are the same payments" if overlap.related else "it is the same file, corrected or extended"
+        parts.append(f"If {what}: {retry}--rest {answer} pays what is left.")
+        if overlap.unfinished:
+            parts.append(
+                f"That stops {_named(overlap.unfinished)}. If it has other unpaid lines, run it again afterwards."
+            )
+    else:
+        parts.append(
+            f"If {'these are the same payments' if overlap.related else 'it is the same file'}, nothing is left to pay."
+        )
+    if is_altered and (version.has_ids or overlap.altered):
+        parts.append("Lines that are separate payments, not made before, can be moved to a file with another name.")
+    if overlap.paid:
+        parts.append("If a line that is listed as paid is a further payment, pay it in a file of its own, with --run.")
+    how = (
+        "give them new ids"
+        if version.has_ids and not difference.has_new_ids
+        else "--run NAME pays all of them, under a new name of your choice"
+    )
+    parts.append(f"Only if all of these are new payments, such as next month's: {how}.")
+    raise ConfigError("\n".join(parts))
+
+
+def _findings(
+    version: FileVersion, earlier: Sequence[FileRun], difference: VersionDifference, overlap: Overlap
+) -> Iterator[str]:
+    counts = f"Nothing was sent. Payments already made: {difference.paid + len(overlap.paid):,}; left:"
+    shares = f"shares payments with {_named(overlap.related)}"
+    if earlier:
+        what = "was stopped for another file as" if earlier[-1].content == version.content else "is another version of"
+        yield (
+            f"{version.name} {what} {_named(earlier[-1:])}{f', and {shares}' if overlap.related else ''}. {counts} "
+            f"{difference.unpaid:,}; made, but no longer in the file: {difference.gone:,}."
+        )
+    else:
+        yield f"{version.name} {shares}. {counts} {overlap.left:,}."
+    yield from (f"  {text}" for text in (*overlap.shown, *(difference.shown if earlier else overlap.shown_left)))
+
+
+def _named(runs: Sequence[FileRun]) -> str:
+    names = [f"{run.file}, started at {moment(run.begun_at)}" for run in runs[:_FILES_SHOWN_MAX]]
+    return "; ".join(names) + (f"; and {len(runs) - len(names):,} more" if len(runs) > len(names) else "")
+
+
+# So many lines are tried, from all parts of the file, and as many from its start, where trial lines come from;
+# each with every width up to this.
+_LINES_MAX: Final = 100
+_WIDTH_MAX: Final = 24
+
+
+async def check_leading_zeros(batches: Iterable[LineBatch], client: AsyncClient, name: str) -> None:
+    """Raises ConfigError if a line was paid under an id that differs from its own only in such zeros."""
+    sample, step, count = list[tuple[int, Transfer]](), 1, 0
+    first = list[tuple[int, Transfer]]()
+    for batch in batches:
+        for line, payment in zip(batch.lines, batch.events, strict=True):
+            if payment.id.removesuffix(".0").isdigit() and isinstance(payment, Transfer):
+                if count < _LINES_MAX:
+                    first.append((line, payment))
+                elif count % step == 0:
+                    sample.append((line, payment))
+                if len(sample) > _LINES_MAX:
+                    sample, step = sample[::2], 2 * step
+                count += 1
+    others = [
+        (line, payment, other)
+        for line, payment in first + sample
+        for number in [str(int(payment.id.removesuffix(".0")))]
+        for width in range(len(number), _WIDTH_MAX + 1)
+        if (other := number.zfill(width)) != payment.id
+    ]
+    if not others:
+        return
+    with before_payments():
+        found = await client.lookup_transfers([other for _, _, other in others])
+    for (line, payment, other), paid in zip(others, found, strict=True):
+        said = (payment.debit_account, payment.credit_account, payment.amount)
+        if paid is not None and (paid.debit_account, paid.credit_account, paid.amount) == said:
+            raise ConfigError(
+                f"{name}, line {line} has the id {payment.id}, and the same payment was made with the id {other} at "
+                f"{moment(paid.timestamp)}. A spreadsheet may have changed its zeros. Nothing was sent. Use "
+                "the file with its original ids. Only if all of these are new payments: --run NAME pays them"
+            )

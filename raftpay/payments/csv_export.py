@@ -1,0 +1,107 @@
+"""Transfers and accounts of a ledger as lines of the files that `raftpay pay` and `raftpay account load` read.
+
+Statements and sums as CSV, the same from the command line and over HTTP. Amounts have their currency's decimals.
+"""
+
+import io
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from raftpay import money
+from raftpay.app.periods import Period
+from raftpay.app.statement import StatementLine
+from raftpay.ledger import AccountRecord, GroupTotals, Transfer, TransferFlag
+from raftpay.money.units import NO_UNITS, Units
+from raftpay.payments.csv_writer import CsvWriter
+from raftpay.payments.forms import ACCOUNT_FLAGS, TIMEOUT_S_MAX
+from raftpay.payments.iso20022.values import END_TO_END_ID, time_text
+
+_PENDING: Final = int(TransferFlag.PENDING)
+PAYMENT_COLUMNS: Final = (
+    "debit_account",
+    "credit_account",
+    "amount",
+    "currency",
+    "id",
+    "code",
+    "reference",
+    "pending",
+    "timeout_s",
+)
+ACCOUNT_COLUMNS: Final = ("id", "currency", "code", "reference", "flags", "overdraft_limit")
+
+
+def fits_in_line(payment: Transfer) -> bool:
+    """Whether a line can mean exactly this transfer, so that whoever sends the original again is told `exists`."""
+    return payment.flags in (0, _PENDING) and payment.timeout_s <= TIMEOUT_S_MAX
+
+
+def payment_line(payment: Transfer, units: Units = NO_UNITS) -> list[str]:
+    """The fields for PAYMENT_COLUMNS. Whoever reads them declares currencies unknown to ISO 4217."""
+    return [
+        payment.debit_account,
+        payment.credit_account,
+        money.format(payment.amount or 0, payment.currency, exponent=units.get(payment.currency)),
+        payment.currency,
+        payment.id,
+        str(payment.code),
+        payment.reference,
+        "true" if payment.flags else "",
+        str(payment.timeout_s or ""),
+    ]
+
+
+def account_line(account: AccountRecord, units: Units = NO_UNITS) -> list[str]:
+    """The fields for ACCOUNT_COLUMNS. How it was opened, with others or from another ledger, is not in them."""
+    limit = account.overdraft_limit
+    return [
+        account.id,
+        account.currency,
+        str(account.code),
+        account.reference,
+        "|".join(name for name, flag in ACCOUNT_FLAGS.items() if account.flags & flag),
+        money.format(limit, account.currency, exponent=units.get(account.currency)) if limit else "",
+    ]
+
+
+# From id to reference they are those of a file for `raftpay pay`.
+_LINE_COLUMNS: Final = (
+    *("time", "id", "debit_account", "credit_account", "amount", "currency", "code", "reference"),
+    *("kind", "change", "balance", END_TO_END_ID, "metadata"),
+)
+SUMS: Final = ("balance", "debits_posted", "credits_posted", "debits_pending", "credits_pending")
+GROUP_COLUMNS: Final = ("group", "currency", "accounts", *SUMS)
+
+
+def line_columns(period: Period) -> tuple[str, ...]:
+    """Programs load a statement by booking time into tables with just its columns."""
+    return (*_LINE_COLUMNS, "value_date") if period.days else _LINE_COLUMNS
+
+
+def line_cells(line: StatementLine, period: Period, decimals: int) -> tuple[object, ...]:
+    transfer, currency = line.transfer, line.transfer.currency
+    amount, change, balance = (
+        money.format(minor, currency, exponent=decimals) for minor in (transfer.amount, line.change, line.balance)
+    )
+    return (
+        *(time_text(transfer.timestamp), transfer.id, transfer.debit_account, transfer.credit_account),
+        *(amount, currency, transfer.code, transfer.reference, line.kind, change, balance),
+        *(transfer.metadata.get(END_TO_END_ID, ""), pairs_text(transfer.metadata)),
+        *([period.value_date(transfer)] if period.days else []),
+    )
+
+
+def group_cells(line: GroupTotals, decimals: int) -> tuple[str, ...]:
+    figures = (money.format(getattr(line, name), line.currency, exponent=decimals) for name in SUMS)
+    return line.group, line.currency, str(line.accounts), *figures
+
+
+def pairs_text(metadata: dict[str, str]) -> str:
+    return msgspec.json.encode(metadata).decode() if metadata else ""
+
+
+def encode_csv(rows: Iterable[Iterable[object]]) -> bytes:
+    CsvWriter(text := io.StringIO(newline="")).writerows(rows)
+    return text.getvalue().encode()

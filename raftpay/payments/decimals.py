@@ -1,3 +1,0 @@
-"""The former path of `raftpay.money.decimals`."""
-
-from raftpay.money.decimals import *  # noqa: F403

@@ -1,0 +1,210 @@
+"""The look of one sheet, and the text that a number format makes of a number (ECMA-376, 18.8.31). Pure.
+
+Cells of a workbook that show something else than they hold. Where money or an id depends on it, neither is taken.
+"""
+
+import operator
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from decimal import ROUND_HALF_UP, Context, Decimal
+from functools import cache
+from typing import Final, NamedTuple, Self
+
+from raftpay import money
+from raftpay.money import notation
+from raftpay.payments.forms import is_metadata_column, malformed
+
+UNCALCULATED: Final = "is a formula that was never calculated"
+ERROR: Final = "shows an error"
+STRUCK: Final = "is struck through"
+MERGED: Final = "is merged with the cell above it"
+
+# Formats that a file has only by number. Their currency sign is that of whoever opens it, and so says nothing.
+_BUILT_IN: Final = {
+    **dict.fromkeys((1, 3, 5, 6, 37, 38, 41, 42), "0"),
+    **dict.fromkeys((2, 4, 7, 8, 39, 40, 43, 44), "0.00"),
+    9: "0%",
+    10: "0.00%",
+}
+_TOKEN: Final = re.compile(r'"[^"]*"|\[[^\]]*\]|[\\_*].|General|E[+-]|.', re.IGNORECASE | re.DOTALL)
+_CONDITION: Final = re.compile(r"\[(<|>|=|<=|>=|<>)(-?[0-9]+\.?[0-9]*)\]").fullmatch
+_TESTS: Final = dict(
+    zip(
+        ("<", ">", "=", "<=", ">=", "<>"),
+        (operator.lt, operator.gt, operator.eq, operator.le, operator.ge, operator.ne),
+        strict=True,
+    )
+)
+_DIGITS: Final = ("0", "#", "?")
+_ROUNDING: Final = Context(prec=1000, rounding=ROUND_HALF_UP)
+
+
+class CellStyle(NamedTuple):
+    """code: the number format; "" for General."""
+
+    code: str = ""
+    is_struck: bool = False
+
+
+def styles_of(
+    used: Iterable[tuple[int, int]], codes: Mapping[int, str], struck: Sequence[bool]
+) -> dict[int, CellStyle]:
+    """The styles that matter, by index. used: the number format and the font of each. struck: by font."""
+    styles = (CellStyle(codes.get(code, _BUILT_IN.get(code, "")), any(struck[font : font + 1])) for code, font in used)
+    return {at: style for at, style in enumerate(styles) if style.is_struck or style.code not in ("", "General", "@")}
+
+
+@dataclass(slots=True)
+class SheetDisplay:
+    """Rows and columns count from 0.
+
+    codes, texts: column -> row -> the number format of a cell, or its text if the file has that instead.
+    flaws: row -> column -> why the cell's value is not what a person sees there.
+    """
+
+    hidden_rows: set[int] = field(default_factory=set)
+    hidden_columns: set[int] = field(default_factory=set)
+    codes: defaultdict[int, dict[int, str]] = field(default_factory=lambda: defaultdict(dict))
+    texts: defaultdict[int, dict[int, str]] = field(default_factory=lambda: defaultdict(dict))
+    flaws: defaultdict[int, dict[int, str]] = field(default_factory=lambda: defaultdict(dict))
+
+    def style(self, row: int, column: int, style: CellStyle | None) -> None:
+        if style is not None:
+            self.codes[column][row] = style.code
+            if style.is_struck:
+                self.flaws[row][column] = STRUCK
+
+    def merge(self, first_row: int, last_row: int, column: int) -> None:
+        for row in range(first_row + 1, last_row + 1):
+            self.flaws[row][column] = MERGED
+
+    def shown(self, row: int, column: int, digits: str) -> str:
+        code = self.codes[column].get(row)
+        return formatted(digits, code) if code else self.texts[column].get(row, digits)
+
+
+def formatted(digits: str, code: str) -> str:
+    """With a decimal point and without separators of thousands. Fractions and powers of ten stay as they are."""
+    number = Decimal(digits)
+    tokens = _section(code, number)
+    places = [at for at, token in enumerate(tokens) if token in _DIGITS]
+    if any(token.upper() in ("E+", "E-") for token in tokens) or {"?", "/"} <= set(tokens):
+        return digits
+    sign, number, digits = "-" * (number < 0 and len(_sections(code)) == 1), abs(number), digits.removeprefix("-")
+    text = [digits if token.lower() in ("general", "@") else _literal(token) for token in tokens]
+    if not places:
+        return sign + "".join(text).strip()
+    point = tokens.index(".") if "." in tokens else len(tokens)
+    before, after = [at for at in places if at < point], [at for at in places if at > point]
+    number = number.scaleb(2 * tokens.count("%") - 3 * tokens[(before or places)[-1] :].count(","))
+    whole, _, decimals = f"{_ROUNDING.quantize(number, Decimal(1).scaleb(-len(after))):f}".partition(".")
+    whole, decimals = whole.lstrip("0"), decimals.rstrip("0")
+    for at in reversed(before):
+        text[at], whole = whole[-1:] or text[at], whole[:-1]
+    for at, digit in zip(after, decimals, strict=False):
+        text[at] = digit
+    text.insert(min(places[0], point), whole)
+    return sign + "".join(text).strip()
+
+
+def _section(code: str, number: Decimal) -> list[str]:
+    sections = _sections(code)
+    if not any(condition for condition, _ in sections):
+        wanted = 0 if number > 0 else 1 if number < 0 else 2
+        return sections[wanted if wanted < len(sections) else 0][1]
+    fitting = (tokens for test, tokens in sections if not test or _TESTS[test[1]](number, Decimal(test[2])))
+    return next(fitting, ["General"])
+
+
+@cache
+def _sections(code: str) -> list[tuple[re.Match[str] | None, list[str]]]:
+    sections: list[list[str]] = [[]]
+    for part in _TOKEN.findall(code):
+        if part == ";":
+            sections.append([])
+        else:
+            sections[-1].append(part)
+    return [(next(filter(None, map(_CONDITION, tokens)), None), tokens) for tokens in sections]
+
+
+def _literal(token: str) -> str:
+    if token.startswith("[$"):
+        return token[2:-1].partition("-")[0]
+    return "" if token[0] in "[_*#?," else token.removeprefix("\\").strip('"')
+
+
+# What stands before the number, the number, and what follows it.
+_PARTS: Final = re.compile(r"(.*?)((?:(?<![^\W\d])[.,])?[0-9](?:.*[0-9])?)(.*)", re.DOTALL).fullmatch
+_CENTS_NOISE: Final = Decimal("1e-4")
+_DIGITS_NOISE: Final = Decimal("1e-14")
+
+
+class WorkbookCell(str):
+    """What a cell holds. shown: what a person sees. flaw: as in cell_display.py, or ""."""
+
+    __slots__ = ("flaw", "shown")
+    shown: str
+    flaw: str
+
+    def __new__(cls, held: str, shown: str, flaw: str) -> Self:
+        cell = super().__new__(cls, held)
+        cell.shown, cell.flaw = shown, flaw
+        return cell
+
+
+class NumberCell(WorkbookCell):
+    """A cell that holds a number. Its decimal mark is a point, whatever is shown."""
+
+    __slots__ = ()
+
+
+def without_noise(digits: str, places: int) -> str:
+    """1050.10 - 1000 is 50.0999999999999 in floats. What is further than that from a minor unit stays as it is."""
+    if len(digits.partition(".")[2]) <= places + 2:
+        return digits
+    minor = Decimal(digits).scaleb(places)
+    whole = minor.to_integral_value()
+    is_noise = abs(minor - whole) < _CENTS_NOISE + min(abs(minor) * _DIGITS_NOISE, 100 * _CENTS_NOISE)
+    return f"{whole.scaleb(-places):f}" if is_noise and len(digits) < 28 else digits
+
+
+def text_of(name: str, cell: str, *, is_amount: bool) -> str:
+    """The cell of one of our columns. Only an amount stays a Number, which cannot be sent. Raises LineError."""
+    if not isinstance(cell, WorkbookCell):
+        return cell
+    is_text = name == "reference" or is_metadata_column(name)
+    if cell.flaw and not (is_text and cell.flaw == MERGED):
+        raise malformed(f"{name} {cell.flaw}: give the cell a plain value of its own, or delete the row")
+    if is_amount:
+        return cell if isinstance(cell, NumberCell) else str(cell)
+    if is_text:
+        return cell.shown
+    is_padded = cell.shown.startswith("0") and not cell.startswith("0")
+    found = notation.split_amount(cell.shown)
+    if cell.shown != cell and name.endswith(("id", "account")) and (is_padded or not _means(found, cell)):
+        raise malformed(
+            f"{name} is shown as {cell.shown[:64]!r}, but the cell holds {cell}. Enter the right one as text. If this "
+            f"line was paid before, that was with {cell}"
+        )
+    return str(cell)
+
+
+def check_amount(cell: NumberCell, amount: str, currency: str) -> None:
+    """amount: the cell in plain form. Raises AmountError if it shows another amount or currency."""
+    parts = _PARTS(cell.shown)
+    if cell.shown == cell or (parts is None and not Decimal(amount)):
+        return
+    before, number, after = parts.groups() if parts else ("", "", "")
+    if ("-" in before and not cell.startswith("-")) or not _means(notation.split_amount(number), amount):
+        raise money.AmountError(
+            f"it is shown as {cell.shown[:64]!r}, but the cell holds {cell}. Show it in full, or round it with ROUND"
+        )
+    for unit in re.split(r"[\s()-]+", f"{before} {after}"):
+        if currency not in (notation.currencies_of(unit) or (currency,)):
+            raise money.AmountError(f"it is shown in {unit}, but the currency is {currency}")
+
+
+def _means(found: notation.WrittenAmount | None, digits: str) -> bool:
+    return found is not None and Decimal(digits) in map(Decimal, found.readings.values())

@@ -1,0 +1,317 @@
+"""Which encoding a text file has. Only references and headers depend on it: ids, accounts and digits are ASCII.
+
+A byte order mark decides, then valid UTF-8. Any other encoding is accepted only if the text reads as words in it, and
+in no other. Statistical detectors are not used, because they always answer, also for the three umlauts of a payroll.
+
+Text to records with line numbers: a separator, double quotes (RFC 4180), files of any size in little memory.
+
+The csv module alone would not do, for two reasons. After an error it continues on the next line, and would read the
+inside of an open quoted field as separate lines: a payee could smuggle a payment into a reference. Here a record ends
+only where its quotes say so, and a damaged record is reported as a whole. And a line with a bad byte must cost only
+that line, not the file.
+"""
+
+import codecs
+import csv
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from itertools import count, repeat
+from typing import BinaryIO, Final, NamedTuple
+
+from raftpay.errors import ConfigError
+
+_SCAN_BYTES: Final = 1 << 20
+# Of the distinct cells that are not ASCII, so many decide.
+_SAMPLE_MAX: Final = 2000
+_BOMS: Final = (
+    (codecs.BOM_UTF32_LE, "UTF-32"),
+    (codecs.BOM_UTF32_BE, "UTF-32"),
+    (codecs.BOM_UTF8, "UTF-8"),
+    (codecs.BOM_UTF16_LE, "UTF-16"),
+    (codecs.BOM_UTF16_BE, "UTF-16"),
+)
+# No encoding below has one of these bytes inside a character.
+_BORDERS: Final = re.compile(rb'[\r\n\t,;"]+')
+_WESTERN: Final = ("äöüßé", "àâæçéèêëîïôœùûüÿ", "áéíóúñüªº", "áàâãçéêíóôõúªº", "àèéìòù", "åäöé", "æøåé", "áðéíóúýþæö")
+_CENTRAL: Final = ("ąćęłńóśźż", "áčďéěíňóřšťúůýž", "áäčďéíĺľňóôŕšťúýž", "áéíóöőúüű", "ăâîşţ", "čćđšž")
+_SYMBOLS: Final = "€£¥¢§°©®™±×·•…«»„“”‚‘’´–—¡¿½¼¾²³µ\u00a0"  # noqa: RUF001 - these very characters are meant
+_WORD: Final = re.compile(r"[^\W\d_²³½¼¾µ]+")
+_SYMBOL_IN_WORD: Final = re.compile(r"[^\W\d_][^\w\0-\x7f\u00a0\u2019\u00b4\u2013\u2014][^\W\d_]|[^\W\d_][²³][^\W\d_]")
+_FOREIGN: Final = re.compile(r"[^\0-\x7f]+")
+_INSIDE_WORD: Final = re.compile(r"[a-zA-Z][^\0-\x7f](?![^\0-\x7f])|(?<![^\0-\x7f])[^\0-\x7f][a-zA-Z]")
+
+
+def _is_latin(text: str, alphabets: tuple[str, ...]) -> bool:
+    """Whether each word has the letters of one language, in an ordinary case, and only usual symbols are between."""
+    for word in _WORD.findall(text):
+        own = set("".join(_FOREIGN.findall(word.lower())))
+        if own and not any(own <= set(alphabet) for alphabet in alphabets):
+            return False
+        if own and len(word) > 1 and not re.search("[a-zA-Z]", word) and not word.islower():
+            return False
+        # As in MŠrz, which is März from a Mac.
+        if any(each.isupper() and not each.isascii() for each in word[1:]) and not word.replace("ß", "").isupper():
+            return False
+    others = set("".join(_FOREIGN.findall(_WORD.sub("", text))))
+    return others <= set(_SYMBOLS) and not _SYMBOL_IN_WORD.search(text)
+
+
+def _is_cyrillic(text: str) -> bool:
+    words = [word for word in _WORD.findall(text) if not word.isascii()]
+    letters = "".join(words).lower()
+    is_cased = all(word.islower() or word.istitle() or word.isupper() for word in words)
+    common = sum(map(letters.count, "оеаинтсрл"))
+    return is_cased and re.fullmatch("[\u0430-\u0491]{6,}", letters) is not None and 2 * common > len(letters)
+
+
+def _has_common(encoding: str, pattern: bytes) -> Callable[[str], bool]:
+    """A test for East Asian text: most of its characters are everyday ones, which each encoding keeps together."""
+
+    def test(text: str) -> bool:
+        characters = "".join(_FOREIGN.findall(text))
+        common = sum(re.fullmatch(pattern, each.encode(encoding, "replace")) is not None for each in characters)
+        return common >= 0.75 * len(characters) and 4 * len(_INSIDE_WORD.findall(text)) < len(characters)
+
+    return test
+
+
+# An encoding, its test, and the currencies that speak for it if another passes its test too.
+_CANDIDATES: Final[tuple[tuple[str, Callable[[str], bool], bytes], ...]] = (
+    ("Windows-1252", lambda text: _is_latin(text, _WESTERN), b"EUR|USD|GBP|CHF|SEK|NOK|DKK|BRL|CAD|MXN"),
+    ("Windows-1250", lambda text: _is_latin(text, _CENTRAL), b"PLN|CZK|HUF|RON"),
+    ("Windows-1251", _is_cyrillic, b"RUB|UAH|BYN|BGN|KZT"),
+    ("GB18030", _has_common("gb18030", rb"[\xa1\xa3\xb0-\xd7][\xa1-\xfe]"), b"CNY|RMB"),
+    ("Big5", _has_common("big5", rb"[\xa1\xa4-\xc6][\x40-\xfe]"), b"TWD|HKD"),
+    ("CP932", _has_common("cp932", rb"[\x81-\x83\x88-\x98][\x40-\xfc]"), b"JPY"),
+    ("CP949", _has_common("cp949", rb"[\xa1\xb0-\xc8][\xa1-\xfe]"), b"KRW"),
+    ("Mac-Roman", lambda text: _is_latin(text, _WESTERN), b""),
+    ("CP850", lambda text: _is_latin(text, _WESTERN), b""),
+)
+
+
+def encoding_of(file: BinaryIO, name: str) -> str:
+    """Raises ConfigError if it cannot be told."""
+    file.seek(0)
+    head = file.read(4096)
+    for mark, encoding in _BOMS:
+        if head.startswith(mark):
+            return encoding
+    if head.count(0) > len(head) // 4:
+        return "UTF-16-LE" if head[1::2].count(0) > head[::2].count(0) else "UTF-16-BE"
+    if _is_utf8(file):
+        return "UTF-8"
+    cells = _sample(file)
+    readings = _readings(b"\n".join(cells), head)
+    if len(set(readings.values())) == 1:
+        return next(iter(readings))
+    if not readings and 2 * sum(_try_decode(cell, "utf-8") is not None for cell in cells) >= len(cells):
+        # Damaged UTF-8: each line with a bad byte is reported.
+        return "UTF-8"
+    if b"\0" in head:
+        raise ConfigError(f"{name} is not text, a workbook or XML: save it as CSV or xlsx")
+    shown = [f"{cells[0][:40].decode(each, 'replace')!r} in {each}" for each in readings or ("Windows-1252",)]
+    raise ConfigError(
+        f"{name} is not UTF-8, and its encoding cannot be told: it has {' or '.join(shown)}. Name it, as in "
+        f"--encoding {next(iter(readings), 'Windows-1252').lower()}, or save the file as UTF-8"
+    )
+
+
+def _readings(sample: bytes, head: bytes) -> dict[str, str]:
+    """The sample in each encoding in which it makes sense."""
+    readings, favoured = dict[str, str](), dict[str, str]()
+    for encoding, test, currencies in _CANDIDATES:
+        text = _try_decode(sample, encoding)
+        # Those without a currency are rare today, and count only if no other fits.
+        if text is not None and (currencies or not favoured) and test(text):
+            readings[encoding] = text
+            if currencies and re.search(rb"\b(?:%b)\b" % currencies, head, re.IGNORECASE):
+                favoured[encoding] = text
+    return favoured or readings
+
+
+def _try_decode(data: bytes, encoding: str) -> str | None:
+    try:
+        return data.decode(encoding)
+    except UnicodeDecodeError:
+        return None
+
+
+def _pieces(file: BinaryIO) -> Iterator[bytes]:
+    file.seek(0)
+    while piece := file.read(_SCAN_BYTES):
+        yield piece + file.readline(_SCAN_BYTES)
+
+
+def _is_utf8(file: BinaryIO) -> bool:
+    decoder = codecs.getincrementaldecoder("utf-8")()
+    try:
+        for piece in _pieces(file):
+            decoder.decode(piece)
+        # A character that is cut off at the very end speaks for no encoding but this.
+        return len(decoder.getstate()[0]) != 1
+    except UnicodeDecodeError:
+        return False
+
+
+def _sample(file: BinaryIO) -> list[bytes]:
+    cells: dict[bytes, None] = {}
+    for piece in _pieces(file):
+        if not piece.isascii():
+            cells.update((cell, None) for cell in _BORDERS.split(piece) if not cell.isascii() and len(cell) < 1000)
+        if len(cells) >= _SAMPLE_MAX:
+            break
+    return list(cells)[:_SAMPLE_MAX]
+
+
+# In characters. A payment takes some 200. A longer record is damaged, and is skipped without being held in memory.
+RECORD_MAX: Final = 64 * 1024
+# A file with a longer line is no table.
+LINE_MAX: Final = 256 * 1024
+_PIECE_BYTES: Final = 64 * 1024
+
+_UNFIT: Final = re.compile("[\0\udc80-\udcff]")
+_FILLED: Final = re.compile(r"[^\s,;|]")
+_INSIDE: Final = r'[^"]*(?:""[^"]*)*'
+
+
+class TableRow(NamedTuple):
+    """line: its first line, from 1. fields: its texts, one per column. problem: why it is unusable, or "".
+
+    tail: its last character, if the file ends there without a line break; else "".
+    """
+
+    line: int
+    fields: list[str]
+    problem: str = ""
+    tail: str = ""
+
+
+@dataclass(slots=True)
+class CsvReader:
+    """A text file. Iterating gives its records from the start, without the empty ones. Raises ConfigError.
+
+    name: for messages. is_plain: spaces before a quote make it an ordinary character, as RFC 4180 has it.
+    has_padded_quotes: such spaces were met.
+    """
+
+    file: BinaryIO
+    name: str
+    encoding: str = "UTF-8"
+    separator: str = ","
+    is_plain: bool = False
+    has_padded_quotes: bool = False
+
+    def __iter__(self) -> Iterator[TableRow]:
+        separator, lines = self.separator, self._lines()
+        quotes = _Quotes(separator, is_plain=self.is_plain)
+        for number, text, end, is_simple in lines:
+            if is_simple and len(text) <= RECORD_MAX:
+                fields = text.split(separator)
+                if fields[0].strip() or "".join(fields).strip():
+                    # Twice as fast as the constructor.
+                    yield tuple.__new__(TableRow, (number, fields, "", ""))
+                continue
+            record = self._careful(quotes, number, text, end, lines)
+            if record.problem or "".join(record.fields).strip():
+                yield record
+
+    def _careful(self, quotes: "_Quotes", first: int, text: str, end: str, lines: Iterator["_Line"]) -> TableRow:
+        """Read until the record's quotes are closed, keeping no more of it than a valid record can have."""
+        last, size, is_open = first, len(text), '"' in text and not quotes.closed.fullmatch(text)
+        while is_open and (following := next(lines, None)):
+            # Empty lines may have been skipped.
+            skipped = following[0] - last - 1
+            size += len(end) * (1 + skipped) + len(following[1])
+            if size <= RECORD_MAX:
+                text += end * (1 + skipped) + following[1]
+            last, piece, end, _ = following
+            is_open = '"' not in piece or not quotes.closed.fullmatch('"' + piece)
+        span = f"lines {first}-{last} are" if last > first else "it is"
+        if is_open:
+            return TableRow(first, [], f'a quote (") opens here and never closes: {span} not read; close or remove it')
+        if size > RECORD_MAX:
+            return TableRow(first, [], f"{span} one record of {size} characters, at most {RECORD_MAX} are accepted")
+        tail = "" if end else text[-1:]
+        if unfit := _UNFIT.search(text):
+            found = f"byte 0x{ord(unfit[0]) & 0xFF:02x} at position {unfit.start() + 1} is not {self.encoding}"
+            return TableRow(first, [], f"{'it contains a NUL byte' if unfit[0] == chr(0) else found}: save it as UTF-8")
+        try:
+            if not self.is_plain and quotes.padded.search(text):
+                self.has_padded_quotes = True
+                return TableRow(first, quotes.split_padded(text), "", tail)
+            return TableRow(first, next(csv.reader([text], delimiter=self.separator, strict=True)), "", tail)
+        except csv.Error as error:
+            if "new-line" in str(error):
+                return TableRow(first, [], "it has a line break of another kind inside: end all lines alike")
+            return TableRow(first, [], f"{span} not valid CSV ({error}): double a quote inside a quoted field")
+
+    def _lines(self) -> Iterator["_Line"]:
+        number, rest, end = 0, "", ""
+        for piece in self._pieces():
+            text = rest + piece
+            if not end and (found := re.search(r"\r*\n|\r(?=[^\r])", text[:LINE_MAX].replace("\r\r", "\r"))):
+                end = found[0][-1]
+            *whole, rest = text.split(end or "\n")
+            if len(rest) > LINE_MAX or (whole and len(whole[0]) > LINE_MAX):
+                number += 1 + (len(whole) if len(rest) > LINE_MAX else 0)
+                raise ConfigError(f"{self.name}, line {number} has more than {LINE_MAX:,} characters: this is no table")
+            if whole and not _FILLED.search(text):
+                number += len(whole)
+                continue
+            is_clean = not _UNFIT.search(text) if not text.isascii() else "\0" not in text
+            if is_clean and end == "\n" and '"' not in text and "\r" not in text:
+                yield from zip(count(number + 1), whole, repeat(end), repeat(True))
+                number += len(whole)
+                continue
+            for line in whole:
+                number += 1
+                bare = line.removesuffix("\r") if self.is_plain else line.rstrip("\r")
+                is_simple = is_clean and '"' not in bare and "\r" not in bare and "\n" not in bare
+                yield number, bare, end if bare is line else line[len(bare) :] + end, is_simple
+        # Programs from the days of DOS end a file with Ctrl-Z.
+        if rest := rest.removesuffix("\x1a"):
+            yield number + 1, rest.rstrip("\r"), "\r" if rest.endswith("\r") else "", False
+
+    def _pieces(self) -> Iterator[str]:
+        decoder = codecs.getincrementaldecoder(self.encoding)("surrogateescape")
+        position = 0
+        while True:
+            self.file.seek(position)
+            data = self.file.read(_PIECE_BYTES)
+            try:
+                text = decoder.decode(data, final=not data)
+            except UnicodeError as error:
+                raise ConfigError(f"{self.name} is not valid {self.encoding}, or is truncated: {error}") from error
+            yield text if position else text.lstrip("\ufeff")
+            if not data:
+                return
+            position += len(data)
+
+
+# Its number, its text, its line break, and whether it can simply be split.
+_Line = tuple[int, str, str, bool]
+
+
+class _Quotes:
+    """closed: matches a line that starts a record and ends outside quotes. padded: finds spaces around quotes."""
+
+    def __init__(self, separator: str, *, is_plain: bool) -> None:
+        mark, pad = re.escape(separator), "" if is_plain else " *"
+        field = rf'(?:{pad}"{_INSIDE}"(?!")|(?!{pad}"))[^{mark}]*'
+        self.closed = re.compile(rf"{field}(?:{mark}{field})*")
+        self.padded = re.compile(rf'(?:^|{mark}) +"|" +(?:{mark}|$)')
+        self._field = re.compile(rf' *"({_INSIDE})" *(?:{mark}|\Z)|((?! *")[^{mark}]*| +"[^{mark}]*)(?:{mark}|\Z)')
+        self._separator = separator
+
+    def split_padded(self, text: str) -> list[str]:
+        """Raises csv.Error."""
+        fields, position = [], 0
+        text += self._separator
+        while position < len(text):
+            found = self._field.match(text, position)
+            if found is None or re.search("[\r\n]", found[2] or ""):
+                raise csv.Error("text follows a closing quote")
+            fields.append(found[2] if found[1] is None else found[1].replace('""', '"'))
+            position = found.end()
+        return fields

@@ -1,0 +1,433 @@
+"""From a path to checked lines that are ready to be sent, and the run that they belong to.
+
+If this fails, nobody has been paid. Everything that a person must fix or decide comes up here: a malformed line, a
+half-written file, a file that is already paid, another version of a paid one.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import Final, cast
+
+import msgspec
+
+from raftpay.client import AsyncClient
+from raftpay.errors import ConfigError, OutcomeUnknown
+from raftpay.ledger import Transfer
+from raftpay.payments.confirmation import check_confirmed, check_leading_zeros
+from raftpay.payments.fingerprints import FileFingerprint, OriginalFile
+from raftpay.payments.formats import source_of
+from raftpay.payments.formats.source import LineSource
+from raftpay.payments.forms import AccountForm, Form, MakeId, PaymentForm
+from raftpay.payments.ids import LegacyIds, SeenIds, contents_of
+from raftpay.payments.iso20022.source import MessageSource
+from raftpay.payments.lines import LineBatch
+from raftpay.payments.older_releases import OlderReleases
+from raftpay.payments.options import Noun, PayOptions
+from raftpay.payments.overlap import Overlap, OverlapSearch, RecentFiles
+from raftpay.payments.register import FileRegister, FileRun, before_payments, moment, recorded_name
+from raftpay.payments.spool import CheckedBatches, FileCopy, copy_file
+from raftpay.payments.summary import Summary
+from raftpay.payments.versions import EarlierPayments, FileVersion, MinHashes, RunChoice, VersionDifference, choose_run
+from raftpay.protocol import LedgerClock
+
+# How often another command may be first to start a version of the same file.
+_RACES_MAX: Final = 20
+
+
+class _MalformedError(ConfigError):
+    """Some lines are malformed."""
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedFile:
+    """batches: what to send. run: the run that pays it, None for accounts and for files that are already paid.
+
+    since: ledger time before which no payment belongs to this file, whatever its id.
+    is_resumed: an earlier command started it, and may still have a request in flight.
+    """
+
+    batches: CheckedBatches
+    size: int
+    run: FileRun | None = None
+    since: int = 0
+    is_resumed: bool = False
+
+
+def form_of(
+    options: PayOptions,
+    run: str = "",
+    make_id: MakeId | None = None,
+    number: Callable[[int], int] = int,
+) -> Form:
+    own_currencies = None if options.is_lenient else {*options.own_currencies, *options.exponents}
+    if options.noun is Noun.ACCOUNTS:
+        return AccountForm(own_currencies, options.exponents)
+    if options.is_lenient and not run:
+        # The file is only checked, and its ids may be empty.
+        make_id = LegacyIds("").id_of
+    return PaymentForm(run, own_currencies, options.exponents, make_id, number)
+
+
+def copy_of(options: PayOptions) -> FileCopy:
+    return copy_file(options.path, options.report_path.parent)
+
+
+async def prepare_file(source: LineSource, client: AsyncClient, on_notice: Callable[[str], None]) -> PreparedFile:
+    """Read, check and store the whole file, and record in the ledger that its run begins.
+
+    Raises ConfigError if a person has to act first, OutcomeUnknown if no majority answers: nothing was sent then, but
+    an earlier run may have paid some or all of it.
+    """
+    if source.options.noun is Noun.ACCOUNTS:
+        return PreparedFile(await _check(source, form_of(source.options)), source.copy.size)
+    if isinstance(source, MessageSource):
+        return await _prepare_message(source, client)
+    if source.options.clock is None:
+        # The cluster was slow to answer, so the table's dates have only been judged by this machine's clock.
+        source_of(source.copy, replace(source.options, clock=await _clock_of(client)))
+    return await _PaymentIntake(source, client, on_notice).open()
+
+
+async def _clock_of(client: AsyncClient) -> LedgerClock:
+    with before_payments():
+        return await client.clock()
+
+
+async def _prepare_message(source: MessageSource, client: AsyncClient) -> PreparedFile:
+    """A message has no other versions, and a record of its own instead of a run."""
+    if source.options.clock is None:
+        # The cluster is slow to answer. A first reading reports flaws at once, and gives an answer if it stays away.
+        (await _check(source, form_of(source.options))).close()
+        source.restart(await _clock_of(client))
+    checked = await _check(source, form_of(source.options))
+    try:
+        await source.begin(client)
+    except BaseException:
+        checked.close()
+        raise
+    return PreparedFile(checked, source.copy.size, is_resumed=not source.record.is_new)
+
+
+async def _check(source: LineSource, form: Form, see: Callable[[LineBatch], None] | None = None) -> CheckedBatches:
+    """The lines as events. Raises ConfigError if some are malformed, unless they are to be skipped.
+
+    see: is given each batch of a table of payments, and may change its ids.
+    """
+    options = source.options
+    checked, malformed, seen = CheckedBatches(options.noun, options.report_path.parent), Summary(), SeenIds()
+    try:
+        for batch in source.batches(form):
+            if see is not None:
+                see(batch)
+                checked.sketch.add(cast("list[Transfer]", batch.events))
+            checked.add(batch)
+            if source.has_ids and options.noun is Noun.PAYMENTS:
+                seen.add(event.id for event in batch.events)
+            malformed.count_rejections(batch.rejections)
+            # A long file must not delay Ctrl-C.
+            await asyncio.sleep(0)
+        if malformed.rejected and not (options.skips_malformed or source.is_message):
+            first = malformed.first_rejections[0]
+            lines = "1 malformed line" if malformed.rejected == 1 else f"{malformed.rejected:,} malformed lines"
+            raise _MalformedError(
+                f"{options.path} has {lines}, and nothing was sent. The first is line "
+                f"{first.line}: {first.reason}. `--check` lists them; --skip-malformed sends the others"
+            )
+        if seen.is_repeated():
+            refuse_repeated(checked, options)
+    except BaseException:
+        checked.close()
+        raise
+    checked.malformed, checked.made_ids = malformed.rejected, form.made_ids
+    return checked
+
+
+def refuse_repeated(batches: Iterable[LineBatch], options: PayOptions) -> None:
+    """Two lines with one id would be a single payment, but both would be reported as paid."""
+    lines: dict[str, int] = {}
+    for batch in batches:
+        for event, line in zip(batch.events, batch.lines, strict=True):
+            first = lines.setdefault(event.id, line)
+            if first != line:
+                raise ConfigError(
+                    f"{options.path}: lines {first} and {line} have the same id, {event.id}, and nothing was sent. "
+                    "Remove one of them, or give it its own id if it is another payment"
+                )
+
+
+class _PaymentIntake:
+    """Finds out what a file of payments is, and opens it."""
+
+    def __init__(self, source: LineSource, client: AsyncClient, on_notice: Callable[[str], None]) -> None:
+        options = self._options = source.options
+        self._run_name = recorded_name(options.run)
+        self._on_notice = on_notice
+        self._client = client
+        # The file as it is read today, and as it is read for the run at hand.
+        self._given = self._source = source
+        self._fingerprint = FileFingerprint()
+        # The file that had the same payments first, if this one takes its place.
+        self._original: OriginalFile | None = None
+        self._version = FileVersion(source.name, source.content, source.lines, source.has_ids)
+        self._marks = MinHashes()
+        self._history: Sequence[FileRun] = ()
+        # All batches of lines checked so far. The last is returned, the others are closed.
+        self._checked: list[CheckedBatches] = []
+        # What earlier versions have paid, while the lines are compared with it.
+        self._earlier: EarlierPayments | None = None
+        # The id that a line would get -> the id with which another file, or another reading of this one, has paid it.
+        self._paid: dict[str, str] = {}
+        self._use_register(source.content)
+
+    def _use_register(self, content: str) -> None:
+        source, as_bytes = self._given, "" if self._original else self._given.copy.content
+        self._register = FileRegister(self._client, content=content, name=source.name, as_bytes=as_bytes)
+        self._older = OlderReleases(source, form_of(self._options), self._client, self._register, self._on_notice)
+
+    async def open(self) -> PreparedFile:
+        opened: PreparedFile | None = None
+        try:
+            for _ in range(_RACES_MAX):
+                opened = await self._try_open()
+                if opened is not None:
+                    return opened
+            raise OutcomeUnknown(f"nothing was sent now: the ledger does not record the start of {self._version.name}")
+        finally:
+            for checked in self._checked:
+                if opened is None or checked is not opened.batches:
+                    checked.close()
+
+    async def _try_open(self) -> PreparedFile | None:
+        """None if a run was adopted, or another command was first to start something else: then choose again."""
+        self._history, self._paid = await self._register.runs(), {}
+        found = choose_run(self._history, self._version, run_name=self._run_name)
+        if await self._older.adopts_duplicate(found.run, len(self._history) + 1):
+            return None
+        is_resumed = found.run.begun_at > 0
+        if is_resumed:
+            await self._register.resume(found.run)
+        choice = found if is_resumed else await self._begin(found)
+        if choice is None:
+            return None
+        run, earlier = choice.run, choice.earlier
+        if run.is_over and not self._options.is_lenient:
+            return PreparedFile(CheckedBatches(Noun.PAYMENTS, self._options.report_path.parent), 0, run)
+        if is_resumed or earlier or run.listed:
+            self._paid = await self._register.paid(run) if run.listed else {}
+            await self._older.spend_ids(self._paid)
+            difference = await self._compare(choice, is_final=True)
+            if difference.gone and difference.unpaid:
+                # An earlier version has paid a line since the person was asked.
+                self._check_answer(earlier, difference, Overlap())
+        since = (earlier[0] if earlier else run).since if run.has_ids else 0
+        return PreparedFile(self._checked[-1], self._source.copy.size, run, since, is_resumed)
+
+    async def _begin(self, choice: RunChoice) -> RunChoice | None:
+        """Check everything, and record that the run begins. None: as for `_try_open`."""
+        try:
+            difference = await self._compare(choice, is_final=False)
+        except _MalformedError:
+            if await self._older.adopts(choice, VersionDifference(), None, self._marks):
+                return None
+            raise
+        checked = self._checked[-1]
+        is_whole = self._fingerprint.count > 0 and not checked.malformed
+        original = await self._register.original(self._fingerprint) if is_whole else None
+        if original and self._takes_place_of(original):
+            return None
+        if await self._older.adopts(choice, difference, checked, self._marks):
+            return None
+        is_original = is_whole and original is None
+        if choice.run.has_ids:
+            return await self._begin_with_ids(choice, difference, is_original=is_original)
+        like = await self._register.runs_like([*self._marks, *self._older.marks()])
+        run, other = choice.run, choose_run(like, self._version, run_name=self._run_name)
+        if other.run.begun_at:
+            # By another command, since the history was read.
+            return None
+        # A copy under another name has started these payments, or another file under this name.
+        is_copy = like and not choice.earlier and other.run != run and (other.earlier or run.number == 1)
+        if is_copy and (self._run_name or await self._older.is_known_by_min_hashes(like[-1])):
+            self._history = like
+            return await self._begin(other)
+        return await self._begin_in_turn(choice, difference, repeats=bool(like), is_original=is_original)
+
+    async def _begin_with_ids(
+        self, choice: RunChoice, difference: VersionDifference, *, is_original: bool
+    ) -> RunChoice | None:
+        run, earlier, checked = choice.run, choice.earlier, self._checked[-1]
+        if (
+            earlier
+            and earlier[-1].has_ids
+            and difference.has_new_ids
+            and not (difference.is_repeated and await self._register.is_recent(earlier[-1].begun_at))
+        ):
+            # New payments: nothing is in doubt.
+            run, earlier = replace(run, base=run.number), ()
+        if earlier:
+            self._check_answer(earlier, difference, Overlap())
+        else:
+            self._check_new(repeats=False)
+        if not self._run_name:
+            await check_leading_zeros(checked, self._client, str(self._options.path))
+        await self._register.record_ids(run, (event.id for batch in checked for event in batch.events))
+        begun = await self._register.begin(run, await self._notes(run, is_original=is_original))
+        return RunChoice(begun, earlier) if begun else None
+
+    async def _begin_in_turn(
+        self, choice: RunChoice, difference: VersionDifference, *, repeats: bool, is_original: bool
+    ) -> RunChoice | None:
+        """Compare with the files of the last days, and begin before any other does. See overlap.py."""
+        run, earlier = choice.run, choice.earlier
+        since = earlier[-1].replaced_at if earlier else 0
+        recent = RecentFiles(self._client, self._register, deadline_s=self._options.patience_s, since=since)
+        comparison = OverlapSearch(recent, self._checked[-1], choice, self._options)
+        turn, notes = None, None
+        while True:
+            await recent.read()
+            runs = (file.run for file in recent.files.values())
+            if recent.turn == turn or any(one.history == run.history and one.number >= run.number for one in runs):
+                return None
+            turn, overlap = recent.turn, await comparison.overlap()
+            await self._ask(choice, difference, overlap, repeats=repeats)
+            if overlap.unfinished:
+                await comparison.take_over(overlap.unfinished)
+                for name in (other.file for other in overlap.unfinished if not other.replaced_at):
+                    self._on_notice(f"this file takes over from {name}. Run that again if it has other unpaid lines")
+                before, overlap = overlap, await comparison.overlap()
+                if (overlap.paid, overlap.altered) != (before.paid, before.altered):
+                    await self._ask(choice, difference, overlap, repeats=repeats)
+            notes = notes or await self._notes(run, is_original=is_original)
+            listed = await self._register.record_paid(run, overlap.paid) if overlap.paid else run
+            if begun := await self._register.begin(listed, [*notes, *turn]):
+                return RunChoice(begun, earlier)
+
+    async def _ask(self, choice: RunChoice, difference: VersionDifference, overlap: Overlap, *, repeats: bool) -> None:
+        """Raises ConfigError if a person has to decide."""
+        if choice.earlier and overlap.paid:
+            self._paid = overlap.paid
+            difference = await self._compare(choice, is_final=False)
+        if choice.earlier or overlap.is_in_doubt or (overlap.related and self._options.rest):
+            self._check_answer(choice.earlier, difference, overlap)
+        else:
+            self._check_new(repeats=repeats)
+
+    async def _notes(self, run: FileRun, *, is_original: bool) -> list[tuple[str, str]]:
+        """What to record with the run. is_original: no other file is known to have the same payments."""
+        notes = [await self._register.record_sketch(run, self._checked[-1].sketch)]
+        if self._source is self._given:
+            notes.append((run.dialects_record_id, ""))
+        if is_original:
+            notes.append(await self._register.record_original(run, self._fingerprint))
+        return notes
+
+    def _takes_place_of(self, original: OriginalFile) -> bool:
+        """A file whose own bytes have begun a run keeps the ids that it had there."""
+        known = {original.content, *(run.content for run in self._history)}
+        if self._original or self._version.content in known or self._options.is_lenient:
+            return False
+        self._original, self._given = original, self._source
+        self._version = replace(self._version, content=original.content, lines=original.lines)
+        self._use_register(original.content)
+        return True
+
+    def _check_new(self, *, repeats: bool) -> None:
+        """Raises ConfigError if an option says what the payments are, and the register contradicts it.
+
+        repeats: some of them are also in a file of the last days.
+        """
+        if self._options.rest and self._options.run:
+            raise ConfigError(
+                f"--rest continues payments that were started, but none were started as --run {self._options.run}. "
+                "Nothing was sent. Run the command again without --run"
+            )
+        if self._options.rest:
+            raise ConfigError(
+                "--rest is for another version of a paid file, but none is known. If no payment of this file was ever "
+                "made, leave out --rest"
+            )
+        last = self._history[-1] if self._history and repeats else None
+        if last and self._register.is_under_way(last):
+            begun = f"{last.file} was started at {moment(last.begun_at)}{last.name and f' as --run {last.name}'}, and"
+            if last.has_refused:
+                raise ConfigError(
+                    f"{begun} some of its payments were refused. Nothing was sent. When the cause is fixed, run the "
+                    "command again without --run and with --retry-refused: it pays these. Another --run can start "
+                    "when nothing is missing, or half a day after that time"
+                )
+            raise ConfigError(
+                f"{begun} its payments may have been made. Nothing was sent. Run the command again without --run: it "
+                "pays what is missing. Another --run can start when nothing is missing, but not within the hour"
+            )
+
+    async def _compare(self, choice: RunChoice, *, is_final: bool) -> VersionDifference:
+        """Check the lines. Those that earlier versions have paid get the ids with which they were paid."""
+        self._source = await self._reading(choice)
+        difference = await self._compare_versions(choice, is_final=is_final)
+        if self._version.has_ids:
+            paid = await self._older.paid_ids(self._source)
+            if (await self._reading(choice) is self._given) != (self._source is self._given):
+                return await self._compare(choice, is_final=is_final)
+            if paid != self._paid:
+                self._paid = paid
+                return await self._compare_versions(choice, is_final=is_final)
+        return difference
+
+    async def _reading(self, choice: RunChoice) -> LineSource:
+        return self._given if self._original else await self._older.reading(choice)
+
+    async def _compare_versions(self, choice: RunChoice, *, is_final: bool) -> VersionDifference:
+        if not choice.earlier:
+            await self._lines(choice.run)
+            return VersionDifference()
+        if choice.earlier[-1].has_ids and not self._version.has_ids:
+            raise ConfigError(
+                "an earlier version of this file had ids, and this one does not, so nobody can tell which payments "
+                "have been made. Put the id column back; nothing was sent"
+            )
+        paid = self._earlier = EarlierPayments(self._options.exponents, has_ids=self._version.has_ids)
+        try:
+            await paid.read(
+                self._client, self._register, choice.earlier, deadline_s=self._options.patience_s, is_final=is_final
+            )
+            await self._lines(choice.run)
+            if not is_final or await paid.replace(self._client, self._options.patience_s):
+                return paid.difference()
+        finally:
+            self._earlier = None
+            paid.close()
+        return await self._compare_versions(choice, is_final=True)
+
+    async def _lines(self, run: FileRun) -> CheckedBatches:
+        make_id = self._older.make_id(run)
+        self._fingerprint, shift = FileFingerprint(), self._source.shift
+        numbers = self._original.numbers() if self._original else None
+        number = (lambda _: next(numbers)) if numbers else shift.__add__
+        checked = await _check(self._source, form_of(self._options, run.prefix, make_id, number), self._see)
+        self._checked.append(checked)
+        return checked
+
+    def _see(self, batch: LineBatch) -> None:
+        payments, encode = cast("list[Transfer]", batch.events), msgspec.msgpack.encode
+        contents = contents_of(payments)
+        if self._version.has_ids:
+            contents = [content + encode(each.id) for content, each in zip(contents, payments, strict=True)]
+        else:
+            self._marks.see(contents)
+        for place, payment in enumerate(payments):
+            if payment.metadata:
+                contents[place] += encode(payment.metadata, order="sorted")
+        self._fingerprint.see(map(self._source.shift.__add__, batch.lines), contents)
+        for place, payment in enumerate(payments if self._earlier or self._paid else ()):
+            if paid_id := self._paid_id(batch.lines[place], payment):
+                payments[place] = msgspec.structs.replace(payment, id=paid_id)
+
+    def _paid_id(self, line: int, payment: Transfer) -> str | None:
+        paid_id = self._paid.get(payment.id)
+        if self._earlier is None or (paid_id and not self._version.has_ids):
+            return paid_id
+        return self._earlier.take(line, msgspec.structs.replace(payment, id=paid_id) if paid_id else payment) or paid_id
+
+    def _check_answer(self, earlier: Sequence[FileRun], difference: VersionDifference, overlap: Overlap) -> None:
+        check_confirmed(self._version, earlier, difference, overlap, rest=self._options.rest, hint=self._older.hint)

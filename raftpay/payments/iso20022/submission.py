@@ -1,0 +1,202 @@
+"""A message and the ledger: the record of its MsgId, and the sending of its payments.
+
+The record is in the register (register.py), under ids that a token for the debtor's accounts alone may use too:
+
+    iso:ACCOUNT:DIGEST        -> CONTENT KIND MSGID    written before the first payment; other content is refused (DU01)
+    iso:ACCOUNT:DIGEST:done                            every payment has its final status; its metadata has the day
+
+A payment has one id and no next one. RJCT tells the sender to pay in another message, so it must stay true for ever.
+That is why the id of an expired payment is spent: a copy that was sent in time may still be on its way.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftpay.client import AsyncClient, new_id
+from raftpay.errors import OutcomeUnknown, Rejected
+from raftpay.ledger import Account, CreateTransferResult, Transfer, TransferFlag, TransferQuery, TransferRecord
+from raftpay.payments.iso20022 import values
+from raftpay.payments.iso20022.message import ID_PREFIX, TX_PREFIX, IsoMessage, message_digest
+from raftpay.payments.iso20022.xml_parser import ORDER, MessageError
+from raftpay.payments.register import CURRENCY, DAY_NS, FILES, RUNS, moment, register_record
+
+_DONE: Final = ":done"
+_DAY: Final = "execution_date"
+_R: Final = CreateTransferResult
+# The ledger remembers this as the reason why the id of an expired payment is spent. Messages have no holds, so none of
+# their payments can be refused with it otherwise.
+EXPIRED: Final = _R.PENDING_TRANSFER_NOT_FOUND
+# A batch gets this long even if a payment is about to expire. Otherwise its outcome would always be unknown.
+_ATTEMPT_S_MIN: Final = 1.0
+
+
+class MessageRecord(NamedTuple):
+    """Ledger time at which a message was first seen, and at which it had its final answer; 0 for not yet."""
+
+    begun_at: int = 0
+    done_at: int = 0
+    is_new: bool = False
+
+
+async def open_register(client: AsyncClient, *, deadline_s: float | None = None) -> None:
+    await client.create_accounts([Account(FILES, CURRENCY), Account(RUNS, CURRENCY)], deadline_s=deadline_s)
+
+
+async def begin(client: AsyncClient, message: IsoMessage, *, deadline_s: float | None = None) -> MessageRecord:
+    """Record the message, unless it is known. Raises MessageError if its MsgId is taken, and ClientError."""
+    try:
+        return await _record(client, message, deadline_s)
+    except Rejected as error:
+        if error.code != "role" or not message.returns:
+            raise
+        # A pacs.004 names no account. A limited token records it under the one that pays the money back.
+        aimed = await _with_originals(client, message.returns, deadline_s)
+        originals = await client.lookup_transfers([each.target_id for each in aimed], deadline_s=deadline_s)
+        if None in originals:
+            raise Rejected(
+                "this token may return only payments that its accounts have received", code="role"
+            ) from error
+        message.debtors = {each.credit_account: None for each in originals if each}
+        message.record_ids = [ID_PREFIX + next(iter(message.debtors)) + message.record_ids[0].removeprefix(ID_PREFIX)]
+        return await _record(client, message, deadline_s)
+
+
+async def _record(client: AsyncClient, message: IsoMessage, deadline_s: float | None) -> MessageRecord:
+    # Refused if the caller's token is not for all of them.
+    await client.lookup_accounts(list(message.debtors), deadline_s=deadline_s)
+    await open_register(client, deadline_s=deadline_s)
+    ids, text = message.record_ids, f"{message.content} {message.layout.kind} {message.id}"
+    # With metadata, so that a cluster that cannot store it yet refuses the message before it is recorded.
+    last = replace(register_record(ids[-1], text), metadata={"message_id": message.id})
+    chain = [*(register_record(each, text, flags=TransferFlag.LINKED) for each in ids[:-1]), last]
+    outcomes = await client.create_transfers(chain, deadline_s=deadline_s)
+    done, *found = await client.lookup_transfers([ids[0] + _DONE, *ids], read="linearizable", deadline_s=deadline_s)
+    if found[0] is not None and found[0].reference == text:
+        if done is not None:
+            _check_day(message, done)
+        return MessageRecord(found[0].timestamp, done.timestamp if done else 0, outcomes[0].result is _R.CREATED)
+    if other := next(filter(None, found), None):
+        raise MessageError(
+            "DU01",
+            f"the MsgId {message.id} was used at {moment(other.timestamp)} for other payments, which may have been "
+            "made. Send that message unchanged to learn which. Give a new MsgId only to payments that it rejects or "
+            "does not have",
+        )
+    if outcomes.are_ok:
+        raise OutcomeUnknown("the record of this message was in the ledger a moment ago", "Send the same again")
+    raise MessageError(
+        "NARR",
+        f"the ledger cannot record this MsgId: {FILES} and {RUNS} must be open accounts in {CURRENCY}. When an "
+        "operator has seen to that, send the payments under a new MsgId",
+    )
+
+
+def _check_day(message: IsoMessage, done: TransferRecord) -> None:
+    """Next month's wages from the same template would be answered ACSC, although no money moves."""
+    # Older releases recorded no day. The message was due when it was done, in some time zone.
+    day = done.metadata.get(_DAY) or moment(done.timestamp + DAY_NS).split()[0]
+    if message.day > day:
+        raise MessageError(
+            "DU01",
+            f"the MsgId {message.id} was completed at {moment(done.timestamp)} with the same payments for an earlier "
+            "date. Send that message unchanged to learn which were made. Only if these are further payments, such as "
+            "next month's, give them a new MsgId",
+        )
+
+
+async def finish(client: AsyncClient, message: IsoMessage, *, deadline_s: float | None = None) -> int:
+    """Record that every payment has its final status. Returns since when, or 0 if the register takes no record.
+
+    Raises ClientError: then the ledger may have been restored, and have lost payments that it confirmed.
+    """
+    done_id = message.record_ids[0] + _DONE
+    metadata = {_DAY: message.day} if message.day else None
+    await client.create_transfer(replace(register_record(done_id), metadata=metadata), deadline_s=deadline_s)
+    (done,) = await client.lookup_transfers([done_id], read="linearizable", deadline_s=deadline_s)
+    return done.timestamp if done else 0
+
+
+async def send(client: AsyncClient, payments: Sequence[Transfer], *, deadline_s: float | None = None) -> bytes:
+    """Return the number of each payment's result; for one that was refused before, the reason of that time.
+
+    Raises like `AsyncClient.create_transfers`. Calling it again with the same payments is always safe.
+    """
+    if payments[0].target_id:
+        payments = await _with_originals(client, payments, deadline_s)
+    if any(each.timestamp for each in payments):
+        left_s = await _spend_expired(client, payments, deadline_s)
+        # The client must not go on retrying past the next expiry.
+        deadline_s = min(client._deadline(deadline_s), max(left_s, _ATTEMPT_S_MIN))
+        # Expired ones are sent too. They can no longer move money, and the ledger says whether they did before.
+        payments = [replace(each, timestamp=0) for each in payments]
+    outcomes = await client.create_transfers(payments, deadline_s=deadline_s)
+    if outcomes.are_ok:
+        return outcomes.numbers
+    numbers = bytearray(outcomes.numbers)
+    for place, outcome in outcomes.refused():
+        if outcome.result is _R.EXISTS_WITH_DIFFERENT_METADATA and not payments[place].id.startswith(TX_PREFIX):
+            # All else is the same. A new export of a pain.001 may have new UETRs. But a TxId with another EndToEndId
+            # may be another payment: banks use them again.
+            numbers[place] = _R.EXISTS
+        elif outcome.result is _R.ID_ALREADY_FAILED and outcome.reason is not None:
+            numbers[place] = outcome.reason
+    return bytes(numbers)
+
+
+async def _spend_expired(client: AsyncClient, payments: Sequence[Transfer], deadline_s: float | None) -> float:
+    """Spend the unused ids of the payments that have expired. Returns the seconds until the next one expires.
+
+    An id is spent by asking the ledger to void a hold that does not exist, which every payer may do.
+    """
+    waiting = [each for each in payments if each.timestamp]
+    while waiting:
+        now = (await client.clock(read="linearizable", deadline_s=deadline_s)).time
+        expired = [each.id for each in waiting if each.timestamp < now]
+        if not expired:
+            return (min(each.timestamp for each in waiting) - now) / 1e9
+        voids = [Transfer(id_, "", "", None, flags=TransferFlag.VOID_PENDING, target_id=new_id()) for id_ in expired]
+        for void, outcome in zip(voids, await client.create_transfers(voids, deadline_s=deadline_s), strict=True):
+            name = outcome.result.wire_name
+            if outcome.result not in (EXPIRED, _R.ID_ALREADY_FAILED) and not name.startswith("exists"):
+                raise Rejected(f"{void.id} has expired, but the ledger cannot record that: {name}")
+        waiting = [each for each in waiting if each.timestamp >= now]
+    return math.inf
+
+
+async def _with_originals(client: AsyncClient, returns: Sequence[Transfer], deadline_s: float | None) -> list[Transfer]:
+    """The returns, each aimed at its original payment and with that payment's ids. The ledger refuses the others."""
+    made, named = (
+        await client.lookup_transfers([each.id for each in returns], read="linearizable", deadline_s=deadline_s),
+        await client.lookup_transfers([each.target_id for each in returns], read="linearizable", deadline_s=deadline_s),
+    )
+    aimed = []
+    for each, earlier, original in zip(returns, made, named, strict=True):
+        if earlier is not None:
+            aimed.append(replace(each, target_id=earlier.target_id, metadata=None))
+        elif found := original or await _search(client, each, deadline_s):
+            ids = {key: text for key, text in found.metadata.items() if key in (values.END_TO_END_ID, values.UETR)}
+            aimed.append(replace(each, target_id=found.id, metadata=(each.metadata or {}) | ids))
+        else:
+            aimed.append(each)
+    return aimed
+
+
+async def _search(client: AsyncClient, wanted: Transfer, deadline_s: float | None) -> TransferRecord | None:
+    """The one payment of a pain.001 that has the return's UETR, or else its original MsgId and EndToEndId."""
+    given = wanted.metadata or {}
+    searches = [(values.UETR, "")] if values.UETR in given else []
+    if values.END_TO_END_ID in given and values.ORIGINAL_MESSAGE_ID in given:
+        searches.append((values.END_TO_END_ID, f":{message_digest(ORDER, given[values.ORIGINAL_MESSAGE_ID])}:"))
+    for key, mark in searches:
+        query = TransferQuery(metadata={key: given[key]})
+        found = [
+            each
+            async for each in client.iter_transfers(query, read="linearizable", deadline_s=deadline_s)
+            if each.id.startswith(ID_PREFIX) and mark in each.id
+        ]
+        if len(found) == 1:
+            return found[0]
+    return None

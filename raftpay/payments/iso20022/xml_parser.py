@@ -1,0 +1,348 @@
+"""The messages that are read, and where their values are. Other elements are skipped.
+
+Paths are listed in the order of the schema, and a message must keep that order. `*` marks an element that may repeat.
+
+XML to the values that a layout names, a payment at a time, in bounded memory. message.py judges the values.
+
+Elements are matched by namespace and local name, never by prefix. Whatever surrounds the Document, such as an envelope
+or a business header, is skipped. Any DOCTYPE is refused, so there are no entities to expand or to fetch.
+"""
+
+import codecs
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from typing import BinaryIO, Final, NamedTuple, NoReturn
+from xml.parsers import expat
+
+from raftpay.errors import ConfigError
+
+ORDER: Final = "pain.001"
+TRANSFER: Final = "pacs.008"
+RETURN: Final = "pacs.004"
+
+
+@dataclass(frozen=True, slots=True)
+class MessageLayout:
+    """kind: the message without its version. root: the element in Document.
+
+    header, block, payment: paths below root, below each block_element (only pain.001 has one), and below each
+        payment_element.
+    amount, total: the paths of a payment's amount, and of the header's total amount.
+    """
+
+    kind: str
+    root: str
+    header: tuple[str, ...]
+    payment_element: str
+    payment: tuple[str, ...]
+    amount: str
+    total: str = ""
+    block_element: str = ""
+    block: tuple[str, ...] = ()
+
+
+def _under(element: str, *paths: str) -> tuple[str, ...]:
+    return tuple(f"{element}/{path}" for path in paths)
+
+
+def _account(element: str) -> tuple[str, ...]:
+    return _under(element, "Id/IBAN", "Id/Othr/Id", "Ccy")
+
+
+def agent_paths(element: str) -> tuple[str, ...]:
+    """The ways to identify a bank."""
+    return _under(f"{element}/FinInstnId", "BICFI", "ClrSysMmbId/MmbId", "LEI", "Nm", "Othr/Id")
+
+
+def _block(*dates: str) -> tuple[str, ...]:
+    return ("PmtInfId", "PmtMtd", "NbOfTxs", "CtrlSum", *dates, *_account("DbtrAcct"))
+
+
+_HEADER: Final = _under("GrpHdr", "MsgId", "CreDtTm", "NbOfTxs", "CtrlSum")
+_REMITTANCE: Final = _under("RmtInf", "Ustrd*", "Strd*/RfrdDocInf*/Nb", "Strd*/CdtrRefInf/Ref", "Strd*/AddtlRmtInf*")
+REMITTANCE: Final = tuple(path.replace("*", "") for path in _REMITTANCE)
+
+_ORDER: Final = MessageLayout(
+    ORDER,
+    "CstmrCdtTrfInitn",
+    _HEADER,
+    "CdtTrfTxInf",
+    (
+        *_under("PmtId", "InstrId", "EndToEndId", "UETR"),
+        *_under("Amt", "InstdAmt", "EqvtAmt/Amt"),
+        *_account("CdtrAcct"),
+        *_REMITTANCE,
+    ),
+    amount="Amt/InstdAmt",
+    block_element="PmtInf",
+    block=_block("ReqdExctnDt/Dt", "ReqdExctnDt/DtTm"),
+)
+_TRANSFER: Final = MessageLayout(
+    TRANSFER,
+    "FIToFICstmrCdtTrf",
+    _under("GrpHdr", "MsgId", "CreDtTm", "XpryDtTm", "NbOfTxs", "CtrlSum", "TtlIntrBkSttlmAmt", "IntrBkSttlmDt"),
+    "CdtTrfTxInf",
+    (
+        *_under("PmtId", "InstrId", "EndToEndId", "TxId", "UETR"),
+        *("IntrBkSttlmAmt", "IntrBkSttlmDt", "SttlmTmReq/RjctTm", "AddtlDtTm/XpryDtTm"),
+        *_account("DbtrAcct"),
+        *agent_paths("DbtrAgt"),
+        *_account("CdtrAcct"),
+        *_REMITTANCE,
+    ),
+    amount="IntrBkSttlmAmt",
+    total="GrpHdr/TtlIntrBkSttlmAmt",
+)
+_RETURN: Final = MessageLayout(
+    RETURN,
+    "PmtRtr",
+    (
+        *_HEADER,
+        *_under("GrpHdr", "TtlRtrdIntrBkSttlmAmt", "IntrBkSttlmDt", *agent_paths("InstgAgt"), *agent_paths("InstdAgt")),
+        "OrgnlGrpInf/OrgnlMsgId",
+    ),
+    "TxInf",
+    (
+        *("RtrId", "OrgnlGrpInf/OrgnlMsgId", "OrgnlInstrId", "OrgnlEndToEndId", "OrgnlTxId", "OrgnlUETR"),
+        *("RtrdIntrBkSttlmAmt", "IntrBkSttlmDt", "SttlmTmReq/RjctTm"),
+        *agent_paths("InstdAgt"),
+        *agent_paths("RtrChain/CdtrAgt"),
+        *_under("RtrRsnInf*", "Rsn/Cd", "AddtlInf*"),
+        *agent_paths("OrgnlTxRef/DbtrAgt"),
+    ),
+    amount="RtrdIntrBkSttlmAmt",
+    total="GrpHdr/TtlRtrdIntrBkSttlmAmt",
+)
+
+_ORDER_03: Final = replace(_ORDER, block=_block("ReqdExctnDt"))
+LAYOUTS: Final = {
+    # 002 and 003 are German variants.
+    **dict.fromkeys(("pain.001.002.03", "pain.001.003.03"), _ORDER_03),
+    **{f"{ORDER}.001.{version:02}": _ORDER_03 if version < 8 else _ORDER for version in range(3, 14)},
+    **{f"{TRANSFER}.001.{version:02}": _TRANSFER for version in range(8, 15)},
+    **{f"{RETURN}.001.{version:02}": _RETURN for version in range(9, 16)},
+}
+EXPECTED: Final = "pain.001.001.03 to .13, pacs.008.001.08 to .14 or pacs.004.001.09 to .15"
+
+
+def name_in(namespace: str) -> str:
+    """The name of the message, such as pain.001.001.09, or "". National namespaces put their own text around it."""
+    found = re.search(r"[a-z]{4}\.[0-9]{3}\.[0-9]{3}\.[0-9]{2}", namespace)
+    return found[0] if found else ""
+
+
+DEPTH_MAX: Final = 64
+# From the end of one payment to the end of the next. It also bounds expat's buffer, and the time to scan it again.
+PAYMENT_BYTES_MAX: Final = 1 << 20
+# Of elements, attributes and namespaces: expat remembers each. The largest schema has fewer than 500.
+NAMES_MAX: Final = 5000
+NAME_BYTES_MAX: Final = 1 << 20
+_PIECE_BYTES: Final = 1 << 16
+
+_XML: Final = re.compile(rb"(\xef\xbb\xbf|\xff\xfe|\xfe\xff)?\s*<(\?xml|!|[\w:.-]*Document\b|[\w:.-]+\s[^>]*xmlns)")
+_UTF16_DECLARED: Final = re.compile(rb"<\?xml[^>]*utf-16", re.IGNORECASE)
+
+# Values by their path. The currency of an amount is under its path and "@Ccy".
+Fields = dict[str, str]
+
+
+class MessageError(ConfigError):
+    """A message is refused as a whole. code: an ISO 20022 status reason."""
+
+    def __init__(self, code: str, reason: str) -> None:
+        super().__init__(reason)
+        self.code = code
+
+    @property
+    def advice(self) -> str:
+        """The reason and what to do. A flawed copy of a paid message would pay again under a new MsgId."""
+        return f"{self}" if self.code in ("DU01", "NARR") else f"{self}. Send it corrected, under the same MsgId"
+
+
+class MessagePart(NamedTuple):
+    """A payment with its block, or the end of a block (payment is None). line: where it begins."""
+
+    line: int
+    block: Fields
+    payment: Fields | None
+
+
+@dataclass(slots=True)
+class _Element:
+    """An element of a layout. rank: its place among its siblings. last: the rank of its latest child in the message.
+
+    path, fields: where its text goes; "" if it has children instead. part: the fields that are complete at its end.
+    """
+
+    name: str = ""
+    rank: int = 0
+    may_repeat: bool = False
+    children: dict[str, "_Element"] = field(default_factory=dict)
+    last: int = -1
+    path: str = ""
+    fields: Fields = field(default_factory=dict)
+    part: Fields | None = None
+    line: int = 0
+
+
+def is_xml(head: bytes) -> bool:
+    """Whether a file that begins like this is XML, in UTF-16 too."""
+    return _XML.match(head.replace(b"\0", b"")) is not None
+
+
+class MessageParser:
+    """One pass through one message.
+
+    name, layout, header: what is known of it so far. They are complete with the first part.
+    """
+
+    def __init__(self) -> None:
+        self.name = ""
+        self.layout: MessageLayout | None = None
+        self.header: Fields = {}
+        self._block: Fields = {}
+        self._payment: Fields = {}
+        self._parts: list[MessagePart] = []
+        self._text: list[str] = []
+        self._names: dict[str, str] = {}
+        # The start of the names in the message's namespace.
+        self._own = ""
+        # Stand for elements around the Document, for skipped ones in it, and for those in SplmtryData.
+        self._outside, self._skipped, self._free = _Element(), _Element(), _Element()
+        self._open = [self._outside]
+        self._blank_lines = 0
+
+    def parts(self, file: BinaryIO) -> Iterator[MessagePart]:
+        """Raises MessageError."""
+        piece = self._begin(file.read(_PIECE_BYTES))
+        unfinished_bytes = 0
+        while True:
+            self._feed(piece)
+            unfinished_bytes = 0 if self._parts else unfinished_bytes + len(piece)
+            yield from self._parts
+            self._parts.clear()
+            if unfinished_bytes > PAYMENT_BYTES_MAX:
+                self._refuse(f"more than {PAYMENT_BYTES_MAX >> 20} MiB without a complete payment")
+            if len(self._names) > NAMES_MAX or sum(map(len, self._names)) > NAME_BYTES_MAX:
+                self._refuse(f"too many different names of elements and attributes: at most {NAMES_MAX} are accepted")
+            if not piece:
+                break
+            piece = file.read(_PIECE_BYTES)
+        if self.layout is None:
+            raise MessageError("FF01", f"it is XML without an ISO 20022 Document: expected {EXPECTED}")
+
+    def _begin(self, piece: bytes) -> bytes:
+        """Make the parser. Returns the first piece without blanks before the XML declaration."""
+        # Editors and libraries change the encoding and leave the declaration as it was.
+        encoding = None
+        if piece.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+            encoding = "utf-16"
+        elif b"\0" not in piece[:4]:
+            start = piece.removeprefix(codecs.BOM_UTF8).lstrip()
+            if piece.startswith(codecs.BOM_UTF8) or _UTF16_DECLARED.match(start):
+                encoding = "utf-8"
+            self._blank_lines = piece.count(b"\n") - start.count(b"\n")
+            piece = start or piece
+        parser = self._expat = expat.ParserCreate(encoding, " ", self._names)
+        parser.StartDoctypeDeclHandler = lambda *_: self._refuse("it has a DOCTYPE, which is not accepted: remove it")
+        # With a handler, prefixes count among the names.
+        parser.StartNamespaceDeclHandler = lambda *_: None
+        parser.StartElementHandler, parser.EndElementHandler = self._start, self._end
+        return piece
+
+    def _feed(self, piece: bytes) -> None:
+        try:
+            self._expat.Parse(piece, not piece)
+        except expat.ExpatError as error:
+            hint = "check the encoding that it declares, and write & as &amp;" if piece else "it may be truncated"
+            self._refuse(f"it is not well-formed XML ({expat.ErrorString(error.code)}): {hint}")
+        except (ValueError, LookupError):
+            self._refuse("its encoding is not supported: save it as UTF-8")
+        # The prefix of the default namespace.
+        self._names.pop(None, None)  # type: ignore[call-overload]
+
+    def _refuse(self, reason: str) -> NoReturn:
+        raise MessageError("FF01", f"line {self._expat.CurrentLineNumber + self._blank_lines}: {reason}")
+
+    def _start(self, name: str, attributes: dict[str, str]) -> None:
+        parent = self._open[-1]
+        element = parent.children.get(name)
+        if element is None:
+            self._open.append(self._other(name, parent))
+            return
+        if element.rank <= parent.last and not (element.may_repeat and element.rank == parent.last):
+            how = "repeated" if element.rank == parent.last else "out of the schema's order"
+            self._refuse(f"{element.name} is {how} in {parent.name}")
+        parent.last, element.last = element.rank, -1
+        self._open.append(element)
+        if element.path:
+            # Text is collected only here, so blanks between elements cost nothing.
+            self._expat.CharacterDataHandler = self._text.append
+            if attributes:
+                element.fields[element.path + "@Ccy"] = attributes.get("Ccy", "")
+        elif element.part is not None:
+            element.line = self._expat.CurrentLineNumber + self._blank_lines
+
+    def _end(self, _name: str) -> None:
+        element = self._open.pop()
+        if path := element.path:
+            self._expat.CharacterDataHandler = None
+            text, fields = "".join(self._text).strip(), element.fields
+            self._text.clear()
+            fields[path] = f"{fields[path]} {text}" if path in fields else text
+        elif element.part is not None:
+            payment = self._payment.copy() if element.part is self._payment else None
+            self._parts.append(MessagePart(element.line, self._block.copy(), payment))
+            element.part.clear()
+
+    def _other(self, name: str, parent: _Element) -> _Element:
+        """What stands for an element that the layout does not have."""
+        if len(self._open) > DEPTH_MAX:
+            self._refuse(f"elements are nested more than {DEPTH_MAX} deep")
+        if parent is self._outside:
+            namespace, _, local = name.rpartition(" ")
+            return self._document(namespace) if local == "Document" else parent
+        if parent is self._free or name.endswith(" SplmtryData"):
+            return self._free
+        if not name.startswith(self._own) or parent.path or parent.name == "Document":
+            self._refuse_element(name, parent)
+        return self._skipped
+
+    def _refuse_element(self, name: str, parent: _Element) -> NoReturn:
+        namespace, _, local = name.rpartition(" ")
+        if local == "Signature":
+            self._refuse("it is signed, and raftpay cannot verify signatures: verify it, then send it without")
+        if not name.startswith(self._own):
+            self._refuse(f"{local[:40]} is in the namespace {namespace[:80]!r}: expected that of the Document")
+        self._refuse(f"{self.name} has no {local[:40]} in {parent.name}")
+
+    def _document(self, namespace: str) -> _Element:
+        if self.layout is not None:
+            self._refuse("there is a second Document: send each message by itself")
+        self.name, self._own = name_in(namespace), f"{namespace} "
+        layout = self.layout = LAYOUTS.get(self.name)
+        if layout is None:
+            self._refuse(f"it is {self.name or f'in the namespace {namespace[:80]!r}'}: expected {EXPECTED}")
+        document = _Element("Document")
+        parent = self._add(document, layout.root)
+        self._add_values(parent, layout.header, self.header)
+        if layout.block_element:
+            parent = self._add(parent, layout.block_element + "*")
+            parent.part = self._block
+            self._add_values(parent, layout.block, self._block)
+        parent = self._add(parent, layout.payment_element + "*")
+        parent.part = self._payment
+        self._add_values(parent, layout.payment, self._payment)
+        return document
+
+    def _add_values(self, parent: _Element, paths: tuple[str, ...], fields: Fields) -> None:
+        for path in paths:
+            element = self._add(parent, path)
+            element.path, element.fields = path.replace("*", ""), fields
+
+    def _add(self, parent: _Element, path: str) -> _Element:
+        for step in path.split("/"):
+            name = step.removesuffix("*")
+            parent = parent.children.setdefault(self._own + name, _Element(name, len(parent.children), name != step))
+        return parent

@@ -1,0 +1,297 @@
+"""Chooses the run that pays a file, given what the ledger's register knows of it. Pure; called by intake.py.
+
+A file is recognised by its bytes, or else by its name. The same bytes again are the same payments. Other bytes under a
+known name may be next month's payments or a correction. The file cannot tell which; a person does, with --run or
+--rest.
+
+What earlier versions of a file have paid, and how the current file differs from that.
+
+The ledger is asked, not a copy of the old file: it knows what was paid, from any machine. A line of the new version
+with the same content as a paid one takes over its id, and so cannot be paid again. If both versions have ids, these
+identify the payments. Nothing else is inferred: if a paid line is gone, another line may be its altered form, and only
+a person knows.
+"""
+
+import sqlite3
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from operator import eq
+from typing import Final
+
+import msgspec
+
+from raftpay import money
+from raftpay.client import AsyncClient
+from raftpay.ledger import Transfer, TransferFlag, TransferRecord
+from raftpay.payments.ids import content_of
+from raftpay.payments.register import FILES, ITEMS_PER_REQUEST, FileRegister, FileRun, before_payments, register_record
+from raftpay.payments.submitter import PaymentSubmitter, id_probe
+
+
+@dataclass(frozen=True, slots=True)
+class FileVersion:
+    """A file that has been read. content: the digest of its bytes. has_ids: it gives its payments their ids."""
+
+    name: str
+    content: str
+    lines: int
+    has_ids: bool
+
+
+@dataclass(frozen=True, slots=True)
+class RunChoice:
+    """run: pays the file; begun_at is 0 if it has not started yet.
+
+    earlier: the runs of other versions of this file, whose payments must not be made again.
+    """
+
+    run: FileRun
+    earlier: Sequence[FileRun] = ()
+
+
+def choose_run(history: Sequence[FileRun], version: FileVersion, *, run_name: str) -> RunChoice:
+    """Choose the run that pays the file. history: all that is known of it, oldest first. run_name: the value of
+    --run.
+    """
+    if run_name:
+        known = [run for run in history if run.is_named(run_name)]
+    else:
+        known = [run for run in history if run.content == version.content] or list(history)
+    versions = [run for run in history if known and run.base == known[-1].base]
+    if versions and versions[-1].content == version.content and not _has_lost_ids(versions[-1]):
+        return RunChoice(versions[-1], versions[:-1])
+    number = len(history) + 1
+    run = FileRun(
+        history[0].history if history else version.content,
+        number,
+        version.content,
+        version.lines,
+        version.has_ids,
+        base=versions[-1].base if versions else number,
+        name=versions[-1].name if versions else run_name,
+        file=version.name,
+    )
+    return RunChoice(run, versions)
+
+
+def _has_lost_ids(run: FileRun) -> bool:
+    """Another file has spent the ids of its unpaid lines, and a new run gives them others."""
+    return run.replaced_at > 0 and not (run.has_ids or run.adopted)
+
+
+# Differences kept for display; all are counted.
+SHOWN_MAX: Final = 50
+MIN_HASHES_MAX: Final = 16
+_MIN_HASH_BYTES: Final = 12
+
+
+@dataclass(slots=True)
+class VersionDifference:
+    """The file compared with what its earlier versions paid.
+
+    paid: lines that are paid as they are. unpaid: lines that are not. gone: payments for which there is no line any
+        more.
+    has_altered_id: a line's id is paid, but its content has changed.
+    repeated: unpaid lines with a new id and the content of a paid one.
+    shown: messages about altered lines, then about lines that are gone, then about unpaid ones.
+    """
+
+    paid: int = 0
+    unpaid: int = 0
+    gone: int = 0
+    has_altered_id: bool = False
+    repeated: int = 0
+    shown: list[str] = field(default_factory=list)
+
+    @property
+    def has_new_ids(self) -> bool:
+        """Whether nothing was paid with any id of the file."""
+        return not (self.paid or self.has_altered_id)
+
+    @property
+    def is_repeated(self) -> bool:
+        """Whether so many lines match paid ones that the same payments may have been exported again."""
+        return self.repeated > 0 and 2 * self.repeated >= min(self.unpaid, self.gone)
+
+
+class MinHashes:
+    """The few payments by which a copy finds the history of its file, for --run and for older releases.
+
+    They are those with the smallest digests, so a copy with a few changes still has most of them.
+    """
+
+    def __init__(self) -> None:
+        self._smallest: list[bytes] = []
+        self._empty = blake2b(digest_size=_MIN_HASH_BYTES)
+
+    def see(self, contents: Iterable[bytes]) -> None:
+        """contents: of payments, see `content_of`."""
+        marks, new_hasher = self._smallest, self._empty.copy
+        limit = marks[-1] if len(marks) == MIN_HASHES_MAX else b"\xff" * _MIN_HASH_BYTES
+        for content in contents:
+            hasher = new_hasher()
+            hasher.update(content)
+            if (mark := hasher.digest()) < limit:
+                marks.append(mark)
+        self._smallest = sorted(set(marks))[:MIN_HASHES_MAX]
+
+    def __iter__(self) -> Iterator[str]:
+        return (mark.hex() for mark in self._smallest)
+
+
+class EarlierPayments:
+    """The payments of earlier versions, in a temporary SQLite database, because they may not fit into memory."""
+
+    def __init__(self, exponents: Mapping[str, int], *, has_ids: bool) -> None:
+        self._exponents = exponents
+        # Whether the current file has ids.
+        self._has_ids = has_ids
+        self._base = sqlite3.connect("", isolation_level=None)
+        # given: the id in the earlier version, or "" if it had none.
+        self._base.execute(
+            "CREATE TABLE payment (line INTEGER, given TEXT, content BLOB, id TEXT UNIQUE, text TEXT, taken INTEGER)"
+        )
+        self._base.execute("CREATE INDEX by_content ON payment (given, content, taken, line)")
+        self._base.execute("CREATE INDEX by_line ON payment (line)")
+        self._base.execute("CREATE INDEX by_content_alone ON payment (content)")
+        # Ids of the earlier version with which nothing was paid.
+        self._base.execute("CREATE TABLE unpaid (given TEXT PRIMARY KEY)")
+        # One transaction for everything: nobody needs this after a crash.
+        self._base.execute("BEGIN")
+        self._difference = VersionDifference()
+        # Unpaid lines to show: those that look like a payment in another form, by its row, and the others.
+        self._altered: dict[int, tuple[int, str]] = {}
+        self._unpaid: list[tuple[int, str]] = []
+        # How far the lines have shifted since the earlier version.
+        self._shift = 0
+
+    async def read(
+        self, client: AsyncClient, register: FileRegister, runs: Sequence[FileRun], *, deadline_s: float, is_final: bool
+    ) -> None:
+        """Ask the ledger for everything that the runs have paid.
+
+        is_final: what they have not paid they never will: its ids are taken, in case a request is still in flight. Ids
+            given in a file are not taken here, because its later version may have them again: see `replace`.
+        """
+        for run in runs:
+            since = 0 if run.listed else runs[0].since
+            takes = is_final and not run.has_ids
+            submitter, line = PaymentSubmitter(client, is_retry=takes), 2
+            async for ids in register.ids(run):
+                asked = [
+                    register_record(each, "replaced by a later version") if takes else id_probe(each) for each in ids
+                ]
+                with before_payments():
+                    _, living = await submitter.pay(asked, deadline_s=deadline_s)
+                    found = await client.lookup_transfers(living, deadline_s=deadline_s)
+                rows = [
+                    (
+                        line + place,
+                        given,
+                        content_of(record),
+                        record.id,
+                        describe_payment(record, given, self._exponents),
+                    )
+                    for place, (given, record) in enumerate(
+                        zip(ids if run.has_ids else [""] * len(ids), found, strict=True)
+                    )
+                    # An id may have been used before this file existed.
+                    if record is not None and record.debit_account != FILES and record.timestamp > since
+                ]
+                self._base.executemany("INSERT OR IGNORE INTO payment VALUES (?, ?, ?, ?, ?, 0)", rows)
+                if run.has_ids:
+                    unpaid = [(given,) for given, record in zip(ids, found, strict=True) if record is None]
+                    self._base.executemany("INSERT OR IGNORE INTO unpaid VALUES (?)", unpaid)
+                line += len(ids)
+
+    async def replace(self, client: AsyncClient, deadline_s: float) -> bool:
+        """Take the given ids that are no longer in the file. Call this after `take` for each of its lines.
+
+        Returns False if one of them has been paid since `read`: the difference is another one then.
+        """
+        submitter, ids = PaymentSubmitter(client, is_retry=True), self._base.execute("SELECT given FROM unpaid")
+        while some := ids.fetchmany(ITEMS_PER_REQUEST):
+            notes = [register_record(given, "replaced by a later version") for (given,) in some]
+            with before_payments():
+                _, living = await submitter.pay(notes, deadline_s=deadline_s)
+                found = await client.lookup_transfers(living, deadline_s=deadline_s)
+            if any(record is not None and record.debit_account != FILES for record in found):
+                return False
+        return True
+
+    def take(self, line: int, payment: Transfer) -> str | None:
+        """The id with which this line of the file is already paid, or None. Each payment covers one line."""
+        content = content_of(payment)
+        self._base.execute("DELETE FROM unpaid WHERE given = ?", (payment.id,))
+        query = "SELECT rowid, line, id, content FROM payment WHERE given = ? AND taken = 0"
+        row = self._base.execute(query, (payment.id,)).fetchone()
+        if row and row[3] != content:
+            self._difference.has_altered_id = True
+            self._miss(line, payment, row[0])
+            return None
+        row = row or self._base.execute(f"{query} AND content = ? ORDER BY line LIMIT 1", ("", content)).fetchone()
+        if row is None:
+            is_repeated = self._base.execute("SELECT 1 FROM payment WHERE content = ? LIMIT 1", (content,)).fetchone()
+            self._difference.repeated += bool(is_repeated)
+            self._miss(line, payment, self._same_place(line - self._shift, content))
+            return None
+        rowid, before, payment_id, _ = row
+        self._base.execute("UPDATE payment SET taken = ? WHERE rowid = ?", (line, rowid))
+        self._difference.paid += 1
+        self._shift = line - before
+        return str(payment_id)
+
+    def _same_place(self, before: int, content: bytes) -> int | None:
+        """The payment that was in this place, if two of payer, payee and amount are the same."""
+        rows = self._base.execute("SELECT rowid, content FROM payment WHERE line = ? AND taken = 0", (before,))
+        said = msgspec.msgpack.decode(content)[:3]
+        for rowid, paid in rows:
+            if sum(map(eq, said, msgspec.msgpack.decode(paid)[:3])) >= 2:
+                return int(rowid)
+        return None
+
+    def _miss(self, line: int, payment: Transfer, rowid: int | None) -> None:
+        self._difference.unpaid += 1
+        text = describe_payment(payment, payment.id if self._has_ids else "", self._exponents)
+        if rowid is not None and rowid not in self._altered and len(self._altered) < SHOWN_MAX:
+            self._altered[rowid] = (line, text)
+        elif len(self._unpaid) < SHOWN_MAX:
+            self._unpaid.append((line, text))
+
+    def difference(self) -> VersionDifference:
+        """How the file differs. Call this after `take` for each of its lines."""
+        difference = self._difference
+        (difference.gone,) = self._base.execute("SELECT count(*) FROM payment WHERE taken = 0").fetchone()
+        query = "SELECT text FROM payment WHERE rowid = ? AND taken = 0"
+        altered, unpaid = [], self._unpaid
+        for rowid, (line, text) in self._altered.items():
+            paid = self._base.execute(query, (rowid,)).fetchone()
+            if paid:
+                altered.append(f"line {line}, altered: paid as {paid[0]}; now {text}")
+            else:
+                unpaid.append((line, text))
+        gone = self._base.execute(
+            "SELECT rowid, line, text FROM payment WHERE taken = 0 ORDER BY line LIMIT ?", (2 * SHOWN_MAX,)
+        )
+        shown = [
+            *altered,
+            *(f"line {line} before, paid and gone: {text}" for rowid, line, text in gone if rowid not in self._altered),
+            *(f"line {line}, not paid: {text}" for line, text in sorted(unpaid)),
+        ]
+        more = difference.unpaid + difference.gone - len(altered) - len(shown[:SHOWN_MAX])
+        difference.shown = [*shown[:SHOWN_MAX], *([f"and {more:,} more"] if more else [])]
+        return difference
+
+    def close(self) -> None:
+        self._base.close()
+
+
+def describe_payment(payment: Transfer | TransferRecord, given_id: str, exponents: Mapping[str, int]) -> str:
+    """A payment, for people. exponents: as in PayOptions."""
+    currency = payment.currency
+    amount = f"{money.format(payment.amount or 0, currency, exponent=exponents.get(currency))} {currency}"
+    reference = f" {payment.reference!r}" if payment.reference else ""
+    if payment.flags & TransferFlag.PENDING:
+        reference += " (a hold)"
+    return f"{payment.debit_account} to {payment.credit_account} {amount}{reference}{given_id and f', id {given_id}'}"

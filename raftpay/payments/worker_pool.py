@@ -1,0 +1,377 @@
+"""The worker processes and the one queue that feeds them. Knows batches and answers, but no CSV and nothing of the
+books.
+
+Every batch handed out is in exactly one place: with a living worker, or back in the queue. A worker is gone when its
+stream ends, for whatever reason; then its unanswered batches go back to the front of the queue and another worker is
+started. The workers' streams only put what arrives into one queue of events; a single coroutine reads it and makes all
+decisions.
+"""
+
+import asyncio
+import heapq
+import math
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Final
+
+import msgspec
+
+from raftpay.errors import OutcomeUnknown
+from raftpay.payments.lines import LineBatch
+from raftpay.payments.register import data_loss_error
+from raftpay.payments.submitter import LINK_BYTES_MAX, WorkerSetup
+from raftpay.wire.rpc import RpcDecoder, RpcError, RpcResponse, encode_request
+
+WORKERS_MAX: Final = 64
+# Batches per worker if there are several workers: one in flight, one to continue with.
+BATCHES_PER_WORKER: Final = 2
+# If a batch takes this much longer than the client's own deadline, its worker is stuck and gets killed.
+STUCK_AFTER_S: Final = 15.0
+# A process that has not started by then never will, however busy the machine.
+START_TIMEOUT_S: Final = 60.0
+# Workers that may die in a row without an answer from any; after that, something is wrong with all of them.
+DEATHS_IN_ROW_MAX: Final = 10
+# Between a failed attempt and the next; the client itself has already retried until its deadline.
+RETRY_PAUSE_S: Final = 0.25
+# How long to wait for batches in flight once the run is to stop.
+STOP_GRACE_S: Final = 3.0
+NOTICE_INTERVAL_S: Final = 5.0
+DEADLINE_MIN_S: Final = 0.05
+_TICK_S: Final = 0.1
+EXIT_TIMEOUT_S: Final = 5.0
+# Batches are numbered from 1.
+_START_NUMBER: Final = 0
+
+_RESULTS: Final = msgspec.msgpack.Decoder(bytes)
+
+
+class PoolEnding(Enum):
+    """Why a crew stopped."""
+
+    DONE = auto()
+    STOPPED = auto()
+    NO_MAJORITY = auto()
+    # The cluster refused a request as such, for instance because access was taken back.
+    REFUSED = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerPoolOptions:
+    """start: the first message to each worker. workers: how many. deadline_s: for one attempt to have a batch answered.
+    patience_s: how long to continue without any answer.
+
+    A single worker has one batch at a time, so that the lines take effect in the order of the file.
+    """
+
+    start: WorkerSetup
+    workers: int
+    deadline_s: float
+    patience_s: float
+
+    @property
+    def batches_per_worker(self) -> int:
+        return 1 if self.workers == 1 else BATCHES_PER_WORKER
+
+    @property
+    def window(self) -> int:
+        """How many batches may be read ahead of the oldest unanswered one."""
+        return 4 * self.workers * self.batches_per_worker + 4
+
+
+@dataclass(slots=True, eq=False)
+class WorkerHandle(asyncio.Protocol):
+    """One process and our end of its stream. Received bytes go to `events`; at the end of the stream, b"" once.
+
+    started_at: by the event loop's clock. is_ready: it has said so, and may be given batches.
+    held: its unanswered batches by number, each with the time it was given.
+    """
+
+    process: subprocess.Popen[bytes]
+    events: "asyncio.Queue[tuple[WorkerHandle, bytes] | None]"
+    started_at: float
+    is_ready: bool = False
+    transport: asyncio.Transport | None = None
+    held: dict[int, tuple[LineBatch, float]] = field(default_factory=dict)
+    decoder: RpcDecoder = field(default_factory=lambda: RpcDecoder(LINK_BYTES_MAX))
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.Transport)
+        self.transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        self.events.put_nowait((self, data))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.events.put_nowait((self, b""))
+
+    def send(self, number: int, method: str, *params: object) -> None:
+        assert self.transport is not None
+        self.transport.write(encode_request(number, method, params))
+
+
+def launch_worker(link: socket.socket) -> subprocess.Popen[bytes]:
+    """Start a worker process, which answers on its end of the link."""
+    # Its own process group: Ctrl-C at the terminal is for the parent, which stops cleanly.
+    return subprocess.Popen(
+        [sys.executable, "-P", "-m", "raftpay.payments.worker"],
+        stdin=link.fileno(),
+        stdout=subprocess.DEVNULL,
+        process_group=0,
+    )
+
+
+class WorkerPool:
+    """Brings batches into the ledger through worker processes.
+
+    source: the batches, read one at a time as there is room.
+    on_answer: called once per batch, with the result numbers of its events, in the order of the answers.
+    on_notice: called with messages for people: a worker replaced, no majority.
+    """
+
+    def __init__(
+        self,
+        options: WorkerPoolOptions,
+        source: Iterator[LineBatch],
+        *,
+        on_answer: Callable[[LineBatch, bytes], None],
+        on_notice: Callable[[str], None],
+    ) -> None:
+        self._options = options
+        self._source = source
+        self._on_answer = on_answer
+        self._on_notice = on_notice
+        self._loop = asyncio.get_running_loop()
+        # What has arrived from the workers; None only wakes the run.
+        self._events: asyncio.Queue[tuple[WorkerHandle, bytes] | None] = asyncio.Queue()
+        self._workers: list[WorkerHandle] = []
+        # Batches to hand out again, lowest number first.
+        self._again: list[tuple[int, LineBatch]] = []
+        # The next batch of the source, read while the workers are busy.
+        self._ready: LineBatch | None = None
+        # Batches read but not answered, by number, and the highest number read.
+        self._open: set[int] = set()
+        self._newest = 0
+        self._is_source_empty = False
+        self._answered_at = self._loop.time()
+        self._deaths_in_row = 0
+        # When to give up on batches in flight after `stop`.
+        self._stop_at: float | None = None
+        # Why there is no majority, or "" if there is one; nothing is handed out before this time.
+        self._trouble = ""
+        self._trouble_told_at = -math.inf
+        self._pause_until = 0.0
+        # Which lines were refused as a request, and why.
+        self._refusal = ""
+        # The number of workers replaced.
+        self.replaced = 0
+        # Set if a run ended early: whether unanswered lines may be in the ledger, and the last failure.
+        self.may_have_happened = False
+        self.trouble_at_end = ""
+
+    @property
+    def processes(self) -> Sequence[subprocess.Popen[bytes]]:
+        """The living workers' handles."""
+        return [worker.process for worker in self._workers]
+
+    def stop(self) -> None:
+        """Hand out nothing more, and wait a short while for batches in flight."""
+        if self._stop_at is None:
+            self._stop_at = self._loop.time() + STOP_GRACE_S
+            self._events.put_nowait(None)
+
+    async def run(self) -> PoolEnding:
+        """Work until the source is empty and everything is answered, or until there is another reason to end.
+
+        Raises OutcomeUnknown if workers cannot be kept alive, and whatever the source raises. Leaves no process behind,
+        however it ends.
+        """
+        try:
+            for _ in range(self._options.workers):
+                await self._start_worker()
+            while True:
+                self._hand_out()
+                ending = self._ending()
+                if ending is not None:
+                    self._note_ending()
+                    return ending
+                await self._take_event()
+        finally:
+            await self._dismiss()
+
+    def _ending(self) -> PoolEnding | None:
+        now = self._loop.time()
+        if self._is_source_empty and not self._open:
+            return PoolEnding.DONE
+        is_idle = not any(worker.held for worker in self._workers)
+        if self._stop_at is not None and (is_idle or now >= self._stop_at):
+            return PoolEnding.REFUSED if self._refusal else PoolEnding.STOPPED
+        if self._has_timed_out(now) and (is_idle or self._has_timed_out(now - STOP_GRACE_S)):
+            return PoolEnding.NO_MAJORITY
+        return None
+
+    def _has_timed_out(self, now: float) -> bool:
+        return bool(self._trouble) and now - self._answered_at >= self._options.patience_s
+
+    def _note_ending(self) -> None:
+        given = [batch for worker in self._workers for batch, _ in worker.held.values()]
+        self.may_have_happened = bool(given) or any(batch.may_have_happened for _, batch in self._again)
+        self.trouble_at_end = self._refusal or self._trouble
+
+    async def _take_event(self) -> None:
+        """Wait for something to arrive, but not for long: the passing of time may also require action."""
+        try:
+            async with asyncio.timeout(_TICK_S):
+                event = await self._events.get()
+        except TimeoutError:
+            self._kill_stuck()
+            self._tell_trouble()
+            return
+        if event is None:
+            return
+        worker, data = event
+        if not data:
+            await self._replace(worker)
+            return
+        for message in worker.decoder.feed(data):
+            assert isinstance(message, RpcResponse), "a worker sent a request"
+            if message.message_id == _START_NUMBER:
+                worker.is_ready = True
+                continue
+            batch, _ = worker.held.pop(message.message_id)
+            if message.error is None:
+                self._settle(batch, _RESULTS.decode(message.result))
+            else:
+                self._fail(batch, message.error)
+
+    def _settle(self, batch: LineBatch, results: bytes) -> None:
+        assert len(results) == len(batch.events), f"batch {batch.number} and its answer differ in length"
+        self._open.remove(batch.number)
+        self._answered_at = self._loop.time()
+        self._deaths_in_row = 0
+        self._trouble = ""
+        self._on_answer(batch, results)
+
+    def _fail(self, batch: LineBatch, failure: RpcError) -> None:
+        batch.may_have_happened |= failure.code == "unknown"
+        if failure.code == "restored":
+            raise data_loss_error(failure.message)
+        heapq.heappush(self._again, (batch.number, batch))
+        if failure.code == "invalid":
+            self._refusal = f"lines {batch.lines[0]}-{batch.lines[-1]}: {failure.message}"
+            self.stop()
+            return
+        self._trouble = failure.message
+        self._pause_until = self._loop.time() + RETRY_PAUSE_S
+        self._tell_trouble()
+
+    def _tell_trouble(self) -> None:
+        now = self._loop.time()
+        if self._trouble and now - self._trouble_told_at >= NOTICE_INTERVAL_S:
+            self._trouble_told_at = now
+            self._on_notice(
+                f"the cluster has accepted nothing for {now - self._answered_at:.0f} s ({self._trouble}); "
+                f"retrying for up to {self._options.patience_s:g} s"
+            )
+
+    async def _start_worker(self) -> None:
+        ours, theirs = socket.socketpair()
+        ours.setblocking(False)
+        with theirs:
+            process = launch_worker(theirs)
+        worker = WorkerHandle(process, self._events, self._loop.time())
+        self._workers.append(worker)
+        await self._loop.create_unix_connection(lambda: worker, sock=ours)
+        worker.send(_START_NUMBER, "start", self._options.start)
+
+    async def _replace(self, worker: WorkerHandle) -> None:
+        """A worker's stream has ended: its process is gone, or as good as gone."""
+        self._workers.remove(worker)
+        worker.process.kill()
+        code = worker.process.wait()
+        for batch, _ in worker.held.values():
+            batch.may_have_happened = True
+            heapq.heappush(self._again, (batch.number, batch))
+        self._deaths_in_row += 1
+        how = f"signal {-code}" if code < 0 else f"exit code {code}"
+        if self._deaths_in_row > DEATHS_IN_ROW_MAX:
+            raise OutcomeUnknown(
+                f"{self._deaths_in_row} worker processes ended one after another ({how}) without an answer; their "
+                "output is above. When the cause is fixed, run the same command again: nothing is done twice"
+            )
+        self.replaced += 1
+        self._on_notice(
+            f"worker process {worker.process.pid} ended ({how}); another takes over its {len(worker.held)} "
+            "unanswered batches, with the same ids"
+        )
+        await self._start_worker()
+
+    def _hand_out(self) -> None:
+        """Give batches to workers with room, and prepare the next one."""
+        now = self._loop.time()
+        if self._stop_at is not None or now < self._pause_until or self._has_timed_out(now):
+            return
+        # No attempt outlasts the patience, so at the end it is known of each batch whether it may have happened.
+        patience_s = self._options.patience_s - (now - self._answered_at if self._trouble else 0.0)
+        deadline_s = max(min(self._options.deadline_s, patience_s), DEADLINE_MIN_S)
+        # In rounds, so that each worker has its first batch before any has its second.
+        for held in range(self._options.batches_per_worker):
+            for worker in self._workers:
+                if not worker.is_ready or len(worker.held) > held:
+                    continue
+                batch = self._next_batch()
+                if batch is None:
+                    return
+                worker.held[batch.number] = (batch, now)
+                batch.given_at = now if batch.given_at is None else batch.given_at
+                worker.send(batch.number, "submit", msgspec.msgpack.encode(batch.events), deadline_s)
+        if self._ready is None:
+            self._ready = self._read_batch()
+
+    def _next_batch(self) -> LineBatch | None:
+        if self._again:
+            return heapq.heappop(self._again)[1]
+        batch, self._ready = self._ready or self._read_batch(), None
+        return batch
+
+    def _read_batch(self) -> LineBatch | None:
+        """The next batch of the source that has events, or None at its end or when enough is in flight."""
+        # One slow batch must not let an unlimited number pile up behind it, read or answered.
+        while not self._is_source_empty and self._newest - min(self._open, default=self._newest) < self._options.window:
+            batch = next(self._source, None)
+            if batch is None:
+                self._is_source_empty = True
+                break
+            self._newest = batch.number
+            if batch.events:
+                self._open.add(batch.number)
+                return batch
+            # None of its lines can become an event.
+            self._on_answer(batch, b"")
+        return None
+
+    def _kill_stuck(self) -> None:
+        now = self._loop.time()
+        for worker in self._workers:
+            oldest = min((given for _, given in worker.held.values()), default=now)
+            is_stuck = now - oldest > self._options.deadline_s + STUCK_AFTER_S
+            if is_stuck or (not worker.is_ready and now - worker.started_at > START_TIMEOUT_S):
+                worker.process.kill()
+
+    async def _dismiss(self) -> None:
+        """Close all streams, which ends the workers, and wait for them."""
+        for worker in self._workers:
+            if worker.transport is None:
+                worker.process.kill()
+            else:
+                worker.transport.abort()
+        for worker in self._workers:
+            try:
+                await asyncio.to_thread(worker.process.wait, EXIT_TIMEOUT_S)
+            except subprocess.TimeoutExpired:
+                worker.process.kill()
+                worker.process.wait()
+        self._workers.clear()

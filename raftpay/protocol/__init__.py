@@ -1,0 +1,590 @@
+"""The operations of a node: one table, with a row for each.
+
+Both ends use it. The service answers these requests with these replies, the fronts decode and encode them, and the
+client's methods send and read the same types. server/service.py carries the operations out.
+"""
+
+from datetime import date
+from enum import Enum
+from functools import cached_property
+from types import UnionType
+from typing import Annotated, Any, Final, Generic, Literal, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+
+from raftpay.indicators import Samples
+from raftpay.ledger import (
+    BATCH_EVENTS_MAX,
+    QUERY_LIMIT_MAX,
+    Account,
+    AccountQuery,
+    AccountRecord,
+    AccountsQuery,
+    BalanceRecord,
+    ChangePage,
+    HoldsQuery,
+    OperatorAction,
+    Page,
+    Receipt,
+    Transaction,
+    TransactionRecord,
+    Transfer,
+    TransferQuery,
+    TransferRecord,
+)
+from raftpay.ledger import CurrencyTotals as CurrencyTotals
+from raftpay.ledger.change_feed import PackedPage
+from raftpay.ledger.days import OFFSET_MINUTES_MAX
+from raftpay.ledger.reports import PART_WORK_MAX, BalancesQuery, Name, PeriodLock, SumPart, SumProgress, ValueQuery
+from raftpay.ledger.types import ExtraRight, Right, Step, Unsigned
+from raftpay.protocol.recovery import SILENCE_S_MAX, SILENCE_S_MIN, RejoinState
+from raftpay.protocol.recovery import EpochInfo as EpochInfo
+from raftpay.protocol.recovery import FollowingInfo as FollowingInfo
+from raftpay.protocol.recovery import Opening as Opening
+from raftpay.protocol.recovery import Predecessor as Predecessor
+from raftpay.protocol.recovery import ShippingInfo as ShippingInfo
+from raftpay.protocol.recovery import Standing as Standing
+from raftpay.protocol.recovery import Welcome as Welcome
+from raftpay.protocol.relays import Nanoseconds, RelayAction, RelayReply, RelayReport, Word
+from raftpay.protocol.replies import AccessInfo as AccessInfo
+from raftpay.protocol.replies import Founded as Founded
+from raftpay.protocol.replies import LedgerClock as LedgerClock
+from raftpay.protocol.replies import MemberInfo as MemberInfo
+from raftpay.protocol.replies import MemberList as MemberList
+from raftpay.protocol.replies import MembersChanged as MembersChanged
+from raftpay.protocol.replies import StateDigest as StateDigest
+from raftpay.protocol.replies import TrialBalance as TrialBalance
+from raftpay.protocol.status import ExpiringClient as ExpiringClient
+from raftpay.protocol.status import NodeStatus as NodeStatus
+from raftpay.protocol.status import PeerInfo as PeerInfo
+from raftpay.protocol.status import ScrubInfo as ScrubInfo
+from raftpay.protocol.status import UsageInfo as UsageInfo
+
+# Linearizable reads see every write that was answered before they were sent; local ones see what the node knows. A
+# number of seconds: the answer may lack only writes that were answered less than so long before.
+Read = Literal["linearizable", "local"] | Annotated[float, Meta(ge=0)]
+
+PAUSE_S_MAX: Final = 7 * 86_400
+PAUSE_REASON_LENGTH_MAX: Final = 80
+
+# What one event came to: a number of its result enum.
+ResultNumber = Annotated[int, Meta(ge=0, le=255)]
+# Of a write that is no batch: its time and its result.
+WriteReply: Final[type[tuple[int, int]]] = tuple[int, ResultNumber]
+
+
+class Role(Enum):
+    """What a caller may do."""
+
+    MONITOR = "monitor"
+    """Watches the nodes; sees no accounts."""
+    READER = "reader"
+    """Reads the ledger."""
+    PAYER = "payer"
+    """Opens accounts and moves money."""
+    CONTROLLER = "controller"
+    """Freezes accounts and sets their limits; moves no money."""
+    ADMIN = "admin"
+    """Decides which nodes belong to the cluster, and who has access; moves no money."""
+
+
+class RetryKind(Enum):
+    """What happens if a request is sent again."""
+
+    QUESTION = "question"
+    """Changes nothing; may be repeated at will."""
+    ONCE = "once"
+    """Takes effect at most once, however often it is sent, because of the ids in it."""
+    ACT = "act"
+    """Has no id: a repetition could undo a later action, so it is sent again only if it did not happen."""
+
+
+# ---- requests -------------------------------------------------------------------------------------------------------
+
+
+class Request(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """The parameters of an operation, by position. This one has none."""
+
+
+class ReadRequest(Request, kw_only=True, frozen=True):
+    """A query on the books. read: always the last parameter."""
+
+    read: Read = "linearizable"
+
+
+class NewAccounts(Request, frozen=True):
+    """after: as in NewTransfers."""
+
+    events: Annotated[list[Account], Meta(min_length=1, max_length=BATCH_EVENTS_MAX)]
+    after: Unsigned | None = None
+
+
+class NewTransfers(Request, frozen=True):
+    """after: the number of the last write on the same connection. This one takes effect after it, or not at all."""
+
+    events: Annotated[list[Transfer], Meta(min_length=1, max_length=BATCH_EVENTS_MAX)]
+    after: Unsigned | None = None
+
+
+class ReplayRequest(Request, frozen=True):
+    """planned_at: ledger time. All steps together may have 8,190 events."""
+
+    steps: Annotated[list[Step], Meta(min_length=1, max_length=BATCH_EVENTS_MAX)]
+    planned_at: Unsigned
+
+
+class NewTransactions(Request, frozen=True):
+    """after: as in NewTransfers. All events together may have 8,190 legs."""
+
+    events: Annotated[list[Transaction], Meta(min_length=1, max_length=BATCH_EVENTS_MAX)]
+    after: Unsigned | None = None
+
+
+class AccountUpdate(Request, frozen=True):
+    """metadata: the keys to set; None removes a key."""
+
+    account_id: str
+    metadata: dict[str, str | None]
+
+
+class OperateRequest(Request, frozen=True):
+    action: OperatorAction
+    account_id: str
+    overdraft_limit: int = 0
+
+
+class NewUnit(Request, frozen=True):
+    code: Annotated[str, Meta(max_length=12)]
+    decimals: Annotated[int, Meta(ge=0, le=18)]
+
+
+class LookupRequest(ReadRequest, frozen=True):
+    ids: Annotated[list[str], Meta(max_length=QUERY_LIMIT_MAX)]
+
+
+class HistoryRequest(ReadRequest, frozen=True):
+    query: AccountQuery
+
+
+class TransfersRequest(ReadRequest, frozen=True):
+    query: TransferQuery
+
+
+class AccountsRequest(ReadRequest, frozen=True):
+    query: AccountsQuery
+
+
+class HoldsRequest(ReadRequest, frozen=True):
+    query: HoldsQuery
+
+
+class ValueDatesRequest(ReadRequest, frozen=True):
+    query: ValueQuery
+
+
+class RelatedRequest(ReadRequest, frozen=True):
+    transfer_id: str
+
+
+class BalancesRequest(ReadRequest, frozen=True):
+    """after, until: only the groups in (after, until]. They stand for the query's limit and cursor."""
+
+    query: BalancesQuery
+    after: Name = ""
+    until: Name = ""
+    progress: SumProgress | None = None
+    work_max: Annotated[int, Meta(ge=1, le=PART_WORK_MAX)] = PART_WORK_MAX
+
+
+class ClosePeriodRequest(Request, frozen=True):
+    through: date
+
+
+class DayOffsetRequest(Request, frozen=True):
+    minutes: Annotated[int, Meta(ge=-OFFSET_MINUTES_MAX, le=OFFSET_MINUTES_MAX)]
+
+
+class BalanceAt(ReadRequest, frozen=True):
+    account_id: str
+    time: Unsigned
+
+
+class ChangesRequest(ReadRequest, frozen=True):
+    """after: a cursor, "start", "end" or "@NANOSECONDS". wait_s: how long the node may wait if there is no event."""
+
+    after: str = "start"
+    limit: Annotated[int, Meta(ge=1, le=QUERY_LIMIT_MAX)] = 1000
+    wait_s: Annotated[float, Meta(ge=0, le=10)] = 0.0
+
+
+class PackedChangesRequest(ChangesRequest, frozen=True):
+    """The same. rewinds: the cursor of an event that has survived a loss stays valid."""
+
+    rewinds: bool = False
+
+
+class DigestAt(Request, frozen=True):
+    """index: the node must have applied the log at least up to here."""
+
+    index: Unsigned | None = None
+
+
+class SamplesAfter(Request, frozen=True):
+    """after_s: only samples with a later time_s."""
+
+    after_s: float = 0.0
+
+
+class BootstrapRequest(Request, frozen=True):
+    founders: list[str]
+
+
+class NewMember(Request, frozen=True):
+    name: str
+    peer: str
+    client: str
+
+
+class PlacedMember(NewMember, frozen=True):
+    """replaces: the member whose place it takes. Nodes of 0.3.0 reject these fields, even if they are empty."""
+
+    is_spare: bool = False
+    zone: str = ""
+    replaces: str = ""
+
+
+class Pause(Request, frozen=True):
+    """seconds: from now; 0 ends the pause."""
+
+    seconds: Annotated[float, Meta(ge=0, le=PAUSE_S_MAX)]
+    reason: Annotated[str, Meta(max_length=PAUSE_REASON_LENGTH_MAX)] = ""
+
+
+class MemberName(Request, frozen=True):
+    name: str
+
+
+class Token(Request, frozen=True):
+    token: str
+
+
+class Greeting(Request, frozen=True):
+    """lineage: of the books that the client knows; None if it knows none yet."""
+
+    lineage: Unsigned | None = None
+
+
+class OpenLedgerRequest(Request, frozen=True):
+    """replaces: the bootstrap id of the cluster that this closes for good; needed if it cannot be seen to be down."""
+
+    replaces: Unsigned | None = None
+
+
+class TakeOver(Request, frozen=True):
+    """accepts_loss: go on without what the other cluster has not backed up."""
+
+    accepts_loss: bool = False
+
+
+class ArmStandby(Request, frozen=True):
+    """silence_s: None disarms. admits: gateways write at once, before anybody has reconciled."""
+
+    silence_s: Annotated[float, Meta(ge=SILENCE_S_MIN, le=SILENCE_S_MAX)] | None
+    admits: bool = False
+
+
+class Rejoin(Request, frozen=True):
+    """identity: the backup's key file. live, index: what to restore. members, bootstrap_id: of the new cluster."""
+
+    step: Literal["look", "prepare", "commit"]
+    identity: Annotated[bytes, Meta(max_length=4096)] = b""
+    live: Unsigned = 0
+    index: Unsigned = 0
+    members: Annotated[bytes, Meta(max_length=16_384)] = b""
+    founding_id: Unsigned = 0
+
+
+class NewAccess(Request, frozen=True):
+    """token: its SHA-256; nobody but the bearer keeps the token itself.
+
+    accounts: the role is limited to accounts whose ids begin with this.
+    """
+
+    name: str
+    role: Role
+    token: Annotated[bytes, Meta(min_length=32, max_length=32)]
+    accounts: str = ""
+
+
+class NarrowAccess(NewAccess, frozen=True):
+    """without: the rights to withhold from a limited payer. extra: those to add to the role.
+
+    Nodes of 0.3.0 reject these fields, even if they are empty.
+    """
+
+    without: Annotated[tuple[Right, ...], Meta(max_length=3)] = ()
+    extra: Annotated[tuple[ExtraRight, ...], Meta(max_length=1)] = ()
+
+
+class AccessName(Request, frozen=True):
+    name: str
+
+
+class RelayRequest(Request, frozen=True):
+    report: RelayReport
+
+
+class SteerRelayRequest(Request, frozen=True):
+    action: RelayAction
+    endpoint: Word
+    event: Word = ""
+    time: Nanoseconds = 0
+
+
+# ---- the table ------------------------------------------------------------------------------------------------------
+
+RequestType = TypeVar("RequestType", bound=Request)
+Reply = TypeVar("Reply")
+
+
+class Operation(Generic[RequestType, Reply]):
+    """A row: a Query or a Write. role: required of the caller. sentence: for the reference. Its name is also that of
+    the client's method.
+    """
+
+    name: str
+    kind: RetryKind
+    look_at = ""
+
+    # `X | None` is a UnionType, from which the type checker cannot infer X: such a row spells out its type.
+    def __init__(self, request: type[RequestType], reply: type[Reply] | UnionType, role: Role, sentence: str) -> None:
+        self.request, self.reply, self.role, self.sentence = request, reply, role, sentence
+
+    def __set_name__(self, table: type, name: str) -> None:
+        self.name = name
+
+    @property
+    def is_about_books(self) -> bool:
+        """Whether its caller chooses how to read."""
+        return issubclass(self.request, ReadRequest)
+
+    @cached_property
+    def request_decoder(self) -> msgspec.msgpack.Decoder[RequestType]:
+        return msgspec.msgpack.Decoder(self.request)
+
+    @cached_property
+    def reply_decoder(self) -> msgspec.msgpack.Decoder[Reply]:
+        """Not strict, because sums of any size are sent as decimal text."""
+        return msgspec.msgpack.Decoder(self.reply, strict=False)
+
+
+class Query(Operation[RequestType, Reply]):
+    kind = RetryKind.QUESTION
+
+
+class Scan(Query[RequestType, Reply]):
+    """A query that goes through history or many accounts. Clients send it to followers."""
+
+
+class Write(Operation[RequestType, Reply]):
+    """look_at: None if it is safe to send again. Otherwise, where a caller in doubt sees whether it happened."""
+
+    def __init__(
+        self,
+        request: type[RequestType],
+        reply: type[Reply] | UnionType,
+        role: Role,
+        sentence: str,
+        *,
+        look_at: str | None,
+    ) -> None:
+        super().__init__(request, reply, role, sentence)
+        self.kind, self.look_at = RetryKind.ACT if look_at else RetryKind.ONCE, look_at or ""
+
+
+class Operations:
+    """The table. Whatever a request creates or changes is in the logs of a majority before the reply is sent."""
+
+    create_accounts = Write(NewAccounts, tuple[int, bytes], Role.PAYER, "Opens accounts.", look_at=None)
+    create_transfers = Write(NewTransfers, tuple[int, bytes], Role.PAYER, "Moves money.", look_at=None)
+    create_transactions = Write(
+        NewTransactions, tuple[int, bytes, list[Receipt]], Role.PAYER, "Moves money, all legs or none.", look_at=None
+    )
+    update_account = Write(
+        AccountUpdate, WriteReply, Role.PAYER, "Changes an account's metadata.", look_at="the account"
+    )
+    operate = Write(
+        OperateRequest,
+        WriteReply,
+        Role.CONTROLLER,
+        "Freezes an account, unfreezes it, or sets its overdraft limit.",
+        look_at="the account",
+    )
+    set_unit = Write(NewUnit, WriteReply, Role.CONTROLLER, "Records a unit's decimals, for good.", look_at=None)
+    units = Query(ReadRequest, dict[str, int], Role.READER, "The recorded decimals of units, by code.")
+    lookup_accounts = Query(
+        LookupRequest,
+        list[AccountRecord | None],
+        Role.READER,
+        "The account of each id, in order; null if there is none.",
+    )
+    lookup_transfers = Query(
+        LookupRequest,
+        list[TransferRecord | None],
+        Role.READER,
+        "The transfer of each id, in order; null if there is none.",
+    )
+    lookup_transactions = Query(
+        LookupRequest, list[TransactionRecord | None], Role.READER, "The transaction of each id; null if there is none."
+    )
+    lookup_refusals = Query(
+        LookupRequest,
+        list[ResultNumber],
+        Role.READER,
+        "The result that spent each id (`id_already_failed`); 0 if unknown.",
+    )
+    account_transfers = Scan(
+        HistoryRequest, Page[TransferRecord], Role.READER, "A page of the transfers of one account."
+    )
+    account_balances = Scan(
+        HistoryRequest,
+        Page[BalanceRecord],
+        Role.READER,
+        "A page of the balances of an account after each of its transfers.",
+    )
+    balance_at: Operation[BalanceAt, BalanceRecord | None] = Scan(
+        BalanceAt, BalanceRecord | None, Role.READER, "The balances of an account at a time, or null."
+    )
+    query_transfers = Scan(
+        TransfersRequest, Page[TransferRecord], Role.READER, "A page of the transfers that match the query."
+    )
+    open_holds = Scan(
+        HoldsRequest, Page[TransferRecord], Role.READER, "A page of the open holds, as a lookup shows them."
+    )
+    list_accounts = Scan(
+        AccountsRequest, Page[AccountRecord], Role.READER, "A page of the accounts, in order of creation."
+    )
+    changes = Query(
+        ChangesRequest,
+        ChangePage,
+        Role.READER,
+        "The events after a cursor, `start`, `end` or `@NANOSECONDS`. Waits up to 10 s.",
+    )
+    packed_changes = Query(
+        PackedChangesRequest, PackedPage, Role.READER, "The same with transfers as columns, which is faster."
+    )
+    trial_balance = Query(
+        ReadRequest, TrialBalance, Role.READER, "The totals over all accounts by currency. Amounts are decimal text."
+    )
+    balances = Scan(BalancesRequest, SumPart, Role.READER, "One part of the sums by prefix. Amounts are decimal text.")
+    value_transfers = Scan(ValueDatesRequest, Page[TransferRecord], Role.READER, "A page of a statement by value date.")
+    related_transfers = Scan(
+        RelatedRequest, list[TransferRecord], Role.READER, "A payment from its hold to its refunds."
+    )
+    clock = Query(ReadRequest, LedgerClock, Role.READER, "The ledger's present time, and where days end.")
+    period = Query(ReadRequest, PeriodLock, Role.READER, "The last closed day, and where days end.")
+    close_period = Write(
+        ClosePeriodRequest, WriteReply, Role.CONTROLLER, "Closes all days up to one, for good.", look_at=None
+    )
+    set_day_offset = Write(
+        DayOffsetRequest, WriteReply, Role.CONTROLLER, "Sets where days end.", look_at="`raftpay period show`"
+    )
+    state_digest = Query(
+        DigestAt, StateDigest, Role.MONITOR, "A digest of the ledger for comparing nodes, once `index` is applied."
+    )
+    status = Query(Request, NodeStatus, Role.MONITOR, "How the node sees itself and the cluster.")
+    indicators = Query(SamplesAfter, Samples, Role.MONITOR, "The node's indicators: each second of 15 minutes.")
+    members = Query(Request, MemberList, Role.MONITOR, "Who belongs to the cluster, as the node sees it.")
+    found = Write(
+        BootstrapRequest,
+        Founded,
+        Role.ADMIN,
+        "Bootstraps the cluster with a new, empty ledger. Safe to repeat.",
+        look_at=None,
+    )
+    opening = Query(Request, Opening, Role.ADMIN, "What opening a restored ledger will do.")
+    open_books = Write(
+        OpenLedgerRequest,
+        WriteReply,
+        Role.ADMIN,
+        "Opens a restored ledger for writes. Safe to repeat. Replies with the time and 0.",
+        look_at=None,
+    )
+    take_over = Write(
+        TakeOver,
+        WriteReply,
+        Role.ADMIN,
+        "Lets a standby replace the cluster that it follows, whose ledger becomes read-only for good. `unknown` "
+        "while that is under way: send it again. Replies with the time and 0.",
+        look_at=None,
+    )
+    arm_standby = Write(ArmStandby, bool, Role.ADMIN, "Lets a standby promote itself, or ends that.", look_at=None)
+    rejoin: Write[Rejoin, RejoinState | None] = Write(
+        Rejoin, RejoinState | None, Role.ADMIN, "This node's step of `standby rejoin`. Nil: ask again.", look_at=None
+    )
+    replay = Write(
+        ReplayRequest,
+        tuple[int, bytes],
+        Role.ADMIN,
+        "Brings back lost events. Needs all other roles too.",
+        look_at=None,
+    )
+    admit_writes = Write(Request, WriteReply, Role.ADMIN, "Lets gateways write again after a loss.", look_at=None)
+    pause_automation = Write(
+        Pause, WriteReply, Role.ADMIN, "Holds back automatic steps for a time, for maintenance.", look_at="the status"
+    )
+    add_member = Write(
+        PlacedMember,
+        MembersChanged,
+        Role.ADMIN,
+        "Adds a node, which votes once it has caught up.",
+        look_at="the members",
+    )
+    remove_member = Write(
+        MemberName, MembersChanged, Role.ADMIN, "Removes a node, alive or dead.", look_at="the members"
+    )
+    hand_over = Write(
+        MemberName, int, Role.ADMIN, "Makes a voter the leader. Replies with its term.", look_at="the status"
+    )
+    finish_upgrade = Write(Request, int, Role.ADMIN, "Ends a hold. Replies with the command version.", look_at=None)
+    log_in = Query(
+        Token,
+        str,
+        Role.MONITOR,
+        "Presents a token instead of a certificate, as the first request of a connection. Replies with the token's "
+        "name; wait for that before you send more.",
+    )
+    greet = Query(
+        Greeting,
+        Welcome,
+        Role.MONITOR,
+        "Sends the lineage that the client knows, and returns that of this ledger. If they differ, writes on this "
+        "connection are refused (`restored`).",
+    )
+    report_relay = Write(
+        RelayRequest, RelayReply, Role.READER, "Stores a relay's position, with that right.", look_at=None
+    )
+    steer_relay = Write(
+        SteerRelayRequest, str, Role.ADMIN, "Steers a relay's endpoint.", look_at="`raftpay relay status`"
+    )
+    list_access = Query(ReadRequest, list[AccessInfo], Role.ADMIN, "The access list.")
+    add_access = Write(
+        NarrowAccess,
+        WriteReply,
+        Role.ADMIN,
+        "Grants a role to a new name. Replies with the time and a result number.",
+        look_at=None,
+    )
+    remove_access = Write(
+        AccessName,
+        WriteReply,
+        Role.ADMIN,
+        "Revokes a name, for tokens and certificates, for ever. Replies as `add_access`.",
+        look_at=None,
+    )
+
+
+OPERATIONS: Final[dict[str, Operation[Any, Any]]] = {  # Any: each row has types of its own
+    name: row for name, row in vars(Operations).items() if isinstance(row, Operation)
+}

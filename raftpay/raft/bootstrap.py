@@ -1,0 +1,160 @@
+"""How a node comes to belong to a cluster: an operator founds it, once, or a leader fills it. Owned by the engine.
+
+Nothing here starts by itself. Empty directories, or unreachable peers, do not found a cluster: volumes may not be
+mounted, and the nodes with the books may be down. When connecting, a node says which founding it belongs to
+(members.bootstrap_id), and peers of another one refuse it (transport.refusal).
+"""
+
+import contextlib
+from collections.abc import Callable, Iterable
+
+from raftpay.errors import DiskFullError, MembershipError
+from raftpay.raft.configurations import (
+    BOOTSTRAP_INDEX,
+    SPARES_VERSION,
+    Members,
+    bootstrap_id,
+    decode_members,
+    encode_members,
+    initial_members,
+)
+from raftpay.raft.log import RaftLog
+from raftpay.raft.membership import Membership
+from raftpay.raft.messages import BootstrapNotice, Hello
+from raftpay.raft.options import RaftOptions
+
+
+class Bootstrapper:
+    """send: drops messages for peers that are not connected. on_members: called when the first configuration exists.
+    on_hello_changed: called when this node's description of its directory has changed, so that all peers must be greeted
+    again.
+    """
+
+    def __init__(
+        self,
+        options: RaftOptions,
+        log: RaftLog,
+        membership: Membership,
+        *,
+        send: Callable[[str, BootstrapNotice], None],
+        on_members: Callable[[], None],
+        on_hello_changed: Callable[[], None],
+    ) -> None:
+        self._options, self._log, self._membership = options, log, membership
+        self._send, self._on_members, self._on_hello_changed = send, on_members, on_hello_changed
+
+    # ---- the operator's request
+
+    def found(self, founders: Iterable[str]) -> bool:
+        """Found the cluster with these members. Returns False if it exists already: then nothing changes.
+
+        Every founder must be up with an empty directory, and nobody may have books. Only the first founder by name does
+        it, so that no two start at once. Raises MembershipError or DiskFullError with nothing written.
+        """
+        if self._membership.members:
+            return False
+        name, expected = self._options.name, sorted(self._options.founders)
+        if sorted(founders) != expected:
+            raise MembershipError(
+                f"the cluster file of {name} lists the initial members {', '.join(expected)}, but this request lists "
+                f"{', '.join(sorted(founders))}: give every node the same file"
+            )
+        if name != expected[0]:
+            raise MembershipError(f"{expected[0]}, the first by name, bootstraps the cluster: ask that node")
+        hellos = {**self._membership.hellos, name: self._membership.hello(name)}
+        # A node that has met one with books belongs to its founding, and says so: see `introduced`.
+        belonging = sorted(other for other, hello in hellos.items() if hello.bootstrap_id or not hello.is_fresh)
+        if belonging:
+            raise MembershipError(
+                f"cluster {self._options.cluster_id} already exists ({', '.join(belonging)} belong to it), so it is "
+                "not bootstrapped again. Start the nodes that have its data, with their volumes mounted: they refill "
+                "the empty ones. For a new, empty ledger, use another [cluster] id"
+            )
+        if self.awaited:
+            raise MembershipError(
+                f"{name} cannot reach {', '.join(self.awaited)}: all initial members must be up for a bootstrap",
+                is_passing=True,
+            )
+        members = initial_members(expected, hellos, self._options.clients, self._options.spares)
+        older = [other for other, member in members.items() if member.command_version < SPARES_VERSION]
+        if older and any(member.is_spare for member in members.values()):
+            raise MembershipError(f"spares need command version {SPARES_VERSION}: upgrade {', '.join(older)} first")
+        self._begin_with(members)
+        return True
+
+    def _begin_with(self, members: Members) -> None:
+        self._log.found(members)
+        self._on_members()
+        for peer in self._membership.others:
+            self.tell(peer)
+        self._on_hello_changed()
+
+    # ---- messages from peers
+
+    def hello_received(self, hello: Hello) -> None:
+        """A peer has said who it is. An empty directory belongs to the first founding that it hears of, for good.
+
+        From then on it can only be filled. A directory of an earlier release that joined later has data but does not
+        know its founding: it believes the peers named by its own configuration.
+        """
+        if hello.bootstrap_id and not self._log.bootstrap_id:
+            member = self._membership.members.get(hello.sender)
+            if self._log.is_fresh or (member is not None and member.incarnation == hello.incarnation):
+                with contextlib.suppress(DiskFullError):  # The next hello tries again.
+                    self._log.join(hello.bootstrap_id)
+                    self._on_hello_changed()
+        self.tell(hello.sender)
+
+    def tell(self, peer: str) -> None:
+        """Tell a founder about the foundation if it may not know of it."""
+        hello, member = self._membership.hellos.get(peer), self._membership.members.get(peer)
+        if (
+            self._membership.index == BOOTSTRAP_INDEX
+            and hello is not None
+            and member is not None
+            and hello.members_index == 0
+            and hello.incarnation == member.incarnation
+        ):
+            self._send(peer, BootstrapNotice(encode_members(self._membership.members)))
+
+    def told(self, message: BootstrapNotice) -> None:
+        """A peer reports the foundation: start with it if it means this directory.
+
+        Entries may have arrived before it.
+        """
+        members = decode_members(message.members)
+        me = members.get(self._options.name)
+        if (
+            not self._membership.members
+            and self._log.bootstrap_id in (0, bootstrap_id(message.members))
+            and me is not None
+            and me.incarnation == self._log.hard_state.incarnation
+        ):
+            with contextlib.suppress(DiskFullError):  # The next connection sends it again.
+                self._begin_with(members)
+
+    # ---- waiting
+
+    @property
+    def awaited(self) -> list[str]:
+        """The other founders that are not connected."""
+        heard = {*self._membership.heard, self._options.name}
+        return [name for name in sorted(self._options.founders) if name not in heard]
+
+    @property
+    def waits_for(self) -> str:
+        """What keeps a node without data from taking part, and what to do; "" if nothing does."""
+        if self._membership.members:
+            return ""
+        if self._log.bootstrap_id:
+            return (
+                "the directory was empty, and the cluster exists: its leader fills the directory, which takes a few "
+                "seconds for each million transfers (`raftpay status` shows whether there is a leader). "
+                "If this node's volume is not mounted, stop the node, mount it, and start again"
+            )
+        missing = f" (not reached yet: {', '.join(self.awaited)})" if self.awaited else ""
+        return (
+            "the directory is empty, and no node with data is reachable. If the cluster is new, run `raftpay found` "
+            f"once all its nodes are up{missing}. If it is not, start the others and mount missing volumes; after "
+            "`raftpay restore`, stop the node and put its restored directory in place of this one"
+        )

@@ -1,0 +1,129 @@
+"""Keeps `raftpay reconcile` from bringing back what a point-in-time restore was meant to undo.
+
+Only the operator knows which of the missing transfers were mistakes. Until they are named, nothing is brought back.
+Once they are, the rest is, except what may have depended on them:
+
+1. a post, void or reversal of a withheld transfer, and the rest of its linked chain or transaction;
+2. a payment out of an account that a withheld transfer had funded, and so on downstream;
+3. a payment into an account that a mistake had drained: it may be a refund;
+4. a balancing transfer on any of these accounts: its amount came from their balances.
+"""
+
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from typing import Final
+
+from raftpay.errors import ConfigError
+from raftpay.ledger import TransferFlag, TransferRecord
+from raftpay.reconcile.comparison import REPEATED_TOO_LATE, TransferFate, TransferFinding
+
+_BALANCING: Final = int(TransferFlag.BALANCING_DEBIT | TransferFlag.BALANCING_CREDIT)
+_UNNAMED: Final = "It may be what the restore was meant to undo: see --mistake and --no-mistake"
+_REPEATED: Final = "This mistake was sent again after the restore: reverse it, and stop its sender"
+
+
+class MistakeFilter:
+    """Revises the findings of one comparison, which it must be given in their order.
+
+    mistakes: ids of transfers, transactions or accounts; one that ends with * stands for all that begin so.
+        None named: all may be.
+    unaffected: accounts whose later payments did not depend on the mistakes.
+    known: mistakes that the restore has named. They stay undone too, but may be only the first of many.
+    _withheld, _funded, _drained: transfers and accounts, each with the mistake that it goes back to.
+    _chain: the same for the linked chain that the next transfer belongs to, or "".
+    """
+
+    def __init__(
+        self, mistakes: Collection[str], unaffected: Collection[str] = (), *, known: Collection[str] = ()
+    ) -> None:
+        self.is_named = bool(mistakes)
+        self._ids, self._unaffected = {*mistakes, *known}, set(unaffected)
+        self._prefixes = [name.removesuffix("*") for name in mistakes if name.endswith("*")]
+        self._unseen = dict.fromkeys(mistakes)
+        self._withheld: dict[str, str] = {}
+        self._funded: dict[str, str] = {}
+        self._drained: dict[str, str] = {}
+        self._chain = ""
+
+    def is_mistake(self, id_: str) -> bool:
+        names = [f"{prefix}*" for prefix in self._prefixes if id_.startswith(prefix)]
+        names += [id_] if id_ in self._ids else []
+        for name in names:
+            self._unseen.pop(name, None)
+        return bool(names)
+
+    def check_all_seen(self) -> None:
+        """Raises ConfigError if a name matched nothing: after a typing error the real mistake would be paid."""
+        if self._unseen:
+            raise ConfigError(
+                f"--mistake {', '.join(self._unseen)} matches nothing that the restore left out, so no file was "
+                "written. Check the id. If that transfer is in the restored ledger, reverse it or restore to an "
+                "earlier point"
+            )
+
+    def revise_all(self, legs: Sequence[TransferFinding]) -> list[TransferFinding]:
+        """legs: a single transfer, or all of a transaction. What withholds one of them withholds all."""
+        if len(legs) > 1:
+            records = [leg.record for leg in legs]
+            self._chain = next(
+                filter(None, (one.id if self._is_named(one) else self._cause(one) for one in records)), ""
+            )
+        return [self.revise(leg) for leg in legs]
+
+    def _is_named(self, then: TransferRecord) -> bool:
+        # No short cut: each name that matches must count as seen.
+        names = filter(None, (then.id, then.transaction_id, then.debit_account, then.credit_account))
+        return sum(map(self.is_mistake, names)) > 0
+
+    def revise(self, found: TransferFinding) -> TransferFinding:
+        then = found.then
+        if then is None:
+            return found
+        if not self.is_named:
+            return _withhold(found, _UNNAMED)
+        named = self._is_named(then)
+        cause = then.id if named else self._cause(then)
+        self._chain = cause if then.flags & TransferFlag.LINKED else ""
+        if not cause:
+            return found
+        self._withheld[then.id] = cause
+        if found.fate is not TransferFate.NOTHING or named:
+            self._follow(then, cause)
+        if not named:
+            return _withhold(found, f"It may have depended on the mistake {cause}: pay it anew only if it is owed")
+        if found.fate is TransferFate.AGAIN or found.why == REPEATED_TOO_LATE:
+            return replace(found, fate=TransferFate.OTHERWISE, why=_REPEATED)
+        return (
+            TransferFinding(TransferFate.UNDONE, then)
+            if found.fate in (TransferFate.LOST, TransferFate.DECIDE)
+            else found
+        )
+
+    def _cause(self, then: TransferRecord) -> str:
+        """The mistake that the transfer may have depended on, or ""."""
+        causes = [
+            self._chain,
+            self._withheld.get(then.target_id),
+            self._funded.get(then.debit_account),
+            self._drained.get(then.credit_account),
+        ]
+        if then.flags & _BALANCING:
+            causes += [self._drained.get(then.debit_account), self._funded.get(then.credit_account)]
+        return next(filter(None, causes), "")
+
+    def _follow(self, then: TransferRecord, cause: str) -> None:
+        funded, drained = then.credit_account, then.debit_account
+        if then.flags & TransferFlag.VOID_PENDING:
+            funded, drained = drained, funded
+        # Without the mistake, a drained account has the money that a refund would have given it.
+        is_refund = cause != then.id and funded in self._drained
+        if funded not in self._unaffected and not is_refund:
+            self._funded.setdefault(funded, cause)
+        if drained not in self._unaffected and cause == then.id:
+            self._drained.setdefault(drained, cause)
+
+
+def _withhold(found: TransferFinding, why: str) -> TransferFinding:
+    if found.fate not in (TransferFate.LOST, TransferFate.DECIDE):
+        return found
+    return replace(found, fate=TransferFate.DECIDE, why=why, is_withheld=True)

@@ -1,0 +1,133 @@
+"""Finds the old ledger in the directories that an operator names, and says what a comparison with it cannot show.
+
+A comparison with the wrong data finds nothing missing. So data that cannot have any lost request is refused, and data
+that may have only some of them is reported as such.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+
+from raftpay.backup.rebuild import RebuiltLedger
+from raftpay.errors import ConfigError, DataDirectoryError, Rejected, StorageError
+from raftpay.failover.quorum_loss import survey_disks, surviving_ledger
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.protocol.recovery import EpochInfo
+from raftpay.replica.epochs import Epoch
+from raftpay.storage.directory import ASIDE_PREFIX, read_identity
+from raftpay.storage.hard_state import HardStateFile
+from raftpay.storage.overlay import OverlayDisk
+
+
+@dataclass(frozen=True, slots=True)
+class Ancestry:
+    """Where the new ledger comes from."""
+
+    cluster_id: str
+    bootstrap_id: int
+    # The bootstrap ids of the clusters that had the ledger before, the oldest first.
+    ancestors: Sequence[int]
+    epoch: Epoch | EpochInfo
+
+    @property
+    def lost_id(self) -> int:
+        """The bootstrap id of the cluster that was lost last. Without a loss, that of the predecessor, or 0."""
+        predecessors = {after: before for before, after in pairwise([*self.ancestors, self.bootstrap_id])}
+        return (
+            predecessors.get(self.epoch.lineage, self.epoch.origin_id) if self.epoch.is_open else self.epoch.origin_id
+        )
+
+
+@contextmanager
+def old_ledger_in(
+    paths: Sequence[Path], new: Ancestry, *, to_index: int | None, say: Callable[[str], None]
+) -> Iterator[RebuiltLedger]:
+    """Read the old ledger from these directories, or from the folders into which a rejoin has moved it.
+
+    Raises ConfigError if they do not have it, and otherwise like `survey_disks`.
+    """
+    with ExitStack() as opened:
+        try:
+            old = opened.enter_context(_read(paths, new, to_index))
+        except (ConfigError, DataDirectoryError, Rejected):
+            found = {path: _try_find(path, new) for path in paths}
+            if all(folder in (None, path) for path, folder in found.items()):
+                raise
+            for path, folder in found.items():
+                say(f"Reading the old ledger in {folder}" if folder else f"Ignoring {path}: it lacks the old ledger")
+            old = opened.enter_context(_read([*filter(None, found.values())], new, to_index))
+        yield old
+
+
+@contextmanager
+def _read(paths: Sequence[Path], new: Ancestry, to_index: int | None) -> Iterator[RebuiltLedger]:
+    with surviving_ledger(survey_disks(paths), WindowSizes(), to_index=to_index) as old:
+        check_old_ledger(old, new)
+        if to_index is None and old.bootstrap_id == new.epoch.origin_id and old.replica.ledger.time < new.epoch.time:
+            raise ConfigError(
+                "--old ends before the point from which the new ledger was recovered, so it cannot have what was lost. "
+                "Nothing was compared. Name the latest data of all nodes of the old cluster"
+            )
+        yield old
+
+
+def _try_find(path: Path, new: Ancestry) -> Path | None:
+    """Return the directory if it is of the lost cluster, or else the newest folder set aside in it that is."""
+    for folder in (path, *sorted(path.glob(f"{ASIDE_PREFIX}*"), reverse=True)):
+        try:
+            bootstrap_id = HardStateFile.open(OverlayDisk(folder), read_identity(folder)[0]).bootstrap_id
+        except StorageError:
+            if not folder.is_dir():
+                raise
+            continue  # A node that was rebuilt has set damaged data aside, too.
+        if bootstrap_id == new.lost_id != 0:
+            return folder
+    return None
+
+
+def check_old_ledger(old: RebuiltLedger, new: Ancestry) -> None:
+    """Raise ConfigError if this ledger cannot have acknowledged anything that the new one has lost."""
+    if old.cluster_id != new.cluster_id:
+        raise ConfigError(
+            f"the old ledger belongs to cluster {old.cluster_id}, the new one to {new.cluster_id}. Nothing was "
+            "compared: every payment of one would seem to be missing from the other"
+        )
+    epoch = old.replica.machine.epoch
+    if old.bootstrap_id == new.bootstrap_id != 0:
+        found = "the new ledger itself"
+    elif epoch.is_copy and not new.epoch.is_copy:
+        found = "a test copy, whose payments were not real"
+    elif not epoch.is_open and not epoch.successor:
+        found = "a standby or a restored ledger that never took payments"
+    elif not old.replica.ledger.time and old.bootstrap_id not in new.ancestors:
+        found = "an empty ledger"
+    else:
+        return
+    expected = f"the old cluster (bootstrap id {new.lost_id:x})" if new.lost_id else "the old cluster"
+    raise ConfigError(
+        f"--old names {found}; expected the data of {expected}. Nothing was compared. After `raftpay standby rejoin`, "
+        f"that data is in a folder {ASIDE_PREFIX}TIME in each data directory of the old site"
+    )
+
+
+def unchecked(old: RebuiltLedger, new: Ancestry, *, is_backup: bool) -> Iterator[str]:
+    """Yield a sentence for each place where requests may have been lost that a comparison with `old` cannot see."""
+    epoch = old.replica.machine.epoch
+    # A ledger that was closed for its successor acknowledged nothing after that entry.
+    if not old.is_of_majority and not epoch.successor:
+        source = "this backup" if is_backup else "these disks, which are not a majority of its voters"
+        yield f"The old cluster may have acknowledged requests that never reached {source}."
+    if old.unapplied:
+        yield "The requests after --to-index were not compared."
+    others = [after.origin_id for before, after in pairwise(epoch.line) if after.lineage != before.lineage]
+    if old.bootstrap_id in new.ancestors and new.lost_id in new.ancestors:
+        # The new cluster does not report which of the changes in between were switches without a loss.
+        others += new.ancestors[new.ancestors.index(old.bootstrap_id) : new.ancestors.index(new.lost_id)]
+    for other in dict.fromkeys([*others, new.lost_id]):
+        if other not in (0, old.bootstrap_id):
+            yield (
+                f"Another recovery may have lost requests of the cluster with bootstrap id {other:x}. "
+                "Reconcile with its data too, unless you have already."
+            )

@@ -1,0 +1,615 @@
+"""Plans what `raftpay reconcile --apply` brings back. replay.py sends it.
+
+A plan follows from the two ledgers alone, so an interrupted run needs no file: the next plan lacks what has come back.
+It is made page by page: to show it, again to send it if the ledger has changed since, and to see that nothing is left.
+
+1. Refused ids come first: without them a sender who repeats a refused payment would pay it after all.
+2. All else comes in its old order, by chains and transactions.
+3. What has been decided in the new ledger stands. An older freeze, limit or grant never overrides it.
+4. A transfer counts on its old day, unless that is closed now. A period is closed again only with its old figures.
+5. A capture whose hold has ended comes back as a plain transfer, unless another payment may have replaced it.
+6. A request that does not come back is listed with the reason, even if it would change nothing now.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import date
+from enum import Enum
+from functools import cached_property
+from itertools import islice
+from typing import Final, Protocol, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from raftpay.history.archive import Archive
+from raftpay.history.chain_reader import ChainReader
+from raftpay.ledger import (
+    QUERY_LIMIT_MAX,
+    Access,
+    Account,
+    AccountRecord,
+    AuditEvent,
+    Change,
+    Command,
+    CreateAccounts,
+    CreateTransactions,
+    CreateTransfers,
+    Ledger,
+    Operate,
+    OperatorAction,
+    SetSetting,
+    Transaction,
+    TransactionRecord,
+    Transfer,
+    TransferQuery,
+    TransferRecord,
+    UpdateAccount,
+)
+from raftpay.ledger.change_feed import Lineages, try_position
+from raftpay.ledger.days import DAY_MAX, PERIOD_SETTINGS, Calendar, close_period_setting, day_number, day_offset_setting
+from raftpay.ledger.results import Refusal
+from raftpay.ledger.row import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, VOID
+from raftpay.ledger.rules.batches import LINKED
+from raftpay.ledger.slices import run_slices
+from raftpay.ledger.system_rows import next_successor_id
+from raftpay.ledger.tables.ledger_tables import IMPORTED
+from raftpay.ledger.types import SpendId, Step
+from raftpay.payments.register import FILES
+from raftpay.reconcile.comparison import (
+    CAPTURED_SINCE,
+    REPEATED_TOO_LATE,
+    LedgerComparison,
+    LedgerReader,
+    TransferFate,
+    TransferFinding,
+    as_sent,
+    identity_of,
+    pages,
+    shared_until,
+)
+from raftpay.reconcile.mistakes import MistakeFilter
+
+# So many records fit into one reply, even if all have the most metadata.
+_ASKED_MAX: Final = 400
+_ACTIONS: Final = {
+    "account.frozen": OperatorAction.FREEZE,
+    "account.unfrozen": OperatorAction.UNFREEZE,
+    "account.limit_set": OperatorAction.SET_OVERDRAFT_LIMIT,
+}
+# The first that fits.
+_KINDS: Final = {FORCED: "forced transfers", PENDING: "holds", POST: "posts", ADJUST: "adjustments", VOID: "voids"}
+REDATED: Final = "moved to today"
+CLOSINGS: Final = "period locks"
+_REPEATS: Final = "repeats"
+_MISTAKE: Final = "It is a mistake that you named"
+_INCLUDE: Final = "If it should come back, add --include"
+_SUSPECT: Final = f"The restore may have been meant to undo it. {_INCLUDE}"
+
+_Effect = Operate | UpdateAccount | Access | SetSetting
+T = TypeVar("T")
+
+
+class LiveLedger(LedgerReader, Protocol):
+    """The Client of the new cluster."""
+
+    def lookup_refusals(self, ids: Sequence[str], /) -> list[int]: ...
+
+    def changes(self, after: str, /, *, follow: bool) -> Iterator[Change]: ...
+
+    def replay(self, steps: Sequence[Step], /, *, planned_at: int) -> tuple[int, bytes]: ...
+
+
+class PlanVerdict(Enum):
+    BRING = "bring back"
+    LEFT = "left"
+    """A person must decide. The ledgers do not agree until then."""
+    OMITTED = "omitted"
+    """It is meant to stay out."""
+
+
+class PlanItem(Struct, frozen=True, array_like=True):
+    """Something that is missing: a chain, a transaction, a change, or a refused id.
+
+    kind: a row of the summary. ids: what --include and --skip match; a transaction's own comes first.
+    step: brings it back; None with any other verdict. why: the reason for that. what: a change or an act in words.
+    """
+
+    kind: str
+    ids: Sequence[str]
+    step: Step | None
+    verdict: PlanVerdict = PlanVerdict.BRING
+    why: str = ""
+    records: Sequence[TransferRecord] = ()
+    what: str = ""
+
+    def with_verdict(self, verdict: PlanVerdict, why: str) -> "PlanItem":
+        return replace(self, step=None, verdict=verdict, why=why)
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlanOptions:
+    """What the operator has said. A name that ends with * stands for all ids that begin so.
+
+    certain_until, now_ns: as for `compare_transfers`. undoing: makes one for each plan, or None if all was lost by
+    accident. matched: the names that have matched something so far.
+    """
+
+    certain_until: int
+    now_ns: int
+    mistake_filter: Callable[[], MistakeFilter | None] = lambda: None
+    include: Collection[str] = ()
+    skip: Collection[str] = ()
+    matched: set[str] = field(default_factory=set)
+
+    @cached_property
+    def _lengths(self) -> set[int]:
+        return {len(name) - 1 for name in (*self.include, *self.skip) if name.endswith("*")}
+
+    def is_among(self, names: Collection[str], ids: Sequence[str]) -> bool:
+        if not names:
+            return False
+        patterns = (f"{id_[:length]}*" for id_ in ids for length in self._lengths)
+        found = {name for name in (*ids, *patterns) if name in names}
+        self.matched.update(found)
+        return bool(found)
+
+
+def all_missing(old: Ledger, archive: Archive | None, new: LiveLedger, choices: PlanOptions) -> Iterator[PlanItem]:
+    """A plan. Raises ConfigError at its end if a mistake was named that is not in it.
+
+    old: nothing else uses it. archive: has its sealed rows, if it has dropped any.
+    """
+    yield from lost_refusals(old, archive, new)
+    yield from _Planner(old, new, choices).items()
+
+
+def lost_refusals(old: Ledger, archive: Archive | None, new: LiveLedger | Ledger) -> Iterator[PlanItem]:
+    """The ids that the old ledger had refused, and that are unused in the new one."""
+    row = run_slices(old.changes.before(max(0, shared_until(old, new) - 1))).row
+    # One from before command version 4 has no result, and nobody can ask whether a ledger has it.
+    refused = (pair for pair in _refused_since(old, archive, row) if pair[1].result)
+    while some := dict(islice(refused, _ASKED_MAX)):
+        ids = [*some]
+        results = (
+            run_slices(new.queries.lookup_refusals(ids, None)) if isinstance(new, Ledger) else new.lookup_refusals(ids)
+        )
+        unknown = [id_ for id_, result in zip(ids, results, strict=True) if not result]
+        found = zip(unknown, new.lookup_transfers(unknown), new.lookup_transactions(unknown), strict=True)
+        for id_ in (id_ for id_, transfer, transaction in found if transfer is None and transaction is None):
+            yield PlanItem(
+                "refused ids", [id_], Step(SpendId(id_, some[id_].result, some[id_].place, some[id_].caller))
+            )
+
+
+def _refused_since(old: Ledger, archive: Archive | None, row: int) -> Iterator[tuple[str, Refusal]]:
+    """A refusal has no time, so these are all from the segment of that row on."""
+    if archive is not None:
+        for manifest in (header.manifest for header in archive.sealed.headers[: old.boundaries[0].number]):
+            if manifest.rows.last >= row and manifest.failed.count:
+                failed = ChainReader(archive.disk, archive.store).segment(manifest).failed
+                if "caller" in failed.texts:
+                    numbers = (failed.numbers[name].tolist() for name in ("result", "place"))
+                    yield from zip(failed.texts["id"], map(Refusal, *numbers, failed.texts["caller"]), strict=True)
+    for rows in (segment.rows() for segment in (*old.segments(), old.open_segment()) if segment.last >= row):
+        yield from zip(rows.failed, rows.refusals, strict=True)
+
+
+class _Planner(LedgerComparison):
+    """Makes one plan. Its items may be sent while it goes on.
+
+    _absent: the verdicts on the transfers, and on ("account", id), that do not come back.
+    _differs_from: the first day whose figures by value date will not be those of the old ledger.
+    _expired: the requests of the current page after which their holds ran out.
+    """
+
+    def __init__(self, old: Ledger, new: LiveLedger, choices: PlanOptions) -> None:
+        super().__init__(old, new, choices.certain_until, choices.now_ns)
+        if old.changes.end is None:
+            old.apply(Command(old.time + 1, []))  # Only since command version 4 is everything an event.
+        self._live, self._choices, self._mistake_filter = new, choices, choices.mistake_filter()
+        self._since = max(0, shared_until(old, new) - 1)
+        self._absent: dict[str | tuple[str, str], PlanVerdict] = {}
+        self._calendar, self._differs_from, self._expired = Calendar.of(old.settings), DAY_MAX, set[str]()
+        self._today = self._calendar.day_of(choices.now_ns)
+        # The lost captures of the current page whose holds have ended in the new ledger, and those holds.
+        self._ended_holds: dict[str, TransferRecord] = {}
+        # The transfers of the old ledger that count, or will count, on another day in the new one, with that day.
+        self._new_days: dict[str, int] = {}
+
+    def items(self) -> Iterator[PlanItem]:
+        for records in pages(self._new.query_transfers, TransferQuery(time_from=self._since, limit=QUERY_LIMIT_MAX)):
+            for found in self.scan_new(records):
+                yield self._settled(
+                    PlanItem("transfers", [found.record.id], None, PlanVerdict.LEFT, found.why, [found.record])
+                )
+        units = _units(events_since(self._old, self._since))
+        while some := list(islice(units, _ASKED_MAX)):
+            yield from map(self._settled, self._items_of(some))
+        if self._mistake_filter is not None:
+            self._mistake_filter.check_all_seen()
+
+    def _settled(self, item: PlanItem) -> PlanItem:
+        if self._choices.is_among(self._choices.skip, item.ids) and item.verdict is not PlanVerdict.OMITTED:
+            item = item.with_verdict(PlanVerdict.OMITTED, "You named it with --skip")
+        if item.verdict is not PlanVerdict.BRING and item.kind != _REPEATS:
+            self._differs_from = min([self._differs_from, *map(self._counted_on, item.records)])
+            self._absent.update((record.id, item.verdict) for record in item.records)
+            self._absent.update((("account", id_), item.verdict) for id_ in item.ids if item.kind == "accounts")
+        return item
+
+    def _items_of(self, units: Sequence[list[Change]]) -> Iterator[PlanItem]:
+        events = [event for unit in units for event in unit]
+        placed = [event.transfer for event in events if event.transfer is not None]
+        self._ended_holds.clear()
+        findings = {found.record.id: found for part in _parts(placed) for found in self.compare_old(part)}
+        self._expired = self._last_before_expiry(placed)
+        lost = (found.record for found in findings.values() if found.fate is TransferFate.LOST)
+        ids = [*{id_: None for record in lost for id_ in (record.id, record.transaction_id) if id_}]
+        spent = {id_ for id_, result in _looked_up(self._live.lookup_refusals, ids).items() if result}
+        accounts = _looked_up(self._new.lookup_accounts, [event.account_id for event in events if event.account_id])
+        for unit in units:
+            if unit[0].account is not None:
+                yield from self._accounts([event.account for event in unit if event.account], accounts)
+            elif unit[0].transfer is None:
+                yield from self._change(unit, accounts.get(unit[0].account_id))
+            elif self._mistake_filter is None and len(unit) == 1 and _is_back(findings.get(unit[0].transfer.id)):
+                continue
+            elif legs := [findings[one.transfer.id] for one in unit if one.transfer and one.transfer.id in findings]:
+                yield from self._transfers(legs, unit[-1].transaction, spent)
+
+    def _last_before_expiry(self, rows: Sequence[TransferRecord]) -> set[str]:
+        """A successor follows the request that made it."""
+        makers = {row.id: rows[at - row.is_successor].id for at, row in enumerate(rows) if row.flags & PENDING}
+        found = _looked_up(self._old.lookup_transfers, [*makers, *map(next_successor_id, makers)])
+        newest = (found[id_] for id_ in makers if found[next_successor_id(id_)] is None)
+        return {makers[row.id] for row in newest if row and self.pending_status(row) == "expired"}
+
+    # ---- periods
+
+    def _counted_on(self, record: TransferRecord) -> int:
+        """The number of its value date; DAY_MAX if it moved no money."""
+        if record.flags & (PENDING | VOID) or not record.amount:
+            return DAY_MAX
+        return self._calendar.value_day(day_number(record.value_date) if record.value_date else 0, record.timestamp)
+
+    def _note(self, now: TransferRecord, then: TransferRecord | None) -> None:
+        super()._note(now, then)
+        if len(days := {self._counted_on(now), DAY_MAX if then is None else self._counted_on(then)}) > 1:
+            self._differs_from = min(self._differs_from, *days)
+            if then is not None:
+                self._new_days[now.id] = self._counted_on(now)
+
+    def _moves_to_today(self, record: TransferRecord) -> bool:
+        """Whether its old day is closed now, or is before the day of the transfer that it reverses."""
+        day, earliest = self._counted_on(record), 0
+        if day >= self._today:
+            return False
+        if record.flags & REVERSAL and (target := self._old.lookup_transfers([record.target_id])[0]):
+            earliest = self._new_days.get(target.id, self._counted_on(target))
+        return day <= self._closed or day < earliest
+
+    @cached_property
+    def _closed(self) -> int:
+        """The last day that has been closed in the new ledger since they parted, or 0."""
+        days = (subject.removeprefix("period ") for subject in self._decided if subject.startswith("period "))
+        return max(map(day_number, map(date.fromisoformat, days)), default=0)
+
+    def _of_period(self, item: PlanItem, change: SetSetting) -> PlanItem:
+        is_lock, number = item.kind == CLOSINGS, int(change.value)
+        if is_lock and number <= self._closed:
+            return item.with_verdict(PlanVerdict.OMITTED, "That day is closed in the new ledger already")
+        if not is_lock and self._closed:
+            return item.with_verdict(
+                PlanVerdict.OMITTED, "A period was closed in the new ledger, whose days therefore stand"
+            )
+        if self._choices.is_among(self._choices.include, item.ids):
+            return item
+        if is_lock and number >= self._differs_from:
+            why = "Payments of this period are missing or new, so it would be closed with other figures than before"
+            return item.with_verdict(PlanVerdict.LEFT, f"{why}. {_INCLUDE}")
+        return item if self._mistake_filter is None else item.with_verdict(PlanVerdict.LEFT, _SUSPECT)
+
+    # ---- accounts
+
+    def _accounts(self, chain: list[AccountRecord], found: dict[str, AccountRecord | None]) -> Iterator[PlanItem]:
+        missing = []
+        for then in chain:
+            if (now := found[then.id]) is None and self._is_mistake(then.id):
+                yield PlanItem("accounts", [then.id], None, PlanVerdict.OMITTED, _MISTAKE)
+            elif now is None:
+                missing.append(then)
+            elif identity_of(now) != identity_of(then):
+                why = "Its id belongs to an account with another currency, code, reference or flags now"
+                item = PlanItem(
+                    "accounts", [then.id], None, PlanVerdict.LEFT, f"{why}. If it is the same, add --include"
+                )
+                yield from [] if self._choices.is_among(self._choices.include, item.ids) else [item]
+            elif self._was_opened_otherwise(then, now):
+                why = "It was opened again with another limit or other metadata, and that stands"
+                yield PlanItem("account changes", [then.id], None, PlanVerdict.OMITTED, why)
+        if missing:
+            events = [_as_opened(one, is_last=one is missing[-1]) for one in missing]
+            yield PlanItem("accounts", [one.id for one in missing], Step(CreateAccounts(events, chain[0].by)))
+
+    def _was_opened_otherwise(self, then: AccountRecord, now: AccountRecord) -> bool:
+        """Whether its limit or metadata differs, and no later change in the new ledger explains that."""
+        differs = {
+            "limit_set": now.overdraft_limit != then.overdraft_limit,
+            "metadata_set": now.metadata != then.metadata,
+        }
+        return any(differs[kind] and f"account.{kind} {now.id}" not in self._decided for kind in differs)
+
+    def _is_mistake(self, id_: str) -> bool:
+        return self._mistake_filter is not None and self._mistake_filter.is_mistake(id_)
+
+    # ---- changes to accounts, and acts
+
+    @cached_property
+    def _decided(self) -> dict[str, set[int]]:
+        """When each subject was changed in the new ledger. What has come back has its old time there."""
+        times: dict[str, set[int]] = {}
+        for event in self._live.changes(f"@{self._since}" if self._since else "start", follow=False):
+            if event.by and (subject := _subject(event)):
+                times.setdefault(subject, set()).add(event.time)
+        return times
+
+    def _change(self, unit: list[Change], now: AccountRecord | None) -> Iterator[PlanItem]:
+        event, act = unit[0], unit[-1].act
+        times = self._decided.get(_subject(event), set())
+        if event.time in times or (not event.by and now is not None and _is_in_force(event, now)):
+            return
+        change, name = self._effect(event), event.account_id or _subject(event).partition(" ")[2]
+        ids, kind = [name, *([f"act {event.time}"] if act else [])], "account changes" if event.account_id else "acts"
+        kind = CLOSINGS if act.startswith("close_period ") else kind
+        item = PlanItem(kind, ids, self._step(unit, change), what=act or _described(event))
+        if change is None:
+            yield PlanItem(kind, ids[-1:], item.step, what=act)
+        elif self._is_mistake(name):
+            yield item.with_verdict(PlanVerdict.OMITTED, _MISTAKE)
+        elif isinstance(change, SetSetting) and not change.key.startswith(PERIOD_SETTINGS):
+            yield item  # With other decimals now, the ledger stops here: later amounts would mean something else.
+        elif event.time < max(times, default=0):
+            yield item.with_verdict(PlanVerdict.OMITTED, "It was changed again in the new ledger, and that stands")
+        elif isinstance(change, SetSetting):
+            yield self._of_period(item, change)
+        elif verdict := self._absent.get(("account", event.account_id)):
+            yield item.with_verdict(verdict, f"It needs the account {name}")
+        elif (
+            self._mistake_filter is None or _is_revocation(change) or self._choices.is_among(self._choices.include, ids)
+        ):
+            yield item
+        else:
+            yield item.with_verdict(PlanVerdict.LEFT, _SUSPECT)
+
+    def _effect(self, event: Change) -> _Effect | None:
+        """None for an act of which only the record comes back, such as a change of members."""
+        if event.metadata is not None:
+            return UpdateAccount(event.account_id, dict(event.metadata), event.by)
+        if event.account_id:
+            # An event does not say whether its limit was forced, and either way it is meant to hold.
+            action = _ACTIONS[event.kind] if event.overdraft_limit is None else OperatorAction.FORCE_OVERDRAFT_LIMIT
+            return Operate(action, event.account_id, event.overdraft_limit or 0, event.by)
+        kind, _, name = _subject(event).partition(" ")
+        if kind == "period":
+            return close_period_setting(date.fromisoformat(name))
+        if kind == "offset":
+            return day_offset_setting(int(event.act.split(" ")[1]))
+        if kind == "unit":
+            return SetSetting(f"unit/{name}", self._old.settings.get(f"unit/{name}", b""), expected=b"")
+        # As it was in the end: a token that was revoked later must not be valid for a moment.
+        return self._old.access[name] if kind == "access" else None
+
+    def _step(self, unit: list[Change], change: _Effect | None) -> Step:
+        last = unit[-1]
+        if not last.act:
+            assert isinstance(change, Operate | UpdateAccount), "all others are acts"
+            return Step(change, last.time)
+        (record,) = self._old.lookup_transfers([f"act {last.time}"])
+        assert record is not None, "the event was made from it"
+        assert not isinstance(change, UpdateAccount), "that is no act"
+        return Step(AuditEvent(record.reference.removesuffix(f" {last.act}"), last.act, change), last.time)
+
+    # ---- transfers
+
+    def judge(self, then: TransferRecord, target: TransferRecord | None, *, is_in_chain: bool) -> TransferFinding:
+        if target is not None and then.flags & POST and self.pending_status(target) not in ("", "pending"):
+            self._ended_holds[then.id] = target
+        if target is None or not then.hold_id or target.pending_status in ("", "pending"):
+            return TransferFinding(TransferFate.LOST, then)
+        status = target.pending_status
+        if then.flags & VOID and not (is_in_chain or then.transaction_id):
+            return TransferFinding(
+                TransferFate.NOTHING, then, why=f"Its hold is {status} in the new ledger, so it would change nothing"
+            )
+        if then.flags & POST and self._would_charge_twice(then, target):
+            return TransferFinding(
+                TransferFate.OTHERWISE, then, why=f"{CAPTURED_SINCE}, and does not allow both captures"
+            )
+        if status != "expired" and then.flags & VOID:
+            return TransferFinding(
+                TransferFate.OTHERWISE, then, why=f"Its hold was {status} in the new ledger, under another id"
+            )
+        return TransferFinding(TransferFate.LOST, then)
+
+    def _would_charge_twice(self, capture: TransferRecord, hold: TransferRecord) -> bool:
+        """Whether the hold, which has ended in the new ledger, would get a second final capture or exceed its total."""
+        if not self._may_be_captured_since(hold):
+            return False
+        if hold.pending_status == "posted" and not capture.flags & KEEP_REST:
+            return True
+        row = self._holds[hold.id]
+        while (successor := self._old.lookup_transfers([next_successor_id(row.id)])[0]) is not None:
+            row = successor
+        return (hold.captured or 0) + capture.amount > (row.hold_total if row.is_successor else row.amount)
+
+    def _transfers(
+        self, legs: list[TransferFinding], whole: TransactionRecord | None, spent: set[str]
+    ) -> Iterator[PlanItem]:
+        if legs[0].record.debit_account == FILES and any(leg.fate is TransferFate.LOST for leg in legs):
+            # `raftpay pay` ties its own records together, but reads each by itself.
+            legs = [leg for leg in legs if leg.fate is TransferFate.LOST]
+        revised = legs if self._mistake_filter is None else self._mistake_filter.revise_all(legs)
+        if all(leg.fate is TransferFate.AGAIN for leg in revised):
+            return
+        records = [leg.record for leg in legs]
+        ids = [*([whole.id] if whole else []), *(record.id for record in records)]
+        if all(leg.fate is TransferFate.AGAIN or leg.why == REPEATED_TOO_LATE for leg in revised):
+            # What --include has brought back looks like its sender's repeat, and has been decided.
+            if not self._choices.is_among(self._choices.include, ids) or self._choices.is_among(
+                self._choices.skip, ids
+            ):
+                why = f"{REPEATED_TOO_LATE}. Refund what was not owed, then add --skip"
+                yield PlanItem(_REPEATS, ids, None, PlanVerdict.LEFT, why, records)
+            return
+        kind, day = _kind_of(records, whole), min(map(self._counted_on, records))
+        if moved := [record.id for record in records if self._moves_to_today(record)]:
+            self._new_days.update(dict.fromkeys(ids if whole else moved, self._today))
+            kind, self._differs_from = REDATED, min(self._differs_from, day)
+        item = PlanItem(kind, ids, self._made_again(records, whole), records=records)
+        verdict, why = self._obstacle(legs, revised)
+        if verdict is PlanVerdict.BRING and not spent.isdisjoint(ids):
+            verdict, why = PlanVerdict.LEFT, "The new ledger has refused its id: pay it anew if it is still owed"
+        yield self._unless_doubtful(item, revised) if verdict is PlanVerdict.BRING else item.with_verdict(verdict, why)
+
+    def _obstacle(self, legs: list[TransferFinding], revised: list[TransferFinding]) -> tuple[PlanVerdict, str]:
+        """What no --include can lift."""
+        if any(leg.fate is TransferFate.UNDONE for leg in revised):
+            return PlanVerdict.OMITTED, _MISTAKE
+        if legs[0].fate is TransferFate.NOTHING:
+            return PlanVerdict.OMITTED, legs[0].why
+        for leg, later in zip(legs, revised, strict=True):
+            if leg.fate is not TransferFate.LOST:
+                return PlanVerdict.LEFT, leg.why or later.why or f"The new ledger has {leg.record.id} in another form"
+        for record in (leg.record for leg in legs):
+            for account_id in (record.debit_account, record.credit_account):
+                if verdict := self._absent.get(("account", account_id)):
+                    return verdict, f"It needs the account {account_id}"
+            if verdict := self._absent.get(record.target_id):
+                return verdict, f"It needs the transfer {record.target_id}"
+        return PlanVerdict.BRING, ""
+
+    def _unless_doubtful(self, item: PlanItem, legs: list[TransferFinding]) -> PlanItem:
+        include = self._choices.include
+        ended = (self._ended_holds[one.id] for one in item.records if one.id in self._ended_holds)
+        why = next((leg.why.rpartition(": ")[0] for leg in legs if leg.is_withheld), "")
+        why = why or next(filter(None, map(self._replacement, ended)), "")
+        if why:
+            # It may be the refund of a mistake or a second charge, which no prefix is to sweep in.
+            include = [id_ for id_ in item.ids if id_ in include and not id_.endswith("*")]
+        else:
+            why = next(filter(None, map(self.doubt, filter(self._can_be_doubtful, item.records))), "")
+        return (
+            item.with_verdict(PlanVerdict.LEFT, f"{why}. {_INCLUDE}")
+            if why and not self._choices.is_among(include, item.ids)
+            else item
+        )
+
+    def _made_again(self, records: list[TransferRecord], whole: TransactionRecord | None) -> Step:
+        events = [_as_made(one, is_linked=whole is None and one is not records[-1]) for one in records]
+        for place, event in enumerate(events):
+            if (hold := self._ended_holds.get(event.id)) and self.pending_status(hold) != "expired":
+                events[place] = _without_hold(event)
+        expired, by = [one.id for one in records if one.id in self._expired], records[0].by
+        day = 0 if records[0].debit_account == FILES else self._calendar.day_of(records[0].timestamp)
+        if whole is None:
+            return Step(CreateTransfers(events, by), expired=expired, day=day)
+        transaction = Transaction(whole.id, events, whole.conditions, whole.metadata or None, whole.reverses)
+        return Step(CreateTransactions([transaction], by), expired=expired, day=day)
+
+
+def events_since(ledger: Ledger, time: int) -> Iterator[Change]:
+    """As `Client.changes` with "@time"."""
+    at = run_slices(ledger.changes.before(time))
+    while not ledger.changes.is_end(at):
+        page = run_slices(ledger.changes.page(at, limit=_ASKED_MAX, lineages=Lineages("0"), since=time))
+        after = try_position(page.cursor) or ledger.changes.extent
+        assert time or len(page.items) == sum(after) - sum(at), "an event that is skipped here would be lost for good"
+        yield from page.items
+        at, time = after, time if "@" in page.cursor else 0
+
+
+def _units(events: Iterable[Change]) -> Iterator[list[Change]]:
+    """Chains, transactions, and changes with the acts that record them.
+
+    Expiries and the ledger's own accounts, which have a space in their ids, follow by themselves.
+    """
+    unit: list[Change] = []
+    for event in (event for event in events if event.kind != "hold.expired" and " " not in event.account_id):
+        if (
+            unit
+            and not unit[-1].is_linked
+            and not (event.act and unit[-1].kind in _ACTIONS and event.time == unit[-1].time)
+        ):
+            yield unit
+            unit = []
+        unit.append(event)
+    yield from [unit] if unit else []
+
+
+def _is_back(found: TransferFinding | None) -> bool:
+    return found is None or found.fate is TransferFate.AGAIN
+
+
+def _parts(items: Sequence[T]) -> Iterator[Sequence[T]]:
+    return (items[first : first + _ASKED_MAX] for first in range(0, len(items), _ASKED_MAX))
+
+
+def _looked_up(lookup: Callable[[Sequence[str]], list[T]], ids: Sequence[str]) -> dict[str, T]:
+    return {id_: found for part in _parts(ids) for id_, found in zip(part, lookup(part), strict=True)}
+
+
+def _subject(event: Change) -> str:
+    """What a change or an act decides, as "KIND NAME"; "" for other events."""
+    if event.act:
+        verb, name = [*event.act.split(" "), ""][:2]
+        if verb == "set_day_offset":
+            return "offset day-offset"
+        return f"{verb.rpartition('_')[2]} {name}"
+    is_change = event.account_id and event.account is None
+    return f"{event.kind.replace('unfrozen', 'frozen')} {event.account_id}" if is_change else ""
+
+
+def _described(event: Change) -> str:
+    if event.kind not in _ACTIONS:
+        return f"update {event.account_id}"
+    limit = "" if event.overdraft_limit is None else f" {event.overdraft_limit}"
+    return f"{_ACTIONS[event.kind].name.lower()} {event.account_id}{limit}"
+
+
+def _is_in_force(event: Change, now: AccountRecord) -> bool:
+    """Of the notes with which a ledger sums up its state at the switch to command version 4."""
+    return now.status == "frozen" if event.kind == "account.frozen" else now.overdraft_limit == event.overdraft_limit
+
+
+def _is_revocation(change: _Effect) -> bool:
+    return isinstance(change, Access) and not change.role
+
+
+def _as_opened(then: AccountRecord, *, is_last: bool) -> Account:
+    flags, metadata = then.flags & ~LINKED if is_last else then.flags, then.metadata or None
+    return Account(
+        then.id, then.currency, then.code, flags, then.reference, then.overdraft_limit, then.created_at, metadata
+    )
+
+
+def _as_made(then: TransferRecord, *, is_linked: bool) -> Transfer:
+    event = as_sent(then)
+    flags = (event.flags or then.flags) & ~LINKED | LINKED * is_linked
+    # A void releases whatever is left, also if a capture before it stays out.
+    amount = None if flags & VOID else event.amount
+    event = replace(event, amount=amount, flags=flags, timestamp=then.timestamp if flags & IMPORTED else 0)
+    return replace(event, debit_account="", credit_account="") if flags & REVERSAL else event
+
+
+def _without_hold(capture: Transfer) -> Transfer:
+    """The nodes do this themselves for an expired hold, because a hold can expire after the plan was made."""
+    return replace(capture, flags=capture.flags & ~(POST | KEEP_REST), target_id="")
+
+
+def _kind_of(records: Sequence[TransferRecord], whole: TransactionRecord | None) -> str:
+    if records[0].debit_account == FILES:
+        return "records of paid files"
+    if whole is not None or len(records) > 1:
+        return "chains" if whole is None else "transactions"
+    return next((kind for flag, kind in _KINDS.items() if records[0].flags & flag), "transfers")

@@ -1,0 +1,175 @@
+"""Sends a plan (planner.py) to the new ledger, and sums it up. ledger/rules/replays.py has the rules that the nodes apply."""
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from itertools import accumulate, islice
+from typing import IO, Final
+
+import msgspec
+
+from raftpay.errors import OutcomeUnknown
+from raftpay.ledger import Access, AuditEvent, CreateAccounts, Operate, SetSetting, UpdateAccount
+from raftpay.ledger.results import (
+    AccessResult,
+    CreateAccountResult,
+    CreateTransferResult,
+    OperatorResult,
+    Result,
+    SettingResult,
+)
+from raftpay.ledger.rules.replays import AHEAD, MALFORMED, STALE
+from raftpay.ledger.types import Step
+from raftpay.reconcile.comparison import is_conclusion
+from raftpay.reconcile.planner import CLOSINGS, LiveLedger, PlanItem, PlanVerdict
+from raftpay.reconcile.report import FindingTotals
+
+# Of one request, unless a single chain is larger. Nodes apply it without compiled code.
+_EVENTS_MAX: Final = 1000
+_BYTES_MAX: Final = 1 << 19
+# A plan is made anew after each reply that was lost.
+_PLANS_MAX: Final = 10
+_RESULTS: Final[dict[type, type[Result]]] = {
+    CreateAccounts: CreateAccountResult,
+    Operate: OperatorResult,
+    UpdateAccount: OperatorResult,
+    Access: AccessResult,
+    SetSetting: SettingResult,
+}
+_OTHER_RESULTS: Final = {AHEAD: "it is dated after the nodes' clocks", MALFORMED: "it is malformed"}
+
+
+@dataclass(slots=True)
+class PlanSummary:
+    """A plan in short. kinds: what can come back. ids: of all of that, if they were asked for."""
+
+    kinds: dict[str, FindingTotals] = field(default_factory=lambda: defaultdict(FindingTotals))
+    ids: list[str] = field(default_factory=list)
+    left: list[PlanItem] = field(default_factory=list)
+    omitted: list[PlanItem] = field(default_factory=list)
+
+    @property
+    def count(self) -> int:
+        return sum(tally.count for tally in self.kinds.values())
+
+
+def spool_plan(file: IO[bytes], items: Iterator[PlanItem]) -> Iterator[PlanItem]:
+    """Passes a plan on, and writes it down for `read_spooled_plan`: that is much faster than to make it again."""
+    while some := list(islice(items, _EVENTS_MAX)):
+        file.write(msgspec.json.encode(some) + b"\n")
+        yield from some
+
+
+def read_spooled_plan(file: IO[bytes]) -> Iterator[PlanItem]:
+    file.seek(0)
+    for line in file:
+        yield from msgspec.json.decode(line, type=list[PlanItem])
+
+
+def summarize_plan(items: Iterable[PlanItem], *, with_ids: bool = False) -> PlanSummary:
+    plan = PlanSummary()
+    for item in items:
+        if item.verdict is not PlanVerdict.BRING:
+            (plan.left if item.verdict is PlanVerdict.LEFT else plan.omitted).append(item)
+        elif not (_concludes(item) and any(one.records for one in plan.left)):
+            tally = plan.kinds[item.kind]
+            for name in item.ids if item.kind == "accounts" else [item.what or item.ids[0]]:
+                tally.add(name)
+            for record in item.records:
+                tally.add_amount(record.currency, record.amount)
+            plan.ids += item.ids if with_ids else ()
+    return plan
+
+
+def dropped_since(plan: PlanSummary, rest: PlanSummary, items: Iterable[PlanItem]) -> PlanSummary:
+    """Sum up those items of `plan` that were to come back, and that the later plan `rest` leaves out.
+
+    That happens if the new ledger changes meanwhile. Only then are the items read.
+    """
+    before, after = ({tuple(item.ids) for item in (*one.left, *one.omitted)} for one in (plan, rest))
+    dropped = after - before
+    return (
+        summarize_plan((item for item in items if tuple(item.ids) in dropped), with_ids=True)
+        if dropped
+        else PlanSummary()
+    )
+
+
+def _concludes(item: PlanItem) -> bool:
+    """Whether it says that a file is paid. That must not come back while one of its payments may be missing."""
+    return any(map(is_conclusion, item.records))
+
+
+def replay_plan(
+    plan: Callable[[], Iterable[PlanItem]], new: LiveLedger, *, planned_at: int, keeps_going: bool
+) -> list[PlanItem]:
+    """Send what can come back. Returns what the ledger would have refused: the first only, unless it keeps going.
+
+    plan: makes one from the ledgers as they are. planned_at: a time that the new ledger has reached.
+    Raises ClientError. It is always safe to call this again.
+    """
+    for _ in range(_PLANS_MAX):
+        sender = _Sender(new, planned_at, keeps_going=keeps_going)
+        if all(map(sender.send, _batches(plan()))) or not sender.is_stale:
+            return sender.refused
+        planned_at = sender.planned_at
+    raise OutcomeUnknown("replies keep getting lost, or somebody else reconciles too", "Run the same command again")
+
+
+def _batches(items: Iterable[PlanItem]) -> Iterator[list[PlanItem]]:
+    batch, events, size_bytes, is_whole = list[PlanItem](), 0, 0, True
+    for item in items:
+        is_whole = is_whole and not (item.verdict is PlanVerdict.LEFT and item.records)
+        if item.step is None or (_concludes(item) and not is_whole):
+            continue
+        own_bytes, weight = len(msgspec.msgpack.encode(item.step)), item.step.weight
+        if batch and (events + weight > _EVENTS_MAX or size_bytes + own_bytes > _BYTES_MAX):
+            yield batch
+            batch, events, size_bytes = [], 0, 0
+        batch.append(item)
+        events, size_bytes = events + weight, size_bytes + own_bytes
+    yield batch
+
+
+class _Sender:
+    """Sends one plan. is_stale: the ledger has changed so that it needs a new one."""
+
+    def __init__(self, new: LiveLedger, planned_at: int, *, keeps_going: bool) -> None:
+        self._new, self._keeps_going = new, keeps_going
+        self.planned_at, self.is_stale = planned_at, False
+        self.refused: list[PlanItem] = []
+
+    def send(self, batch: list[PlanItem]) -> bool:
+        """Returns whether to go on."""
+        waiting, size = deque(batch), len(batch)
+        while waiting:
+            batch = [waiting.popleft() for _ in range(min(size, len(waiting)))]
+            batch = [item for item in batch if not (self.refused and (_concludes(item) or item.kind == CLOSINGS))]
+            if not (steps := [item.step for item in batch if item.step is not None]):
+                continue
+            self.planned_at, results = self._new.replay(steps, planned_at=self.planned_at)
+            if not any(results):
+                size *= 2
+                continue
+            firsts = accumulate((step.weight for step in steps), initial=0)
+            place, number = next((place, results[first]) for place, first in enumerate(firsts) if results[first])
+            reason = "" if number == STALE else _reason(steps[place], number)
+            # Another transfer has just taken the id, and later steps must not post or reverse that one.
+            if number == STALE or reason.startswith("exists_with"):
+                self.is_stale = True
+                return False
+            if reason != "exists":
+                self.refused.append(
+                    batch[place].with_verdict(PlanVerdict.LEFT, f"The ledger would refuse it now: {reason}")
+                )
+                if not self._keeps_going:
+                    return False
+            # What follows a refusal was sent in vain, so send little while they are frequent.
+            waiting.extendleft(reversed(batch[place + 1 :]))
+            size = 2 * (place + 1)
+        return True
+
+
+def _reason(step: Step, number: int) -> str:
+    asked = step.request.change if isinstance(step.request, AuditEvent) else step.request
+    return _OTHER_RESULTS.get(number) or _RESULTS.get(type(asked), CreateTransferResult)(number).wire_name

@@ -1,0 +1,422 @@
+"""Sums up what a comparison of two books has found, and writes what is missing into files that bring it back.
+
+There are four files: accounts for `raftpay account load`, payments for `raftpay pay`, transactions and
+whatever has metadata for `raftpay transaction load`, and what a person has to decide, each with the command that does
+it. Nothing that is missing is left out of them, except transfers that moved no money in the end, and mistakes that the
+restore was meant to undo.
+"""
+
+import os
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from itertools import groupby
+from pathlib import Path
+from typing import Final, Self, TextIO
+
+from raftpay import money
+from raftpay.app.json_lines import Event, line_of
+from raftpay.errors import ConfigError, StorageError
+from raftpay.ledger import (
+    AUDIT_ACCOUNT,
+    Account,
+    AccountFlag,
+    AccountRecord,
+    Condition,
+    Ledger,
+    Transaction,
+    TransferFlag,
+    TransferRecord,
+)
+from raftpay.ledger.fields import encode_metadata
+from raftpay.money.units import NO_UNITS, Units, units_in
+from raftpay.payments import csv_writer, moment
+from raftpay.payments.csv_export import ACCOUNT_COLUMNS, PAYMENT_COLUMNS, account_line, payment_line
+from raftpay.reconcile.comparison import (
+    UNSAFE_TO_RESEND,
+    AccountFinding,
+    LedgerReader,
+    TransferFate,
+    TransferFinding,
+    as_sent,
+    compare_accounts,
+    compare_transfers,
+    identity_of,
+    revise_transaction,
+    transaction_as_sent,
+)
+from raftpay.reconcile.mistakes import MistakeFilter
+
+DECISION_COLUMNS: Final = ("why", "command", "id", "debit_account", "credit_account", "amount", "currency", "time")
+# How many of a kind a summary names.
+_NAMED_MAX: Final = 20
+_TARGETED: Final = {
+    TransferFlag.POST_PENDING: "--post",
+    TransferFlag.ADJUST: "--adjust",
+    TransferFlag.VOID_PENDING: "--void",
+    TransferFlag.REVERSAL: "--reverse",
+}
+_EXACT: Final = int(
+    TransferFlag.BALANCING_DEBIT
+    | TransferFlag.BALANCING_CREDIT
+    | TransferFlag.CLOSING_DEBIT
+    | TransferFlag.CLOSING_CREDIT
+)
+_OPTIONS: Final = (TransferFlag.PENDING, *TransferFlag(_EXACT), TransferFlag.FORCED, TransferFlag.KEEP_REST)
+_LIMITS: Final = {
+    "debit": AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS,
+    "credit": AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS,
+}
+
+
+@dataclass(slots=True)
+class FindingTotals:
+    """Findings of one kind. amounts: minor units by currency. first: the ids of the first ones."""
+
+    count: int = 0
+    amounts: dict[str, int] = field(default_factory=dict)
+    first: list[str] = field(default_factory=list)
+
+    def add(self, id_: str, currency: str = "", amount: int = 0) -> None:
+        self.count += 1
+        if currency:
+            self.add_amount(currency, amount)
+        if len(self.first) < _NAMED_MAX:
+            self.first.append(id_)
+
+    def add_amount(self, currency: str, amount: int) -> None:
+        self.amounts[currency] = self.amounts.get(currency, 0) + amount
+
+
+@dataclass(slots=True)
+class ReconcileSummary:
+    """open_holds: pending transfers that are open only because their post or void is missing.
+
+    altered_accounts: those with another identity, status, overdraft limit or metadata than before.
+    missing_refusals: ids that only the old ledger has refused. The caller adds them from `lost_refusals`.
+    """
+
+    transfers: dict[TransferFate, FindingTotals] = field(
+        default_factory=lambda: {fate: FindingTotals() for fate in TransferFate}
+    )
+    open_holds: FindingTotals = field(default_factory=FindingTotals)
+    missing_accounts: FindingTotals = field(default_factory=FindingTotals)
+    altered_accounts: FindingTotals = field(default_factory=FindingTotals)
+    missing_refusals: FindingTotals = field(default_factory=FindingTotals)
+
+    @property
+    def is_good(self) -> bool:
+        """Whether everything that was in the old books is in the new ones."""
+        missing = (TransferFate.OTHERWISE, TransferFate.LOST, TransferFate.DECIDE)
+        counts = [self.transfers[fate].count for fate in missing]
+        return not any((*counts, self.missing_accounts.count, self.altered_accounts.count, self.missing_refusals.count))
+
+
+def reconcile(
+    old: Ledger,
+    new: LedgerReader,
+    *,
+    certain_until: int,
+    now_ns: int,
+    files: "ReportFiles | None" = None,
+    mistake_filter: MistakeFilter | None = None,
+) -> ReconcileSummary:
+    """Compare the ledgers, and add what is missing to the files.
+
+    undoing: None if everything was lost by accident. Other arguments as for `compare_transfers`.
+    Raises ConfigError if a mistake was named that is not among the differences.
+    """
+    summary, order = ReconcileSummary(), _Order(old)
+    if files is not None:
+        files.units |= units_in(old.settings)
+    for account in compare_accounts(old, new):
+        if mistake_filter is not None and mistake_filter.is_mistake(account.then.id):
+            continue
+        tally = summary.missing_accounts if account.now is None else summary.altered_accounts
+        tally.add(account.then.id, account.then.currency)
+        if files is not None and mistake_filter is None:
+            files.add_account(account)
+        elif files is not None and mistake_filter is not None:
+            files.add_suspect_account(account, may_open=mistake_filter.is_named)
+    findings = compare_transfers(old, new, certain_until=certain_until, now_ns=now_ns)
+    for (transaction_id, _), group in groupby(findings, _unit_of):
+        legs = list(group)
+        legs = legs if mistake_filter is None else mistake_filter.revise_all(legs)
+        (whole,) = old.lookup_transactions([transaction_id]) if transaction_id else (None,)
+        legs = order.revise(legs, []) if whole is None else order.revise(revise_transaction(legs), whole.conditions)
+        for found in legs:
+            record = found.record
+            summary.transfers[found.fate].add(record.id, record.currency, record.amount)
+            if found.hold is not None:
+                summary.open_holds.add(found.hold.id, found.hold.currency, found.hold.amount)
+        if files is not None and whole is not None:
+            files.add_transaction(transaction_as_sent(whole), legs)
+        elif files is not None:
+            files.add_transfer(legs[0])
+    if mistake_filter is not None:
+        mistake_filter.check_all_seen()
+    if files is not None:
+        files.add_restrictions()
+    return summary
+
+
+def _unit_of(found: TransferFinding) -> tuple[str, object]:
+    """The same for the legs of one transaction of the old ledger, and for nothing else."""
+    if found.then is not None and found.then.transaction_id:
+        return found.then.transaction_id, None
+    return "", (found.record.id, found.then is None)
+
+
+class _Order:
+    """The files are paid before the decisions. So a payment becomes a decision too, if an earlier one may be what it
+    needs, or may need what it takes: a refusal would spend an id.
+
+    _waits: by account and side, the last decision that such payments must follow, and whether all so far have commands.
+    """
+
+    def __init__(self, old: Ledger) -> None:
+        self._old = old
+        self._waits: dict[tuple[str, str], tuple[str, bool]] = {}
+
+    def revise(self, legs: list[TransferFinding], conditions: Sequence[Condition]) -> list[TransferFinding]:
+        """legs: a single transfer, or all of a transaction."""
+        fate, records = legs[0].fate, [leg.record for leg in legs]
+        # mistakes.py follows the money of what it withholds, and the operator can overrule it.
+        if fate not in (TransferFate.LOST, TransferFate.DECIDE) or (
+            legs[0].is_withheld and legs[0].why not in UNSAFE_TO_RESEND
+        ):
+            return legs
+        sides = [side for one in records for side in ((one.debit_account, "debit"), (one.credit_account, "credit"))]
+        # These depend on the exact balance, whatever the account's limits.
+        exact = [one.account_id for one in conditions]
+        exact += [name for one in records if one.flags & _EXACT for name in (one.debit_account, one.credit_account)]
+        earlier = [self._waits[key] for key in (*sides, *((name, "any") for name in exact)) if key in self._waits]
+        if earlier:
+            first, is_safe = min(earlier, key=lambda wait: wait[1])
+            why = f"It must come after {first}" + ("" if is_safe else ": reconcile again when that is back")
+            legs = [
+                replace(leg, fate=TransferFate.DECIDE, why=leg.why or why, is_withheld=leg.is_withheld or not is_safe)
+                for leg in legs
+            ]
+        if legs[0].fate is TransferFate.DECIDE:
+            has_command = not legs[0].is_withheld and legs[0].why not in UNSAFE_TO_RESEND
+            for key in self._guarded([*(name for name, _ in sides), *exact], exact):
+                if self._waits.get(key, ("", True))[1]:
+                    self._waits[key] = records[0].id, has_command
+        return legs
+
+    def _guarded(self, ids: Sequence[str], exact: Sequence[str]) -> Iterator[tuple[str, str]]:
+        for account in filter(None, self._old.lookup_accounts(ids)):
+            yield account.id, "any"
+            yield from (
+                (account.id, side) for side, flag in _LIMITS.items() if account.flags & flag or account.id in exact
+            )
+
+
+class ReportFiles:
+    """The files that bring back what is missing: NAME.csv, NAME.accounts.csv, NAME.jsonl and NAME.decide.csv.
+
+    Used as a context. At its end the files with something in them are in their places; after an error there are none.
+    """
+
+    def __init__(self, path: Path) -> None:
+        """Raises ConfigError if one of them exists: it may be from an earlier comparison, and partly paid."""
+        # Those of the old ledger, once it is read.
+        self.units: dict[str, int] = {}
+        self.payments = _Table(path, PAYMENT_COLUMNS, self.units)
+        self.accounts = _Table(path.with_suffix(f".accounts{path.suffix}"), ACCOUNT_COLUMNS, self.units)
+        self.decisions = _Table(path.with_suffix(f".decide{path.suffix}"), DECISION_COLUMNS)
+        self.rest = _Table(path.with_suffix(".jsonl" if path.suffix != ".jsonl" else ".rest.jsonl"), ())
+        # The accounts that it uses. Their later payments go there too, so that each account sees the same order.
+        self._in_rest: set[str] = set()
+        # How many of the first decisions are about accounts; payments may depend on them.
+        self.of_accounts = 0
+        # Freezes and lower limits: why, the command, and the account.
+        self._restrictions: list[tuple[str, list[str], str]] = []
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
+        for table in (self.payments, self.accounts, self.rest, self.decisions):
+            table.close(is_complete=error is None)
+
+    def add_account(self, found: AccountFinding) -> None:
+        then, now = found.then, found.now
+        if now is not None and identity_of(now) != identity_of(then):
+            self._decide("It had another currency, code, reference or flags", [], then.id)
+        if now is not None and now.metadata != then.metadata:
+            options = _metadata_options(then.metadata)
+            removed = [f"--remove={key}" for key in now.metadata if key not in then.metadata]
+            update = [] if options is None else ["account", "update", then.id, *options, *removed]
+            self._decide("It had other metadata", update, then.id)
+        if now is None:
+            self._open(then)
+        elif now.overdraft_limit != then.overdraft_limit:
+            limit = ["account", "limit", then.id, str(then.overdraft_limit), "--minor"]
+            limit += ["--force"] * (then.debits_pending - then.balance > then.overdraft_limit)
+            if then.overdraft_limit > now.overdraft_limit:
+                self._decide("It had another overdraft limit", limit, then.id)
+            else:
+                self._restrictions.append(("It had another overdraft limit", limit, then.id))
+        status = "open" if now is None else now.status
+        if (then.status, status) == ("frozen", "open"):
+            self._restrictions.append(("It was frozen", ["account", "freeze", then.id], then.id))
+        elif now is not None and then.status != status:
+            act = ["account", "unfreeze", then.id] if (then.status, status) == ("open", "frozen") else []
+            self._decide(f"It was {then.status}, and is {status} now", act, then.id)
+        self.of_accounts = self.decisions.count
+
+    def add_suspect_account(self, found: AccountFinding, *, may_open: bool) -> None:
+        """The same after a restore that undid something: a changed limit or status may have been the mistake."""
+        then = found.then
+        if found.now is None and may_open:
+            self._open(then)
+            if then.status == "open":
+                return
+        limit = money.format(then.overdraft_limit, then.currency, exponent=self.units.get(then.currency))
+        why = f"The account was {then.status}, with overdraft limit {limit}"
+        why += f" and the metadata {encode_metadata(then.metadata)}" if then.metadata else ""
+        self._decide(f"{why}. The restore may have been meant to undo that", [], then.id)
+        self.of_accounts = self.decisions.count
+
+    def _open(self, account: AccountRecord) -> None:
+        if not account.metadata:
+            self.accounts.add(account_line(account, self.units), account.currency)
+            return
+        flags = account.flags & ~int(AccountFlag.LINKED | AccountFlag.IMPORTED)
+        fields = account.id, account.currency, account.code, flags, account.reference, account.overdraft_limit
+        self._add_to_rest(Account(*fields, 0, account.metadata), [account.id])
+
+    def _add_to_rest(self, event: Event, accounts: Sequence[str]) -> None:
+        self.rest.add([line_of(event)], "")
+        self._in_rest.update(accounts)
+
+    def add_transaction(self, event: Transaction, legs: Sequence[TransferFinding]) -> None:
+        """legs: from `revise_transaction`."""
+        if legs[0].fate is TransferFate.LOST:
+            used = [name for leg in legs for name in (leg.record.debit_account, leg.record.credit_account)]
+            self._add_to_rest(event, [*used, *(one.account_id for one in event.conditions)])
+            return
+        # The command is on the line of the first leg.
+        words = ["transaction", "load", "--line", line_of(event)]
+        for leg in legs:
+            if leg.fate is TransferFate.DECIDE:
+                self._decide(
+                    f"A leg of {event.id}. {leg.why}", [] if leg.is_withheld else words, leg.record.id, leg.record
+                )
+                words = []
+            else:
+                self.add_transfer(leg)
+
+    def add_transfer(self, found: TransferFinding) -> None:
+        record = found.record
+        accounts = record.debit_account, record.credit_account
+        if found.fate is TransferFate.LOST and (
+            record.metadata or record.value_date or not self._in_rest.isdisjoint(accounts)
+        ):
+            self._add_to_rest(as_sent(record), accounts)
+        elif found.fate is TransferFate.LOST:
+            self.payments.add(payment_line(as_sent(record), self.units), record.currency)
+        elif found.fate is TransferFate.DECIDE:
+            words = [] if found.is_withheld or found.why in UNSAFE_TO_RESEND else _command(record)
+            self._decide(found.why, words, record.id, record)
+        elif found.fate is TransferFate.OTHERWISE:
+            self._decide(found.why or "Its id stands for another transfer now", [], record.id, record)
+
+    def add_restrictions(self) -> None:
+        """Call this last: payments that were made before them would be refused."""
+        for restriction in self._restrictions:
+            self._decide(*restriction)
+
+    def _decide(self, why: str, words: Sequence[str], id_: str, record: TransferRecord | None = None) -> None:
+        about = ["", "", "", "", ""]
+        if record is not None:
+            amount = money.format(record.amount, record.currency, exponent=self.units.get(record.currency))
+            about = [record.debit_account, record.credit_account, amount, record.currency, moment(record.timestamp)]
+        self.decisions.add([why, shlex.join(["raftpay", *words]) if words else "", id_, *about], about[3])
+
+
+class _Table:
+    """A CSV file, or without columns one of plain lines. It has another name until it is complete. count: of its lines.
+
+    options: with these `raftpay` reads it: they confirm currencies unknown to ISO 4217.
+    """
+
+    def __init__(self, path: Path, columns: Sequence[str], units: Units = NO_UNITS) -> None:
+        if path.exists():
+            raise ConfigError(f"{path} exists and is not replaced: move it away, or name another file")
+        self.path, self._columns, self._units = path, columns, units
+        self._partial = path.with_name(f"{path.name}.partial")
+        self._file: TextIO | None = None
+        self.count = 0
+        self._currencies: dict[str, None] = {}
+
+    def add(self, line: Sequence[str], currency: str) -> None:
+        with self._told():
+            if self._file is None:
+                self._file = self._partial.open("w", encoding="utf-8", newline="")
+                if self._columns:
+                    csv_writer.CsvWriter(self._file).writerow(self._columns)
+            if self._columns:
+                csv_writer.CsvWriter(self._file).writerow(line)
+            else:
+                self._file.write(f"{line[0]}\n")
+        self.count += 1
+        self._currencies[currency] = None
+
+    @property
+    def options(self) -> list[str]:
+        unknown = (currency for currency in self._currencies if currency not in money.EXPONENTS)
+        told = {code: ("--exponent", f"{code}={decimals}") for code, decimals in self._units.items()}
+        return [word for code in unknown for word in told.get(code, ("--own-currency", code))]
+
+    def close(self, *, is_complete: bool) -> None:
+        if self._file is None:
+            return
+        if not is_complete:
+            with suppress(OSError):  # Why it is not complete is known already.
+                self._file.close()
+            self._partial.unlink()
+            return
+        with self._told():
+            self._file.close()
+            os.replace(self._partial, self.path)
+
+    @contextmanager
+    def _told(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise StorageError(f"{self._partial} cannot be written: {error.strerror}") from error
+
+
+def _command(record: TransferRecord) -> list[str]:
+    """The words after `raftpay` that make the transfer again under its id; none if only its sender can."""
+    sent = as_sent(record)
+    flags = TransferFlag(sent.flags)
+    metadata = _metadata_options(record.metadata)
+    if (
+        metadata is None
+        or record.debit_account == AUDIT_ACCOUNT
+        or flags & ~TransferFlag(sum(_TARGETED) + sum(_OPTIONS))
+    ):
+        return []
+    target = next((option for flag, option in _TARGETED.items() if flags & flag), None)
+    words = [record.debit_account, record.credit_account] if target is None else [target, record.target_id]
+    if not flags & TransferFlag.VOID_PENDING:
+        words += [str(sent.amount), "--minor"]
+    words += ["--id", record.id]
+    words += [f"--{str(flag.name).lower().replace('_', '-')}" for flag in _OPTIONS if flags & flag]
+    words += ["--timeout", str(record.timeout_s)] if record.timeout_s else []
+    words += [f"--value-date={record.value_date}"] if record.value_date else []
+    words += ["--code", str(record.code)] if record.code else []
+    return ["transfer", *words, *([f"--reference={record.reference}"] if record.reference else []), *metadata]
+
+
+def _metadata_options(metadata: Mapping[str, str]) -> list[str] | None:
+    """None if a command line cannot say it."""
+    return (
+        None if any("=" in key for key in metadata) else [f"--metadata={key}={text}" for key, text in metadata.items()]
+    )

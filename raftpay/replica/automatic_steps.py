@@ -1,0 +1,64 @@
+"""What a cluster remembers of the steps that it took by itself, and of the pause that holds them back.
+
+Both are settings, so a standby gets them through the log. Each step is an act in the ledger for good. The latest are
+also kept where a node can show them without a leader, and to a caller who may not read the ledger.
+"""
+
+from typing import Final
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from raftpay.ledger import AuditEvent, Ledger, SetSetting
+from raftpay.protocol.status import AutomaticStep, PauseInfo
+from raftpay.replica.replica import Replica
+
+# No caller can have this name.
+BY: Final = "(automatic)"
+_STEP_KEYS: Final = tuple(f"automatic/{number}" for number in range(16))
+_PAUSE_KEY: Final = "maintenance/pause"
+
+
+def _kept(ledger: Ledger) -> dict[str, AutomaticStep]:
+    settings = ledger.settings
+    return {key: msgpack.decode(settings[key], type=AutomaticStep) for key in _STEP_KEYS if key in settings}
+
+
+def steps_of(ledger: Ledger) -> list[AutomaticStep]:
+    """The latest steps, the oldest first."""
+    return sorted(_kept(ledger).values())
+
+
+def is_logged(ledger: Ledger, step: AutomaticStep) -> bool:
+    steps = steps_of(ledger)
+    return step in steps or (len(steps) == len(_STEP_KEYS) and step < steps[0])
+
+
+def audit_event_of(ledger: Ledger, step: AutomaticStep) -> AuditEvent:
+    """The act that logs a step. If it is applied twice, it is logged once."""
+    kept = _kept(ledger)
+    key = next((key for key in _STEP_KEYS if kept.get(key, step) == step), None) or min(kept, key=kept.__getitem__)
+    return AuditEvent(BY, f"{step.step}: {step.evidence}", SetSetting(key, msgpack.encode(step)))
+
+
+def pause_of(replica: Replica) -> PauseInfo | None:
+    """The pause in force, by the cluster's time. One wrong clock does not end it."""
+    value = replica.ledger.settings.get(_PAUSE_KEY)
+    if not value:
+        return None
+    pause = msgpack.decode(value, type=PauseInfo)
+    left_s = (pause.until_ns - time_of(replica)) / 1e9
+    return replace(pause, left_s=left_s) if left_s > 0 else None
+
+
+def pause_event(replica: Replica, seconds: float, *, by: str, reason: str) -> AuditEvent:
+    """The act that replaces any pause by one of so many seconds from now; 0 ends it. Raises ClockError."""
+    if not seconds:
+        return AuditEvent(by, "end_maintenance", SetSetting(_PAUSE_KEY, b""))
+    pause = PauseInfo(replica.raft.cross_checks.time_ns() + int(seconds * 1e9), seconds, by, reason)
+    return AuditEvent(by, f"maintenance {seconds:g}s {reason}".rstrip(), SetSetting(_PAUSE_KEY, msgpack.encode(pause)))
+
+
+def time_of(replica: Replica) -> int:
+    """The cluster's time as this node has last heard it; before that, the ledger's."""
+    return replica.raft.cross_checks.clocks.agreed_ns or replica.ledger.time

@@ -1,0 +1,444 @@
+"""The items that a scrub reads, one after another, and how each kind is repaired.
+
+| item | repaired by |
+| --- | --- |
+| a segment of the journal | rewriting the entries in place, from memory or else from a peer |
+| a snapshot | taking another one of the state in memory |
+| a file of a segment of history | fetching a peer's, once its digest is right |
+| a file derived from segments | rebuilding it |
+
+An entry is determined by its index and term, so a peer's copy is the same; until it is synced it does not count as
+durable. If no peer has it any more, a snapshot is taken and the log compacted past it. If it may never have been
+committed and is not in memory, no copy can be relied on, and the node stops. Used by scrubber.py, on the event loop.
+
+Scrubbing: a slow, endlessly repeated pass over everything that the node relies on and seldom reads, to find
+corruption while it can still be repaired.
+
+The event loop decides what to read and judges the result; `Background` reads, slowly. Anything that seems corrupt is
+first read again as its owner knows it by then: a file that was compacted away or truncated is not damage.
+scrubber.py lists what is read and how it is repaired.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, Protocol
+
+from raftpay.config import ScrubConfig
+from raftpay.errors import CorruptionError, DiskFullError, StorageError
+from raftpay.history.archive import Archive
+from raftpay.history.chain import number_in
+from raftpay.history.verification import check_derived, check_file
+from raftpay.log import log_line
+from raftpay.protocol import ScrubInfo
+from raftpay.raft.file_transfer import entry_name, write_chunk
+from raftpay.raft.node import RaftNode
+from raftpay.raft.snapshots import Snapshotter
+from raftpay.storage.atomic_files import temporary_name
+from raftpay.storage.background import BackgroundWorker, Steps, pause
+from raftpay.storage.disk import Disk
+from raftpay.storage.journal import Journal
+from raftpay.storage.journal_format import REBUILD_ADVICE, RECORD_HEADER_BYTES, without_advice
+from raftpay.storage.journal_scrub import ExpectedSegment, SegmentDamage, check_segment
+from raftpay.storage.segment import segment_name
+from raftpay.storage.snapshots import OpenFile, SnapshotInfo, StateFile
+
+_SYNC_POLL_S: Final = 0.01
+
+
+@dataclass(frozen=True, slots=True)
+class ScrubParts:
+    """Of a node."""
+
+    journal: Journal
+    raft: RaftNode
+    archive: Archive
+    background: BackgroundWorker
+
+    @property
+    def snapshots(self) -> Snapshotter:
+        assert self.raft.snapshots is not None
+        return self.raft.snapshots
+
+    @property
+    def disk(self) -> Disk:
+        return self.archive.disk
+
+    async def fetch(
+        self, name: str, size_max: int, take: Callable[[bytes, int], None], *, but: Sequence[str]
+    ) -> str | None:
+        """Fetch a file from a peer. Returns that peer, or None if nobody has it. but: peers not to ask."""
+        future: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
+        files = self.raft.files
+        peers = [peer for peer in files.connected() if peer not in but]
+        files.fetch(name, size_max, take, lambda peer: None if future.done() else future.set_result(peer), peers=peers)
+        return await future
+
+
+@dataclass(frozen=True, slots=True)
+class PendingRepair:
+    """Not repaired yet. why: the reason, and what it is waiting for. is_over: whether it has been repaired
+    meanwhile.
+    """
+
+    why: str
+    is_over: Callable[[], bool] = lambda: False
+
+
+class ScrubItem(Protocol):
+    """A file, or what is known of one. is_current: False once its owner has removed or replaced it."""
+
+    @property
+    def name(self) -> str: ...
+
+    def read(self, open_file: OpenFile) -> Steps:
+        """Start to read it. The steps raise CorruptionError if it is corrupt, StorageError if it is missing."""
+
+    def is_current(self) -> bool: ...
+
+    async def repair(self, error: StorageError) -> PendingRepair | None:
+        """Repair it. None: repaired, as far as is known before it has been read again."""
+
+
+def items_of(parts: ScrubParts, segments: range | None = None) -> Iterator[ScrubItem]:
+    """Everything that exists now, but of the history only these segments. Derived files come after their sources."""
+    archive, store = parts.archive, parts.snapshots.store
+    segments = range(archive.segments)[slice(None) if segments is None else slice(segments.start, segments.stop)]
+    snapshots = [SnapshotItem(parts, info) for info in (store.newest, store.previous) if info is not None]
+    yield from [JournalItem(parts, number) for number in parts.journal.segment_numbers]
+    yield from snapshots
+    for number in segments:
+        yield from [SealedItem(parts, file) for file in archive.sealed.headers[number].files]
+        yield from [DerivedItem(parts, name) for name in archive.derived_of(number)]
+    yield from [DerivedItem(parts, run.name) for index in archive.indexes for run in index.runs]
+
+
+def items_named(parts: ScrubParts, name: str) -> list[ScrubItem]:
+    number = max(0, number_in(name))
+    return [item for item in items_of(parts, range(number, number + 1)) if item.name == name]
+
+
+@dataclass(slots=True)
+class JournalItem:
+    """A segment of the journal, up to the last synced entry. reading, damage: from the last time it was read."""
+
+    parts: ScrubParts
+    number: int
+    reading: ExpectedSegment | None = None
+    damage: SegmentDamage = field(default_factory=SegmentDamage)
+
+    @property
+    def name(self) -> str:
+        return segment_name(self.number)
+
+    def is_current(self) -> bool:
+        return self.number in self.parts.journal.segment_numbers
+
+    def read(self, open_file: OpenFile) -> Steps:
+        self.damage = SegmentDamage()
+        self.reading = self.parts.journal.reading(self.number)
+        return iter(()) if self.reading is None else self._read(self.reading, open_file)
+
+    def _read(self, reading: ExpectedSegment, open_file: OpenFile) -> Steps:
+        yield from check_segment(reading, open_file, self.damage)
+        if self.damage:
+            raise CorruptionError(f"{self.name}: corrupt: {self.damage}")
+
+    async def repair(self, error: StorageError) -> PendingRepair | None:
+        journal, damage, reading = self.parts.journal, self.damage, self.reading
+        assert reading is not None
+        if not damage:
+            return self._give_up(reading, str(error))  # The file is gone.
+        if damage.has_bad_header and damage.entries[:1] != [reading.header.first_index]:
+            journal.rewrite_header(self.number)
+        for run in _runs(damage.entries):
+            payloads = [payload for index in run if (payload := await self._payload(index, reading)) is not None]
+            if not self._is_as_read(run, reading):
+                return None  # Truncated or compacted meanwhile; the rest will be read again.
+            if len(payloads) < len(run):
+                return self._give_up(reading, "no peer has an intact copy")
+            journal.rewrite(run[0], payloads)
+        if reading.has_end and self.number in journal.segment_numbers[:-1]:
+            for start, stop in damage.dirty:
+                journal.erase_behind(self.number, start, stop)
+        last = reading.header.first_index + len(reading.terms) - 1
+        while journal.synced_index < min(last, journal.last_index) and self.is_current():
+            await pause(_SYNC_POLL_S)
+        return None
+
+    async def _payload(self, index: int, reading: ExpectedSegment) -> bytes | None:
+        """The payload of an entry, from memory or from a peer; None if nobody has it."""
+        journal, term = self.parts.journal, reading.terms[index - reading.header.first_index]
+        if not self._is_as_read([index], reading):
+            return None
+        if (known := journal.payload_in_memory(index)) is not None:
+            return known
+        if index > self.parts.raft.commit_index:
+            raise CorruptionError(
+                f"{self.name}: entry {index} is corrupt, is not known to be committed, and is no longer in memory: it "
+                f"cannot be repaired. {REBUILD_ADVICE}"
+            )
+        size, but = journal.length_of(index), list[str]()
+        while True:
+            data = bytearray()
+
+            def take(chunk: bytes, offset: int, data: bytearray = data) -> None:
+                data[offset:] = chunk
+
+            peer = await self.parts.fetch(entry_name(index, term), size, take, but=but)
+            if peer is None or RECORD_HEADER_BYTES + len(data) + -len(data) % 8 == size:
+                return None if peer is None else bytes(data)
+            but.append(peer)
+
+    def _is_as_read(self, run: Sequence[int], reading: ExpectedSegment) -> bool:
+        """Whether these entries are still in this segment, unchanged since they were read."""
+        journal, first = self.parts.journal, reading.header.first_index
+        return (
+            self.is_current()
+            and run[-1] <= journal.last_index
+            and all(journal.term_at(index) == reading.terms[index - first] for index in run)
+        )
+
+    def _give_up(self, reading: ExpectedSegment, why: str) -> PendingRepair | None:
+        """Take a snapshot and compact the log past the segment. Impossible for the segment being written to."""
+        journal = self.parts.journal
+        if not self.is_current():
+            return None
+        if self.number == journal.segment_numbers[-1] and not self.damage:
+            raise CorruptionError(f"{self.name}: {why}, while this node writes to it. {REBUILD_ADVICE}")
+        self.parts.snapshots.compact_past(reading.header.first_index + len(reading.terms) - 1)
+        return PendingRepair(f"{why}; the log will be compacted past it", lambda: not self.is_current())
+
+
+def _runs(indexes: Sequence[int]) -> Iterator[list[int]]:
+    """Splits the indexes into runs of consecutive ones."""
+    run: list[int] = []
+    for index in indexes:
+        if run and index != run[-1] + 1:
+            yield run
+            run = []
+        run.append(index)
+    if run:
+        yield run
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotItem:
+    """One of the snapshots kept."""
+
+    parts: ScrubParts
+    info: SnapshotInfo
+
+    @property
+    def name(self) -> str:
+        return self.info.name
+
+    def is_current(self) -> bool:
+        return self.info in (self.parts.snapshots.store.newest, self.parts.snapshots.store.previous)
+
+    def read(self, open_file: OpenFile) -> Steps:
+        return self.parts.snapshots.store.check(self.info, open_file)
+
+    async def repair(self, error: StorageError) -> PendingRepair | None:
+        snapshots = self.parts.snapshots
+        snapshots.lose(self.info, error)
+        return PendingRepair("another one is being taken from the state in memory", lambda: not snapshots.is_wanted)
+
+
+@dataclass(frozen=True, slots=True)
+class SealedItem:
+    """A file of a segment of history."""
+
+    parts: ScrubParts
+    file: StateFile
+
+    @property
+    def name(self) -> str:
+        return self.file.name
+
+    def is_current(self) -> bool:
+        return self.parts.archive.has(self.file)
+
+    def read(self, open_file: OpenFile) -> Steps:
+        return check_file(self.file, open_file)
+
+    async def repair(self, error: StorageError) -> PendingRepair | None:
+        archive, disk, copy, but = self.parts.archive, self.parts.disk, temporary_name(self.name), list[str]()
+        while True:
+            # Another release may pack the same rows differently, but not into many times the bytes.
+            size_max = 4 * self.file.size_bytes + (1 << 20)
+            peer = await self.parts.fetch(self.name, size_max, partial(write_chunk, disk, copy), but=but)
+            if peer is None:
+                if disk.exists(copy):
+                    disk.remove(copy)
+                return PendingRepair("no peer has an intact copy")
+            problem = await self.parts.background.finish(archive.replace(self.name, copy))
+            if problem is None:
+                break
+            if not isinstance(problem, CorruptionError | DiskFullError):
+                raise problem
+            but.append(peer)
+        if not self.is_current():
+            # The bytes may differ, and offers to followers must describe these.
+            self.parts.snapshots.is_wanted = True
+        return None
+
+
+@dataclass(frozen=True, slots=True)
+class DerivedItem:
+    """A lookup file, a list, a catalog, or a run of the index."""
+
+    parts: ScrubParts
+    name: str
+
+    def is_current(self) -> bool:
+        return self.parts.archive.is_derived(self.name)
+
+    def read(self, open_file: OpenFile) -> Steps:
+        return check_derived(self.name, open_file)
+
+    async def repair(self, error: StorageError) -> PendingRepair | None:
+        archive, background = self.parts.archive, self.parts.background
+        problem = await background.finish(archive.rebuild_derived(self.name))
+        index = archive.index_of(self.name)
+        while problem is None and self.name in index.damaged:
+            if not index.has_work:
+                return PendingRepair("it could not be rebuilt; see the log")
+            problem = await background.finish(index.work())
+        return None if problem is None else PendingRepair(f"it could not be rebuilt: {problem}")
+
+
+logger = logging.getLogger("raftpay.node")
+
+# A start has enough to read already.
+_FIRST_S: Final = 60.0
+_BETWEEN_S: Final = 1.0
+
+
+class Scrubber:
+    """Scrubs one node's disk. report: what it has found, except `damaged`. clock_ns: the wall clock."""
+
+    def __init__(self, config: ScrubConfig, parts: ScrubParts, clock_ns: Callable[[], int]) -> None:
+        self._config, self._parts, self._raft, self._clock_ns = config, parts, parts.raft, clock_ns
+        self._loop = asyncio.get_running_loop()
+        self._task: asyncio.Task[None] | None = None
+        # Two repairs of one file would write the same temporary file.
+        self._looking = asyncio.Lock()
+        # Damage not repaired yet, by name.
+        self._left: dict[str, PendingRepair] = {}
+        self.report = ScrubInfo()
+
+    @property
+    def _disk(self) -> Disk:
+        return self._parts.disk
+
+    @property
+    def damaged(self) -> list[str]:
+        """Damage not repaired yet: name and reason."""
+        self._settle()
+        return [f"{name}: {later.why}" for name, later in self._left.items()]
+
+    def start(self) -> None:
+        """Start, unless the rate is 0."""
+        if self._config.rate_bytes_max:
+            self._task = self._loop.create_task(self._run(), name="scrub")
+
+    def stop(self) -> None:
+        """Stop at once. The next life reads everything again."""
+        if self._task is not None:
+            self._task.cancel()
+
+    async def check_now(self, name: str) -> None:
+        """Check a file at once, and repair it: somebody has found it damaged. What stops the node in a pass does here
+        too.
+        """
+        try:
+            async with self._looking:
+                for item in items_named(self._parts, name):
+                    await self._look_at(item)
+        except StorageError as error:
+            self._raft.fail(error)
+
+    async def _run(self) -> None:
+        try:
+            await pause(min(_FIRST_S, self._config.interval_s))
+            while True:
+                begun = self._loop.time()
+                await self._pass()
+                rest = self._config.interval_s - (self._loop.time() - begun)
+                await pause(max(rest, min(_BETWEEN_S, self._config.interval_s)))
+        except Exception as error:  # noqa: BLE001  the task's outermost frame: a node that cannot mend itself stops
+            self._raft.fail(error)
+
+    async def _pass(self) -> None:
+        background, report = self._parts.background, self.report
+        begun, found = background.read_bytes, report.found
+        for item in items_of(self._parts):
+            async with self._looking:
+                await self._look_at(item)
+            self._settle()
+        report.passes += 1
+        report.last_pass_bytes = background.read_bytes - begun
+        report.last_pass_ended = self._clock_ns()
+        log_line(
+            logger,
+            logging.INFO,
+            "scrub: pass complete",
+            bytes=report.last_pass_bytes,
+            damaged=report.found - found,
+            not_repaired=len(self._left),
+        )
+
+    async def _look_at(self, item: ScrubItem) -> None:
+        if not item.is_current() or await self._read(item) is None:
+            self._is_right(item)
+            return
+        # Compacted or truncated while it was read? Read it again as it is now.
+        error = await self._read(item) if item.is_current() else None
+        if error is None or not item.is_current():
+            self._is_right(item)
+            return
+        if not isinstance(error, CorruptionError) and self._disk.exists(item.name):
+            log_line(logger, logging.WARNING, "scrub: skipped, will retry in the next pass", error=str(error))
+            return
+        if item.name not in self._left:
+            self._note_found(item.name)
+        log_line(logger, logging.ERROR, "scrub: damaged", file=item.name, error=without_advice(error))
+        later = await item.repair(error)
+        if later is None and item.is_current() and (error := await self._read(item)) is not None:
+            later = PendingRepair(f"it was repaired, and is corrupt again: {without_advice(error)}")
+        if later is None:
+            self._left.pop(item.name, None)
+            self._note_repaired(item.name)
+        else:
+            self._left[item.name] = later
+            log_line(logger, logging.ERROR, "scrub: not repaired yet", file=item.name, why=later.why)
+
+    def _is_right(self, item: ScrubItem) -> None:
+        """Something damaged is intact again, or has been removed like any old file."""
+        if self._left.pop(item.name, None) is not None:
+            self._note_repaired(item.name)
+
+    def _settle(self) -> None:
+        for name in [name for name, later in self._left.items() if later.is_over()]:
+            del self._left[name]
+            self._note_repaired(name)
+
+    def note_repaired_in_use(self, name: str) -> None:
+        """A query or an entry met the damage before a scrub did, and had it repaired."""
+        self.report.found += 1
+        self.report.repaired += 1
+        log_line(logger, logging.WARNING, "found damaged during a query, and rebuilt", file=name)
+
+    def _note_found(self, _name: str) -> None:
+        self.report.found += 1
+
+    def _note_repaired(self, name: str) -> None:
+        self.report.repaired += 1
+        log_line(logger, logging.WARNING, "scrub: repaired", file=name)
+
+    async def _read(self, item: ScrubItem) -> StorageError | None:
+        """Read an item to its end at the limited rate. Returns what was wrong with it."""
+        return await self._parts.background.read(item.read(self._parts.background.open))

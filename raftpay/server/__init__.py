@@ -1,0 +1,1 @@
+"""One node of a cluster: its process, its RPC server, and the code that carries out requests."""

@@ -1,0 +1,261 @@
+"""What callers may do whose role is limited to the accounts of a prefix.
+
+Every account that is read, opened, debited, frozen, limited or closed must be theirs. They may credit any. And they
+open only accounts that cannot be overdrawn: else they could make money, and give it to anybody. They
+end only their own holds and those in their favour, and reverse only what they were paid (ledger/rules/permissions.py). Of
+another account a result tells them only whether it took a payment.
+"""
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from raftpay.ledger import (
+    ID_LENGTH_MAX,
+    LEGS_MAX,
+    Account,
+    AccountFlag,
+    AccountRecord,
+    Condition,
+    CreateAccounts,
+    CreateTransactions,
+    CreateTransferResult,
+    CreateTransfers,
+    Page,
+    Transfer,
+    TransferFlag,
+    TransferRecord,
+)
+from raftpay.ledger.internal_accounts import FILES_ACCOUNT, MARK_PREFIX, NO_CURRENCY, RUNS_ACCOUNT
+from raftpay.ledger.rules.permissions import MASKED_RESULTS, is_in_prefix
+from raftpay.ledger.rules.transactions import complete_legs
+from raftpay.protocol import Operation, Operations
+from raftpay.server.requests import CheckedRequest
+from raftpay.wire.rpc import array_length
+
+# The accounts that a request uses; None if it concerns all. Any: the request type of its row.
+AccountsUsed = Callable[[Any], Iterable[str]] | None
+
+
+class _Outline(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A transaction whose conditions and metadata stay encoded, because they can take most of the time to decode."""
+
+    id: str
+    legs: list[Transfer] = []
+    conditions: msgspec.Raw = msgspec.Raw(b"\x90")
+    metadata: msgspec.Raw = msgspec.Raw()
+    reverses: str = ""
+
+    @property
+    def has_conditions(self) -> bool:
+        return array_length(memoryview(self.conditions)) > 0
+
+
+class _Outlines(msgspec.Struct, frozen=True, array_like=True, tag=CreateTransactions.__struct_config__.tag):
+    events: list[_Outline]
+
+
+_batch_of: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers | _Outlines).decode
+_conditions_in: Final = msgspec.msgpack.Decoder(list[Condition]).decode
+# The ids that `raftpay pay` makes (payments/register.py, ids.py). They are predictable, and taking one blocks a file.
+_OF_PAY: Final = re.compile(r"(file|name|run|through|done|ids|again|like:\d+):[0-9a-f]{24}|[0-9a-f]{32}:\d+:\d+$")
+# The ids of an ISO 20022 message name the account whose owner alone may use them (payments/iso20022/submission.py). That
+# owner may also record the message in the register of `raftpay pay`, by transfers that move nothing.
+_OF_MESSAGE: Final = re.compile(r"iso:(.*):[0-9a-f]{16}(:[0-9]{1,8}|:done)?")
+_REGISTER: Final = (Account(FILES_ACCOUNT, NO_CURRENCY), Account(RUNS_ACCOUNT, NO_CURRENCY))
+_SETTLING: Final = int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING | TransferFlag.ADJUST)
+_TARGETED: Final = _SETTLING | int(TransferFlag.REVERSAL)
+_LINKED: Final = int(TransferFlag.LINKED)
+_USES_CREDIT: Final = int(TransferFlag.CLOSING_CREDIT | TransferFlag.BALANCING_CREDIT | TransferFlag.IMPORTED)
+_IMPORTED_HOLD: Final = int(TransferFlag.IMPORTED | TransferFlag.PENDING)
+# What such a transfer moves can be taken back at no cost.
+_TRIAL: Final = int(TransferFlag.LINKED | TransferFlag.PENDING)
+
+_R: Final = CreateTransferResult
+# The results that a caller sees instead of those that would describe what is not theirs. Each replaces one refusal by
+# another, and in each case the event will never take effect as it was sent. Since command version 4 the ledger does so.
+_OF_FOREIGN_ID: Final[dict[int, int]] = dict.fromkeys(
+    (_R.EXISTS_WITH_DIFFERENT_FLAGS, _R.EXISTS_WITH_DIFFERENT_TARGET_ID, _R.EXISTS_WITH_DIFFERENT_TIMEOUT),
+    _R.EXISTS_WITH_DIFFERENT_DEBIT_ACCOUNT,
+)
+_OF_FOREIGN_TARGET: Final[dict[int, int]] = dict.fromkeys(
+    (_R.PENDING_TRANSFER_NOT_PENDING, _R.PENDING_TRANSFER_HAS_DIFFERENT_DEBIT_ACCOUNT), _R.PENDING_TRANSFER_NOT_FOUND
+)
+
+
+def scope_refusal(name: str, prefix: str, complaint: str) -> str:
+    return f"{name} may use only accounts {prefix}…: {complaint}"
+
+
+def transfers_in(request: CheckedRequest) -> list[Transfer]:
+    """The transfers of a request, or the legs of its transactions as they would be entered."""
+    batch = _batch_of(request.encoded)
+    assert not isinstance(batch, CreateAccounts)
+    if isinstance(batch, CreateTransfers):
+        return batch.events
+    # A condition can break the chain after its last leg.
+    return [
+        replace(leg, flags=leg.flags | _LINKED) if event.has_conditions else leg
+        for event in batch.events
+        for leg in complete_legs(event.id[: ID_LENGTH_MAX + 1], event.legs, None)
+    ]
+
+
+def reversed_on_conditions(request: CheckedRequest) -> list[tuple[str, str]]:
+    """The ids of its transactions that undo another one if conditions are met, each with the id of that."""
+    # Each of them weighs as much as the most legs.
+    if request.event_count < LEGS_MAX or not request.is_transactions:
+        return []
+    events = _batch_of(request.encoded).events
+    return [(event.id, event.reverses) for event in events if event.reverses and event.has_conditions]
+
+
+def used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
+    """The accounts of a post, void or reversal are those of its target: see ledger/rules/permissions.py."""
+    for event in events:
+        if message := _OF_MESSAGE.fullmatch(event.id):
+            yield message[1]
+            is_plain = event.flags in (0, TransferFlag.LINKED)
+            if is_plain and (event.debit_account, event.credit_account, event.amount) == (
+                FILES_ACCOUNT,
+                RUNS_ACCOUNT,
+                0,
+            ):
+                continue
+        if not event.flags & _TARGETED:
+            yield event.debit_account
+        # The amount of a balancing transfer tells the balance, the result of an import when the account was opened.
+        if event.flags & _USES_CREDIT:
+            yield event.credit_account
+
+
+def used_by_transactions(request: _Outlines) -> Iterator[str]:
+    for event in request.events:
+        if message := _OF_MESSAGE.fullmatch(event.id):
+            yield message[1]
+        yield from used_by_transfers(event.legs)
+        yield from {condition.account_id: None for condition in _conditions_in(event.conditions)}
+
+
+def used_by_accounts(request: CreateAccounts) -> Iterator[str]:
+    return (event.id for event in request.events if event not in _REGISTER)
+
+
+def filter_own_accounts(reply: object, prefix: str) -> object:
+    """The reply without accounts that have the prefix, but belong to the ledger itself."""
+    if not isinstance(reply, Page):
+        return reply
+    items = [one for one in reply.items if not isinstance(one, AccountRecord) or is_in_prefix(one.id, prefix)]
+    return Page(items, reply.cursor)
+
+
+def is_visible_to(transfer: TransferRecord, prefix: str) -> bool:
+    if transfer.debit_account == FILES_ACCOUNT and (message := _OF_MESSAGE.fullmatch(transfer.id)):
+        return is_in_prefix(message[1], prefix)
+    return is_in_prefix(transfer.debit_account, prefix) or is_in_prefix(transfer.credit_account, prefix)
+
+
+def scope_violation(
+    operation: Operation[Any, Any], uses: AccountsUsed, request: Any, prefix: str
+) -> str:  # Any: by row
+    """Why a caller limited to that prefix may not do this; "" if it may."""
+    if operation is Operations.query_transfers and not (request.query.reference or request.query.metadata):
+        return "query_transfers concerns all accounts, unless it searches by reference or metadata"
+    if uses is None:
+        return f"{operation.name} concerns all accounts"
+    if isinstance(request, CheckedRequest):
+        request = _batch_of(request.encoded)
+    foreign = next((name for name in dict.fromkeys(uses(request)) if not is_in_prefix(name, prefix)), None)
+    if foreign is not None:
+        used = f"uses {foreign!r}" if foreign else "does not name the account that it uses"
+        return f"{operation.name} {used}"
+    if operation is Operations.create_accounts:
+        return _complaint_about_limits(event for event in request.events if event not in _REGISTER)
+    if operation is Operations.create_transfers:
+        return next(filter(None, map(_complaint_about_transfer, request.events)), "")
+    if operation is Operations.create_transactions:
+        # The id of a transaction is checked like that of a transfer.
+        events = (one for event in request.events for one in (Transfer(event.id, "", "", None), *event.legs))
+        return next(filter(None, map(_complaint_about_transfer, events)), "")
+    return ""
+
+
+def _complaint_about_transfer(event: Transfer) -> str:
+    if _OF_PAY.match(event.id):
+        return f"ids like {event.id!r} are those of `raftpay pay`: begin yours with a name of your own"
+    if event.id.startswith(MARK_PREFIX):
+        return f"ids like {event.id!r} are reserved for the nodes: begin yours with a name of your own"
+    if event.flags & _IMPORTED_HOLD == _IMPORTED_HOLD:
+        return f"{event.id!r} is an imported hold, which only a payer for all accounts may place"
+    return ""
+
+
+def _complaint_about_limits(accounts: Iterable[Account]) -> str:
+    for account in accounts:
+        if not account.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS or account.overdraft_limit:
+            return (
+                f"{account.id!r} could be overdrawn. Open it with the flag DEBITS_MUST_NOT_EXCEED_CREDITS "
+                "(--no-overdraft) and no overdraft limit; a controller can set one"
+            )
+    return ""
+
+
+class TransferVisibility:
+    """What the transfers of one request touch, and what of it their caller may learn.
+
+    known: the transfers that exist under the ids and target ids of the events.
+    """
+
+    def __init__(self, prefix: str, events: Sequence[Transfer], known: Mapping[str, TransferRecord]) -> None:
+        self._prefix, self._events, self._known = prefix, events, known
+        # An event whose id exists changes nothing, and its sender must be able to learn that.
+        self._new = [event for event in events if event.id not in known]
+
+    def targets(self) -> list[tuple[Transfer, TransferRecord]]:
+        """The events that would change an open hold or reverse a payment that the caller can see, each with that."""
+        named = ((event, self._known[event.target_id]) for event in self._new if self._is_visible(event.target_id))
+        return [
+            (event, target)
+            for event, target in named
+            if (target.pending_status == "pending" if event.flags & _SETTLING else not target.pending_status)
+        ]
+
+    def credited_in_trial(self) -> list[str]:
+        """The accounts of others that are credited by a hold, or in a chain that a later event can break."""
+        trials = (event for event in self._new if event.flags & _TRIAL and not event.flags & _TARGETED)
+        credited = [event.credit_account for event in trials]
+        # A reversal credits the account that its target has debited.
+        credited += [
+            target.debit_account for event, target in self.targets() if event.flags & (_LINKED | _SETTLING) == _LINKED
+        ]
+        return [name for name in credited if not is_in_prefix(name, self._prefix)]
+
+    @staticmethod
+    def complaint_about_credits(accounts: Iterable[AccountRecord | None]) -> str:
+        """accounts: those credited in trial. If one takes only what it owes, trials would measure that for free."""
+        for account in accounts:
+            if account is not None and account.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
+                return f"pay {account.id!r} without PENDING, and not in a chain or as the last transfer of one"
+        return ""
+
+    def shown(self, results: bytes) -> bytes:
+        """The results as the caller may see them."""
+        if not any(results):
+            return results
+        return bytes(self._shown(event, result) for event, result in zip(self._events, results, strict=True))
+
+    def _shown(self, event: Transfer, result: int) -> int:
+        target = self._known.get(event.target_id)
+        if not self._is_visible(event.id):
+            result = _OF_FOREIGN_ID.get(result, result)
+        if target is not None and not self._is_visible(target.id):
+            result = _OF_FOREIGN_TARGET.get(result, result)
+        if not is_in_prefix(event.credit_account if target is None else target.credit_account, self._prefix):
+            result = MASKED_RESULTS.get(result, result)
+        return result
+
+    def _is_visible(self, transfer_id: str) -> bool:
+        return transfer_id in self._known and is_visible_to(self._known[transfer_id], self._prefix)

@@ -1,0 +1,326 @@
+"""What controllers and admins do: freeze and limit accounts, grant and revoke access, change members.
+
+Each act of a caller with a name goes into the ledger with that name (ledger/rules/admin_actions.py). On a cluster without TLS nobody
+has one, and only changes to accounts leave a row (ledger/system_rows.py).
+
+Connects the spares (raft/spares.py) with what only the ledger and the backup know, and logs what they did.
+
+A replacement's evidence is in the log entry that changes the members. So whichever node next leads an open ledger can
+log the acts, even after a crash, an outage of the backup target, or the promotion of a standby.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftpay.config import ClusterConfig, address_complaint, name_complaint
+from raftpay.errors import (
+    DiskFullError,
+    EngineStoppedError,
+    MembershipError,
+    NotLeaderError,
+    ProtocolError,
+    RaftError,
+)
+from raftpay.ledger import ID_LENGTH_MAX, Access, AuditEvent, Operate, OperatorAction
+from raftpay.ledger.days import close_period_setting, day_offset_setting
+from raftpay.ledger.fields import is_id
+from raftpay.money import AmountError
+from raftpay.money.units import setting_of
+from raftpay.protocol import (
+    AccessName,
+    BootstrapRequest,
+    ClosePeriodRequest,
+    DayOffsetRequest,
+    Founded,
+    MemberName,
+    MembersChanged,
+    NarrowAccess,
+    NewUnit,
+    OperateRequest,
+    Pause,
+    PlacedMember,
+    Role,
+)
+from raftpay.protocol.status import AutomaticStep
+from raftpay.raft.configurations import new_member
+from raftpay.replica.automatic_steps import audit_event_of, is_logged, pause_event, pause_of
+from raftpay.replica.replica import Replica
+from raftpay.server.callers import LOCAL, operations_of, with_current_rights
+from raftpay.server.calls import FORBIDDEN, UNAVAILABLE, UNKNOWN, Call, CallProxy, RefusalSender
+from raftpay.server.group_commit import GroupCommit
+from raftpay.server.limited_writes import token_mark
+from raftpay.server.protection import FencePort
+from raftpay.server.requests import check_single_request
+
+# The first version of commands with acts.
+_AUDIT_VERSION: Final = 3
+
+
+class AdminOperations:
+    """Each public method carries out the operation of its name."""
+
+    def __init__(
+        self, config: ClusterConfig, replica: Replica, group_commit: GroupCommit, refusals: RefusalSender
+    ) -> None:
+        self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
+        self._machine = replica.machine
+        self._group_commit, self._refusals = group_commit, refusals
+        # Membership changes in progress; a task without a reference may be garbage collected.
+        self._changes: set[asyncio.Task[None]] = set()
+
+    def _is_recorded(self, call: Call) -> bool:
+        """Not while the cluster has nodes of an older release: they could not apply it. Nor in closed books, whose
+        members may have to change too.
+        """
+        return call.caller is not LOCAL and self._raft.command_version >= _AUDIT_VERSION and self._machine.epoch.is_open
+
+    def _submit(self, call: Call, what: str, change: Operate | Access | None) -> None:
+        act = AuditEvent(call.caller.name, what, change)
+        # Full disks must not keep an admin from revoking a token, or from adding members with larger ones.
+        request = replace(
+            check_single_request(act, f"`{what}`"), is_urgent=change is None or isinstance(change, Access)
+        )
+        self._group_commit.submit(call, request, is_single=True)
+
+    # ---- accounts ---------------------------------------------------------------------------------------------------
+
+    def operate(self, call: Call, asked: OperateRequest) -> None:
+        # Enough is left of an overlong id to be just as invalid.
+        change = Operate(asked.action, asked.account_id[: ID_LENGTH_MAX + 1], asked.overdraft_limit)
+        if self._is_recorded(call):
+            limit = (
+                ""
+                if change.action in (OperatorAction.FREEZE, OperatorAction.UNFREEZE)
+                else f" {change.overdraft_limit}"
+            )
+            self._submit(call, f"{change.action.name.lower()} {change.account_id}{limit}", change)
+        else:
+            request = check_single_request(
+                replace(change, by=call.caller.recorded_name), f"`{change.action.name.lower()}`"
+            )
+            self._group_commit.submit(call, request, is_single=True)
+
+    def set_unit(self, call: Call, asked: NewUnit) -> None:
+        try:
+            change = setting_of(asked.code, asked.decimals)
+        except AmountError as error:
+            raise ProtocolError(f"code: {error}") from error
+        act = AuditEvent(call.caller.recorded_name, f"set_unit {asked.code} {asked.decimals}", change)
+        self._group_commit.submit(call, check_single_request(act, "recording a unit's decimals"), is_single=True)
+
+    def close_period(self, call: Call, asked: ClosePeriodRequest) -> None:
+        act = AuditEvent(
+            call.caller.recorded_name, f"close_period {asked.through}", close_period_setting(asked.through)
+        )
+        self._group_commit.submit(call, check_single_request(act, "closing a period"), is_single=True)
+
+    def set_day_offset(self, call: Call, asked: DayOffsetRequest) -> None:
+        act = AuditEvent(
+            call.caller.recorded_name, f"set_day_offset {asked.minutes}", day_offset_setting(asked.minutes)
+        )
+        self._group_commit.submit(call, check_single_request(act, "an offset of the ledger's days"), is_single=True)
+
+    # ---- access -----------------------------------------------------------------------------------------------------
+
+    def add_access(self, call: Call, asked: NarrowAccess) -> None:
+        role, accounts = asked.role.value, asked.accounts
+        if asked.name == call.caller.name:
+            # The access list also limits a certificate of the same name.
+            call.refuse(
+                FORBIDDEN, f"{asked.name} is your own name: it would be limited to this role for good. Use another"
+            )
+            return
+        if not operations_of(asked.role) <= with_current_rights(call.caller, self._ledger.access).operations:
+            call.refuse(FORBIDDEN, f"{call.caller.name} may not give the role {role}, which allows more than its own")
+            return
+        if accounts and asked.role in (Role.MONITOR, Role.ADMIN):
+            raise ProtocolError(f"accounts: found {accounts!r} for the role {role}, which uses no accounts")
+        if accounts and not is_id(accounts):
+            raise ProtocolError(f"accounts: found {accounts!r}, expected the start of account ids, without spaces")
+        if set(asked.without) - {"backdate"} and not (accounts and asked.role is Role.PAYER):
+            raise ProtocolError(
+                "without: capture and metadata can be withheld only from a payer that is limited to some accounts"
+            )
+        if asked.without and asked.role is not Role.PAYER:
+            raise ProtocolError(f"without: found the role {role}, but only a payer has the right to back-date")
+        if "relay" in asked.extra and asked.role is not Role.READER:
+            raise ProtocolError("extra: only a reader can get the right to store a relay's positions")
+        if "force" in asked.extra and (accounts or asked.role is not Role.PAYER):
+            raise ProtocolError("extra: only a payer for all accounts can get the right to force, which can make money")
+        entry = Access(asked.name, role, asked.token, accounts).without(*asked.without).with_extra(*asked.extra)
+        what = " without ".join((f"add_access {asked.name} {role} {accounts}".rstrip(), *entry.withheld))
+        self._change_access(call, " with ".join((what, *entry.extra)), entry)
+
+    def remove_access(self, call: Call, asked: AccessName) -> None:
+        if asked.name == call.caller.name:
+            # So at least one admin is left, who can do this.
+            call.refuse(FORBIDDEN, f"{asked.name} would lock itself out for good: do this as another admin")
+            return
+        if not self._awaits_opening():
+            self._group_commit.check_writable()
+        elif not self._raft.is_ready:
+            raise NotLeaderError(self._raft.leader)
+        self._change_access(call, f"remove_access {asked.name}", Access(asked.name, ""))
+
+    def _change_access(self, call: Call, what: str, entry: Access) -> None:
+        if complaint := name_complaint(entry.name):
+            raise ProtocolError(f"name: {complaint}")
+        if call.caller is LOCAL:
+            raise ProtocolError("this cluster has no TLS: every program on its machine may do everything")
+        if self._awaits_opening():
+            act = AuditEvent(call.caller.name, what, entry)
+            self._group_commit.turn(call, check_single_request(act), self._machine.epoch)
+        elif not self._is_recorded(call):
+            call.refuse(UNAVAILABLE, "a node runs an older release, which has no access list: upgrade all nodes first")
+        elif entry.accounts:
+            marking = _AuditedCall(call, partial(self._submit, call, what, entry))
+            self._group_commit.submit(marking, token_mark(entry.token))
+        else:
+            self._submit(call, what, entry)
+
+    def _awaits_opening(self) -> bool:
+        """Whether the books were restored and are still closed. They may have brought back access that had been taken
+        back, which must end before they are opened.
+        """
+        epoch = self._machine.epoch
+        return not epoch.is_open and not epoch.successor and self._config.standby is None
+
+    # ---- members ----------------------------------------------------------------------------------------------------
+
+    def found(self, call: Call, asked: BootstrapRequest) -> None:
+        """Start a new ledger, as requested by an operator."""
+        if self._config.standby is not None and not self._raft.members:
+            raise ProtocolError(
+                "a standby starts from a backup, not empty: fill its data directories with `raftpay restore`"
+            )
+        try:
+            is_new = self._raft.found(asked.founders)
+        except (MembershipError, DiskFullError) as error:
+            self._refusals.refuse(call, error)
+        else:
+            call.answer(Founded(is_new, sorted(self._raft.members)))
+
+    def add_member(self, call: Call, asked: PlacedMember) -> None:
+        has_tls = self._config.tls is not None
+        complaints = {
+            "name": name_complaint(asked.name),
+            "peer": address_complaint(asked.peer, has_tls=has_tls),
+            "client": address_complaint(asked.client, has_tls=has_tls),
+            "zone": asked.zone and name_complaint(asked.zone),
+            "replaces": asked.replaces and name_complaint(asked.replaces),
+        }
+        for field, complaint in complaints.items():
+            if complaint:
+                raise ProtocolError(f"{field}: {complaint}")
+        in_file = self._config.nodes.get(asked.name)
+        if asked.replaces and in_file is not None and in_file.peer != asked.peer:
+            raise ProtocolError(f"name: the leader's cluster file has {asked.name} at {in_file.peer}. Use a new name")
+        new = new_member(asked.peer, asked.client, is_spare=asked.is_spare, zone=asked.zone, replaces=asked.replaces)
+        role = f" in place of {asked.replaces}" if asked.replaces else " as a spare" if asked.is_spare else ""
+        what = f"add_member {asked.name} {asked.peer} {asked.client}{role}"
+        self._change(call, what, lambda: self._raft.add_member(asked.name, new))
+
+    def remove_member(self, call: Call, asked: MemberName) -> None:
+        if complaint := name_complaint(asked.name):
+            raise ProtocolError(f"name: {complaint}")
+        self._change(call, f"remove_member {asked.name}", lambda: self._raft.remove_member(asked.name))
+
+    def hand_over(self, call: Call, asked: MemberName) -> None:
+        if complaint := name_complaint(asked.name):
+            raise ProtocolError(f"name: {complaint}")
+        try:
+            self._raft.check_successor(asked.name)
+        except MembershipError as error:
+            self._refusals.refuse(call, error)
+            return
+        if asked.name == self._raft.options.name:
+            call.answer(self._raft.term)
+        else:
+            self._change(call, f"hand_over {asked.name}", lambda: self._raft.hand_over_to(asked.name))
+
+    def finish_upgrade(self, call: Call) -> None:
+        async def finish() -> int:
+            await self._raft.finish_upgrade()
+            return self._raft.command_version
+
+        self._change(call, "finish_upgrade", finish)
+
+    def _change(self, call: Call, what: str, change: Callable[[], Coroutine[None, None, int | None]]) -> None:
+        """Change the members or the leader, once that has been recorded. change: may return a reply of its own."""
+
+        def begin() -> None:
+            task = asyncio.get_running_loop().create_task(self._run(call, change()))
+            self._changes.add(task)
+            task.add_done_callback(self._changes.discard)
+
+        # A leader that is to be removed only hands over: the next one records it.
+        if self._is_recorded(call) and what != f"remove_member {self._raft.options.name}":
+            self._submit(_AuditedCall(call, begin), what, None)
+        else:
+            begin()
+
+    async def _run(self, call: Call, change: Coroutine[None, None, int | None]) -> None:
+        try:
+            async with asyncio.timeout(self._config.limits.request_timeout_s):
+                reply = await change
+        except EngineStoppedError as error:
+            call.refuse(UNKNOWN, str(error))
+        except (RaftError, DiskFullError) as error:
+            self._refusals.refuse(call, error)
+        except TimeoutError:
+            call.refuse(UNKNOWN, "no majority accepted the change in time")
+        else:
+            call.answer(MembersChanged(self._raft.members_index) if reply is None else reply)
+
+
+class _AuditedCall(CallProxy):
+    """Replaces the call of an act while that is being recorded. begin: carries out the act."""
+
+    def __init__(self, call: Call, begin: Callable[[], None]) -> None:
+        super().__init__(call)
+        self._begin = begin
+
+    def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
+        self.is_open = False
+        self._begin()
+
+    def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
+        # It may have been recorded, but not carried out.
+        super().refuse(UNAVAILABLE if code == UNKNOWN else code, message, leader=leader)
+
+
+def unlogged_steps(replica: Replica) -> list[AutomaticStep]:
+    """The committed replacements that are no acts yet, the oldest first."""
+    steps = []
+    for members in replica.raft.configurations[:1]:
+        for name, member in members.items():
+            if (made := member.replaced) is not None:
+                steps.append(AutomaticStep(made.time_ns, f"promote_spare {made.by}", made.evidence))
+                if not member.is_voter:
+                    steps.append(AutomaticStep(made.time_ns + 1, f"demote {name}", f"{made.by} votes in its place"))
+    return sorted(step for step in steps if not is_logged(replica.ledger, step))
+
+
+class AutomationOperations:
+    def __init__(self, replica: Replica, group_commit: GroupCommit, fence: FencePort | None) -> None:
+        self._replica, self._group_commit = replica, group_commit
+        spares, health = replica.raft.spares, replica.raft.health
+        spares.is_paused = lambda: pause_of(replica) is not None
+        health.has_seen_target = lambda: None if fence is None else fence.has_seen_target
+        if fence is not None:
+            spares.has_seen_target = lambda name: bool(name in health.peers and health.peers[name].has_seen_target)
+        health.on_second.append(self._log_next)
+
+    def pause(self, call: Call, asked: Pause) -> None:
+        if not asked.reason.isprintable():
+            raise ProtocolError(f"reason: found {asked.reason!r}, expected one line of printable text")
+        act = pause_event(self._replica, asked.seconds, by=call.caller.recorded_name, reason=asked.reason)
+        self._group_commit.submit(call, check_single_request(act, "`raftpay maintenance`"), is_single=True)
+
+    def _log_next(self) -> None:
+        if self._replica.raft.is_ready and (steps := unlogged_steps(self._replica)):
+            self._group_commit.record(audit_event_of(self._replica.ledger, steps[0]))

@@ -1,0 +1,157 @@
+"""Readers of the ledger's events: their cursors, and their waits at the end.
+
+A node keeps nothing for a reader between two requests, and only a timer for one that waits. ledger/change_feed.py says
+which cursors are valid.
+"""
+
+import asyncio
+import re
+from collections.abc import Callable
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftpay.config import LimitsConfig
+from raftpay.errors import CursorLost, NotCommitted, Rejected
+from raftpay.ledger import TIME_MAX, ChangePage, Ledger, Loss
+from raftpay.ledger.change_feed import LedgerPosition, Lineages, PackedPage, lineage_of, order_of, try_position
+from raftpay.ledger.slices import Slices
+from raftpay.protocol import ChangesRequest, PackedChangesRequest
+from raftpay.replica.epochs import Epoch
+from raftpay.replica.replica import Replica
+from raftpay.server.calls import OVERLOADED, UNAVAILABLE, Call
+from raftpay.wire.fair_share import FairShare
+from raftpay.wire.rpc import encode_in_slices
+
+# Only a long chain makes a page so large that encoding it would hold up heartbeats.
+_ITEMS_AT_ONCE: Final = 1000
+_SINCE: Final = re.compile(r"@([0-9]{1,19})\Z")
+_UNOPENED: Final = "this ledger was restored, and nobody has opened it yet"
+
+
+def _valid(lineages: Lineages, asked: ChangesRequest) -> Lineages:
+    """Those whose cursors this reader may use."""
+    return lineages if isinstance(asked, PackedChangesRequest) and asked.rewinds else lineages.newest
+
+
+def _lost(after: str, loss: Loss, valid: Lineages, since: int) -> CursorLost:
+    place = try_position(min(loss.rewind_to, after, key=order_of))
+    assert place is not None
+    rewind_to = f"{valid.cursor_at(place)}@{since}" if since else valid.cursor_at(place)
+    return CursorLost(
+        f"after: {after!r} is from before the ledger was restored. Undo the events that you have read with a "
+        f"sequence above {loss.sequence}, then continue after {rewind_to}",
+        rewind_to=rewind_to,
+        sequence=loss.sequence,
+    )
+
+
+def _position(ledger: Ledger, after: str, lineages: Lineages) -> LedgerPosition | None:
+    """None if this ledger does not have it, or not yet."""
+    if after in ("start", "end"):
+        return ledger.changes.start if after == "start" else ledger.changes.end
+    position = try_position(after)
+    if position is None or not lineages.knows(after) or lineages.loss_of(after):
+        return None
+    return position if ledger.changes.has(position) else None
+
+
+def changes_after(
+    ledger: Ledger, asked: ChangesRequest, epoch: Epoch, bootstrap_id: int, prefix: str = ""
+) -> Slices[ChangePage]:
+    """The answer. prefix: of the caller's accounts. Raises Rejected, or NotCommitted if another node may know."""
+    after, timed = asked.after[:80], _SINCE.search(asked.after)
+    since = min(int(timed[1]), TIME_MAX) if timed else 0
+    lineages = epoch.lineages(bootstrap_id, ledger.changes.start.row)
+    # A restore that nobody has opened may still be given up: no reader should undo anything for it.
+    losses = [
+        loss for loss in lineages.losses if epoch.is_open or epoch.successor or loss.lineage != f"{bootstrap_id:x}"
+    ]
+    valid = _valid(lineages, asked)
+    if timed and not timed.start():
+        position: LedgerPosition | None = yield from ledger.changes.before(since)
+    else:
+        position = _position(ledger, asked.after, valid)
+    if position is not None:
+        make = ledger.changes.packed_page if isinstance(asked, PackedChangesRequest) else ledger.changes.page
+        page = yield from make(position, limit=asked.limit, lineages=valid, prefix=prefix, since=since)
+        if any(lineage_of(page.cursor) == loss.lineage for loss in valid.losses if loss not in losses):
+            # With that cursor, the reader would count as told of the loss.
+            raise NotCommitted(_UNOPENED)
+        return replace(page, losses=losses, is_copy=epoch.is_copy)
+    if after == "end":
+        raise Rejected(
+            "the end of the events is not known while a node has an older release: upgrade all nodes, then wait ten "
+            "seconds. Until then, read from the start",
+            code="unsupported",
+        )
+    if try_position(asked.after) is None:
+        raise Rejected(
+            f"after: found {after!r}, expected the cursor of a change, 'start', 'end' or '@NANOSECONDS'", field="after"
+        )
+    if (loss := lineages.loss_of(after) if valid.knows(after) else lineages.loss_after(after)) is not None:
+        raise _lost(after, loss, valid, since) if loss in losses else NotCommitted(_UNOPENED)
+    if asked.read == "local" and (lineages.knows(after) or not ledger.time):
+        raise NotCommitted(f"this node has not come as far as {after} yet; ask another one")
+    raise CursorLost(
+        f"after: {after!r} belongs to another ledger, or to this one before it was restored, so events that you have "
+        "read may be gone. Read again from the start, or from a time before the loss, and compare with what you have"
+    )
+
+
+def pre_encode(page: ChangePage) -> Slices[ChangePage]:
+    """The same page for the wire, with its long lists already encoded."""
+    if len(page.items) > _ITEMS_AT_ONCE:
+        page = replace(page, items=(yield from encode_in_slices(page.items, 64)))
+    if isinstance(page, PackedPage) and sum(len(part.id) for part in page.columns) > _ITEMS_AT_ONCE:
+        page = replace(page, columns=(yield from encode_in_slices(page.columns, 1)))
+    return page
+
+
+class ChangeWaiters:
+    """Holds back the calls that have nothing to read yet. answer: treats a call as any other query."""
+
+    def __init__(self, replica: Replica, limits: LimitsConfig, answer: Callable[[Call, ChangesRequest], None]) -> None:
+        self._replica, self._answer = replica, answer
+        self._waiting_max = limits.queue_requests_max
+        self._loop = asyncio.get_running_loop()
+        self._waiting: dict[Call, tuple[ChangesRequest, asyncio.TimerHandle]] = {}
+        self._shares = FairShare()
+        # Where they wait.
+        self._end = replica.ledger.changes.extent
+        replica.machine.on_applied.append(self._look)
+
+    def submit(self, call: Call, asked: ChangesRequest) -> None:
+        replica = self._replica
+        valid = _valid(replica.machine.epoch.lineages(replica.raft.bootstrap_id), asked)
+        position = _position(replica.ledger, asked.after, valid)
+        if position is None:
+            # This node may only be behind: it must be up to date before it calls a cursor lost.
+            self._answer(call, asked if asked.read == "local" else replace(asked, read="linearizable"))
+        elif not asked.wait_s or asked.after == "end" or not replica.ledger.changes.is_end(position):
+            self._answer(call, asked)
+        elif not self._shares.has_room(call.caller.name, 1, self._waiting_max):
+            call.refuse(OVERLOADED, f"{len(self._waiting)} readers are waiting already (queue_requests_max)")
+        else:
+            self._look()
+            self._end = replica.ledger.changes.extent
+            self._shares.add(call.caller.name, 1)
+            self._waiting[call] = asked, self._loop.call_later(asked.wait_s, self._wake, call)
+
+    def close(self) -> None:
+        """Refuse the calls that wait."""
+        while self._waiting:
+            call, (_, timer) = self._waiting.popitem()
+            timer.cancel()
+            call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
+
+    def _look(self) -> None:
+        if self._waiting and self._end != self._replica.ledger.changes.extent:
+            for call in list(self._waiting):
+                self._wake(call)
+
+    def _wake(self, call: Call) -> None:
+        asked, timer = self._waiting.pop(call)
+        self._shares.add(call.caller.name, -1)
+        timer.cancel()
+        self._answer(call, asked)

@@ -1,0 +1,142 @@
+"""Watches the data directory of a running node, four times a second and off the path of payments.
+
+| deleted or replaced | what the node does |
+| --- | --- |
+| the directory, the journal, the hard state | it stops (storage/directory_watch.py) |
+| a snapshot | it takes another one of the state in memory |
+| a sealed file | it fetches a peer's copy |
+
+A node that lacks a snapshot or a sealed file cannot start, so stopping it could destroy the last copy of the ledger.
+It stays up instead, and as leader refuses writes for as long as it cannot replace the file.
+"""
+
+import asyncio
+import errno
+import os
+from typing import Final
+
+from raftpay.errors import StorageError
+from raftpay.history.chain import FOLDER as ARCHIVE_FOLDER
+from raftpay.replica.replica import Replica
+from raftpay.storage.directory_watch import DirectoryWatch
+from raftpay.storage.disk import RealDisk, storage_error
+from raftpay.storage.snapshots import FOLDER as SNAPSHOTS_FOLDER
+from raftpay.storage.snapshots import StateFile
+
+CHECK_INTERVAL_S: Final = 0.25
+# History only grows, so each look takes the next few segments: its cost stays the same.
+_SEGMENTS_PER_LOOK: Final = 8
+_RETRY_S: Final = 5.0
+
+
+class DataWatch:
+    """Create it on the node's event loop, once the replica has joined. A fatal finding fails the replica's engine."""
+
+    def __init__(self, replica: Replica) -> None:
+        """Raises StorageError."""
+        assert isinstance(replica.disk, RealDisk)
+        self._path, self._path_of, self._replica = replica.disk.root, replica.disk.path_of, replica
+        self._files = DirectoryWatch(replica.disk, replica.journal, replica.hard_state)
+        self._loop = asyncio.get_running_loop()
+        self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._look)
+        self._next_segment = 0
+        # Sealed files waiting to be fetched, by name, and those of them that no peer has supplied.
+        self._lost: dict[str, StateFile] = {}
+        self._unavailable: dict[str, StateFile] = {}
+        self._fetching: asyncio.Task[None] | None = None
+        self._has_lost_snapshot = False
+
+    def refusal(self) -> str:
+        """Why this node must take no writes as leader; "" if it may."""
+        if self._unavailable:
+            return (
+                f"{self._path / next(iter(self._unavailable))} was deleted or replaced, and no other node has supplied "
+                "a copy. Do not stop the nodes, they could not start again: start any that is down, or copy the file "
+                "back, from the data directory that `raftpay restore --copy` makes if need be"
+            )
+        if self._has_lost_snapshot:
+            return (
+                f"the snapshots in {self._path} were deleted or replaced. Payments resume once a new one is written: "
+                "do not stop the nodes until then, and make sure that the disk has room"
+            )
+        return ""
+
+    def look(self) -> StorageError | None:
+        """Check now. Returns why the node must stop, or None."""
+        try:
+            self._files.check()
+            if not self._replica.raft.failure.done():
+                self._look_at_snapshots()
+                self._look_at_sealed()
+        except StorageError as error:
+            # A moment without a free descriptor says nothing about the files.
+            if getattr(error.__cause__, "errno", None) not in (errno.EMFILE, errno.ENFILE):
+                return error
+        return None
+
+    def close(self) -> None:
+        self._timer.cancel()
+        if self._fetching is not None:
+            self._fetching.cancel()
+        self._files.close()
+
+    def _look(self) -> None:
+        if self._replica.raft.failure.done():
+            return
+        if (error := self.look()) is not None:
+            self._replica.raft.fail(error)
+        else:
+            self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._look)
+
+    def _look_at_snapshots(self) -> None:
+        snapshots = self._replica.raft.snapshots
+        assert snapshots is not None
+        for info in (snapshots.store.previous, snapshots.store.newest):
+            if info is not None and not self._is_here(info.name, info.size_bytes):
+                self._replica.disk.make_folder(SNAPSHOTS_FOLDER)
+                snapshots.lose(info, StorageError(f"{info.name} was deleted or replaced"))
+                self._has_lost_snapshot = True
+        self._has_lost_snapshot = self._has_lost_snapshot and snapshots.has_gap
+
+    def _look_at_sealed(self) -> None:
+        headers = self._replica.archive.sealed.headers
+        first = self._next_segment if self._next_segment < len(headers) else 0
+        self._next_segment = first + _SEGMENTS_PER_LOOK
+        for header in headers[first : self._next_segment]:
+            for file in header.files:
+                if self._is_here(file.name, file.size_bytes):
+                    self._forget(file.name)
+                else:
+                    self._lost[file.name] = file
+        if self._lost and (self._fetching is None or self._fetching.done()):
+            self._fetching = self._loop.create_task(self._fetch(), name="fetch lost files")
+
+    async def _fetch(self) -> None:
+        try:
+            while self._lost:
+                name, file = next(iter(self._lost.items()))
+                if not self._is_here(name, file.size_bytes):
+                    self._replica.disk.make_folder(ARCHIVE_FOLDER)
+                    await self._replica.scrubber.check_now(name)
+                # A peer of another release may have packed the same rows into another size.
+                if not self._replica.archive.has(file) or self._is_here(name, file.size_bytes):
+                    self._forget(name)
+                    continue
+                self._forget(name)  # It goes to the end of the queue.
+                self._lost[name] = self._unavailable[name] = file
+                await asyncio.sleep(_RETRY_S)
+        except Exception as error:  # noqa: BLE001  the task's outermost frame
+            self._replica.raft.fail(error)
+
+    def _forget(self, name: str) -> None:
+        self._lost.pop(name, None)
+        self._unavailable.pop(name, None)
+
+    def _is_here(self, name: str, size_bytes: int) -> bool:
+        """Only the size is compared; the scrub reads the content."""
+        try:
+            return os.stat(self._path_of(name)).st_size == size_bytes
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        except OSError as error:
+            raise storage_error(error, f"looking for {name} in {self._path}") from error

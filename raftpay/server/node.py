@@ -1,0 +1,295 @@
+"""A node: connects its parts, starts them in order and stops them in order.
+
+It owns the data directory, journal, ledger, Raft member and client front of one member of the cluster. `run` handles
+signals, exit codes and logging; several nodes can share a process and a loop, as in the tests.
+"""
+
+import asyncio
+import logging
+import os
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Final
+
+from raftpay import __version__, native
+from raftpay.backup.environment import REAL_ENVIRONMENT, BackupEnvironment
+from raftpay.config import KIB, MIB, ClusterConfig, StandbyConfig
+from raftpay.errors import ConfigError
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.log import log_line
+from raftpay.raft import RaftOptions, SnapshotOptions
+from raftpay.raft.node import RaftParts
+from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.replica.state_machine import COMMAND_VERSION
+from raftpay.server.protection import Protection
+from raftpay.server.rpc_calls import BeginRequest
+from raftpay.server.rpc_server import RpcServer
+from raftpay.server.sampler import Sampler
+from raftpay.server.service import Service
+from raftpay.storage.directory import DataDirectory
+from raftpay.storage.journal import JournalOptions
+from raftpay.storage.marker_files import is_standby_of, may_be_standby, record_leased_target, standby_key_path
+from raftpay.wire.limits import spare_files
+from raftpay.wire.tls import NodeTls
+
+# Imported only where they are configured: their libraries take time and memory.
+if TYPE_CHECKING:
+    from raftpay.backup.log_shipper import LogShipper
+    from raftpay.backup.worker import StoreWorker
+    from raftpay.failover.auto_promotion import AutoPromoter
+    from raftpay.failover.fence import Fence
+    from raftpay.failover.standby import StandbyFollower
+    from raftpay.failover.takeover import Takeover
+
+logger = logging.getLogger("raftpay.node")
+
+_SIZES: Final = WindowSizes()
+DAY_S: Final = 86_400
+# Not a key of the cluster file, or a flag: the old release would refuse to start with those.
+HOLD_VARIABLE: Final = "RAFTPAY_HOLD_UPGRADE"
+# The releases that nodes can go back to, and their command versions.
+_HELD_VERSIONS: Final = {"0.3.0": 4, "0.4.0": 5}
+
+
+@dataclass(frozen=True, slots=True)
+class NodeParts:
+    """What the simulator replaces, besides the parts of the replica. watched: wraps the start of each request."""
+
+    environment: BackupEnvironment = REAL_ENVIRONMENT
+    watched: Callable[[BeginRequest], BeginRequest] = lambda begin: begin
+
+
+class Node:
+    """One member of the cluster: `await Node.start(config, name)`, and later `await node.stop()`.
+
+    clock_ns: nanoseconds since the epoch, from the machine's clock or a test's. sizes: of the parts of history; the
+        same on all nodes for ever, smaller only in tests.
+    """
+
+    def __init__(self, config: ClusterConfig, name: str, replica: Replica, parts: NodeParts, opened: ExitStack) -> None:
+        """Connect the parts; nothing runs before `take_part`. Called by `start` and by the simulator.
+
+        replica: it has joined its cluster. opened: everything that `close` must close; ownership moves here at the end.
+        """
+        self.config, self.name = config, name
+        self.node_config = config.node(name)
+        self.replica, self.raft, self.tls = replica, replica.raft, replica.raft.options.tls
+        self.shipping: LogShipper | None = None
+        self.fence: Fence | None = None
+        self.inheriting: Takeover | None = None
+        self.following: StandbyFollower | None = None
+        self.promoting: AutoPromoter | None = None
+        self._leaving: list[StoreWorker] = []
+        # Only a real node has one.
+        self.sampler: Sampler | None = None
+        if config.backup is not None:
+            from raftpay.backup import log_shipper, target  # noqa: PLC0415 - slow to load
+            from raftpay.failover import fence, takeover  # noqa: PLC0415 - slow to load
+
+            place = target.BackupTarget(replica, config.cluster_id, config.backup, parts.environment)
+            self.shipping, self.inheriting = log_shipper.LogShipper(place, name), takeover.Takeover(place)
+            self.fence = fence.Fence(place, self.shipping)
+        if config.standby is not None:
+            from raftpay.failover import auto_promotion, standby  # noqa: PLC0415
+
+            self.following = standby.StandbyFollower(replica, config.cluster_id, config.standby, parts.environment)
+            self.promoting = auto_promotion.AutoPromoter(replica, config.cluster_id, self.following, parts.environment)
+        protection = Protection(
+            self.shipping, self.fence, self.inheriting, self.following, self.promoting, parts.environment.lease_clock()
+        )
+        self.service = Service(config, name, replica, protection)
+        self.rpc_server = RpcServer(config.limits, parts.watched(self.service.begin))
+        self._opened = opened.pop_all()
+
+    @classmethod
+    async def start(
+        cls,
+        config: ClusterConfig,
+        name: str,
+        *,
+        clock_ns: Callable[[], int] = time.time_ns,
+        sizes: WindowSizes = _SIZES,
+    ) -> "Node":
+        """Open the data directory, listen to peers and clients, and take part.
+
+        Raises ConfigError (a port is taken) and StorageError (the data directory belongs to another node, is in use or
+        is corrupt), after closing everything that was opened.
+        """
+        node_config, options = config.node(name), _raft_options(config, name)
+        with ExitStack() as opened:
+            directory = DataDirectory.open(node_config.data, cluster_id=config.cluster_id, node_name=name)
+            opened.callback(directory.close)
+            was_standby = config.standby is not None and not may_be_standby(directory.disk)
+            if not may_be_standby(directory.disk):
+                config = replace(config, standby=None)
+            elif config.standby is None and config.backup and is_standby_of(directory.disk, config.backup.target):
+                config = replace(config, standby=StandbyConfig(config.backup.target, standby_key_path(directory.disk)))
+            replica = Replica.open(directory.disk, _replica_options(config, sizes))
+            opened.callback(replica.close)
+            replica.archive.open_max += spare_files(config.limits.connections_max)
+            replica.join(options, RaftParts(clock_ns=clock_ns))
+            node = cls(config, name, replica, NodeParts(), opened)
+            node.service.epochs.was_standby = was_standby
+        try:
+            node.sampler = Sampler(node_config.data, node.raft, node.service, node.rpc_server.refused)
+            node.service.samples = node.sampler.samples
+            node._leave_earlier_targets()
+            await node.take_part()
+            if node.shipping is not None:
+                node.shipping.verifications.start()
+        except BaseException:
+            await node.close()
+            raise
+        node._log_start()
+        return node
+
+    async def take_part(self) -> None:
+        """Listen to peers and clients, then ship, fence and follow. Raises ConfigError if a port is taken."""
+        await self.replica.start()
+        address = self.node_config.client_listen or self.node_config.client
+        await self.rpc_server.start(address, self.tls, access=lambda: self.replica.ledger.access)
+        if self.shipping is not None:
+            self.shipping.start()
+        if self.fence is not None:
+            self.fence.start(self.service.group_commit.end)
+        if self.following is not None:
+            self.following.start()
+        if self.promoting is not None:
+            self.promoting.start(self.service.epochs.open_automatically)
+
+    def _leave_earlier_targets(self) -> None:
+        backup = None if self.replica.machine.epoch.is_copy else self.config.backup
+        for url in record_leased_target(self.replica.disk, backup.target if backup and backup.lease_s else ""):
+            from raftpay.failover.fence import withdraw_lease  # noqa: PLC0415 - slow to load
+
+            self._leaving.append(withdraw_lease(self.replica, self.config.cluster_id, url))
+
+    def _log_start(self) -> None:
+        journal = self.replica.journal
+        fields: dict[str, Any] = {  # Any: log lines take any value
+            "node": self.name,
+            "cluster": self.config.cluster_id,
+            "peer": self.node_config.peer,
+            "client": self.node_config.client,
+            "data": self.node_config.data,
+            "term": self.raft.term,
+            "entries": journal.last_index - journal.first_index + 1,
+            "recovery": journal.recovery,
+            "snapshot": self.raft.snapshot_index,
+            "segments": self.replica.archive.segments,
+            "ledger": "compiled" if native.IS_COMPILED else "Python",
+        }
+        log_line(logger, logging.INFO, "started", **fields)
+
+    def renew_certificates(self) -> None:
+        """Use the certificates now on disk; if they are invalid, keep using the old ones. See NodeTls.reload."""
+        if self.tls is None:
+            return
+        try:
+            closed = self.tls.reload()
+        except ConfigError as error:
+            log_line(logger, logging.ERROR, "the new certificates are not used", error=str(error))
+        else:
+            days_left = int((self.tls.expires_s - time.time()) / DAY_S)
+            log_line(logger, logging.INFO, "certificates read", days_left=days_left, connections_closed=closed)
+
+    async def stop(self) -> None:
+        """Stop gracefully: no new writes, finish those accepted, hand over leadership, take a snapshot, close."""
+        limits = self.config.limits
+        self.rpc_server.stop_listening()
+        self.service.group_commit.close()
+        if not await self.service.group_commit.drain(limits.stop_timeout_s):
+            log_line(logger, logging.WARNING, "writes unfinished at the stop", stop_timeout_s=limits.stop_timeout_s)
+        if self.raft.role == "leader":
+            handed_over = await self.raft.transfer_leadership(self.config.raft.transfer_timeout_s)
+            log_line(logger, logging.INFO, "leadership handed over" if handed_over else "nobody took the leadership")
+        await self.raft.take_snapshot(limits.stop_timeout_s)
+        await self.close()
+        log_line(logger, logging.INFO, "stopped", node=self.name)
+
+    async def close(self) -> None:
+        """Close at once: requests in flight are answered as unknown. The journal keeps everything acknowledged."""
+        self.service.change_waiters.close()
+        await self.service.reads.close()
+        self.service.group_commit.abandon()
+        await self.rpc_server.stop()
+        for task in (self.shipping, self.promoting, self.following, self.fence, self.inheriting, self.sampler):
+            if task is not None:
+                await task.stop()
+        for worker in self._leaving:
+            await worker.stop()
+        await self.replica.stop()
+        self._opened.close()
+
+    async def wait_failed(self) -> Exception:
+        """Wait until the engine has stopped itself, and return why. Never returns on a healthy node."""
+        # Cancelling this wait must not cancel `failure`: the engine would take itself for stopped.
+        return await asyncio.shield(self.raft.failure)
+
+
+def _replica_options(config: ClusterConfig, sizes: WindowSizes) -> ReplicaOptions:
+    journal, snapshot = config.journal, config.snapshot
+    return ReplicaOptions(
+        journal=JournalOptions(
+            segment_bytes=journal.segment_bytes,
+            first_segment_bytes=min(journal.segment_bytes, 4 * MIB),
+            cache_bytes=journal.cache_bytes,
+            reserve_bytes=journal.reserve_bytes,
+            # The engine adds a byte of its own to a payload.
+            payload_bytes_max=config.entry_bytes_max + KIB,
+            cluster_id=config.cluster_id,
+        ),
+        snapshots=SnapshotOptions(
+            log_bytes_max=snapshot.log_bytes_max,
+            entry_bytes=512,
+            tail_bytes=snapshot.tail_bytes,
+            chunk_bytes=min(256 * KIB, config.raft.append_bytes_max),
+            rate_bytes_s=snapshot.fetch_rate_bytes_max,
+            pin_log_bytes_max=8 * snapshot.log_bytes_max,
+        ),
+        scrub=config.scrub,
+        sizes=sizes,
+        history=config.history,
+    )
+
+
+def _held_version() -> int:
+    found = os.environ.get(HOLD_VARIABLE, "")
+    # Its own name holds nothing. It is set before the next upgrade, and is still there after going back.
+    if found not in ("", __version__, *_HELD_VERSIONS):
+        raise ConfigError(
+            f"{HOLD_VARIABLE}: found {found!r}, expected {' or '.join(_HELD_VERSIONS)}, the releases that a node can "
+            "go back to. Correct it, or unset it to upgrade for good"
+        )
+    return _HELD_VERSIONS.get(found, 0)
+
+
+def _raft_options(config: ClusterConfig, name: str) -> RaftOptions:
+    raft = config.raft
+    return RaftOptions(
+        name=name,
+        cluster_id=config.cluster_id,
+        listen=config.nodes[name].peer_listen,
+        tls=None if config.tls is None else NodeTls(config.cluster_id, name, config.tls.of_node(name)),
+        peers={node.name: node.peer for node in config.nodes.values()},
+        clients={node.name: node.client for node in config.nodes.values()},
+        preferred_leaders=config.preferred_leaders,
+        leader_zone=config.leader_zone,
+        zones={node.name: node.zone for node in config.nodes.values()},
+        spares=config.spares,
+        replace_after_s=config.replace_after_s,
+        steps_aside=config.step_aside,
+        command_version=COMMAND_VERSION,
+        held_version=_held_version(),
+        founders=tuple(node.name for node in config.nodes.values() if not node.joins),
+        election_timeout_min_s=raft.election_timeout_min_s,
+        election_timeout_max_s=raft.election_timeout_max_s,
+        heartbeat_s=raft.heartbeat_s,
+        election_round_trips_min=raft.election_round_trips_min,
+        entry_bytes_max=config.entry_bytes_max,
+        append_bytes_max=raft.append_bytes_max,
+        window_bytes_max=raft.window_bytes_max,
+        clock_error_max_s=config.clocks.error_max_s,
+    )

@@ -1,0 +1,164 @@
+"""Cursors of recovered books name their lineage. A row number from before a loss means another row now, or none: a
+reader who continued there would miss what has been entered since.
+
+Lookups by id. A short request can name a long reply, so each record is counted as it is found, and the work ends as
+soon as the reply is known to be too long. Pure, like every answer of service.py.
+
+Answers sums and statements by value date, each from a position: `LINEAGE-ROW-ACCOUNT-TIME`, the ledger's end once.
+
+Rows never change, so a position means the same on every node that has reached it, until a recovery loses some.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from functools import cached_property
+from typing import Final
+
+from msgspec import Raw, msgpack
+from msgspec.structs import replace
+
+from raftpay.errors import CursorLost, NotCommitted, TooLargeError
+from raftpay.ledger import AccountRecord, Ledger, Page, TransactionRecord, TransferRecord
+from raftpay.ledger.change_feed import LedgerPosition
+from raftpay.ledger.days import Calendar, date_of
+from raftpay.ledger.query.history import ROWS_PER_SLICE
+from raftpay.ledger.query.report_queries import end_of_cursor
+from raftpay.ledger.reports import PeriodLock, ValueQuery
+from raftpay.ledger.slices import Slices
+from raftpay.protocol import (
+    AccountsRequest,
+    BalancesRequest,
+    HistoryRequest,
+    HoldsRequest,
+    Request,
+    TransfersRequest,
+    ValueDatesRequest,
+)
+from raftpay.server.account_scope import is_visible_to
+
+RESTART_ADVICE = "Start again at the first page, and compare it with what you have"
+_LINEAGE_END = "."
+
+
+def strip_lineage(asked: Request, lineage: int) -> Request:
+    """The request with the ledger's own cursor. Raises CursorLost for a cursor from before the books lost rows."""
+    if (
+        not isinstance(asked, HistoryRequest | AccountsRequest | HoldsRequest | TransfersRequest | ValueDatesRequest)
+        or not asked.query.cursor
+    ):
+        return asked
+    found, _, cursor = asked.query.cursor.rpartition(_LINEAGE_END)
+    if found != _lineage_text(lineage):
+        raise CursorLost(
+            f"query.cursor: {asked.query.cursor!r} belongs to another lineage: the ledger was restored, so rows may "
+            f"be missing. {RESTART_ADVICE}"
+        )
+    return replace(asked, query=replace(asked.query, cursor=cursor))
+
+
+def with_lineage(reply: object, lineage: int) -> object:
+    """The reply with a cursor that names the lineage, if it has one."""
+    if lineage and isinstance(reply, Page) and reply.cursor:
+        return replace(reply, cursor=f"{_lineage_text(lineage)}{_LINEAGE_END}{reply.cursor}")
+    return reply
+
+
+def _lineage_text(lineage: int) -> str:
+    return f"{lineage:x}" if lineage else ""
+
+
+_encode: Final = msgpack.Encoder().encode
+
+
+class LookupReply:
+    """Each public method returns the reply for these ids, or raises TooLargeError. prefix: of the caller's accounts."""
+
+    def __init__(self, ledger: Ledger, ids: Sequence[str], prefix: str, size_bytes_max: int) -> None:
+        self._queries, self._ids, self._prefix = ledger.queries, ids, prefix
+        self._size_bytes, self._size_bytes_max = 0, size_bytes_max
+
+    def accounts(self) -> list[AccountRecord | None]:
+        """In one slice, because all balances must be of one moment."""
+        found = part = self._queries.lookup_accounts(self._ids[:ROWS_PER_SLICE])
+        while len(found) < len(self._ids):
+            self._count(len(_encode([one.metadata for one in part if one and one.metadata])))
+            found += (part := self._queries.lookup_accounts(self._ids[len(found) : len(found) + ROWS_PER_SLICE]))
+        return found
+
+    def transfers(self) -> Slices[list[TransferRecord | None]]:
+        def keep(record: TransferRecord) -> TransferRecord | None:
+            # To a limited caller, transfers between other accounts do not exist.
+            if self._prefix and not is_visible_to(record, self._prefix):
+                return None
+            if record.metadata:
+                self._count(len(_encode(record)) * self._repeats[record.id])
+            return record
+
+        return self._queries.lookup_transfers(self._ids, keep)
+
+    def transactions(self) -> Slices[list[Raw | None]]:
+        def keep(record: TransactionRecord) -> Raw:
+            encoded = Raw(_encode(record))
+            self._count(len(encoded) * self._repeats[record.id])
+            return encoded
+
+        return self._queries.map_transactions(self._ids, self._prefix, keep)
+
+    @cached_property
+    def _repeats(self) -> Counter[str]:
+        return Counter(self._ids)
+
+    def _count(self, size_bytes: int) -> None:
+        self._size_bytes += size_bytes
+        if self._size_bytes > self._size_bytes_max:
+            raise TooLargeError(
+                f"the answer has {self._size_bytes} bytes or more, at most {self._size_bytes_max} are sent "
+                "(message_bytes_max): ask for fewer at once"
+            )
+
+
+_POSITION: Final = re.compile(r"([0-9a-f]{1,16})-([0-9]{1,18})-([0-9]{1,18})-([0-9]{1,19})")
+
+
+def sum_part(ledger: Ledger, lineage: int, asked: BalancesRequest) -> Slices[dict[str, object]]:
+    """A SumPart. Its sums are decimal text, because a msgpack integer ends at 2^64-1."""
+    end, time = _position(ledger, lineage, asked.query.position)
+    if asked.progress:
+        _check_reached(ledger, LedgerPosition(asked.progress.row, 0))
+    part = ledger.queries.partial_sum(asked.query, end, (asked.after, asked.until))
+    progress = yield from part.run(asked.progress, asked.work_max)
+    lines = [(*key, line[0], *map(str, line[1:])) for key, line in part.sums.lines().items()]
+    yield
+    position = f"{lineage:x}-{end.row}-{end.account}-{time}"
+    return {"lines": lines, "progress": progress, "position": position, "time": time}
+
+
+def value_transfers(ledger: Ledger, lineage: int, query: ValueQuery) -> Slices[Page[TransferRecord]]:
+    end = end_of_cursor(query.cursor) if query.cursor else _position(ledger, lineage, query.position)[0].row
+    _check_reached(ledger, LedgerPosition(end, 0))
+    return ledger.queries.value_transfers(query, end)
+
+
+def period_lock(ledger: Ledger) -> PeriodLock:
+    calendar = Calendar.of(ledger.settings)
+    return PeriodLock(date_of(calendar.closed) if calendar.closed > 0 else None, calendar.offset_minutes)
+
+
+def _position(ledger: Ledger, lineage: int, text: str) -> tuple[LedgerPosition, int]:
+    if not text:
+        return ledger.changes.extent, ledger.time
+    if (found := _POSITION.fullmatch(text)) is None:
+        raise ValueError(f"position: found {text!r}, expected that of an earlier answer")
+    if int(found[1], 16) != lineage:
+        raise CursorLost(
+            f"query.position: the ledger was restored since {text}, so rows may be missing. {RESTART_ADVICE}"
+        )
+    _check_reached(ledger, end := LedgerPosition(int(found[2]), int(found[3])))
+    return end, int(found[4])
+
+
+def _check_reached(ledger: Ledger, position: LedgerPosition) -> None:
+    end = ledger.changes.extent
+    if position.row > end.row or position.account > end.account:
+        raise NotCommitted("this node has not reached that position: it is behind, or that is of another ledger")

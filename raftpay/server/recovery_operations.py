@@ -1,0 +1,252 @@
+"""What an operator does once a ledger that may lack payments is open: bring them back, then admit writes.
+
+An admission names its lineage, so the next loss ends it, and a switch without loss keeps it. Gateways read it from the
+status (gateway/clients.py). Nodes still refuse a client that states an earlier lineage.
+
+Epochs for clients and admins: which one this is, opening restored books, and taking over from another cluster.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from raftpay.config import ClusterConfig
+from raftpay.errors import (
+    ClockError,
+    NotCommitted,
+    NotLeaderError,
+    OutcomeUnknown,
+    ProtocolError,
+    Rejected,
+    TooLargeError,
+)
+from raftpay.ledger import BATCH_EVENTS_MAX, AuditEvent, CreateTransactions, Ledger, SetSetting
+from raftpay.ledger.fields import encode_metadata
+from raftpay.ledger.system_rows import successors_max
+from raftpay.ledger.types import SETTINGS_VERSION, ReplaySteps
+from raftpay.protocol import ArmStandby, EpochInfo, Opening, OpenLedgerRequest, Rejoin, ReplayRequest, Request, TakeOver
+from raftpay.protocol.status import AutomaticStep
+from raftpay.replica.automatic_steps import BY, audit_event_of, time_of
+from raftpay.replica.epochs import Epoch
+from raftpay.replica.replica import Replica
+from raftpay.server.callers import LOCAL, with_current_rights
+from raftpay.server.calls import FORBIDDEN, INVALID, UNAVAILABLE, UNKNOWN, Call, RefusalSender
+from raftpay.server.group_commit import GroupCommit
+from raftpay.server.protection import Protection, RejoinPort, TakeoverPort
+from raftpay.server.reads import LinearizableReads
+from raftpay.server.requests import check_rows, check_single_request, heavy_kib
+
+_ADMITTED: Final = "recovery/admitted"
+
+
+def is_admitted(epoch: Epoch, ledger: Ledger, command_version: int) -> bool | None:
+    """As in EpochInfo."""
+    if not epoch.lineage or ledger.settings.get(_ADMITTED) == b"%d" % epoch.lineage:
+        return True
+    # An older release recorded no fork, and had no admission: its gateways were given the lineage instead.
+    loss = next(one for one in epoch.line if one.lineage == epoch.lineage)
+    return False if command_version >= SETTINGS_VERSION and (loss.fork is not None or loss.is_copy) else None
+
+
+def admission_event(by: str, lineage: int) -> AuditEvent:
+    return AuditEvent(by, f"admit lineage {lineage}", SetSetting(_ADMITTED, b"%d" % lineage))
+
+
+class LossOperations:
+    """Each public method carries out the operation of its name."""
+
+    def __init__(self, replica: Replica, group_commit: GroupCommit) -> None:
+        self._ledger, self._machine, self._group_commit = replica.ledger, replica.machine, group_commit
+
+    def admit_writes(self, call: Call, _: Request) -> None:
+        act = admission_event(call.caller.recorded_name, self._machine.epoch.lineage)
+        self._group_commit.submit(call, check_single_request(act, "`raftpay admit`"), is_single=True)
+
+    def replay(self, call: Call, asked: ReplayRequest) -> None:
+        # It pays, freezes and grants in the names of others. No token has more than one role.
+        if with_current_rights(call.caller, self._ledger.access).operations != LOCAL.operations:
+            call.refuse(FORBIDDEN, f"{call.caller.name} may not call replay: that requires a certificate of all roles")
+            return
+        if not self._machine.epoch.lineage:
+            raise ProtocolError("this ledger was never recovered with a loss, so there is nothing to bring back")
+        request = ReplaySteps(asked.steps, asked.planned_at, call.caller.recorded_name)
+        if request.weight > BATCH_EVENTS_MAX:
+            raise TooLargeError(f"steps: found {request.weight} events, expected at most {BATCH_EVENTS_MAX}")
+        check_rows(request.weight, more := successors_max(event for step in asked.steps for event in step.transfers))
+        checked = check_single_request(request, "`raftpay reconcile --apply`")
+        batches = (step.request for step in asked.steps if isinstance(step.request, CreateTransactions))
+        copied = sum(len(encode_metadata(event.metadata)) * event.weight for batch in batches for event in batch.events)
+        heavy = heavy_kib(checked.size_bytes + copied, request.weight)
+        self._group_commit.submit(call, replace(checked, event_count=request.weight, heavy_kib=heavy, successors=more))
+
+
+_DUE_MAX: Final = 1000
+_ENDED: Final = "another cluster has taken over this ledger: opened here too, there would be two ledgers"
+
+T = TypeVar("T")
+
+
+def describe_epoch(epoch: Epoch, *, is_admitted: bool | None = None) -> EpochInfo:
+    return EpochInfo(
+        epoch.number,
+        epoch.is_open,
+        epoch.time,
+        epoch.lineage,
+        epoch.successor != 0,
+        epoch.origin_id,
+        epoch.is_copy,
+        is_admitted,
+    )
+
+
+class EpochOperations:
+    """Each public method carries out the operation of its name."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        replica: Replica,
+        group_commit: GroupCommit,
+        reads: LinearizableReads,
+        refusals: RefusalSender,
+        *,
+        protection: Protection,
+    ) -> None:
+        self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
+        self._replica, self._machine = replica, replica.machine
+        self._group_commit, self._reads, self._refusals = group_commit, reads, refusals
+        self._inheriting, self._following = protection.inheriting, protection.following
+        self._promoting = protection.promoting
+        # Set by the process of a node, which must start it again.
+        self.rejoining: RejoinPort | None = None
+        # Set by the node: its file has [standby], which a recovery has made void.
+        self.was_standby = False
+        # A task without a reference may be garbage collected.
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def opening(self, call: Call, _: Request) -> None:
+        if not self._raft.is_ready:
+            raise NotLeaderError(self._raft.leader)
+        # A leader that was replaced may not know that the books are open.
+        self._reads.submit(call, self._describe(call))
+
+    def _describe(self, call: Call) -> Iterator[None]:
+        yield from ()
+        epoch = self._machine.epoch
+        try:
+            self._check_may_open()
+            due = [] if epoch.is_open else self._ledger.due(self._raft.cross_checks.time_ns())
+        except (ClockError, NotLeaderError, ProtocolError) as error:
+            self._refusals.refuse(call, error)
+        else:
+            shown = epoch if epoch.is_open else replace(epoch, time=self._time())
+            info = describe_epoch(shown, is_admitted=is_admitted(epoch, self._ledger, self._raft.command_version))
+            opening = Opening(info, len(due), due[:_DUE_MAX])
+            if (inheriting := self._must_inherit()) is None:
+                call.answer(opening)
+            else:
+                self._begin(
+                    call, inheriting.predecessor(), lambda found: call.answer(replace(opening, predecessor=found))
+                )
+
+    def open_books(self, call: Call, asked: OpenLedgerRequest) -> None:
+        self._check_may_open()
+        if (inheriting := self._must_inherit()) is None:
+            self._open(call)
+        else:
+            self._begin(call, inheriting.inherit(asked.replaces), lambda _: self._open(call))
+
+    def _must_inherit(self) -> TakeoverPort | None:
+        """None if opening ends no other cluster."""
+        return None if self._machine.epoch.is_open or self._machine.epoch.is_copy else self._inheriting
+
+    def _check_may_open(self) -> None:
+        """Raise NotLeaderError, or ProtocolError if another cluster may go on with these books."""
+        if not self._raft.is_ready:
+            raise NotLeaderError(self._raft.leader)
+        epoch = self._machine.epoch
+        if epoch.successor:
+            raise ProtocolError(_ENDED)
+        if self._config.standby is not None and not epoch.is_open and not epoch.is_copy:
+            raise ProtocolError("this is a standby: use `raftpay standby switch` or `raftpay standby promote`")
+
+    def _time(self) -> int:
+        """When closed books end: later payments may be missing."""
+        epoch = self._machine.epoch
+        # Books that were restored to follow others keep the lineage of those, and have had payments since.
+        return epoch.time if epoch.lineage == self._raft.bootstrap_id else self._ledger.time
+
+    def _open(self, call: Call) -> None:
+        epoch = self._machine.epoch
+        if epoch.is_open:
+            call.answer((self._ledger.time, 0))
+            return
+        if epoch.successor:
+            call.refuse(INVALID, _ENDED)
+            return
+        # Recorded also on clusters without TLS, where it is the only act: it decides what everybody owns.
+        act = AuditEvent(call.caller.name, f"open epoch {epoch.number}")
+        self._group_commit.turn(call, check_single_request(act), self._opened())
+
+    def open_automatically(self, evidence: str, admits: bool) -> None:
+        """For a standby that has promoted itself."""
+        epoch, after = self._machine.epoch, self._opened()
+        if epoch.is_open or epoch.successor:
+            return
+        acts = [audit_event_of(self._ledger, AutomaticStep(time_of(self._replica), "take_over", evidence))]
+        # An earlier loss that still waits for an operator is not for this standby to wave through.
+        if admits and after.lineage != epoch.lineage and is_admitted(epoch, self._ledger, self._raft.command_version):
+            acts.append(admission_event(BY, after.lineage))
+        self._group_commit.turn_automatically(acts, after)
+
+    def _opened(self) -> Epoch:
+        epoch, own = self._machine.epoch, self._raft.bootstrap_id
+        # With the other cluster's last entry nothing is missing.
+        lineage = epoch.origin.lineage if epoch.origin is not None and epoch.origin.successor == own else own
+        return replace(epoch, is_open=True, lineage=lineage, time=self._time())
+
+    def take_over(self, call: Call, asked: TakeOver) -> None:
+        if not self._raft.is_ready:
+            raise NotLeaderError(self._raft.leader)
+        if self._machine.epoch.is_copy:
+            call.refuse(INVALID, "this is a test copy, which takes over from nobody: use `raftpay open`")
+        elif self._machine.epoch.is_open:
+            call.answer((self._ledger.time, 0))
+        elif self.was_standby and asked.accepts_loss:
+            self.open_books(call, OpenLedgerRequest(self._machine.epoch.origin_id))
+        elif self._following is None:
+            call.refuse(INVALID, "this cluster follows no other: its file has no section [standby]")
+        else:
+            self._begin(call, self._following.take_over(accepts_loss=asked.accepts_loss), lambda _: self._open(call))
+
+    def arm_standby(self, call: Call, asked: ArmStandby) -> None:
+        if not self._raft.is_ready:
+            raise NotLeaderError(self._raft.leader)
+        if self._promoting is None or self._following is None or self._following.info is None:
+            raise ProtocolError("this cluster is no standby, or has taken over already")
+        self._begin(call, self._promoting.arm(asked, call.caller.name), lambda _: call.answer(bool(asked.silence_s)))
+
+    def rejoin(self, call: Call, asked: Rejoin) -> None:
+        if self.rejoining is None:
+            raise ProtocolError("its cluster file has neither [backup] nor [standby], so there is nothing to follow")
+        self._begin(call, self.rejoining.rejoin(asked), call.answer)
+
+    def _begin(self, call: Call, work: Awaitable[T], then: Callable[[T], None]) -> None:
+        """work: waits for the backup target."""
+        task = asyncio.get_running_loop().create_task(self._finish(call, work, then))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _finish(self, call: Call, work: Awaitable[T], then: Callable[[T], None]) -> None:
+        try:
+            result = await work
+        except NotCommitted as error:
+            call.refuse(UNAVAILABLE, str(error))
+        except Rejected as error:
+            call.refuse(INVALID, str(error))
+        except OutcomeUnknown as error:
+            call.refuse(UNKNOWN, str(error))
+        else:
+            then(result)

@@ -1,0 +1,239 @@
+"""Keeps a setting for each endpoint of a relay: its position, the relay that serves it, and what operators ask of it.
+
+1. Storing takes a right of its own. The key has the caller's name, so none can move the position of another.
+2. A report is also a lease. Another relay gets it once it has ended, and only if that relay has seen the last position.
+3. Reports leave no event. What an admin orders is a logged act.
+4. A position that may not be stored stays in the leader's memory, for a relay that comes back without its folder.
+"""
+
+import time
+from collections.abc import Callable
+from functools import lru_cache
+from hashlib import blake2b
+from typing import Final
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from raftpay.errors import ClockError, ProtocolError
+from raftpay.ledger.change_feed import order_of, try_position
+from raftpay.ledger.results import SettingResult
+from raftpay.ledger.types import SETTINGS_VERSION, AuditEvent, SetSetting
+from raftpay.protocol import SteerRelayRequest
+from raftpay.protocol.relays import LEASE_S, EndpointInfo, RelayOrders, RelayRecord, RelayReply, RelayReport
+from raftpay.replica.replica import Replica
+from raftpay.server.callers import may_relay
+from raftpay.server.calls import UNAVAILABLE, Call, CallProxy
+from raftpay.server.group_commit import GroupCommit
+from raftpay.server.protection import FencePort
+from raftpay.server.requests import check_single_request
+from raftpay.times import timestamp_of
+
+ENDPOINTS_OF_OWNER_MAX: Final = 256
+SKIPS_MAX: Final = 32
+_KIND: Final = "relay/"
+_FEATURE: Final = "relay positions in the cluster"
+
+
+@lru_cache(maxsize=4096)
+def _decoded(value: bytes) -> RelayRecord:
+    return msgpack.decode(value, type=RelayRecord)
+
+
+def _key(owner: str, name: str, target: str) -> str:
+    return f"{_KIND}{owner}/{name}/{target}"
+
+
+def _id(key: str) -> str:
+    return f"{key.split('/')[-2]}@{blake2b(key.encode(), digest_size=4).hexdigest()}"
+
+
+class RelayTable:
+    """Reads the records, on any node."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._raft, self._ledger = replica.raft, replica.ledger
+
+    def now(self) -> int:
+        try:
+            return self._raft.cross_checks.time_ns()
+        except ClockError:
+            return time.time_ns()
+
+    def get(self, key: str) -> RelayRecord | None:
+        if not (value := self._ledger.settings.get(key)):
+            return None
+        record = _decoded(value)
+        # Also if the clocks were set back, because a lease must not outlast its relay.
+        return replace(record, is_held=False) if abs(self.now() - record.time) > LEASE_S * 1e9 else record
+
+    def records(self) -> dict[str, RelayRecord]:
+        keys = sorted(key for key in self._ledger.settings if key.startswith(_KIND))
+        return {key: record for key in keys if (record := self.get(key))}
+
+    def endpoints(self) -> list[EndpointInfo]:
+        """Without those that went on under a new token, once the old one is revoked."""
+        records, access = self.records(), self._ledger.access
+        revoked = {one.owner for one in records.values() if one.owner in access and not access[one.owner].role}
+        served = {(one.name, one.target) for one in records.values() if one.owner not in revoked}
+        return [
+            self._info(key, one)
+            for key, one in records.items()
+            if one.owner not in revoked or (one.name, one.target) not in served
+        ]
+
+    def _info(self, key: str, record: RelayRecord) -> EndpointInfo:
+        progress, changes, now = record.progress, self._ledger.changes, self.now()
+        lag_events = max(0, sum(changes.extent) - max(order_of(progress.cursor), sum(changes.start)))
+        since = progress.waiting_since or (record.time if lag_events and not record.is_held else now)
+        running = "failing" if progress.event else "ok"
+        return EndpointInfo(
+            id=_id(key),
+            name=record.name,
+            owner=record.owner,
+            host=record.holder.partition("/")[0],
+            state="stopped" if progress.is_stopped else running if record.is_held else "absent",
+            cursor=progress.cursor,
+            lag_events=lag_events,
+            lag_s=round(max(0, now - since) / 1e9, 1),
+            silent_s=round(max(0, now - record.time) / 1e9, 1),
+            error=progress.error,
+            error_time=progress.error_time,
+            event=progress.event,
+        )
+
+
+class RelayOperations:
+    """Changes the records, on the leader."""
+
+    def __init__(self, replica: Replica, group_commit: GroupCommit, fence: FencePort | None) -> None:
+        self._replica, self._ledger, self._group_commit = replica, replica.ledger, group_commit
+        self._table, self._fence = RelayTable(replica), fence
+        # By owner, then by key.
+        self._unstored: dict[str, dict[str, RelayRecord]] = {}
+
+    def report(self, call: Call, asked: RelayReport) -> None:
+        # Not guarded like a payment: a relay must go on after a loss, to tell its receivers.
+        self._group_commit.check_writable()
+        owner = call.caller.recorded_name
+        key, former_key = (_key(owner, asked.name, target) for target in (asked.target, asked.replaces))
+        found, former = self._table.get(key), self._table.get(former_key)
+
+        def reply(*, is_kept: bool = True) -> RelayReply:
+            record = self._table.get(key)
+            namesake = None if record else self._unstored.get(owner, {}).get(key) or self._namesake(call, asked)
+            lease = None if self._fence is None else self._fence.lease
+            return RelayReply(self._replica.machine.epoch.lineage, is_kept, record, namesake, lease)
+
+        may_store = self._replica.raft.command_version >= SETTINGS_VERSION and may_relay(
+            call.caller, self._ledger.access
+        )
+        if not may_store or (found is None and self._is_full(owner)):
+            own = self._unstored.setdefault(owner, {})
+            if asked.progress and (key in own or len(own) < ENDPOINTS_OF_OWNER_MAX):
+                own[key] = RelayRecord(owner, asked.name, asked.target, "", 0, False, asked.progress, RelayOrders())
+            call.answer(reply(is_kept=False))
+        elif asked.progress is None or (found and not _may_write(asked, found)):
+            call.answer(reply())
+        else:
+            self._unstored.get(owner, {}).pop(key, None)
+            now, orders = self._table.now(), found.orders if found else RelayOrders()
+            new = RelayRecord(
+                owner, asked.name, asked.target, asked.holder, now, not asked.is_leaving, asked.progress, orders
+            )
+
+            def finish(result: int) -> None:
+                if result or former is None or former.is_held or former_key == key:
+                    call.answer(reply(is_kept=not result))
+                else:
+                    self._write(call, former_key, None, lambda _: call.answer(reply()))
+
+            self._write(call, key, new, finish)
+
+    def _is_full(self, owner: str) -> bool:
+        return sum(key.startswith(f"{_KIND}{owner}/") for key in self._ledger.settings) >= ENDPOINTS_OF_OWNER_MAX
+
+    def _namesake(self, call: Call, asked: RelayReport) -> RelayRecord | None:
+        def accounts_of(name: str) -> str:
+            return entry.accounts if (entry := self._ledger.access.get(name)) else ""
+
+        owner = call.caller.recorded_name
+        found = (
+            one
+            for one in self._table.records().values()
+            if one.name == asked.name
+            and (one.owner == owner or (one.target == asked.target and accounts_of(one.owner) == accounts_of(owner)))
+        )
+        return max(found, key=lambda one: (one.target == asked.target, one.time), default=None)
+
+    def steer(self, call: Call, asked: SteerRelayRequest) -> None:
+        key, record = self._named(asked.endpoint)
+        what, now = f"relay_{asked.action} {_id(key)}", self._table.now()
+        orders = replace(record.orders, time=max(now, record.orders.time + 1))
+        if asked.action == "skip":
+            what, orders = f"{what} {asked.event}", replace(orders, skips=self._skips(record, asked.event))
+        elif asked.action == "replay":
+            if asked.time > now:
+                raise ProtocolError(f"time: found {timestamp_of(asked.time)}, expected a time in the past")
+            is_due = orders.replay_time > record.progress.replayed
+            since = min(asked.time, orders.replay_from) if is_due else asked.time
+            what, orders = f"{what} {timestamp_of(asked.time)}", RelayOrders(orders.time, (), orders.time, since)
+        elif asked.action == "forget" and record.is_held:
+            raise ProtocolError(
+                f"endpoint: a relay serves {record.name}. Remove it from the relay's file, and restart the relay first"
+            )
+        new = None if asked.action == "forget" else replace(record, orders=orders)
+        self._write(call, key, new, lambda _: call.answer(_id(key)), what)
+
+    def _named(self, name: str) -> tuple[str, RelayRecord]:
+        shown = [one.id for one in self._table.endpoints()]
+        found = [
+            (key, one)
+            for key, one in self._table.records().items()
+            if name == _id(key) or (name in (one.name, one.name.partition(".")[2]) and _id(key) in shown)
+        ]
+        if len(found) != 1:
+            ids = ", ".join(([_id(key) for key, _ in found] or shown)[:20])
+            expected = f"expected one of {ids}" if ids else "but no relay has reported to this cluster"
+            raise ProtocolError(f"endpoint: found {name!r}, {expected}")
+        return found[0]
+
+    def _skips(self, record: RelayRecord, event: str) -> tuple[str, ...]:
+        passed, at = order_of(record.progress.cursor), try_position(event)
+        lineages = self._replica.machine.epoch.lineages(self._replica.raft.bootstrap_id)
+        is_ahead = at and self._ledger.changes.has(at) and lineages.cursor_at(at) == event and sum(at) > passed
+        if not event or not (is_ahead or event == record.progress.event):
+            raise ProtocolError(
+                f"event: found {event!r}, expected the cursor of an event that {record.name} has not confirmed; "
+                "`raftpay relay status` shows the one that fails"
+            )
+        skips = [skip for skip in record.orders.skips if order_of(skip) > passed and skip != event]
+        if len(skips) >= SKIPS_MAX:
+            raise ProtocolError(f"event: {SKIPS_MAX} skips are waiting already; let the relay pass those first")
+        return (*skips, event)
+
+    def _write(
+        self, call: Call, key: str, record: RelayRecord | None, finish: Callable[[int], None], what: str = ""
+    ) -> None:
+        """finish: ends the call, given the result. what: logs it as an act."""
+        change = SetSetting(key, msgpack.encode(record) if record else b"", self._ledger.settings.get(key, b""))
+        request = check_single_request(AuditEvent(call.caller.name, what, change) if what else change, _FEATURE)
+        self._group_commit.submit(_SettingCall(call, finish), request, is_single=True)
+
+
+def _may_write(asked: RelayReport, found: RelayRecord) -> bool:
+    return found.holder == asked.holder or (not found.is_held and found.time == asked.known)
+
+
+class _SettingCall(CallProxy):
+    def __init__(self, call: Call, finish: Callable[[int], None]) -> None:
+        super().__init__(call)
+        self._finish = finish
+
+    def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
+        assert isinstance(reply, tuple)
+        if reply[1] == SettingResult.CONFLICT:
+            self.refuse(UNAVAILABLE, "another request has just changed this endpoint; try again")
+        else:
+            self.is_open = False
+            self._finish(reply[1])

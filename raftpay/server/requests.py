@@ -1,0 +1,422 @@
+"""What a batch will cost, read from the headers in its bytes before its events become objects. Called by requests.py.
+
+For bytes that are no array of arrays, each function raises as msgspec does.
+
+Checks requests once, when they arrive, and splices them into commands for the log.
+
+A log entry is one version byte and a msgpack `Command`. The leader checks the events of a request (`check_…`), keeps
+their bytes as received, and splices them into a command (`build_command`) without encoding them again. Committed
+commands are decoded and applied in replica/state_machine.py.
+"""
+
+import re
+from collections.abc import Callable, Sequence
+from functools import cache
+from operator import attrgetter
+from typing import Any, Final
+
+import msgspec
+from msgspec import Raw, Struct, defstruct, msgpack
+
+from raftpay.config import KIB
+from raftpay.errors import ProtocolError, TooLargeError
+from raftpay.ledger.command_codec import HAS_METADATA, HAS_VALUE_DATE, encode_events, scan_transactions, scan_transfers
+from raftpay.ledger.fields import is_valid_metadata
+from raftpay.ledger.ledger import version_of
+from raftpay.ledger.row import CARD_FLAGS, CONTINUING, FORCED, TARGETED
+from raftpay.ledger.system_rows import successors_max
+from raftpay.ledger.types import (
+    BATCH_EVENTS_MAX,
+    CALLERS_VERSION,
+    CARDS_VERSION,
+    COMMAND_VERSION,
+    COMMAND_VERSION_MIN,
+    CONDITIONS_MAX,
+    CURRENCY_LENGTH_MAX,
+    ID_LENGTH_MAX,
+    LEGS_MAX,
+    METADATA_BYTES_MAX,
+    METADATA_PAIRS_MAX,
+    REFERENCE_LENGTH_MAX,
+    Account,
+    AccountFlag,
+    Condition,
+    Request,
+    Transaction,
+    Transfer,
+    TransferFlag,
+)
+
+# Pairs of metadata and conditions in one request. No valid one has more.
+ITEMS_MAX: Final = BATCH_EVENTS_MAX * (2 * METADATA_PAIRS_MAX + CONDITIONS_MAX)
+# An event without metadata is shorter.
+_USUAL_EVENT_BYTES: Final = 512
+_metadata_of: Final = attrgetter("metadata")
+
+_Encoded = bytes | memoryview | Raw
+
+
+def heavy_kib(stored_bytes: int, event_count: int) -> int:
+    """As in CheckedRequest."""
+    return stored_bytes // KIB if stored_bytes > event_count * _USUAL_EVENT_BYTES else 0
+
+
+def copied_bytes(transactions: _Encoded) -> int:
+    """The metadata that their legs inherit, unless it is little. A reversal may have any number of legs."""
+    outlines = _outlines(transactions, Transaction) if len(transactions) > _USUAL_EVENT_BYTES else []
+    if max(map(len, map(_metadata_of, outlines)), default=0) <= _USUAL_EVENT_BYTES // 2:
+        return 0
+    return sum(len(one.metadata) * (_length(one.legs) or LEGS_MAX) for one in outlines)
+
+
+def check_pairs(events: _Encoded, kind: type[Struct]) -> None:
+    """Raises TooLargeError for accounts or transfers that would take too long to decode."""
+    if len(events) > 2 * ITEMS_MAX:
+        _check_items(_pairs_in(events, kind))
+
+
+def check_legs(transactions: _Encoded) -> None:
+    """The same for transactions."""
+    if len(transactions) > 2 * ITEMS_MAX:
+        outlines = _outlines(transactions, Transaction)
+        if (legs := sum(_length(one.legs) for one in outlines)) > BATCH_EVENTS_MAX:
+            raise TooLargeError(f"events: found {legs} legs, expected at most {BATCH_EVENTS_MAX} in one request")
+        own = sum(_length(one.conditions) + _length(one.metadata) for one in outlines)
+        _check_items(own + sum(_pairs_in(one.legs, Transfer) for one in outlines if _length(one.legs)))
+
+
+def check_rows(event_count: int, successors: int) -> None:
+    """Raises TooLargeError if a request may enter more rows than a batch has events. Each row can inherit the most
+    metadata: more rows would outgrow a node's memory, and as one chain the page of events that a client takes.
+    """
+    if event_count + successors > BATCH_EVENTS_MAX:
+        twice = f". The {successors} with ADJUST or KEEP_REST count twice" if successors else ""
+        raise TooLargeError(
+            f"events: found {event_count + successors} rows, expected at most {BATCH_EVENTS_MAX} in one request{twice}"
+        )
+
+
+def _check_items(count: int) -> None:
+    if count > ITEMS_MAX:
+        raise TooLargeError(
+            f"events: found {count} pairs of metadata and conditions, expected at most {ITEMS_MAX} in one request"
+        )
+
+
+def _pairs_in(events: _Encoded, kind: type[Struct]) -> int:
+    return sum(_length(one.metadata) for one in _outlines(events, kind))
+
+
+def _outlines(events: _Encoded, kind: type[Struct]) -> list[Any]:  # Any: the fields of the kind, each still encoded
+    return _outline_decoder(kind)(events)
+
+
+@cache
+def _outline_decoder(kind: type[Struct]) -> Callable[[_Encoded], list[Any]]:
+    fields = [(name, Raw, Raw(b"\xc0")) for name in kind.__struct_fields__]
+    outline = defstruct("Outline", fields, array_like=True, gc=False)
+    return msgpack.Decoder(list[outline]).decode  # type: ignore[valid-type]  # made at run time
+
+
+def _length(value: Raw) -> int:
+    """Of a msgpack array or map; 0 for anything else."""
+    data = memoryview(value)
+    if 0xDC <= data[0] <= 0xDF:
+        return int.from_bytes(data[1 : 5 if data[0] % 2 else 3])
+    return data[0] & 0x0F if 0x80 <= data[0] <= 0x9F else 0
+
+
+# Events that are no longer than this on average are not examined further: their texts can do no harm.
+_SHORT_EVENT_BYTES: Final = 256
+_TEXT_LENGTHS: Final = {
+    "id": ID_LENGTH_MAX,
+    "debit_account": ID_LENGTH_MAX,
+    "credit_account": ID_LENGTH_MAX,
+    "target_id": ID_LENGTH_MAX,
+    "currency": CURRENCY_LENGTH_MAX,
+    "reference": REFERENCE_LENGTH_MAX,
+}
+
+_IMPORTED: Final = int(TransferFlag.IMPORTED)
+_IMPORTED_ACCOUNT: Final = int(AccountFlag.IMPORTED)
+# The flags that need a later command version or a right.
+_CHECKED_FLAGS: Final = int(TransferFlag.MAKER_ONLY) | CARD_FLAGS | _IMPORTED
+# What needs a later version of commands, the latest first: its scanned flag, its name and that version.
+_FEATURES: Final = (
+    *((int(flag), f"the flag {flag.name}", CARDS_VERSION) for flag in TransferFlag(CARD_FLAGS)),
+    (HAS_VALUE_DATE, "a value date", CARDS_VERSION),
+    (HAS_METADATA, "metadata", CALLERS_VERSION),
+    (int(TransferFlag.MAKER_ONLY), "the flag MAKER_ONLY", CALLERS_VERSION),
+)
+
+# The first byte of a batch as it is checked: an array of its tag and its events. Acts have more fields.
+_BATCH_HEAD: Final = 0x92
+
+Buffer = bytes | memoryview
+
+
+class _StrictAccount(Account, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """An account as accepted from clients: an unknown field is an error.
+
+    If it got into the log, today's nodes would ignore the field, and a later release that knows it would replay another
+    history than the one that clients were told.
+    """
+
+
+class _StrictTransfer(Transfer, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """A transfer as accepted from clients, for the same reason."""
+
+
+class _StrictCondition(Condition, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """The same for a condition."""
+
+
+class _StrictTransaction(Transaction, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The same for a transaction."""
+
+    legs: list[_StrictTransfer] = msgspec.field(default_factory=list)  # type: ignore[assignment]  # only read
+    conditions: list[_StrictCondition] = msgspec.field(default_factory=list)  # type: ignore[assignment]  # likewise
+
+
+_transactions_decoder: Final = msgspec.msgpack.Decoder(list[_StrictTransaction])
+_accounts_decoder: Final = msgspec.msgpack.Decoder(list[_StrictAccount])
+_transfers_decoder: Final = msgspec.msgpack.Decoder(list[_StrictTransfer])
+_raw_list_decoder: Final = msgspec.msgpack.Decoder(list[msgspec.Raw])
+_string_decoder: Final = msgspec.msgpack.Decoder(str)
+_encoder: Final = msgspec.msgpack.Encoder()
+
+# msgspec's errors look like this: "Expected `int | null`, got `float` - at `$[0][3]`".
+_COMPLAINT: Final = re.compile(r"(?P<what>.*?)(?: - at `\$(?P<path>[^`]*)`)?", re.DOTALL)
+_PATH: Final = re.compile(r"\[(\d+)\]")
+# The fields of a transaction that have events of their own.
+_NESTED: Final[dict[str, type[msgspec.Struct]]] = {"legs": Transfer, "conditions": Condition}
+
+
+class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
+    """A request in the form that applying relies on.
+
+    encoded: the msgpack of a `Request`, size_bytes long, ready to be spliced into a command.
+    event_count: how many timestamps it uses, at least 1.
+    after: as in operations.NewTransfers. It is not logged.
+    encoded_at: if given, it makes the bytes that are logged instead of `encoded`, from the time of their first event.
+    version: the first version of commands that can hold it. feature: what needs that version, for a message.
+    by: the encoded name of its caller, which follows a batch of events in the log; size_bytes includes it.
+    heavy_kib: about how much metadata its rows store, if that is unusually much for their number; otherwise 0.
+    successors: at most so many rows it enters beyond its events (ledger/system_rows.py).
+    is_plain: its rows are known to store no metadata, not even that of their targets.
+    is_urgent: it is taken also while disks are full, out of their reserves.
+    is_forced: one of its transfers is FORCED.
+    is_dated: one of its events has a value date or is imported.
+    """
+
+    encoded: msgspec.Raw
+    size_bytes: int
+    event_count: int
+    after: int | None = None
+    encoded_at: Callable[[int], msgspec.Raw] | None = None
+    version: int = COMMAND_VERSION_MIN
+    feature: str = ""
+    by: bytes = b""
+    heavy_kib: int = 0
+    successors: int = 0
+    is_plain: bool = False
+    is_urgent: bool = False
+    is_forced: bool = False
+    is_dated: bool = False
+
+    @property
+    def weight(self) -> int:
+        """How much of a command it fills, in events."""
+        rows = self.event_count + self.successors
+        return max(rows, self.heavy_kib) if self.heavy_kib else rows
+
+    @property
+    def is_transfers(self) -> bool:
+        """Or transactions, which have the same results."""
+        return bytes(memoryview(self.encoded)[:2]) in (b"\x92\x02", b"\x92\x06")
+
+    @property
+    def is_transactions(self) -> bool:
+        return bytes(memoryview(self.encoded)[:2]) == b"\x92\x06"
+
+
+def check_create_accounts(events: Buffer) -> CheckedRequest:
+    """Check a batch of accounts, a msgpack array. Raises ProtocolError naming the event and the field."""
+    try:
+        check_pairs(events, Account)
+        accounts = _accounts_decoder.decode(events)
+    except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
+        raise ProtocolError(_explain(error, events, Account)) from error
+    flags = HAS_METADATA * any(event.metadata for event in accounts)
+    flags |= _IMPORTED * any(event.flags & _IMPORTED_ACCOUNT for event in accounts)
+    return _checked(b"\x92\x01" + _truncate_texts(events, accounts), len(accounts), flags=flags)
+
+
+def check_create_transfers(events: Buffer) -> CheckedRequest:
+    """Check a batch of transfers, a msgpack array. Raises ProtocolError naming the event and the field."""
+    count, flags, _ = scan_transfers(events)
+    if count:
+        encoded = b"\x92\x02" + events
+        if flags & (HAS_METADATA | HAS_VALUE_DATE | _CHECKED_FLAGS):
+            if flags & CONTINUING and 2 * count > BATCH_EVENTS_MAX:
+                check_rows(count, successors_max(_transfers_decoder.decode(events)))
+            return _checked(encoded, count, flags=flags)
+        return CheckedRequest(msgspec.Raw(encoded), len(encoded), count, is_plain=not flags & TARGETED)
+    try:
+        check_pairs(events, Transfer)
+        transfers = _transfers_decoder.decode(events)
+    except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
+        raise ProtocolError(_explain(error, events, Transfer)) from error
+    if (flags := _flags_of(transfers)) & CONTINUING:
+        check_rows(len(transfers), successors_max(transfers))
+    return _checked(b"\x92\x02" + _truncate_texts(events, transfers), len(transfers), flags=flags)
+
+
+def check_create_transactions(events: Buffer) -> CheckedRequest:
+    """Check a batch of transactions, a msgpack array. Raises ProtocolError naming the event and the field."""
+    try:
+        weight, flags = scan_transactions(events)
+        if not weight:
+            check_legs(events)
+            decoded = _transactions_decoder.decode(events)
+            weight = sum(event.weight for event in decoded)
+            flags = _flags_of([leg for event in decoded for leg in event.legs])
+    except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
+        raise ProtocolError(_explain(error, events, Transaction)) from error
+    if weight > BATCH_EVENTS_MAX:
+        raise TooLargeError(f"events: found {weight} legs, expected at most {BATCH_EVENTS_MAX} in one request")
+    if flags & CONTINUING and 2 * weight > BATCH_EVENTS_MAX:
+        check_rows(weight, successors_max(leg for event in _transactions_decoder.decode(events) for leg in event.legs))
+    return _checked(b"\x92\x06" + events, weight, "transactions", copied_bytes(events), flags=flags)
+
+
+def _flags_of(events: Sequence[Transfer]) -> int:
+    """Those of _FEATURES, and IMPORTED."""
+    flags = 0
+    for event in events:
+        flags |= (
+            event.flags & _CHECKED_FLAGS | HAS_METADATA * bool(event.metadata) | HAS_VALUE_DATE * bool(event.value_date)
+        )
+    return flags
+
+
+def check_single_request(act: Request, feature: str = "") -> CheckedRequest:
+    """Encode a request that is no batch for the log. feature: as in CheckedRequest."""
+    return msgspec.structs.replace(_checked(_encoder.encode(act), 1, feature), version=version_of(act))
+
+
+def _truncate_texts(events: Buffer, decoded: Sequence[Account | Transfer]) -> Buffer:
+    """The same events with overlong texts cut to one character above the limit, to keep the log small.
+
+    The ledger gives the same result for what is left: it is just as invalid, and just as different from everything that
+    exists.
+    """
+    if len(events) <= _SHORT_EVENT_BYTES * len(decoded) or not _has_overlong(events, decoded):
+        return events
+    return encode_events([_with_cut_texts(event) for event in decoded])
+
+
+def _has_overlong(events: Buffer, decoded: Sequence[Account | Transfer]) -> bool:
+    """Invalid metadata that is no longer than valid metadata does no harm, and finding it is slow."""
+    return max(map(len, _raw_list_decoder.decode(events)), default=0) > METADATA_BYTES_MAX or any(
+        max(map(len, map(attrgetter(name), decoded))) > length + 1
+        for name, length in _TEXT_LENGTHS.items()
+        if decoded and hasattr(decoded[0], name)
+    )
+
+
+def _with_cut_texts(event: Account | Transfer) -> Account | Transfer:
+    too_long = {
+        name: text[: length + 1]
+        for name, length in _TEXT_LENGTHS.items()
+        if len(text := getattr(event, name, "")) > length + 1
+    }
+    event = msgspec.structs.replace(event, **too_long) if too_long else event
+    return event if is_valid_metadata(event.metadata) else msgspec.structs.replace(event, metadata={"": ""})
+
+
+def build_command(time: int, requests: list[CheckedRequest], *, version: int = COMMAND_VERSION) -> bytes:
+    """The payload of a log entry that requests these, in order, at that time. Without requests it is a sweep.
+
+    version: the newest that every member can apply.
+    """
+    # Each nil takes one byte, and stands in for a request.
+    head = _encoder.encode((time, [None] * len(requests)))
+    parts: list[Buffer] = [bytes((version,)), head[: len(head) - len(requests)]]
+    for request in requests:
+        own = memoryview(request.encoded if request.encoded_at is None else request.encoded_at(time))
+        is_signed = request.by and version >= CALLERS_VERSION and own[0] == _BATCH_HEAD
+        parts += (b"\x93", own[1:], request.by) if is_signed else (own,)
+        time += request.event_count
+    return b"".join(parts)
+
+
+def with_caller(request: CheckedRequest, name: str) -> CheckedRequest:
+    """The request with the name of its caller."""
+    by = _encoder.encode(name)
+    return msgspec.structs.replace(request, by=by, size_bytes=request.size_bytes + len(by))
+
+
+def describe_decode_error(error: Exception) -> tuple[str, str]:
+    """Where msgspec found an error, as a path such as "[0][3]" ("" for the whole), and what it is, in our words."""
+    if not isinstance(error, msgspec.ValidationError):
+        return "", f"not msgpack ({error})"
+    complaint = _COMPLAINT.fullmatch(str(error))
+    assert complaint is not None, "the pattern matches any text"
+    what = complaint["what"].replace("`", "").replace(", got None", ", got null")
+    what = what.replace(", got ", ", found ").replace(" | ", " or ")
+    return complaint["path"] or "", what[:1].lower() + what[1:]
+
+
+def _checked(encoded: bytes, event_count: int, feature: str = "", copied: int = 0, *, flags: int = 0) -> CheckedRequest:
+    if event_count == 0:
+        raise ProtocolError("events: found none, expected at least one")
+    version = CALLERS_VERSION if feature else COMMAND_VERSION_MIN
+    for flag, name, since in _FEATURES if flags else ():
+        if flags & flag and since > version:
+            feature, version = name, since
+    heavy = heavy_kib(len(encoded) + copied, event_count) if feature else 0
+    return CheckedRequest(
+        msgspec.Raw(encoded),
+        len(encoded),
+        event_count,
+        version=version,
+        feature=feature,
+        heavy_kib=heavy,
+        successors=min(event_count, BATCH_EVENTS_MAX - event_count) if flags & CONTINUING else 0,
+        is_forced=bool(flags & FORCED),
+        is_dated=bool(flags & (HAS_VALUE_DATE | _IMPORTED)),
+    )
+
+
+def _explain(error: Exception, events: Buffer, kind: type[msgspec.Struct]) -> str:
+    """Describe msgspec's error in a batch to the client."""
+    if not isinstance(error, msgspec.ValidationError) and (place_of_text := _place_of_bad_text(events, kind)):
+        return f"{place_of_text}: the text is not UTF-8"
+    path, what = describe_decode_error(error)
+    place = "events"
+    # The numbers in the path are those of an event and of its field, in turns.
+    for depth, number in enumerate(_PATH.findall(path)):
+        if depth % 2:
+            name = kind.__struct_fields__[int(number)]
+            place, kind = f"{place}.{name}", _NESTED.get(name, kind)
+        else:
+            place += f"[{number}]"
+    return f"{place}: {what}"
+
+
+def _place_of_bad_text(events: Buffer, kind: type[msgspec.Struct]) -> str:
+    """Find the field whose bytes are not UTF-8, which msgspec does not name; "" if there is none."""
+    try:
+        fields = [_raw_list_decoder.decode(event) for event in _raw_list_decoder.decode(events)]
+    except (ValueError, RecursionError):
+        return ""  # not msgpack at all
+    for number, event in enumerate(fields):
+        for name, field in zip(kind.__struct_fields__, event, strict=False):
+            try:
+                _string_decoder.decode(field)
+            except msgspec.ValidationError:
+                continue  # a number
+            except ValueError:  # msgspec before 0.23 raises UnicodeDecodeError, later ones their own DecodeError
+                return f"events[{number}].{name}"
+    return ""

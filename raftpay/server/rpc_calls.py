@@ -1,0 +1,129 @@
+"""Requests and replies in MessagePack: decodes requests by the table of operations, and encodes the replies.
+
+A batch of events is never turned into objects and back: its bytes are checked once and go into the log as they came.
+"""
+
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from raftpay.errors import ProtocolError, TooLargeError
+from raftpay.ledger import BATCH_EVENTS_MAX
+from raftpay.ledger.types import Unsigned
+from raftpay.protocol import OPERATIONS, Operation
+from raftpay.protocol.replies import RECORD_RETURNING_METHODS, RECORDS_SUFFIX
+from raftpay.server.calls import METHOD_NOT_FOUND, TOO_LARGE, Call, CallerConnection
+from raftpay.server.requests import CheckedRequest, describe_decode_error
+from raftpay.server.service import HANDLERS
+from raftpay.server.write_replies import RecordReturningCall
+from raftpay.wire.rpc import RpcRequest, array_length, encode_error, encode_response
+
+# Service.begin. Any: each operation has its own types.
+BeginRequest = Callable[[Call, Operation[Any, Any], Callable[[], Any]], None]
+
+
+class RpcConnection(CallerConnection, Protocol):
+    """A connection that sends the bytes of responses."""
+
+    def send(self, response: bytes) -> None:
+        """Send the only response to a request that arrived here. Does nothing once the client has gone."""
+        ...
+
+
+class RpcCall:
+    """A request waiting for its only answer. message_id: the client's number for it.
+
+    caller: who made it; somebody else may log in on its connection before it is answered.
+    refused: counts its refusal, by code.
+    """
+
+    __slots__ = ("_refused", "caller", "connection", "is_open", "is_refused", "message_id", "size_bytes")
+
+    def __init__(
+        self, connection: RpcConnection, message_id: int, size_bytes: int = 0, refused: Counter[str] | None = None
+    ) -> None:
+        self._refused = refused
+        self.connection, self.caller = connection, connection.caller
+        self.message_id, self.size_bytes = message_id, size_bytes
+        self.is_open, self.is_refused = True, False
+
+    def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
+        """Send the reply. size_bytes_max: refuse a longer one."""
+        response = encode_response(self.message_id, reply)
+        if size_bytes_max is not None and len(response) > size_bytes_max:
+            self.refuse(
+                TOO_LARGE,
+                f"the answer has {len(response)} bytes, at most {size_bytes_max} are sent (message_bytes_max): "
+                "ask for fewer at once",
+            )
+        else:
+            self.send(response)
+
+    def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
+        """Send an error. leader: with not_leader, the client address of the node that leads."""
+        self.is_refused = True
+        if self._refused is not None:
+            # What follows the reason, such as a cursor, does not belong in a metric's label.
+            self._refused["/".join(code.split("/")[:2])] += 1
+        self.send(encode_error(self.message_id, code, message, leader=leader))
+
+    def send(self, response: bytes) -> None:
+        assert self.is_open, "a call is answered once"
+        self.is_open = False
+        self.connection.send(response)
+
+
+def begin_request(begin: BeginRequest, call: Call, request: RpcRequest) -> None:
+    """Pass a client's request to the service."""
+    operation = OPERATIONS.get(request.method)
+    if operation is None and (method := request.method.removesuffix(RECORDS_SUFFIX)) in RECORD_RETURNING_METHODS:
+        operation, call = OPERATIONS[method], RecordReturningCall(call)
+    if operation is None:
+        call.refuse(METHOD_NOT_FOUND, f"there is no method {request.method!r}; there are {', '.join(OPERATIONS)}")
+    elif check := HANDLERS[operation].check:
+        begin(call, operation, partial(_read_events, request.params, check))
+    else:
+        begin(call, operation, partial(_read, operation, request.params))
+
+
+def _read(operation: Operation[Any, Any], params: msgspec.Raw) -> object:
+    """Decode the parameters. Raises ProtocolError naming the invalid one."""
+    try:
+        return operation.request_decoder.decode(params)
+    except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
+        path, what = describe_decode_error(error)
+        number, bracket, rest = path.removeprefix("[").partition("]")
+        place = f"{operation.request.__struct_fields__[int(number)]}{rest}" if bracket else "params"
+        raise ProtocolError(f"{place}: {what}") from error
+
+
+_bin_decoder: Final = msgspec.msgpack.Decoder(memoryview)
+_follower_decoder: Final = msgspec.msgpack.Decoder(tuple[msgspec.Raw, Unsigned | None])
+# The first bytes of msgpack's bin 8, 16 and 32.
+_BIN: Final = (0xC4, 0xC5, 0xC6)
+
+
+def _read_events(params: msgspec.Raw, check: Callable[[memoryview], CheckedRequest]) -> CheckedRequest:
+    data = memoryview(params)
+    if len(data) > 1 and data[0] == 0x91:
+        return _check_events(data[1:], check)
+    try:
+        events, after = _follower_decoder.decode(data)
+    except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors
+        raise ProtocolError("params: expected [events], or [events, the number of a request]") from error
+    return msgspec.structs.replace(_check_events(memoryview(events), check), after=after)
+
+
+def _check_events(events: memoryview, check: Callable[[memoryview], CheckedRequest]) -> CheckedRequest:
+    """Check an array of events: inside a bin as our client sends it, or directly, as any msgpack client would."""
+    try:
+        events = _bin_decoder.decode(events) if events[0] in _BIN else events
+        count = array_length(events)
+    except (msgspec.DecodeError, ProtocolError) as error:
+        raise ProtocolError(f"events: {error}") from error
+    if count > BATCH_EVENTS_MAX:
+        raise TooLargeError(f"events: found {count}, expected at most {BATCH_EVENTS_MAX} in one request")
+    return check(events)

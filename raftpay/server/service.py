@@ -1,0 +1,422 @@
+"""Carries out each row of the table of operations, as its entry in ENTRIES says.
+
+Fronts deliver the calls with their requests decoded. Payments go to group commit, queries to the ledger in turn, and
+what controllers and admins do to admin_operations.py.
+"""
+
+from collections.abc import Callable, Generator, Iterator
+from functools import partial
+from operator import attrgetter
+from time import gmtime, strftime
+from typing import Any, Final, NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from raftpay import protocol
+from raftpay.config import MIB, ClusterConfig
+from raftpay.errors import (
+    ClockError,
+    CursorLost,
+    LedgerClosedError,
+    NotCommitted,
+    NotLeaderError,
+    ProtocolError,
+    Rejected,
+    TooLargeError,
+)
+from raftpay.indicators import Samples
+from raftpay.ledger import ID_LENGTH_MAX, ChangePage, Ledger, UpdateAccount
+from raftpay.ledger.slices import Slices
+from raftpay.money.units import units_in
+from raftpay.protocol import (
+    LedgerClock,
+    LookupRequest,
+    Operation,
+    Operations,
+    Read,
+    ReadRequest,
+    Request,
+    RetryKind,
+    TransfersRequest,
+)
+from raftpay.replica.epochs import Epoch
+from raftpay.replica.replica import Replica
+from raftpay.server import account_scope, query_replies, requests
+from raftpay.server.account_scope import AccountsUsed, filter_own_accounts, scope_refusal, scope_violation
+from raftpay.server.admin_operations import AdminOperations, AutomationOperations
+from raftpay.server.callers import ACCESS_REVOKED, UNAUTHENTICATED, Caller, caller_for_token, with_current_rights
+from raftpay.server.calls import BAD_TOKEN, FORBIDDEN, INVALID, OVERLOADED, RESTORED, UNAVAILABLE, Call, RefusalSender
+from raftpay.server.change_feed import ChangeWaiters, changes_after, pre_encode
+from raftpay.server.group_commit import GroupCommit
+from raftpay.server.limited_writes import LimitedWrites
+from raftpay.server.protection import Protection
+from raftpay.server.query_replies import LookupReply, strip_lineage, with_lineage
+from raftpay.server.reads import LIGHT_ROWS_MAX, LinearizableReads
+from raftpay.server.recovery_operations import EpochOperations, LossOperations
+from raftpay.server.relay_positions import RelayOperations
+from raftpay.server.status_reporter import StatusReporter
+from raftpay.server.write_replies import RecordReturningCall
+from raftpay.wire.rpc import MESSAGE_BYTES_MAX
+
+# Decoding a whole message of tiny values would block the loop.
+REQUEST_BYTES_MAX: Final = MIB
+
+
+class QueryContext(Struct, frozen=True):
+    """index: of the last entry applied. name, prefix: of the caller; "" for all accounts."""
+
+    index: int
+    epoch: Epoch = Epoch()
+    bootstrap_id: int = 0
+    name: str = ""
+    prefix: str = ""
+    reply_bytes_max: int = MESSAGE_BYTES_MAX
+
+
+# Returns the reply, or the slices that compute it. Pure: the simulator repeats it. Any: the request type of the row.
+QueryFunction = Callable[[Ledger, QueryContext, Any], object]
+
+
+class OperationHandler(NamedTuple):
+    """How the service carries out a row.
+
+    uses: the accounts that must be a limited caller's own.
+    answer: of a query on the ledger. check: of a batch, whose bytes go into the log as they came.
+    is_guarded: a Write needs the leader of an open ledger, of the lineage that its client knows. Only what must work
+        on a closed ledger says False.
+    is_long: its request may fill a message, as a batch or a lookup may. Others end at REQUEST_BYTES_MAX.
+    """
+
+    handle: Callable[["Service", Call, Any], None]  # Any: as above
+    uses: AccountsUsed
+    answer: QueryFunction | None = None
+    check: Callable[[memoryview], requests.CheckedRequest] | None = None
+    is_guarded: bool = True
+    is_long: bool = False
+
+
+class Service:
+    """name: this node's. samples: its indicators after a time; a simulated node has none."""
+
+    def __init__(self, config: ClusterConfig, name: str, replica: Replica, protection: Protection) -> None:
+        self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
+        raft, self._machine = replica.raft, replica.machine
+        self.reporter = StatusReporter(config, name, replica, protection)
+        self._refusals = RefusalSender(name, self.reporter.client_address, lambda: raft.waits_for)
+        self.group_commit = GroupCommit(config, replica, self._refusals, protection.fence)
+        self.reads = LinearizableReads(raft, self._refusals, config.limits, replica.jobs.run, protection.lease_clock)
+        self.change_waiters = ChangeWaiters(replica, config.limits, partial(self._question, _changes))
+        self.epochs = EpochOperations(
+            config, replica, self.group_commit, self.reads, self._refusals, protection=protection
+        )
+        self.samples: Callable[[float], Samples] = lambda _: Samples(0.0, "", [])
+        self.writes = LimitedWrites(config, replica, self.group_commit, self.reads)
+        self.after_loss = LossOperations(replica, self.group_commit)
+        self.relays = RelayOperations(replica, self.group_commit, protection.fence)
+        self.automation = AutomationOperations(replica, self.group_commit, protection.fence)
+        self.admin = AdminOperations(config, replica, self.group_commit, self._refusals)
+
+    def begin(self, call: Call, operation: Operation[Any, Any], read: Callable[[], Any]) -> None:
+        """Start a request. Its call is answered or refused, now or later.
+
+        read: returns the decoded request; may raise ProtocolError. Called last, so that a follower does not decode a
+            batch that it cannot accept.
+        """
+        access, entry = self._ledger.access, HANDLERS[operation]
+        caller = with_current_rights(call.caller, access) if access else call.caller
+        if operation not in caller.operations:
+            role = f"may not call {operation.name}: that requires the role {operation.role.value}"
+            code = FORBIDDEN if caller.operations and caller is not UNAUTHENTICATED else BAD_TOKEN
+            call.refuse(code, f"{caller.name} {role if caller.operations else ACCESS_REVOKED}")
+            return
+        try:
+            if operation.kind is not RetryKind.QUESTION and entry.is_guarded:
+                self.group_commit.check_writable()
+                if call.connection.lineage not in (None, self._machine.epoch.lineage):
+                    call.refuse(RESTORED, self._loss(call.connection.lineage))
+                    return
+            if call.size_bytes > REQUEST_BYTES_MAX and not (
+                entry.check or entry.is_long or operation.request is LookupRequest
+            ):
+                raise TooLargeError(f"params: found {call.size_bytes} bytes, expected at most {REQUEST_BYTES_MAX}")
+            if call.size_bytes > REQUEST_BYTES_MAX:
+                self._raft.keep_alive(expects_work=True)
+            request = read()
+            if caller.accounts and (complaint := scope_violation(operation, entry.uses, request, caller.accounts)):
+                call.refuse(FORBIDDEN, scope_refusal(caller.name, caller.accounts, complaint))
+                return
+            if isinstance(call, RecordReturningCall):
+                call.expect(request, caller.accounts, self._ledger, self.reads)
+            entry.handle(self, call, request)
+        except (ProtocolError, NotLeaderError, LedgerClosedError, ClockError) as error:
+            self._refusals.refuse(call, error)
+
+    def _loss(self, lineage: int) -> str:
+        """lineage: of the books that the client knows."""
+        since = self._machine.epoch.lost_since(lineage)
+        if since is None:
+            lost = (
+                "this ledger does not descend from the one that this client knows: payments acknowledged there may "
+                "be missing"
+            )
+        else:
+            at = strftime("%Y-%m-%d %H:%M:%S UTC", gmtime(since // 10**9))
+            lost = f"the ledger was restored as of {at}: payments acknowledged after that may be missing"
+        return f"{lost}, and sending one again would pay it again. Nothing was written"
+
+    def _status(self, call: Call, _: Request) -> None:
+        status = self.reporter.status(self.group_commit.refusal)
+        if with_current_rights(call.caller, self._ledger.access).accounts:
+            relays = [one for one in status.relays if one.owner == call.caller.name]
+            status = replace(status, relays=relays, expiring_clients=[], pause=None, automatic=[])
+        call.answer(status)
+
+    def _log_in(self, call: Call, asked: protocol.Token) -> None:
+        caller = caller_for_token(asked.token, self._ledger.access)
+        if caller is not None:
+            call.connection.identify(caller)
+            call.answer(caller.name)
+        elif self.reporter.authority.may_reject_token:
+            call.refuse(BAD_TOKEN, "the token is unknown, or was revoked: ask an admin for another one")
+        else:
+            call.refuse(
+                UNAVAILABLE, "this node does not know the token, but only the live ledger's leader can judge it"
+            )
+
+    def _update_account(self, call: Call, asked: protocol.AccountUpdate) -> None:
+        entry = self._ledger.access.get(call.caller.name)
+        if entry is not None and "metadata" in entry.withheld:
+            call.refuse(FORBIDDEN, f"{entry.name} was granted access without the right to change an account's metadata")
+            return
+        if entry is not None and entry.accounts and self.writes.refuses_early(call, "metadata"):
+            return
+        update = UpdateAccount(asked.account_id[: ID_LENGTH_MAX + 1], asked.metadata, call.caller.recorded_name)
+        self.group_commit.submit(call, requests.check_single_request(update, "metadata"), is_single=True)
+
+    # ---- queries ----------------------------------------------------------------------------------------------------
+
+    def _question(self, answer: QueryFunction, call: Call, asked: Request, *, is_heavy: bool = True) -> None:
+        if self._is_old(call, asked):
+            return
+        steps, read = (
+            self._answer(call, answer, asked, with_current_rights(call.caller, self._ledger.access)),
+            _read_of(asked),
+        )
+        if read == "linearizable":
+            ahead = self._ledger.queries.read_ahead_for(asked.query) if isinstance(asked, TransfersRequest) else None
+            self.reads.submit(call, steps, ahead, is_heavy=is_heavy)
+        elif read == "local":
+            self.reads.submit_local(call, steps, is_heavy=is_heavy)
+        else:
+            self.reads.submit_recent(call, steps, age_max_s=read, is_heavy=is_heavy)
+
+    def _is_old(self, call: Call, asked: Request, *, has_asked_leader: bool = False) -> bool:
+        """Whether another cluster has newer books than the call may be answered from; it is refused then."""
+        # An empty lookup only asks whether there is a leader.
+        if _read_of(asked) == "local" or asked == LookupRequest([]):
+            return False
+        if why := self.reporter.authority.refusal(has_asked_leader=has_asked_leader):
+            call.refuse(UNAVAILABLE, why)
+        return bool(why)
+
+    def _answer(self, call: Call, answer: QueryFunction, asked: Request, admitted: Caller) -> Iterator[None]:
+        # A node that was behind may have learned of another cluster only while the call waited.
+        if self._is_old(call, asked, has_asked_leader=True):
+            return
+        caller = with_current_rights(call.caller, self._ledger.access)
+        if not caller.operations:
+            call.refuse(BAD_TOKEN, f"{call.caller.name} {ACCESS_REVOKED}")
+            return
+        # `begin` has judged the request by the access list of then, which on a follower may have been out of date.
+        if caller != admitted:
+            call.refuse(UNAVAILABLE, f"the rights of {caller.name} changed while the query waited; ask again")
+            return
+        if call.connection.is_full:
+            call.refuse(OVERLOADED, "too many unread responses on this connection; read them, then try again")
+            return
+        lineage, size_bytes = self._machine.epoch.lineage, self._config.limits.message_bytes_max
+        setting = QueryContext(
+            self._raft.applied_index,
+            self._machine.epoch,
+            self._raft.bootstrap_id,
+            caller.name,
+            caller.accounts,
+            size_bytes,
+        )
+        try:
+            reply = answer(self._ledger, setting, strip_lineage(asked, lineage))
+            if isinstance(reply, Generator):
+                reply = yield from reply
+        except CursorLost as error:
+            self._refuse_cursor(call, error)
+        except Rejected as error:
+            call.refuse(f"{INVALID}/{error.code}", str(error))
+        except TooLargeError as error:
+            self._refusals.refuse(call, error)
+        except NotCommitted as error:
+            call.refuse(UNAVAILABLE, str(error))
+        except ValueError as error:
+            # The ledger's complaint about a value out of range; it names the field.
+            call.refuse(INVALID, f"query.{error}")
+        else:
+            if caller.accounts:
+                reply = filter_own_accounts(reply, caller.accounts)
+            # A chain cannot be split, and refusing its page would end the stream for good.
+            size_bytes_max = None if isinstance(reply, ChangePage) else size_bytes
+            call.answer(with_lineage(reply, lineage), size_bytes_max=size_bytes_max)
+
+    def _refuse_cursor(self, call: Call, error: CursorLost) -> None:
+        if error.rewind_to:
+            call.refuse(f"{INVALID}/{error.code}/{error.rewind_to}/{error.sequence}", str(error))
+        elif self.reporter.authority.standing == "unconfirmed":
+            call.refuse(UNAVAILABLE, "this node does not know the cursor, but another cluster may have taken over")
+        else:
+            call.refuse(f"{INVALID}/{error.code}", str(error))
+
+    def _clock(self, call: Call, asked: ReadRequest) -> None:
+        def answer(ledger: Ledger, *_: object) -> LedgerClock:
+            return LedgerClock(self.group_commit.now_ns(), query_replies.period_lock(ledger).offset_minutes)
+
+        self._question(answer, call, asked, is_heavy=False)
+
+    def _state_digest(self, call: Call, asked: protocol.DigestAt) -> None:
+        applied = self._raft.applied_index
+        if asked.index is not None and applied < asked.index:
+            call.refuse(UNAVAILABLE, f"this node has applied {applied}, not yet {asked.index}; ask again")
+        else:
+            self._question(_digest, call, asked)
+
+
+def _read_of(asked: Request) -> Read:
+    return asked.read if isinstance(asked, ReadRequest) else "local"
+
+
+def _changes(ledger: Ledger, at: QueryContext, asked: protocol.ChangesRequest) -> Slices[ChangePage]:
+    page = yield from changes_after(ledger, asked, at.epoch, at.bootstrap_id, at.prefix)
+    return (yield from pre_encode(page))
+
+
+def _digest(ledger: Ledger, at: QueryContext, _: object) -> Slices[protocol.StateDigest]:
+    return protocol.StateDigest(at.index, (yield from ledger.state_digest_in_slices()))
+
+
+def _trial_balance(ledger: Ledger, at: QueryContext, _: object) -> Slices[object]:
+    lines = yield from ledger.queries.trial_balance()
+    return {"index": at.index, "totals": [line.in_decimal() for line in lines]}
+
+
+def _access_list(ledger: Ledger, at: QueryContext, _: object) -> list[protocol.AccessInfo]:
+    return [
+        protocol.AccessInfo(one.name, one.plain_role, one.accounts if one.role else "", one.withheld, one.extra)
+        for one in ledger.access.values()
+    ]
+
+
+def _query(answer: QueryFunction, uses: AccountsUsed, rows: Callable[[Any], int] | None = None) -> OperationHandler:
+    """rows: the most that a request holds between two slices, if that is known."""
+
+    def handle(service: Service, call: Call, asked: Request) -> None:
+        service._question(answer, call, asked, is_heavy=rows is None or rows(asked) > LIGHT_ROWS_MAX)
+
+    return OperationHandler(handle, uses, answer)
+
+
+def _lookup(find: Callable[[LookupReply], object]) -> QueryFunction:
+    return lambda ledger, at, asked: find(LookupReply(ledger, asked.ids, at.prefix, at.reply_bytes_max))
+
+
+def _in(*fields: str) -> AccountsUsed:
+    return lambda asked: [attrgetter(field)(asked) for field in fields]
+
+
+# _NONE also where the answer leaves out what is not the caller's.
+_ALL, _NONE, _NAMED, _QUERIED = None, _in(), _in("account_id"), _in("query.account_id")
+
+HANDLERS: Final[dict[Operation[Any, Any], OperationHandler]] = {  # Any: each row has types of its own
+    Operations.create_accounts: OperationHandler(
+        lambda s, *a: s.writes.create_accounts(*a), account_scope.used_by_accounts, check=requests.check_create_accounts
+    ),
+    Operations.create_transfers: OperationHandler(
+        lambda s, *a: s.writes.create_transfers(*a),
+        lambda asked: account_scope.used_by_transfers(asked.events),
+        check=requests.check_create_transfers,
+    ),
+    Operations.create_transactions: OperationHandler(
+        lambda s, *a: s.writes.create_transactions(*a),
+        account_scope.used_by_transactions,
+        check=requests.check_create_transactions,
+    ),
+    Operations.update_account: OperationHandler(Service._update_account, _NAMED),
+    Operations.operate: OperationHandler(lambda s, *a: s.admin.operate(*a), _NAMED),
+    Operations.set_unit: OperationHandler(lambda s, *a: s.admin.set_unit(*a), _ALL),
+    Operations.units: _query(lambda ledger, *_: units_in(ledger.settings), _NONE),
+    Operations.lookup_accounts: _query(_lookup(LookupReply.accounts), lambda asked: asked.ids, lambda _: 0),
+    Operations.lookup_transfers: _query(_lookup(LookupReply.transfers), _NONE, lambda asked: len(asked.ids)),
+    Operations.lookup_transactions: _query(_lookup(LookupReply.transactions), _NONE),
+    Operations.lookup_refusals: _query(
+        lambda ledger, at, q: ledger.queries.lookup_refusals(q.ids, at.name if at.prefix else None),
+        _NONE,
+        lambda asked: len(asked.ids),
+    ),
+    Operations.account_transfers: _query(
+        lambda ledger, _, q: ledger.queries.account_reply(q.query, with_balances=False), _QUERIED
+    ),
+    Operations.account_balances: _query(
+        lambda ledger, _, q: ledger.queries.account_reply(q.query, with_balances=True), _QUERIED
+    ),
+    Operations.balance_at: _query(lambda ledger, _, q: ledger.queries.balance_at(q.account_id, q.time), _NAMED),
+    Operations.query_transfers: _query(lambda ledger, at, q: ledger.queries.query_transfers(q.query, at.prefix), _NONE),
+    Operations.open_holds: _query(
+        lambda ledger, at, q: ledger.queries.open_holds(q.query, at.prefix),
+        lambda q: filter(None, [q.query.account_id]),
+    ),
+    Operations.list_accounts: _query(
+        lambda ledger, at, q: ledger.queries.list_accounts(q.query, is_limited=bool(at.prefix)), _in("query.prefix")
+    ),
+    Operations.changes: OperationHandler(lambda s, *a: s.change_waiters.submit(*a), _NONE, _changes),
+    Operations.packed_changes: OperationHandler(lambda s, *a: s.change_waiters.submit(*a), _NONE, _changes),
+    Operations.trial_balance: _query(_trial_balance, _ALL),
+    Operations.balances: _query(
+        lambda ledger, at, q: query_replies.sum_part(ledger, at.epoch.lineage, q),
+        lambda asked: [asked.query.account_id or asked.query.prefix],
+    ),
+    Operations.value_transfers: _query(
+        lambda ledger, at, q: query_replies.value_transfers(ledger, at.epoch.lineage, q.query), _QUERIED
+    ),
+    Operations.related_transfers: _query(
+        lambda ledger, at, q: ledger.queries.related_transfers(q.transfer_id, at.prefix), _NONE
+    ),
+    Operations.clock: OperationHandler(Service._clock, _NONE),
+    Operations.period: _query(lambda ledger, *_: query_replies.period_lock(ledger), _NONE, lambda _: 0),
+    Operations.close_period: OperationHandler(lambda s, *a: s.admin.close_period(*a), _ALL),
+    Operations.set_day_offset: OperationHandler(lambda s, *a: s.admin.set_day_offset(*a), _ALL),
+    Operations.state_digest: OperationHandler(Service._state_digest, _NONE),
+    Operations.status: OperationHandler(Service._status, _NONE),
+    Operations.indicators: OperationHandler(lambda s, call, asked: call.answer(s.samples(asked.after_s)), _NONE),
+    Operations.members: OperationHandler(lambda s, call, _: call.answer(s.reporter.members()), _NONE),
+    Operations.found: OperationHandler(lambda s, *a: s.admin.found(*a), _ALL, is_guarded=False),
+    Operations.opening: OperationHandler(lambda s, *a: s.epochs.opening(*a), _ALL),
+    Operations.open_books: OperationHandler(lambda s, *a: s.epochs.open_books(*a), _ALL, is_guarded=False),
+    Operations.take_over: OperationHandler(lambda s, *a: s.epochs.take_over(*a), _ALL, is_guarded=False),
+    Operations.arm_standby: OperationHandler(lambda s, *a: s.epochs.arm_standby(*a), _ALL, is_guarded=False),
+    Operations.rejoin: OperationHandler(lambda s, *a: s.epochs.rejoin(*a), _ALL, is_guarded=False),
+    Operations.replay: OperationHandler(lambda s, *a: s.after_loss.replay(*a), _ALL, is_long=True),
+    Operations.admit_writes: OperationHandler(lambda s, *a: s.after_loss.admit_writes(*a), _ALL),
+    Operations.pause_automation: OperationHandler(lambda s, *a: s.automation.pause(*a), _ALL),
+    Operations.add_member: OperationHandler(lambda s, *a: s.admin.add_member(*a), _ALL, is_guarded=False),
+    Operations.remove_member: OperationHandler(lambda s, *a: s.admin.remove_member(*a), _ALL, is_guarded=False),
+    Operations.hand_over: OperationHandler(lambda s, *a: s.admin.hand_over(*a), _ALL, is_guarded=False),
+    Operations.finish_upgrade: OperationHandler(
+        lambda s, call, _: s.admin.finish_upgrade(call), _ALL, is_guarded=False
+    ),
+    Operations.log_in: OperationHandler(Service._log_in, _NONE),
+    Operations.greet: OperationHandler(lambda s, *a: s.reporter.greet(*a), _NONE),
+    Operations.report_relay: OperationHandler(
+        lambda s, call, q: s.relays.report(call, q.report), _NONE, is_guarded=False
+    ),
+    Operations.steer_relay: OperationHandler(lambda s, *a: s.relays.steer(*a), _ALL),
+    Operations.list_access: _query(_access_list, _ALL),
+    Operations.add_access: OperationHandler(lambda s, *a: s.admin.add_access(*a), _ALL),
+    Operations.remove_access: OperationHandler(lambda s, *a: s.admin.remove_access(*a), _ALL, is_guarded=False),
+}

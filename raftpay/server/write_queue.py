@@ -1,0 +1,281 @@
+"""The requests waiting for a place in the log, and the order in which they go.
+
+If everything fits into the next command, everything goes. Otherwise callers share the space, and each one's connections
+share its part: the one that has been given the least goes first (self-clocked fair queueing). Small requests can be
+taken apart from large ones, for a command of their own: then a single payment does not wait for a large batch to be
+applied. No connection may take more of the queue than it leaves to the others, and no caller can fill it for another.
+
+Slows down the writes that cost much more than their size shows. Group commit asks which requests must wait.
+
+1. While much metadata waits to be sealed, each caller may add only a little more. A post or a reversal inherits the
+   metadata of its target, so a request needs room for the most that it could store, and is charged what it did store.
+2. After a slow command, the large requests of its caller wait about as long again, if other callers are writing.
+3. A request with much metadata is refused for now if the leader lacks the memory to apply and seal it.
+"""
+
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from operator import attrgetter
+from typing import Final
+
+from msgspec import Struct
+
+from raftpay.config import KIB, MIB
+from raftpay.ledger import Ledger
+from raftpay.ledger.types import METADATA_BYTES_MAX
+from raftpay.server.calls import Call, CallerConnection
+from raftpay.server.requests import CheckedRequest
+from raftpay.wire.fair_share import FairShare
+
+_turn_of: Final = attrgetter("turn")
+
+
+class QueuedWrite(Struct, eq=False):
+    """A checked request and the call waiting for its result.
+
+    deadline: on the event loop's clock. is_single: answered with a single number rather than one per event.
+    turn: how many bytes each waiting connection has been given by the time this request is next.
+    before: the last call of its connection that was queued before it. A connection's requests keep their order.
+    """
+
+    call: Call
+    request: CheckedRequest
+    deadline: float
+    is_single: bool
+    turn: int = 0
+    before: Call | None = None
+
+    @property
+    def may_follow(self) -> bool:
+        """Whether the request that it names as `after` has taken effect, or is ahead of it in this leader's log.
+
+        Ask when it leaves the queue. A leader that steps down refuses all that it has not applied.
+        """
+        before = self.before
+        return before is not None and before.message_id == self.request.after and not before.is_refused
+
+
+class _ConnectionUsage(Struct, gc=False):
+    """One connection's requests in the queue. name: of its caller. turn: of its last request."""
+
+    name: str
+    count: int = 0
+    size_bytes: int = 0
+    turn: int = 0
+
+
+class WriteQueue:
+    """size_bytes, event_count: of all requests in the queue, by their weight. size_bytes_max: its capacity.
+
+    small_events_max: a request with more events is large. held: those that are not taken for now.
+    """
+
+    def __init__(self, *, size_bytes_max: int, small_events_max: int, requests_max: int) -> None:
+        self._requests_max = requests_max
+        self._size_bytes_max, self.small_events_max = size_bytes_max, small_events_max
+        self._writes: deque[QueuedWrite] = deque()
+        self._lines: dict[CallerConnection, _ConnectionUsage] = {}
+        # How many of them each caller has.
+        self._line_counts: dict[str, int] = {}
+        self.held: set[QueuedWrite] = set()
+        # The turn of the last request taken.
+        self._turn = 0
+        self.size_bytes = self.event_count = 0
+
+    def __len__(self) -> int:
+        return len(self._writes)
+
+    def __iter__(self) -> Iterator[QueuedWrite]:
+        return iter(self._writes)
+
+    def has_room(self, call: Call, request: CheckedRequest) -> bool:
+        """Whether the connection may add this request. It may take at most half of the queue."""
+        line = self._lines.get(call.connection)
+        needed = request.size_bytes + (0 if line is None else line.size_bytes)
+        if len(self._writes) < self._requests_max and needed <= self._size_bytes_max - self.size_bytes:
+            return True
+        counts, sizes, name = FairShare(), FairShare(), call.caller.name
+        for line in self._lines.values():
+            counts.add(line.name, line.count)
+            sizes.add(line.name, line.size_bytes)
+        return counts.has_room(name, 1, self._requests_max) and sizes.has_room(name, needed, self._size_bytes_max)
+
+    def add(self, write: QueuedWrite) -> None:
+        request, connection = write.request, write.call.connection
+        write.before, connection.last_write = connection.last_write, write.call
+        line = self._lines.get(connection)
+        if line is None:
+            line = self._lines[connection] = _ConnectionUsage(write.call.caller.name)
+            self._line_counts[line.name] = self._line_counts.get(line.name, 0) + 1
+        cost = max(request.size_bytes, request.heavy_kib * KIB) * self._line_counts[line.name]
+        line.turn = write.turn = max(line.turn, self._turn) + cost
+        line.count += 1
+        line.size_bytes += request.size_bytes
+        self.size_bytes += request.size_bytes
+        self.event_count += request.weight
+        self._writes.append(write)
+
+    @property
+    def has_due(self) -> bool:
+        """Whether any request is not held."""
+        return len(self._writes) > len(self.held)
+
+    @property
+    def has_large(self) -> bool:
+        small_max = self.small_events_max
+        return self.event_count > small_max and any(write.request.weight > small_max for write in self._writes)
+
+    def take_batch(self, events_max: int, size_bytes_max: int) -> list[QueuedWrite]:
+        """The requests for the next command; at least one. If not all fit, connections with large ones have it for
+        themselves: a single small request would leave no room for a full batch.
+        """
+        if self.event_count <= events_max and self.size_bytes <= size_bytes_max and not self.held:
+            return self.take_all()
+        due = (write for write in self._writes if write not in self.held)
+        large = {write.call.connection for write in due if write.request.weight > self.small_events_max}
+        return self._take(events_max, size_bytes_max, large or set(self._lines), only_small=False)
+
+    def take_small(self, events_max: int, size_bytes_max: int) -> list[QueuedWrite]:
+        """As many as fit of the small requests that are not behind a large one of their connection; perhaps none."""
+        return self._take(events_max, size_bytes_max, set(self._lines), only_small=True)
+
+    def _take(
+        self, events: int, size_bytes: int, connections: set[CallerConnection], *, only_small: bool
+    ) -> list[QueuedWrite]:
+        """outlets: whose requests may go. One that is passed over leaves the set, so that its order is kept."""
+        batch: list[QueuedWrite] = []
+        left: deque[QueuedWrite] = deque()
+        for write in sorted(self._writes, key=_turn_of):
+            request, connection = write.request, write.call.connection
+            fits = request.weight <= events and request.size_bytes <= size_bytes
+            # A large request alone may exceed the first limit, never the second: a message is smaller than an entry.
+            may_go = (fits and request.weight <= self.small_events_max) if only_small else (fits or not batch)
+            if connection not in connections or not may_go or write in self.held:
+                connections.discard(connection)
+                left.append(write)
+                continue
+            batch.append(write)
+            events -= request.weight
+            size_bytes -= request.size_bytes
+            self._turn = max(self._turn, write.turn)
+            self._leave(write)
+        self._writes = left
+        return batch
+
+    def take_due(self, now_s: float) -> list[QueuedWrite]:
+        """Remove and return the requests that have waited too long."""
+        due = [write for write in self._writes if write.deadline <= now_s]
+        if due:
+            self._writes = deque(write for write in self._writes if write.deadline > now_s)
+            for write in due:
+                self._leave(write)
+        return due
+
+    def take_all(self) -> list[QueuedWrite]:
+        """Empty the queue."""
+        writes, self._writes = list(self._writes), deque()
+        self._lines.clear()
+        self._line_counts.clear()
+        self.size_bytes = self.event_count = 0
+        return writes
+
+    @property
+    def next_deadline(self) -> float | None:
+        return min((write.deadline for write in self._writes), default=None)
+
+    def _leave(self, write: QueuedWrite) -> None:
+        connection, request = write.call.connection, write.request
+        line = self._lines[connection]
+        line.count -= 1
+        line.size_bytes -= request.size_bytes
+        self.size_bytes -= request.size_bytes
+        self.event_count -= request.weight
+        if not line.count:
+            del self._lines[connection]
+            self._line_counts[line.name] -= 1
+
+
+# A segment and a half.
+UNSEALED_BYTES_MAX: Final = 48 * MIB
+# Beyond that: for each caller, and each second.
+ALLOWANCE_BYTES: Final = MIB
+# A full batch of ordinary transfers takes less, round trips aside.
+_USUAL_S: Final = 0.1
+_REST_S_MAX: Final = 1.0
+# A caller counts as writing for so long.
+_RECENT_S: Final = 2.0
+# Rule 3 applies from so many KiB on. A node then needs this reserve, and so many times the metadata: a follower may
+# still be sealing the request before.
+_MUCH_KIB: Final = 64
+_RESERVE_BYTES: Final = 128 * MIB
+_COPIES: Final = 8
+
+
+class WriteThrottle:
+    """small_events_max: as in the queue. memory_free_bytes: what the process can still get; None if unknown."""
+
+    def __init__(self, ledger: Ledger, clock: Callable[[], float], small_events_max: int) -> None:
+        self._ledger, self._clock, self._small_events_max = ledger, clock, small_events_max
+        self.memory_free_bytes: Callable[[], int | None] = lambda: None
+        # By caller: bytes of the allowance that ends at _renewal_s.
+        self._spent: Counter[str] = Counter()
+        self._renewal_s = 0.0
+        # The metadata in memory after the last command, while sealing is behind.
+        self._stored: int | None = None
+        # By caller: when its last write ended, and until when it rests.
+        self._wrote_s: dict[str, float] = {}
+        self._rests_s: dict[str, float] = {}
+
+    @property
+    def _is_behind(self) -> bool:
+        return len(self._ledger.boundaries) > 1 and self._ledger.unsealed_metadata_bytes > UNSEALED_BYTES_MAX
+
+    def held(self, writes: Iterable[QueuedWrite]) -> set[QueuedWrite]:
+        """The requests that must stay in the queue for now, and those behind them on their connections."""
+        held, is_behind = set[QueuedWrite](), self._is_behind
+        if not is_behind and not self._rests_s:
+            return held
+        now_s = self._clock()
+        self._rests_s = {name: end_s for name, end_s in self._rests_s.items() if end_s > now_s}
+        if now_s >= self._renewal_s:
+            self._spent, self._renewal_s = Counter(), now_s + 1
+        spent, connections = self._spent.copy(), set[CallerConnection]()
+        for write in writes:
+            name, cost = write.call.caller.name, is_behind * _metadata_bytes_max(write)
+            is_resting = name in self._rests_s and write.request.weight > self._small_events_max
+            if write.call.connection in connections or is_resting or (cost and spent[name] + cost > ALLOWANCE_BYTES):
+                held.add(write)
+                connections.add(write.call.connection)
+            else:
+                spent[name] += cost
+        return held
+
+    def complaint(self, heavy_kib: int) -> str:
+        """Why a request with so much metadata cannot be taken now; "" if it can."""
+        needed = _RESERVE_BYTES + _COPIES * heavy_kib * KIB
+        if heavy_kib < _MUCH_KIB or (free := self.memory_free_bytes()) is None or free >= needed:
+            return ""
+        return (
+            f"this request stores {heavy_kib} KiB of metadata, for which the leader needs {needed // MIB} MiB of free "
+            f"memory; it has {free // MIB}. Nothing was written: send fewer events at once, or give the nodes more"
+        )
+
+    def ended(self, batch: Sequence[QueuedWrite], took_s: float) -> None:
+        """The command of these requests has been applied. took_s: since it was proposed, less the network's part."""
+        now_s, ledger, before = self._clock(), self._ledger, self._stored
+        self._stored = ledger.unsealed_metadata_bytes + ledger.count_open_metadata_bytes() if self._is_behind else None
+        grown = self._stored - before if before and self._stored else 0
+        for write in batch:
+            self._wrote_s[write.call.caller.name] = now_s
+            if grown > 0:
+                self._spent[write.call.caller.name] += min(grown, _metadata_bytes_max(write))
+        if took_s > _USUAL_S:
+            self._wrote_s = {name: at_s for name, at_s in self._wrote_s.items() if at_s > now_s - took_s - _RECENT_S}
+            if len(self._wrote_s) > 1:
+                name = max(batch, key=lambda write: write.request.weight).call.caller.name
+                self._rests_s[name] = now_s + min(took_s - _USUAL_S, _REST_S_MAX)
+
+
+def _metadata_bytes_max(write: QueuedWrite) -> int:
+    request = write.request
+    return 0 if request.is_plain else (request.event_count + request.successors) * METADATA_BYTES_MAX

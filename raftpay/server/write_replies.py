@@ -1,0 +1,246 @@
+"""Completes the reply to create_transactions.
+
+Applying a transaction gives its receipt, except for a retry: that one is looked up here, in slices, because its rows
+may be on disk. They never change, so it does not matter what is applied meanwhile.
+
+Adds the echo (protocol/replies.py) to the reply to a write.
+
+The write has been applied by then, so nothing here may refuse it: whatever goes wrong, the reply goes without an echo.
+"""
+
+from collections.abc import Sequence
+from typing import Final, TypeVar
+
+import msgspec
+from msgspec import Raw, Struct
+from msgspec.structs import replace
+
+from raftpay.config import MIB
+from raftpay.errors import TooLargeError
+from raftpay.ledger import (
+    Account,
+    AccountBalances,
+    AccountRecord,
+    CreateAccountResult,
+    CreateTransferResult,
+    Ledger,
+    MovedLeg,
+    OperatorResult,
+    Receipt,
+    Transaction,
+    TransactionRecord,
+    Transfer,
+    TransferRecord,
+)
+from raftpay.ledger.query.queries import is_shown
+from raftpay.ledger.rules.permissions import is_in_prefix, prefix_of
+from raftpay.ledger.slices import Slices
+from raftpay.ledger.types import CALLERS_VERSION
+from raftpay.money.units import units_in
+from raftpay.protocol import AccountUpdate, ClosePeriodRequest, OperateRequest
+from raftpay.protocol.replies import ReturnedRecords
+from raftpay.server.account_scope import is_visible_to
+from raftpay.server.calls import UNKNOWN, Call, CallProxy
+from raftpay.server.query_replies import period_lock
+from raftpay.server.reads import LIGHT_ROWS_MAX, LinearizableReads
+from raftpay.server.requests import CheckedRequest
+
+
+class _TransactionId(Struct, array_like=True, frozen=True, gc=False):
+    """The first field of a transaction; the others are skipped."""
+
+    id: str
+
+
+_ids_in: Final = msgspec.msgpack.Decoder(tuple[int, list[_TransactionId]]).decode
+_decode: Final = msgspec.msgpack.Decoder(Receipt).decode
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+class ReceiptCall(CallProxy):
+    """Stands for a call of create_transactions. Takes the answer of group commit: time, results, encoded receipts."""
+
+    def __init__(self, call: Call, request: CheckedRequest, ledger: Ledger, reads: LinearizableReads) -> None:
+        super().__init__(call)
+        self._request, self._ledger, self._reads = request, ledger, reads
+
+    def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
+        assert isinstance(reply, tuple)
+        self.is_open = False
+        time, results, receipts = reply
+        prefix = prefix_of(self.caller.name, self._ledger.access)
+        if prefix or not all(receipts):
+            applied = _AppliedCall(self._call)
+            steps = self._complete(applied, (time, results), receipts, prefix)
+            self._reads.submit_local(applied, steps, is_heavy=self._request.event_count > LIGHT_ROWS_MAX)
+        else:
+            self._call.answer((time, results, _joined(receipts)))
+
+    def _complete(self, call: Call, head: tuple[int, bytes], receipts: Sequence[bytes], prefix: str) -> Slices[None]:
+        ids = [event.id for event in _ids_in(self._request.encoded)[1]]
+        retried = [id_ for id_, receipt in zip(ids, receipts, strict=True) if not receipt]
+        found = dict(zip(retried, (yield from find_receipts(self._ledger, retried, prefix)), strict=True))
+        shown = [
+            _encode(_visible_part(_decode(receipt), prefix) if receipt else found[id_])
+            for id_, receipt in zip(ids, receipts, strict=True)
+        ]
+        call.answer((*head, _joined(shown)))
+
+
+class _AppliedCall(CallProxy):
+    """A call whose request has been applied: no refusal may tell its client that nothing happened."""
+
+    def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
+        self.is_open = False
+        self._call.refuse(UNKNOWN, f"its receipts could not be read: {message}")
+
+
+def find_receipts(ledger: Ledger, ids: Sequence[str], prefix: str) -> Slices[list[Receipt]]:
+    """Of transactions that exist or were refused, as a caller with that prefix may see them."""
+    records = yield from ledger.queries.map_transactions(ids, prefix, _receipt_of)
+    others = [id_ for id_, record in zip(ids, records, strict=True) if record is None]
+    refusals = yield from ledger.queries.refusals(others, prefix)
+    of_refused = (Receipt() if refusal is None else refusal.receipt() for refusal in refusals)
+    return [next(of_refused) if record is None else record for record in records]
+
+
+def _receipt_of(record: TransactionRecord) -> Receipt:
+    return Receipt(
+        record.timestamp,
+        tuple(MovedLeg(leg.id, leg.debit_account, leg.credit_account, leg.amount) for leg in record.legs),
+        tuple(
+            AccountBalances(id_, after.debits_pending, after.debits_posted, after.credits_pending, after.credits_posted)
+            for id_, after in record.balances.items()
+        ),
+    )
+
+
+def _visible_part(receipt: Receipt, prefix: str) -> Receipt:
+    return replace(receipt, balances=tuple(one for one in receipt.balances if is_in_prefix(one.account_id, prefix)))
+
+
+def _joined(receipts: Sequence[bytes]) -> Raw:
+    return Raw(b"".join((b"\xdc", len(receipts).to_bytes(2, "big"), *receipts)))
+
+
+# Of a request; the size also of its records.
+ROWS_MAX: Final = 2048
+SIZE_BYTES_MAX: Final = MIB
+
+Record = TypeVar("Record", AccountRecord, TransferRecord, TransactionRecord)
+_encode_record: Final = msgspec.msgpack.Encoder().encode
+_accounts_in: Final = msgspec.msgpack.Decoder(tuple[int, list[Account]]).decode
+_transfers_in: Final = msgspec.msgpack.Decoder(tuple[int, list[Transfer]]).decode
+_transactions_in: Final = msgspec.msgpack.Decoder(tuple[int, list[Transaction]]).decode
+_IN_EFFECT: Final = {int(result) for result in CreateTransferResult if result.is_ok}
+
+
+class RecordReturningCall(CallProxy):
+    """Stands for a call that has asked for an echo. The service calls `expect` before it carries the request out."""
+
+    def expect(
+        self,
+        request: CheckedRequest | OperateRequest | AccountUpdate | ClosePeriodRequest,
+        prefix: str,
+        ledger: Ledger,
+        reads: LinearizableReads,
+    ) -> None:
+        """prefix: of the accounts that the caller may see."""
+        self._request, self._prefix, self._ledger, self._reads = request, prefix, ledger, reads
+        # Before the write, because the version may rise right after it.
+        self._is_signed = ledger.version_min >= CALLERS_VERSION
+        self._currencies, self._echoed_bytes = set[str](), 0
+
+    def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
+        assert isinstance(reply, tuple), "a time, the results, and for transactions the receipts"
+        self.is_open, request, numbers = False, self._request, reply[1]
+        if isinstance(request, ClosePeriodRequest):
+            self._call.answer((*reply, self._echo([period_lock(self._ledger)])))
+        elif not isinstance(request, CheckedRequest):
+            self._look_up(reply, self._accounts([request.account_id if OperatorResult(numbers).is_ok else ""]), 1)
+        elif request.event_count > ROWS_MAX or request.size_bytes > SIZE_BYTES_MAX:
+            self._call.answer(reply)
+        elif not request.is_transfers:
+            opened = zip(_accounts_in(request.encoded)[1], map(CreateAccountResult, numbers), strict=True)
+            self._look_up(
+                reply, self._accounts([one.id if result.is_ok else "" for one, result in opened]), len(numbers)
+            )
+        else:
+            events = (_transactions_in if len(reply) > 2 else _transfers_in)(request.encoded)[1]
+            items: list[object] = list(map(self._try_currencies, events, numbers))
+            if all(items):
+                self._call.answer((*reply, self._echo(items)))
+            else:
+                self._look_up(reply, self._completed(items, events, numbers), request.event_count)
+
+    def _try_currencies(self, event: Transfer | Transaction, number: int) -> list[str] | None:
+        if number or not self._is_signed:
+            return None
+        found, currency_of = [], self._ledger.queries.currency_of
+        for leg in (event,) if isinstance(event, Transfer) else event.legs:
+            if leg.flags:
+                return None
+            found.append(currency_of(leg.debit_account))
+        self._currencies.update(found)
+        return found or None
+
+    def _look_up(self, reply: tuple[object, ...], finding: Slices[list[object]], rows: int) -> None:
+        def steps() -> Slices[None]:
+            try:
+                applied.answer((*reply, self._echo((yield from finding))))
+            except TooLargeError:
+                applied.answer(reply)
+
+        applied = _FallbackCall(self._call, reply)
+        self._reads.submit_local(applied, steps(), is_heavy=rows > LIGHT_ROWS_MAX)
+
+    def _accounts(self, ids: list[str]) -> Slices[list[object]]:
+        items = list[object]()
+        for id_ in ids:
+            yield
+            (record,) = self._ledger.queries.lookup_accounts([id_])
+            # A limited caller may open the register of `raftpay pay`, but not read it.
+            items.append(self._keep(record) if record and is_shown(id_, self._prefix) else None)
+        return items
+
+    def _completed(
+        self, items: list[object], events: Sequence[Transfer | Transaction], numbers: bytes
+    ) -> Slices[list[object]]:
+        queries, prefix, found = self._ledger.queries, self._prefix, list[object]()
+        # An id that is repeated gets its record only once, which bounds the reply.
+        places = {events[at].id: at for at, number in enumerate(numbers) if number in _IN_EFFECT and not items[at]}
+        spent = []
+        if isinstance(events[0], Transaction):
+            found += yield from queries.map_transactions([*places], prefix, self._keep)
+        else:
+            found += yield from queries.lookup_transfers(
+                [*places], lambda record: self._keep(record) if not prefix or is_visible_to(record, prefix) else None
+            )
+            spent = [at for at, number in enumerate(numbers) if number == CreateTransferResult.ID_ALREADY_FAILED]
+            caller = self.caller.name if prefix else None
+            found += yield from queries.lookup_refusals([events[at].id for at in spent], caller)
+        for place, item in zip([*places.values(), *spent], found, strict=True):
+            items[place] = item
+        return items
+
+    def _keep(self, record: Record) -> Record:
+        self._echoed_bytes += len(_encode_record(record))
+        if self._echoed_bytes > SIZE_BYTES_MAX:
+            raise TooLargeError("the echo is too long")
+        if isinstance(record, TransactionRecord):
+            self._currencies.update(leg.currency for leg in record.legs)
+        else:
+            self._currencies.add(record.currency)
+        return record
+
+    def _echo(self, items: list[object]) -> ReturnedRecords[object]:
+        return ReturnedRecords(self.caller.recorded_name, units_in(self._ledger.settings, self._currencies), items)
+
+
+class _FallbackCall(CallProxy):
+    def __init__(self, call: Call, reply: object) -> None:
+        super().__init__(call)
+        self._reply = reply
+
+    def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
+        self.answer(self._reply)

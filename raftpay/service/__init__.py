@@ -1,1 +1,0 @@
-"""The operations of a node, and how they are carried out."""

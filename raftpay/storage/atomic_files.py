@@ -1,0 +1,100 @@
+"""Whole files: after a crash there is the old one or the new one, never a part.
+
+A file is written under another name, fsynced and renamed, and its folder fsynced. This takes long, so it comes in steps
+that can run off the event loop (background.py). Journal segments and marks change in place, and do not go this way.
+"""
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Final
+
+from raftpay.errors import DiskFullError, StorageError
+from raftpay.storage.background import Steps
+from raftpay.storage.disk import Disk
+from raftpay.storage.disk_space import release_reserve, reserved_bytes
+
+_PART_BYTES: Final = 1 << 20
+# Parts of this size go to the disk at once. Flushing a whole file at its end would hold up the journal's fsyncs.
+_FLUSHED_BYTES_MIN: Final = 128 * 1024
+
+
+def temporary_name(name: str) -> str:
+    return f"{name}.tmp"
+
+
+def write_file(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
+    """Put a file of these parts in the place of what was there.
+
+    Raises DiskFullError with the old file in place; after another StorageError it may be either.
+    """
+    yield from _write_temporary(disk, name, parts)
+    put_in_place(disk, temporary_name(name), name)
+    yield
+
+
+def save_durably(disk: Disk, name: str, data: bytes) -> None:
+    """As `write_file`, at once, and if need be with the room of the reserve."""
+    piece_bytes = len(data) + 1
+    while True:
+        try:
+            run_steps(_write_temporary(disk, name, [data]))
+            break
+        except DiskFullError:
+            if not reserved_bytes(disk):
+                raise
+            release_reserve(disk, piece_bytes)
+            piece_bytes *= 2
+    put_in_place(disk, temporary_name(name), name)
+
+
+def put_in_place(disk: Disk, temporary: str, name: str) -> None:
+    """Rename a file that has been fsynced, durably. Raises as `write_file`."""
+    disk.rename(temporary, name)
+    try:
+        disk.fsync_folder(name.rpartition("/")[0])
+    except DiskFullError as error:
+        raise StorageError(f"{name} was replaced, but its folder could not be synced: {error}") from error
+
+
+def _write_temporary(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
+    temporary = temporary_name(name)
+    if disk.exists(temporary):
+        disk.remove(temporary)
+    file, offset = disk.create(temporary), 0
+    try:
+        for part in parts:
+            file.pwrite(part, offset)
+            if len(part) >= _FLUSHED_BYTES_MIN:
+                file.begin_flush(len(part), offset)
+            offset += len(part)
+            yield
+        file.fdatasync()
+    except StorageError:
+        with suppress(StorageError):
+            disk.remove(temporary)
+        raise
+    finally:
+        file.close()
+    yield
+
+
+def run_steps(steps: Steps) -> None:
+    """Run all steps at once, where no event loop waits."""
+    for _ in steps:
+        continue
+
+
+def read_parts(disk: Disk, name: str) -> Iterator[bytes]:
+    """The file from its beginning to its end."""
+    file = disk.open(name)
+    try:
+        offset = 0
+        while part := file.pread(_PART_BYTES, offset):
+            yield part
+            offset += len(part)
+    finally:
+        file.close()
+
+
+def read_whole(disk: Disk, name: str) -> bytes:
+    return b"".join(read_parts(disk, name))

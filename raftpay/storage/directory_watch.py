@@ -1,0 +1,133 @@
+"""Checks that a running node's journal and hard state are still in its data directory. Used by server/data_watch.py.
+
+Writes to an open file succeed after the file was deleted, replaced or hidden by a mount, and are lost at the next
+start. So the paths are compared with what the node has open and what it has written.
+
+A supervisor restarts a node that stops. If the journal is then missing or older on every node, they would agree on a
+ledger without the latest payments. So the node leaves a note of how far it was, and starts only once that is back.
+"""
+
+import json
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Final
+
+from raftpay.errors import CorruptionError, DataDirectoryError, StorageError
+from raftpay.storage.atomic_files import read_whole, save_durably
+from raftpay.storage.directory import IDENTITY_NAME, LOCK_NAME, DataDirectory, read_identity
+from raftpay.storage.disk import DiskFile, RealDisk, RealFile
+from raftpay.storage.hard_state import HARD_STATE_NAME, HardStateFile
+from raftpay.storage.journal import Journal, JournalOptions
+from raftpay.storage.journal_format import RECORD_HEADER_BYTES
+from raftpay.storage.overlay import OverlayDisk
+from raftpay.storage.segment import JournalSegment
+
+LOST_FILES_NAME: Final = "lost-files"
+_ADVICE: Final = (
+    "If the files were moved or unmounted, put them back and start the node. If they are gone and the other nodes have "
+    "a leader, run `raftpay node rebuild --name {name}` and start the node. If a majority has lost them, see `raftpay "
+    "recover --help`; if all have, `raftpay restore --help`. Do not run `raftpay found`: it starts an empty ledger"
+)
+
+
+class DirectoryWatch:
+    """Runs on the thread that owns the journal and the hard state. A check makes a few system calls per segment."""
+
+    def __init__(self, disk: RealDisk, journal: Journal, hard_state: HardStateFile) -> None:
+        """Raises StorageError."""
+        self._disk, self._journal, self._hard_state = disk, journal, hard_state
+        self._name, self._identity = read_identity(disk.root)[1], read_whole(disk, IDENTITY_NAME)
+        # Without this very file, a second process could take the directory.
+        self._lock = disk.open(LOCK_NAME)
+        # The last entry at the previous check. Newer ones may have been written on top of an older copy.
+        self._seen_index = journal.last_index
+
+    def check(self) -> None:
+        """Raise DataDirectoryError if a file was deleted or replaced, after preparing the next start for that.
+
+        Raises another StorageError if the disk does not answer.
+        """
+        lost = self._lost_journal() or self._lost_state()
+        if not lost:
+            self._seen_index = self._journal.last_index
+            return
+        path = self._disk.root
+        advice = _ADVICE.format(name=self._name)
+        with suppress(StorageError):
+            if self._try_put_back():
+                advice = "The journal is intact, and nothing is lost. Start the node again"
+            elif self._is_own():
+                note = {"index": self._journal.synced_index, "state": _state_of(self._hard_state)}
+                save_durably(self._disk, LOST_FILES_NAME, json.dumps(note).encode())
+        raise DataDirectoryError(f"{path / lost} was deleted, replaced or unmounted while the node ran. {advice}")
+
+    def _lost_journal(self) -> str:
+        """The name of a file of the journal that is not what this node writes to; "" if all are."""
+        for segment in self._journal.segments:
+            if not self._is_in_place(segment.file) or not self._has_its_entries(segment):
+                return segment.file.name
+        superblock = self._journal.superblock_file
+        return "" if self._is_in_place(superblock) and superblock.size() else superblock.name
+
+    def _lost_state(self) -> str:
+        if not self._is_in_place(self._lock):
+            return LOCK_NAME
+        if not self._is_own():
+            return IDENTITY_NAME
+        return "" if self._hard_state.is_on_disk() else HARD_STATE_NAME
+
+    def _is_in_place(self, file: DiskFile) -> bool:
+        assert isinstance(file, RealFile), file
+        return file.is_at(self._disk.path_of(file.name))
+
+    def _has_its_entries(self, segment: JournalSegment) -> bool:
+        """`cp` overwrites a file in place. An older copy has zeros where later entries were."""
+        if segment.file.size() < segment.size:
+            return False
+        index = min(self._seen_index, segment.last_index)
+        try:
+            return index < segment.first_index or any(segment.file.pread(RECORD_HEADER_BYTES, segment.offset_of(index)))
+        except CorruptionError:
+            return True  # A bad sector, which the scrub repairs.
+
+    def _is_own(self) -> bool:
+        """Whether the directory at the path says that it is this node's."""
+        return self._disk.exists(IDENTITY_NAME) and read_whole(self._disk, IDENTITY_NAME) == self._identity
+
+    def _try_put_back(self) -> bool:
+        """Beside an intact journal, write the small files again: a node with an older hard state might vote twice."""
+        if self._lost_journal() or (self._disk.exists(IDENTITY_NAME) and not self._is_own()):
+            return False
+        self._hard_state.save_again()
+        save_durably(self._disk, IDENTITY_NAME, self._identity)
+        return True
+
+    def close(self) -> None:
+        self._lock.close()
+
+
+def check_files_are_back(path: Path) -> None:
+    """Before a start: raise DataDirectoryError if the node has lost files here and they have not been put back."""
+    disk = OverlayDisk(path)
+    if not disk.exists(LOST_FILES_NAME):
+        return
+    cluster_id, name = read_identity(path)
+    try:
+        note = json.loads(read_whole(disk, LOST_FILES_NAME))
+        with closing(Journal.open(disk, JournalOptions(cluster_id=cluster_id, reserve_bytes=0))) as journal:
+            is_back = journal.last_index >= note["index"]
+        is_back = is_back and _state_of(HardStateFile.open(disk, cluster_id)) == note["state"]
+    except (CorruptionError, ValueError):
+        is_back = False
+    if not is_back:
+        raise DataDirectoryError(
+            f"{path}: the journal or the hard state was deleted or replaced while the node ran, and what is here now "
+            f"is older than what it has acknowledged. {_ADVICE.format(name=name)}"
+        )
+    with closing(DataDirectory.open(path, cluster_id=cluster_id, node_name=name)) as directory:
+        directory.disk.remove(LOST_FILES_NAME)
+        directory.disk.fsync_folder()
+
+
+def _state_of(hard_state: HardStateFile) -> list[object]:
+    return [hard_state.incarnation, hard_state.term, hard_state.voted_for]

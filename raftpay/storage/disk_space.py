@@ -1,0 +1,118 @@
+"""The reserve: a file that holds disk space for what a node must still write when its disk is full.
+
+That is its term and vote (atomic_files.py), and the entries without which no leader could answer reads (disk_space.py). The space is
+released in small pieces, because whatever has filled the disk may take the rest of a piece.
+
+Finds disk space for the journal's next segment. Owned by the journal.
+
+1. An ordinary segment is made only while the reserve is complete.
+2. Without space for one the disk is full, and the journal goes on in small segments out of the reserve. Its owner must
+   then append only what cannot wait (raft/full_disks.py).
+3. The last quarter of the reserve is left to the hard state.
+"""
+
+from contextlib import closing, suppress
+from typing import Final
+
+from raftpay.errors import DiskFullError, StorageError
+from raftpay.storage.disk import Disk, DiskFile, Preallocation
+
+RESERVE_NAME = "reserve"
+
+
+def try_refill_reserve(disk: Disk, size_bytes: int) -> bool:
+    """Whether the reserve has this size, after restoring it if there is space for all of it."""
+    lacking = size_bytes - reserved_bytes(disk)
+    if lacking <= 0:
+        return True
+    if disk.free_bytes() < lacking:
+        return False
+    try:
+        with closing(disk.open(RESERVE_NAME) if disk.exists(RESERVE_NAME) else disk.create(RESERVE_NAME)) as file:
+            file.preallocate(size_bytes)
+    except DiskFullError:
+        return False
+    return True
+
+
+def reserved_bytes(disk: Disk) -> int:
+    if not disk.exists(RESERVE_NAME):
+        return 0
+    with closing(disk.open(RESERVE_NAME)) as file:
+        return file.size()
+
+
+def release_reserve(disk: Disk, size_bytes: int) -> None:
+    """Free so much of an existing reserve, or all that is left."""
+    with closing(disk.open(RESERVE_NAME)) as file:
+        file.truncate(max(0, file.size() - size_bytes))
+
+
+_SEGMENTS_PER_RESERVE: Final = 64
+
+
+class SegmentAllocator:
+    """is_full: from when space was lacking until there is enough for the reserve and an ordinary segment.
+
+    All methods take the name and the ordinary size of the next segment.
+    """
+
+    def __init__(self, disk: Disk, reserve_bytes: int) -> None:
+        self._disk, self._reserve_bytes = disk, reserve_bytes
+        self._preparation: Preallocation | None = None
+        self.is_full = not try_refill_reserve(disk, reserve_bytes)
+
+    def prepare(self, name: str, size: int, *, is_filled: bool) -> None:
+        """Begin to make the segment if there is space. Errors are left to the append that needs it."""
+        with suppress(StorageError):
+            if self._preparation is None and self._has_space(size):
+                self._preparation = self._disk.prepare(name, size, is_filled=is_filled)
+
+    def look(self, name: str, size: int) -> None:
+        """Refill the reserve, and find out whether a full disk has room again. Errors are left to the next append."""
+        with suppress(StorageError):
+            if self.is_full:
+                # Only an attempt tells: a quota does not show in the free space.
+                _, self._preparation = self._ordinary(name, size)
+            elif self._disk.exists(RESERVE_NAME):  # If not, the directory may be gone or another one.
+                try_refill_reserve(self._disk, self._reserve_bytes)
+
+    def take(self, name: str, size: int, *, size_min: int) -> tuple[DiskFile, Preallocation]:
+        """The segment's file, all zeros. Raises DiskFullError if the reserve cannot supply size_min either."""
+        with suppress(DiskFullError):
+            return self._ordinary(name, max(size, size_min))
+        self.is_full = True
+        released = size = max(size_min, min(size, self._reserve_bytes // _SEGMENTS_PER_RESERVE))
+        while reserved_bytes(self._disk) - released >= self._reserve_bytes // 4:
+            release_reserve(self._disk, released)
+            preparation = self._disk.prepare(name, size, is_filled=False)
+            with suppress(DiskFullError):
+                return preparation.take(), preparation
+            # The file system needs some blocks of its own, or another program was quicker.
+            released = self._reserve_bytes // _SEGMENTS_PER_RESERVE + 1
+        raise DiskFullError(f"{name}: no space for its {size} bytes. Free some; it continues by itself")
+
+    def cancel(self) -> None:
+        """Remove the segment that was prepared."""
+        if self._preparation is not None:
+            self._preparation.cancel()
+            self._preparation = None
+
+    def _has_space(self, size: int) -> bool:
+        return try_refill_reserve(self._disk, self._reserve_bytes) and self._disk.free_bytes() >= size
+
+    def _ordinary(self, name: str, size: int) -> tuple[DiskFile, Preallocation]:
+        preparation, self._preparation = self._preparation, None
+        if preparation is None:
+            if not self._has_space(size):
+                raise DiskFullError(f"{name}: no space for its {size} bytes")
+            preparation = self._disk.prepare(name, size)
+        try:
+            file = preparation.take()
+            if file.size() < size:
+                file.preallocate(size)
+        except DiskFullError:
+            preparation.cancel()
+            raise
+        self.is_full = False
+        return file, preparation

@@ -1,0 +1,31 @@
+"""`raftpay export` to a real S3 server. The other tests of the export are in tests/export/."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from raftpay.analytics.export import export, node_source, open_target
+from raftpay.analytics.export_tables import EXPORTED_TABLES
+from tests.analytics.ledgers import DAY, SIZES, START, balances_after, by_duckdb, by_pyarrow, content, node
+
+pytestmark = pytest.mark.usefixtures("outside_programs")
+
+
+def test_runs_side_by_side_continue_an_export_in_a_bucket(bucket, tmp_path):
+    path, store, copy = node(tmp_path / "n1"), open_target(bucket), tmp_path / "copy"
+
+    def exported(until):
+        with node_source(path, None, SIZES) as source:
+            return export(source, open_target(bucket), until)
+
+    exported(START + DAY)
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(exported, (START + 2 * DAY, START + 9 * DAY)))
+
+    for name in (f"{table}/{name}" for table in EXPORTED_TABLES for name in store.list(table)):
+        (copy / name).parent.mkdir(parents=True, exist_ok=True)
+        (copy / name).write_bytes(store.get(name))
+    assert by_pyarrow(copy) == by_duckdb(copy) == balances_after()
+    assert set(content(copy).values()) == {1}
+    assert (copy / "transfers/day=2026-01-01").is_dir()
+    assert exported(START + 9 * DAY).files == 0

@@ -1,0 +1,177 @@
+"""What `expire` removes: never anything that a point in time to be kept needs, wherever it is interrupted."""
+
+import random
+from collections.abc import Iterable
+from pathlib import Path
+
+import pytest
+
+from raftpay.backup.repository import BackupHistory, BackupRepository, SavedState, SnapshotObject, snapshots_folder
+from raftpay.backup.retention import expire, obsolete
+from raftpay.backup.stores.store import FolderStore
+from raftpay.errors import Rejected, StorageError
+from raftpay.storage.journal import Entry
+
+DAY_NS = 86_400 * 10**9
+KEY = "pay-1", 7
+KEPT_DAYS = 7
+LAST_DAY = 20
+
+
+@pytest.fixture
+def backups(tmp_path: Path) -> BackupRepository:
+    return BackupRepository(FolderStore(tmp_path))
+
+
+def put_log(backups: BackupRepository, first: int, last: int, bootstrap: int = 7) -> None:
+    backups.put_entries("pay-1", bootstrap, [Entry(index, 1, b"") for index in range(first, last + 1)])
+
+
+def put_state(backups: BackupRepository, day: int, snapshot: int, index: int, bootstrap: int = 7) -> None:
+    """A snapshot of that entry, and a state which was taken on that day and begins with it."""
+    digest = f"{snapshot:064x}"
+    backups.store.put_new(f"{snapshots_folder('pay-1', bootstrap)}/{snapshot:020d}-{1:020d}-{digest}", b"")
+    backups.add(
+        SavedState(
+            cluster_id="pay-1",
+            founding_id=bootstrap,
+            node="n1",
+            taken_ns=day * DAY_NS,
+            index=index,
+            digest="",
+            snapshot=SnapshotObject(snapshot, 1, digest),
+        )
+    )
+
+
+def fill(backups: BackupRepository, dice: random.Random) -> dict[int, int]:
+    """Backups of some weeks: short blocks, some of them written once more as long ones, and a snapshot on most days.
+
+    Returns the last entry of each day.
+    """
+    ends, end, snapshot = {0: 0}, 0, 0
+    for day in range(1, LAST_DAY + 1):
+        begin = end
+        for _ in range(dice.randrange(1, 4)):
+            put_log(backups, end + 1, end := end + dice.randrange(1, 5))
+        if dice.random() < 0.5:
+            put_log(backups, begin + 1, end)
+        if dice.random() < 0.8:
+            snapshot = dice.randrange(max(begin, 1), end + 1)
+        if snapshot:
+            put_state(backups, day, snapshot, end)
+        ends[day] = end
+    return ends
+
+
+def check_points(backups: BackupRepository, indexes: Iterable[int]) -> None:
+    """The books after each of these entries can be rebuilt of objects that are there."""
+    history, snapshots = backups.history(*KEY), backups.store.list(snapshots_folder(*KEY))
+    for index in indexes:
+        found = history.recipe(index)
+        assert found.snapshot is None or any(name.endswith(found.snapshot.digest) for name in snapshots)
+        assert [entry.index for entry in backups.entries(found)] == list(range(found.first, index + 1))
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_every_kept_point_in_time_can_be_restored_wherever_it_is_interrupted(
+    backups: BackupRepository, seed: int
+) -> None:
+    dice = random.Random(seed)
+    ends, now_ns = fill(backups, dice), LAST_DAY * DAY_NS
+    kept = range(ends[LAST_DAY - KEPT_DAYS], ends[LAST_DAY] + 1)
+    before = len(obsolete(backups, "pay-1", keep_days=KEPT_DAYS, now_ns=now_ns))
+
+    for name in list(obsolete(backups, "pay-1", keep_days=KEPT_DAYS, now_ns=now_ns))[: dice.randrange(before)]:
+        backups.store.remove(name)
+        check_points(backups, dice.sample(kept, 1))
+    expire(backups, "pay-1", keep_days=KEPT_DAYS, now_ns=now_ns)
+
+    assert before > 10
+    assert obsolete(backups, "pay-1", keep_days=KEPT_DAYS, now_ns=now_ns) == {}
+    check_points(backups, kept)
+    with pytest.raises(Rejected, match="is in no backup"):
+        backups.history(*KEY).recipe(1)
+
+
+def test_the_last_state_stays_however_old_it_is(backups: BackupRepository) -> None:
+    """The backup stands still, or the clock of the machine that expires it is years ahead."""
+    put_state(backups, 1, 1, 2)
+    put_state(backups, 2, 3, 4)
+    put_log(backups, 1, 4)
+    history = backups.history(*KEY)
+    before = backups.sizes(history)
+
+    expire(backups, "pay-1", keep_days=3, now_ns=history.last_ns + 10_000 * DAY_NS)
+
+    assert backups.history(*KEY).end == 4
+    assert set(before) - set(backups.sizes(backups.history(*KEY))) == {
+        history.states[0].name,
+        *(name for name in before if name.startswith("snapshots") and name.endswith("1")),
+    }
+
+
+def test_a_founding_leaves_as_a_whole_when_a_later_one_has_taken_its_place(backups: BackupRepository) -> None:
+    for bootstrap, day in ((7, 1), (8, 20)):
+        backups.clock_ns = lambda day=day: day * DAY_NS
+        put_log(backups, 1, 4, bootstrap)
+        put_state(backups, day, 1, 2, bootstrap)
+
+    expire(backups, "pay-1", keep_days=19, now_ns=20 * DAY_NS)
+    assert [history.bootstrap_id for history in backups.histories()] == [7, 8]
+    expire(backups, "pay-1", keep_days=18, now_ns=20 * DAY_NS)
+
+    assert [history.bootstrap_id for history in backups.histories()] == [8]
+    old = BackupHistory("pay-1", 7, [], [])
+    assert (backups.sizes(old), backups.history("pay-1").end) == ({}, 4)
+
+
+def test_a_gap_in_the_log_is_told(backups: BackupRepository) -> None:
+    for first, last in ((5, 9), (12, 14), (13, 13), (20, 21)):
+        put_log(backups, first, last)
+    put_state(backups, 1, 4, 9)
+    put_state(backups, 2, 17, 21)
+
+    assert backups.history(*KEY).gaps == [(10, 11), (15, 19)]
+
+
+class Expiring(FolderStore):
+    """Another process removes the oldest state as soon as they have been listed."""
+
+    def list(self, folder: str, *, after: str = "", limit: int | None = None) -> dict[str, int]:
+        found = super().list(folder, after=after, limit=limit)
+        if folder == "states":
+            self.remove(f"states/{next(iter(found))}")
+        return found
+
+
+def test_a_state_that_expires_while_they_are_read_is_left_out(tmp_path: Path) -> None:
+    backups = BackupRepository(Expiring(tmp_path))
+    put_state(backups, 1, 4, 9)
+    put_state(backups, 2, 17, 21)
+
+    assert len(backups.states()) == 1
+
+
+def test_old_backups_go_even_if_unfinished_objects_cannot_be_listed(tmp_path: Path) -> None:
+    backups = BackupRepository(FolderStore(tmp_path))
+    put_state(backups, 1, 1, 2)
+    put_state(backups, 2, 3, 4)
+    put_log(backups, 1, 4)
+    (tmp_path / "parts").rmdir()
+    (tmp_path / "parts").touch()
+
+    with pytest.raises(StorageError, match="2 obsolete objects were removed, but unfinished ones could not be listed"):
+        expire(backups, "pay-1", keep_days=3, now_ns=backups.history(*KEY).last_ns)
+
+    assert len(backups.states()) == 1
+
+
+def test_a_clock_that_is_ahead_expires_no_more_than_a_right_one(backups):
+    backups.clock_ns = lambda: LAST_DAY * DAY_NS
+    fill(backups, random.Random(0))
+
+    right, ahead = (obsolete(backups, "pay-1", keep_days=KEPT_DAYS, now_ns=day * DAY_NS) for day in (LAST_DAY, 1000))
+
+    assert right
+    assert ahead == right

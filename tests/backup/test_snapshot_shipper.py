@@ -1,0 +1,149 @@
+"""The node that ships keeps checking that the target has what a restore needs, and ships again what it has lost."""
+
+import asyncio
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from raftpay.backup import objects, snapshot_shipper
+from raftpay.backup.keys import BackupKeys, make_key_files
+from raftpay.backup.rebuild import rebuild_ledger
+from raftpay.backup.repository import BackupRepository
+from raftpay.backup.stores.store import FolderStore
+from raftpay.errors import RaftpayError, StorageError
+from raftpay.health import backup_problem
+from raftpay.storage.journal import Entry
+from tests.backup.test_log_shipper import pay
+from tests.server.cluster import STEADY, backup_to, run_scenario, until
+from tests.server.test_recovery_operations import RunCluster, target
+from tests.server.test_scrubbing import IDLE, begin
+from tests.server.test_sealing import SIZES, sealed
+
+__all__ = ["target"]
+
+
+@pytest.fixture(autouse=True)
+def checking_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot_shipper, "_CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(objects, "PIECE_BYTES", 2000)
+
+
+def rot(file: Path) -> None:
+    data = bytearray(file.read_bytes())
+    data[-3] ^= 1
+    file.write_bytes(data)
+
+
+@pytest.mark.long
+def test_whatever_the_target_loses_or_damages_is_repaired_or_reported(
+    run_cluster: RunCluster, target: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The backup is encrypted, so nodes cannot read it."""
+    make_key_files("test", tmp_path / "backup.key", tmp_path / "backup.identity")
+    keys = BackupKeys.load(tmp_path / "backup.identity")
+
+    def files(pattern: str) -> list[Path]:
+        found = sorted(file for file in target.glob(pattern) if file.is_file())
+        assert found, pattern
+        return found
+
+    def empty() -> None:
+        for folder in target.iterdir():
+            shutil.rmtree(folder)
+
+    harms: list[Callable[[], object]] = [
+        lambda: files("log-*/**/*")[-2].unlink(),
+        lambda: rot(files("log-*/**/*")[-1]),
+        lambda: [file.unlink() for file in files("states/*")],
+        lambda: [rot(file) for file in files("states/*")],
+        lambda: [file.unlink() for file in files("snapshots-*/*")],
+        lambda: [rot(file) for file in files("snapshots-*/*")],
+        lambda: files("history/*")[0].unlink(),
+        lambda: files("history/*.*")[0].unlink(),
+        lambda: rot(files("history/*")[-1]),
+        empty,
+    ]
+
+    async def scenario() -> None:
+        async with run_cluster(
+            f'{STEADY}{IDLE}{backup_to(target)}key = "{tmp_path}/backup.key"\n', start=False
+        ) as cluster:
+            client = await begin(cluster)
+            await until(sealed(cluster, 3))
+            leader, shipper = await cluster.leader(), min(await cluster.followers(), key=lambda node: node.name)
+            shipper.raft.snapshots.is_wanted = True
+            await until(lambda: shipper.replica.snapshots.newest and shipper.replica.snapshots.newest.header.files)
+            shipper.shipping._snapshot_shipper._state_due_s = 0.0
+
+            def is_restorable(digest: str) -> bool:
+                backups, index = BackupRepository(FolderStore(target), keys), leader.raft.applied_index
+                try:
+                    history = backups.history("test", is_whole=False)
+                    if not history.snapshots or history.end < index or not shipper.shipping.shipped_index:
+                        return False
+                    with rebuild_ledger(backups, history.recipe(index), tmp_path, SIZES) as state:
+                        return state.replica.ledger.state_digest() == digest
+                except RaftpayError:
+                    return False
+
+            def is_checked() -> Callable[[], bool]:
+                """Whether a check that began after now has found nothing."""
+                due_s = shipper.shipping._snapshot_shipper._now_s() + 0.15
+                return lambda: shipper.shipping._snapshot_shipper._check_due_s > due_s
+
+            async def until_restorable() -> None:
+                await until(is_checked())
+                while not await asyncio.to_thread(is_restorable, leader.replica.ledger.state_digest()):
+                    await until(is_checked())
+
+            for number, harm in enumerate(harms):
+                for step in range(2):
+                    await pay(client, f"p{number}-{step}")
+                    await until(lambda: shipper.shipping.shipped_index >= leader.raft.applied_index)
+                if not number:
+                    await until_restorable()
+                harm()
+                await until_restorable()
+            assert (target / "key/recipient").exists()
+
+            def problem() -> str:
+                nodes = [node.service.reporter.status() for node in cluster.nodes.values()]
+                return backup_problem(leader.service.reporter.status(), nodes)
+
+            # Another cluster on copies of these disks: a newer snapshot leads past its entries.
+            index = leader.raft.applied_index
+            BackupRepository(FolderStore(target)).put_entries(
+                "test", leader.raft.bootstrap_id, [Entry(index, 1, b"\0other")]
+            )
+            await until(lambda: "another cluster writes its log" in shipper.shipping.info.problem)
+            await pay(client, "after-the-fork")
+            await until_restorable()
+            assert problem() == ""
+
+            def forbidden(*_: object) -> None:
+                raise StorageError("access denied")
+
+            monkeypatch.setattr("raftpay.health.BACKUP_BEHIND_S_MAX", 0.5)
+            monkeypatch.setattr(FolderStore, "remove", forbidden)
+            rot(files("history/*")[0])
+            await until(lambda: "Remove it, and this node ships it again" in problem())
+
+    run_scenario(scenario)
+
+
+def test_with_keep_the_node_that_ships_removes_what_is_too_old(
+    run_cluster: RunCluster, target: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(snapshot_shipper, "_SETTLED_S", 0.05)
+    (left_over := target / "parts" / f"1-{'0' * 16}").parent.mkdir()
+    left_over.touch()
+
+    async def scenario() -> None:
+        async with run_cluster(f'{backup_to(target)}keep = "1d"\n') as cluster:
+            await (await cluster.client(await cluster.leader())).create_accounts("alice")
+
+            await until(lambda: not left_over.exists())
+
+    run_scenario(scenario)

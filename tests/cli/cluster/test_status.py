@@ -1,0 +1,200 @@
+"""What `raftpay status` says of nodes in trouble, on paper: the whole table of a made-up view."""
+
+import datetime
+import io
+import time
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from rich.console import Console
+
+from raftpay.admin.discovery import ClusterSurvey, SurveyedNode
+from raftpay.admin.drill_history import FOLDER_NAME, JSON_NAME
+from raftpay.client import NodeStatus
+from raftpay.health.diagnosis import diagnose_cluster
+from raftpay.health.observations import ObservedNode
+from raftpay.lab.drills.report import DrillLog, conclude
+from raftpay.lab.drills.runner import drill_folder, save
+from raftpay.lab.drills.verification import DrillFinding
+from raftpay.protocol import EpochInfo, ShippingInfo
+from raftpay_cli.cluster.status import tables
+from raftpay_cli.root import root
+from raftpay_cli.settings import CliSettings
+
+
+def status(name: str, **differing: object) -> NodeStatus:
+    fields: dict[str, object] = {
+        "name": name,
+        "cluster_id": "test",
+        "version": "1",
+        "role": "follower",
+        "leader": None,
+        "leader_address": None,
+        "term": 3,
+        "commit_index": 9,
+        "applied_index": 9,
+        "last_index": 9,
+        "synced_index": 9,
+        "ledger_time": 0,
+        "accounts": 0,
+        "transfers": 0,
+        "pendings": 0,
+        "uptime_s": 1.0,
+        "has_quorum": False,
+        "peers": [],
+        "is_compiled": True,
+        "data_directory": "n",
+        "pid": 1,
+    }
+    return NodeStatus(**{**fields, **differing})  # type: ignore[arg-type]  # each of its own type
+
+
+def told(*found: NodeStatus, leader: NodeStatus | None = None, config: Path = Path("cluster.toml")) -> str:
+    """What is printed where these nodes answered."""
+    nodes = [SurveyedNode(one.name, "127.0.0.1:1", is_member=True, status=one) for one in found]
+    findings = diagnose_cluster(
+        [ObservedNode(name=one.name, status=one) for one in found], time.time(), grace_s=0
+    ).findings
+    paper = io.StringIO()
+    for part in tables(CliSettings(config=config), ClusterSurvey(nodes, leader=leader, members=None), findings):
+        Console(width=500, file=paper).print(part)
+    return paper.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("nodes", "said"),
+    [
+        ([status("n1", waits_for="run `raftpay found`")], "n1 waits: run `raftpay found`"),
+        ([status("n1", members_index=0), status("n2", members_index=0)], "no node has data"),
+        (
+            [status("n1", certificate_expires_s=time.time() + 29.2 * 86_400)],
+            "n1 expires soon [certificate_expiring]\n  It, or the CA's, expires in 29 d",
+        ),
+        ([status("n1", certificate_expires_s=time.time() - 5)], "the certificate of n1 has expired"),
+        ([status("n1"), status("n2"), status("n3")], "A majority is up, so an election should end within seconds"),
+        (
+            [status("n1"), status("n2", members_index=0), status("n3", members_index=0)],
+            "`raftpay recover plan` on the surviving disks, or `raftpay restore`",
+        ),
+        (
+            [status("n1", founding_id=7), status("n2", founding_id=8), status("n3", founding_id=7)],
+            "2 ledgers were bootstrapped separately: n1, n3; n2. Keep all data",
+        ),
+    ],
+    ids=[
+        "an empty node",
+        "all empty",
+        "a certificate expires",
+        "one has expired",
+        "an election",
+        "a lost quorum",
+        "two foundings",
+    ],
+)
+def test_a_node_in_trouble_is_named_with_what_to_do(nodes: list[NodeStatus], said: str) -> None:
+    assert said in told(*nodes)
+
+
+WATCHING = ShippingInfo(False, 2.0, "")
+STALLED = ShippingInfo(True, 90.0, "there is no folder /mnt/backup")
+
+
+@pytest.mark.parametrize(
+    ("leader", "follower", "code", "said"),
+    [
+        ({}, {}, 0, "n1 leads"),
+        ({"refusal": "its disk is full"}, {}, 3, "the disk of n1 is full"),
+        ({"refusal": "its lease has ended"}, {}, 3, "n1 takes no payments [payments_refused] It says: its lease"),
+        ({"epoch": EpochInfo(2, is_open=False)}, {}, 0, "then run `raftpay open`"),
+        (
+            {"shipping": WATCHING},
+            {"shipping": STALLED},
+            1,
+            "stalled for 90 s. n2 reports: there is no folder /mnt/backup",
+        ),
+        ({"shipping": ShippingInfo(True, 1.0, "")}, {"shipping": STALLED}, 0, "n2, backup: there is no folder"),
+        ({"shipping": STALLED}, {"shipping": ShippingInfo(True, 1.0, "", has_caught_up=False)}, 1, "stalled for 90 s"),
+        ({"shipping": STALLED, "ledger_time": 90 * 10**9}, {"shipping": ShippingInfo(True, 1.0, "")}, 1, "for 90 s"),
+        ({"shipping": WATCHING}, {"shipping": WATCHING}, 0, "n1 leads"),
+        ({"shipping": ShippingInfo(False, 40.0, "")}, {}, 1, "stalled for 40 s"),
+        ({}, {"shipping": ShippingInfo(True, 0.0, "")}, 1, "n1 has no [backup] in its cluster file"),
+        (
+            {"shipping": ShippingInfo(True, 1.0, "")},
+            {"shipping": ShippingInfo(True, 9.0, "", True, "x")},
+            1,
+            "would fail",
+        ),
+        ({"epoch": EpochInfo(is_open=False, is_ended=True)}, {}, 3, "closed for good"),
+        ({"epoch": EpochInfo(2, is_copy=True)}, {}, 0, "TEST COPY of cluster test"),
+    ],
+    ids=[
+        "well",
+        "a full disk",
+        "no payments",
+        "unopened",
+        "a stalled backup",
+        "another node ships",
+        "a shipper that has just started",
+        "a shipper whose ledger lags",
+        "a takeover",
+        "nobody ships",
+        "no fence",
+        "damage",
+        "taken over",
+        "a copy",
+    ],
+)
+def test_the_exit_code_says_whether_payments_and_the_backup_work(leader, follower, code, said, monkeypatch) -> None:
+    found = status("n1", is_ready=True, has_quorum=True, **leader), status("n2", **follower)
+    view = ClusterSurvey(
+        [SurveyedNode(one.name, "127.0.0.1:1", is_member=True, status=one) for one in found], found[0], None
+    )
+    monkeypatch.setattr(CliSettings, "view", lambda *_, **__: view)
+
+    done = CliRunner().invoke(root, ["status", "--address", "127.0.0.1:1"])
+
+    assert (done.exit_code, said in " ".join(done.stdout.split())) == (code, True), done.output
+
+
+def test_nodes_of_one_founding_and_an_empty_one_are_one_ledger() -> None:
+    assert "ledgers" not in told(status("n1", founding_id=7), status("n2", founding_id=7), status("n3", founding_id=0))
+
+
+def test_a_clock_that_is_wrong_is_named_with_how_far_it_is_off() -> None:
+    offsets_s = {"n1": 365 * 86400.0, "n2": -7200.0, "n3": 4.9}
+
+    shown = told(*(status(name, clock_offset_s=offset_s) for name, offset_s in offsets_s.items()))
+
+    assert "the clock of n1 is wrong [clock]\n  It is 365 d ahead of" in shown
+    assert "the clock of n2 is wrong [clock]\n  It is 2 h behind" in shown
+    assert "clock of n3" not in shown
+
+
+def test_a_certificate_that_is_good_for_longer_is_not_mentioned() -> None:
+    assert "certificate" not in told(status("n1", certificate_expires_s=time.time() + 31 * 86_400))
+
+
+def test_the_age_of_the_last_good_drill_of_the_backup_is_shown(tmp_path: Path) -> None:
+    node, config = status("n1", shipping=ShippingInfo(True, 0.0, "")), tmp_path / "cluster.toml"
+    before = told(node, config=config)
+    for number, (drill, is_good, days) in enumerate([("restore", True, 9), ("restore", False, 5), ("node", True, 1)]):
+        began = datetime.datetime.now(tz=datetime.UTC) - datetime.timedelta(days=days)
+        course = DrillLog(drill, "", cluster_id="test", is_live=True, began=began)
+        course.findings.append(DrillFinding("", is_good, ""))
+        with drill_folder(tmp_path / FOLDER_NAME, f"{drill}{number}") as folder:
+            save(conclude(course), folder)
+
+    assert "No drill has restored the backup yet" in before
+    assert "The backup was last restored in a drill 9 d ago" in told(node, config=config)
+
+
+def test_a_report_that_cannot_be_read_does_not_keep_the_status_from_being_shown(tmp_path: Path) -> None:
+    broken = tmp_path / FOLDER_NAME / "x" / JSON_NAME
+    broken.parent.mkdir(parents=True)
+    broken.write_text("{")
+
+    shown = told(status("n1"), config=tmp_path / "cluster.toml")
+
+    assert "n1" in shown
+    assert f"{broken} is not the report of a drill" in shown

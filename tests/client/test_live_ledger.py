@@ -1,0 +1,108 @@
+"""A client with the addresses of two sites asks the live ledger, and follows its members."""
+
+import pytest
+from msgspec.structs import replace
+
+from raftpay import AsyncClient, NotCommitted
+from raftpay.client.live_ledger import KnownClusters
+from raftpay.protocol import EpochInfo, MemberList, Welcome
+from tests.client.clock import run_unhurried
+from tests.client.peer import answer_with, peers
+from tests.client.test_live_ledger_copies import with_two
+from tests.client.test_sync_client import transfer
+
+FIRST = Welcome(standing="live", founding_id=1)
+PROMOTED = Welcome(2, lineage=2, standing="live", founding_id=2, ancestors=(1,))
+STANDBY = replace(PROMOTED, is_open=False, lineage=0, standing="standby")
+
+
+@pytest.fixture
+def eager(monkeypatch):
+    monkeypatch.setattr("raftpay.client.connection.GREET_EVERY_S", 0.01)
+
+
+@pytest.mark.parametrize(
+    ("live", "other"),
+    [
+        (FIRST, STANDBY),
+        (replace(FIRST, standing="leaderless", is_open=False), STANDBY),
+        (FIRST, replace(STANDBY, standing="unopened")),
+        *((PROMOTED, replace(FIRST, standing=one)) for one in ("closed", "fenced", "unconfirmed", "leaderless")),
+        (EpochInfo(), EpochInfo(2, is_open=False)),
+    ],
+)
+def test_what_any_cluster_would_answer_comes_from_the_live_one(live, other):
+    async def test(one, two, client):
+        one.usual, two.usual = answer_with(MemberList(1, None, [])), answer_with(MemberList(2, None, []))
+
+        assert [(await client.members()).index for _ in range(4)] == [1] * 4
+        assert (await client.members(address=two.address)).index == 2
+
+    with_two(live, other, test)
+
+
+def test_an_old_site_that_has_returned_answers_only_local_reads_and_teaches_no_lineage():
+    async def test(new, old, client):
+        new.usual = old.usual = answer_with([None])
+
+        await client.lookup_transfers(["t"])
+        await new.stop()
+        with pytest.raises(NotCommitted, match="has taken over"):
+            await client.lookup_transfers(["t"], deadline_s=0.1)
+
+        assert (client.known.lineage, old.arrivals) == (2, [])
+        assert await client.lookup_transfers(["t"], read="local") == [None]
+
+    with_two(PROMOTED, replace(FIRST, standing="unconfirmed"), test)
+
+
+def test_a_cluster_that_cannot_see_its_target_answers_while_no_other_has_taken_over():
+    async def test(standby, first, client):
+        first.usual = answer_with([None])
+
+        assert (await client.lookup_transfers(["t"]), client.known.lineage) == ([None], 0)
+
+    with_two(STANDBY, replace(FIRST, standing="unconfirmed"), test)
+
+
+def test_a_client_leaves_a_cluster_that_does_not_know_of_its_successor(eager):
+    async def test(standby, first, client):
+        await client.create_transfer(transfer("before"))
+
+        standby.epoch = PROMOTED
+        await standby.wait_until(lambda: client.known.clusters.is_replaced(FIRST))
+        await client.create_transfer(transfer("after"))
+
+        assert (first.created, standby.batches(), standby.greetings[-1]) == (["before"], [["after"]], 0)
+
+    with_two(STANDBY, FIRST, test)
+
+
+def test_an_idle_client_outlives_all_the_nodes_that_it_was_given_and_tells_new_clients(eager):
+    async def scenario():
+        async with peers(3) as (a, b, c), AsyncClient(given := [a.address, b.address]) as client:
+            a.epoch = b.epoch = replace(FIRST, members=tuple(given))
+            await client.create_transfer(transfer("before"))
+
+            a.epoch = b.epoch = c.epoch = replace(FIRST, members_index=9, members=(*given, c.address))
+            await (a if a.created else b).wait_until(lambda: c.address in client.known.clusters.members)
+            await a.stop()
+            await b.stop()
+            await client.create_transfer(transfer("after"))
+            async with AsyncClient(given) as new:
+                new.known.clusters = client.known.clusters
+                await new._disconnect()
+                await new.create_transfer(transfer("new"))
+
+            assert c.created == ["after", "new"]
+
+    run_unhurried(scenario())
+
+
+def test_nothing_is_learned_from_a_copy_or_through_a_tunnel():
+    clusters = KnownClusters()
+
+    clusters.meet("copy:1", replace(PROMOTED, is_copy=True, members=("copy:1",)))
+    clusters.meet("tunnel:1", replace(FIRST, members=("node:1",)))
+
+    assert (clusters.members, clusters.is_live(FIRST)) == ([], True)

@@ -1,0 +1,222 @@
+"""One live ledger: what a leader must have seen in the backup target before it acknowledges a payment."""
+
+import asyncio
+import itertools
+import shutil
+import threading
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from raftpay.backup.repository import BackupRepository
+from raftpay.backup.stores.store import FolderStore
+from raftpay.backup.takeover_records import SuccessorRecord
+from raftpay.errors import StorageError
+from raftpay.failover import fence
+from raftpay.failover.takeover import longest_lease_s
+from raftpay.ledger import Transfer
+from raftpay.server.node import Node
+from tests.backup.test_log_shipper import pay
+from tests.server.cluster import Client, Cluster, backup_to, run_scenario, until
+from tests.server.test_recovery_operations import RunCluster, target
+
+__all__ = ["target"]
+
+# Steady enough for three nodes on a slow core, and quick to elect after a restart.
+RAFT = "[raft]\nelection_timeout_min_s = 0.8\nelection_timeout_max_s = 1.2\n"
+
+
+@pytest.fixture(autouse=True)
+def looking_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fence, "_INTERVAL_S", 0.05)
+
+
+async def is_paid(client: Client, id_: str) -> bool:
+    return (await client.response(client.send_transfers(Transfer(id_, "alice", "bob", 1)))).error is None
+
+
+async def begun(cluster: Cluster, target: Path) -> tuple[Node, Client]:
+    """The leader and a client of it, once there are accounts and a backup of them."""
+    leader, backups = await cluster.leader(), BackupRepository(FolderStore(target))
+    client = await cluster.client(leader)
+    await client.create_accounts("alice", "bob")
+    await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
+    return leader, client
+
+
+async def close_all(cluster: Cluster) -> None:
+    for node in list(cluster.nodes.values()):
+        await cluster.close_node(node)
+
+
+async def refusal(cluster: Cluster, part: str) -> Node:
+    """The leader, once it reports this."""
+
+    def found() -> list[Node]:
+        return [node for node in cluster.nodes.values() if part in node.service.group_commit.refusal]
+
+    await until(found)
+    return found()[0]
+
+
+def test_a_restarted_cluster_acknowledges_nothing_before_the_target_has_answered(
+    run_cluster: RunCluster, target: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answers, get = threading.Event(), FolderStore.get
+
+    def slow(store: FolderStore, name: str) -> bytes | None:
+        assert not name.endswith("/heir") or answers.wait(60)
+        return get(store, name)
+
+    async def scenario() -> None:
+        async with run_cluster(f"{RAFT}{backup_to(target)}") as cluster:
+            leader, _ = await begun(cluster, target)
+            await close_all(cluster)
+            SuccessorRecord(FolderStore(target), "test", leader.raft.bootstrap_id).claim(7)
+            monkeypatch.setattr(FolderStore, "get", slow)
+            monkeypatch.setattr(fence, "_BEGIN_S", 0.3)
+            monkeypatch.setattr(fence, "_ANSWER_S", 0.0)
+            await cluster.start()
+
+            assert not await is_paid(await cluster.client(await refusal(cluster, "since its start")), "t1")
+            answers.set()
+            await until(lambda: all(node.replica.machine.epoch.successor == 7 for node in cluster.nodes.values()))
+
+    run_scenario(scenario)
+
+
+def test_without_a_lease_payments_go_on_while_the_target_is_away_unless_all_nodes_have_restarted(
+    run_cluster: RunCluster, target: Path, tmp_path: Path
+) -> None:
+    async def scenario() -> None:
+        async with run_cluster(f"{RAFT}{backup_to(target)}") as cluster:
+            leader, _ = await begun(cluster, target)
+            nodes = cluster.nodes.values()
+            await until(lambda: all(node.shipping.is_confirmed and node.fence._looked_s > 0 for node in nodes))
+            target.rename(tmp_path / "volume")
+            await cluster.close_node(leader)
+            await pay(await cluster.client(await cluster.leader()), "t1")
+
+            # The mount point without its volume shows no successor either.
+            await close_all(cluster)
+            target.mkdir()
+            await cluster.start()
+            assert not await is_paid(await cluster.client(await refusal(cluster, "Mount its volume")), "t2")
+            assert list(target.iterdir()) == []
+
+            (tmp_path / "volume").rename(target)
+            await until(lambda: any(node.raft.is_ready and node.fence.may_acknowledge() for node in nodes))
+
+    run_scenario(scenario)
+
+
+def test_a_lease_ends_when_the_backup_falls_behind_though_the_target_answers(
+    run_cluster: RunCluster, target: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put_new = FolderStore.put_new
+
+    def no_log(store: FolderStore, name: str, data: bytes) -> bool:
+        if name.startswith("log-"):
+            raise StorageError("over quota")
+        return put_new(store, name, data)
+
+    async def scenario() -> None:
+        async with run_cluster(f"{RAFT}{backup_to(target)}lease_s = 2\n") as cluster:
+            leader, client = await begun(cluster, target)
+            with monkeypatch.context() as patch:
+                patch.setattr(FolderStore, "put_new", no_log)
+                for count in itertools.count():
+                    if not await is_paid(client, f"t{count}"):
+                        break
+                    await asyncio.sleep(0.02)
+
+                times = [
+                    one.timestamp for one in leader.replica.ledger.lookup_transfers([f"t{n}" for n in range(count)])
+                ]
+                assert max(times, default=0) - min(times, default=0) < 2.2e9
+                await refusal(cluster, "over quota")
+            await until(
+                lambda: any(node.raft.is_ready and node.fence.may_acknowledge() for node in cluster.nodes.values())
+            )
+
+    run_scenario(scenario)
+
+
+def test_a_lease_that_the_target_loses_is_known_all_the_same_and_written_again(
+    run_cluster: RunCluster, target: Path
+) -> None:
+    async def scenario() -> None:
+        async with run_cluster(f"{RAFT}{backup_to(target)}lease_s = 30\n") as cluster:
+            leader, _ = await begun(cluster, target)
+            (lease,) = target.glob("end-*/lease-30")
+            lease.unlink()
+            await until(lease.exists)
+        lease.unlink()
+
+        assert longest_lease_s(BackupRepository(FolderStore(target)), "test", leader.raft.bootstrap_id) > 30
+
+    run_scenario(scenario)
+
+
+def test_disks_that_were_rolled_back_take_no_payments_and_leave_the_backup_alone(
+    run_cluster: RunCluster, target: Path
+) -> None:
+    backups = BackupRepository(FolderStore(target))
+
+    async def scenario() -> None:
+        async with run_cluster(f"{RAFT}{backup_to(target)}") as cluster:
+            await begun(cluster, target)
+            await close_all(cluster)
+            folders = [node.data for node in cluster.config.nodes.values()]
+            for folder in folders:
+                shutil.copytree(folder, f"{folder}.old")
+            await cluster.start()
+            leader = await cluster.leader()
+            await pay(await cluster.client(leader), "t1", "t2", "t3")
+            await until(lambda: backups.history("test").end >= leader.raft.applied_index)
+            await close_all(cluster)
+            before = sorted(target.glob("log-*/**/*"))
+            for folder in folders:
+                shutil.rmtree(folder)
+                Path(f"{folder}.old").rename(folder)
+            await cluster.start()
+
+            leader = await refusal(cluster, "older copies or clones")
+            assert not await is_paid(await cluster.client(leader), "t1")
+            # Its log grows by itself, until it is no longer the shorter one.
+            while leader.raft.applied_index <= backups.history("test").end:
+                leader.service.group_commit._propose([])
+                await asyncio.sleep(0.01)
+            await until(lambda: all(node.shipping.fork for node in cluster.nodes.values()))
+            assert not await is_paid(await cluster.client(leader), "t1")
+            assert sorted(target.glob("log-*/**/*")) == before
+
+    run_scenario(scenario)
+
+
+def test_whichever_node_still_reaches_the_target_ships(
+    run_cluster: RunCluster, target: Path, tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.setattr("raftpay.backup.log_shipper._STUCK_S", 0.2)
+    backups = BackupRepository(FolderStore(target))
+
+    async def scenario() -> None:
+        async with run_cluster(f"{RAFT}{backup_to(target)}", start=False) as cluster:
+            config = cluster.config
+            for name in config.nodes:
+                (tmp_path / f"mount-{name}").symlink_to(target)
+                own = replace(config.backup, target=(tmp_path / f"mount-{name}").as_uri())
+                cluster.config = replace(config, backup=own)
+                await cluster.start(name)
+            leader, client = await begun(cluster, target)
+            first, last = sorted(await cluster.followers(), key=lambda node: node.name)
+
+            for lost, successor in ((first, leader), (leader, last)):
+                (tmp_path / f"mount-{lost.name}").unlink()
+                await pay(client, f"without-{lost.name}")
+                await until(lambda: backups.history("test").end >= leader.raft.applied_index)
+                await until(lambda lost=lost: "there is no folder" in lost.shipping.info.problem)
+                assert successor.shipping.info.is_shipping or last.shipping.info.is_shipping
+
+    run_scenario(scenario)

@@ -1,0 +1,59 @@
+"""Which checks of the backup target add up to an unbroken stretch of time."""
+
+import pytest
+
+from raftpay.failover.standby import SilenceTimer
+
+
+class Checks:
+    def __init__(self):
+        self.now_s = self.suspended_s = 0
+        self.stretch = SilenceTimer(lambda: self.now_s, lambda: self.now_s + self.suspended_s)
+
+    def run(self, *durations_s):
+        """Run successful checks with a rest of a second before each."""
+        for duration_s in durations_s:
+            began_s = self.now_s + 1
+            self.now_s = began_s + duration_s
+            self.stretch.extend(began_s=began_s)
+
+
+@pytest.mark.parametrize(
+    ("durations_s", "length_s", "is_too_slow"),
+    [
+        pytest.param([0] * 10, 9, False, id="quick checks"),
+        pytest.param([3] * 4, 1 + 4 + 4, False, id="slow checks without a gap"),
+        pytest.param([0] * 10 + [6, 0], 1, False, id="a hang restarts the count"),
+        pytest.param([12] * 5, 1 + 5 + 5, False, id="very slow checks count in part"),
+        pytest.param([0, 6, 0, 6, 0], 1 + 1 + 5, False, id="uneven checks"),
+        pytest.param([40] * 5, 0, True, id="too slow"),
+    ],
+)
+def test_a_slow_target_counts_and_a_sudden_hang_does_not(durations_s, length_s, is_too_slow):
+    checks = Checks()
+
+    checks.run(*durations_s)
+
+    assert (checks.stretch.length_s, checks.stretch.is_too_slow) == (length_s, is_too_slow)
+
+
+def test_nothing_from_before_a_suspend_counts():
+    checks = Checks()
+    checks.run(0, 0, 0)
+
+    checks.suspended_s = 3600
+
+    assert checks.stretch.length_s == 0
+    checks.run(0, 0)
+    assert checks.stretch.length_s == 1
+
+
+def test_a_long_upload_neither_counts_nor_restarts_the_count():
+    checks = Checks()
+    checks.run(0, 0, 0)
+
+    with checks.stretch.paused():
+        checks.now_s += 50
+    checks.run(0)
+
+    assert checks.stretch.length_s == 3

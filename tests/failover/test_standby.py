@@ -1,0 +1,375 @@
+"""A standby: a second cluster that follows the backup of the first, and takes over from it."""
+
+import asyncio
+import shutil
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from raftpay.backup.repository import BackupRepository
+from raftpay.backup.stores.store import FolderStore
+from raftpay.errors import StorageError
+from raftpay.failover import fence
+from raftpay.failover import standby as following
+from raftpay.ledger import Transfer
+from raftpay.server.node import Node
+from tests.server.cluster import STEADY, Client, Cluster, backup_to, run_scenario, until
+from tests.server.test_recovery_operations import RunCluster, restored, running, target
+
+__all__ = ["target"]
+
+# The first cluster, a client of its leader, and the standby.
+Both = Callable[[], AbstractAsyncContextManager[tuple[Cluster, Client, Cluster]]]
+
+
+@pytest.fixture(autouse=True)
+def following_closely(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(following, "_INTERVAL_S", 0.02)
+    monkeypatch.setattr(fence, "_INTERVAL_S", 0.02)
+
+
+@pytest.fixture
+def both(run_cluster: RunCluster, target: Path, tmp_path: Path) -> Both:
+    @asynccontextmanager
+    async def run() -> AsyncIterator[tuple[Cluster, Client, Cluster]]:
+        backups = BackupRepository(FolderStore(target))
+        async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
+            leader = await old.leader()
+            client = await old.client(leader)
+            await client.create_accounts("alice", "bob")
+            await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
+            standby = restored(target, tmp_path / "standby", f'{STEADY}[standby]\nsource = "{target.as_uri()}"\n')
+            async with running(standby):
+                yield old, client, standby
+
+    return run
+
+
+async def pay(client: Client, *ids: str) -> None:
+    for id_ in ids:
+        assert (await client.result(client.send_transfers(Transfer(id_, "alice", "bob", 1))))[1] == b"\0"
+
+
+def has(node: Node, *ids: str) -> bool:
+    return None not in node.replica.ledger.lookup_transfers(ids)
+
+
+def test_a_standby_has_the_books_of_the_cluster_that_it_follows(both: Both) -> None:
+    async def scenario() -> None:
+        async with both() as (old, client, standby):
+            await pay(client, "t1", "t2")
+            first = await standby.leader()
+            await until(lambda: all(has(node, "t1", "t2") for node in standby.nodes.values()))
+
+            # Whoever leads goes on where the last one stopped.
+            await standby.close_node(first)
+            await pay(client, "t3")
+            second, leader = await standby.leader(), await old.leader()
+            await until(lambda: second.replica.machine.epoch.index >= leader.raft.applied_index)
+
+            assert has(second, "t3")
+            assert second.replica.ledger.state_digest() == leader.replica.ledger.state_digest()
+            new = await standby.client(second)
+            assert (await new.refusal("lookup_transfers", ["t3"]))[0] == "unavailable"
+            assert (await new.call("lookup_transfers", ["t3"], "local"))[0]["id"] == "t3"
+            assert (await new.refusal("open_books"))[0] == "invalid"
+            await until(lambda: second.service.reporter.following().time)
+            assert second.service.reporter.following().problem == ""
+
+    run_scenario(scenario)
+
+
+def stop_shipping(cluster: Cluster) -> None:
+    for node in cluster.nodes.values():
+        assert node.shipping is not None
+        node.shipping._do_part = lambda _applied: asyncio.sleep(0)
+
+
+def test_a_promoted_standby_has_the_last_block_though_it_begins_with_an_entry_of_the_one_before(
+    both: Both, target: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two nodes have shipped, and the second one had looked before the first one was done."""
+    monkeypatch.setattr(following, "_CLOSING_S_MAX", 0.1)
+    backups = BackupRepository(FolderStore(target))
+
+    async def scenario() -> None:
+        async with both() as (old, client, standby):
+            leader, successor = await old.leader(), await standby.leader()
+            await until(lambda: successor.replica.machine.epoch.index >= leader.raft.applied_index)
+            stop_shipping(old)
+            first = leader.raft.applied_index + 1
+            await pay(client, "t1", "t2", "t3")
+            entries = leader.replica.journal.entries(first, leader.raft.applied_index, bytes_max=1 << 20)
+            backups.put_entries("test", leader.raft.bootstrap_id, entries[:1])
+            await until(lambda: has(successor, "t1"))
+            backups.put_entries("test", leader.raft.bootstrap_id, entries)
+
+            await take_over(await standby.client(successor), accepts_loss=True)
+
+            assert has(successor, "t2", "t3")
+
+    run_scenario(scenario)
+
+
+def test_whoever_leads_a_standby_reports_that_nothing_is_backed_up(both: Both, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        async with both() as (old, _, standby):
+            stop_shipping(old)
+            first = await standby.leader()
+            await until(lambda: first.service.reporter.following().time)
+            await standby.close_node(first)
+            second = await standby.leader()
+            monkeypatch.setattr(following, "_SILENCE_S_MAX", 0.0)
+
+            await until(lambda: "nothing has been backed up" in second.service.reporter.following().problem)
+
+    run_scenario(scenario)
+
+
+def test_books_that_are_opened_without_the_cluster_that_they_followed_end_with_their_last_payment(both: Both) -> None:
+    async def scenario() -> None:
+        async with both() as (_, client, standby):
+            await pay(client, "late")
+            successor = await standby.leader()
+            await until(lambda: has(successor, "late"))
+            for node in list(standby.nodes.values()):
+                await standby.close_node(node)
+
+            async with running(Cluster(replace(standby.config, standby=None), is_founded=True)) as alone:
+                leader = await alone.leader()
+                new = await alone.client(leader)
+                shown = (await new.call("opening"))["epoch"]["time"]
+                end = leader.replica.ledger.time
+                await new.call("open_books")
+
+                assert has(leader, "late")
+                assert (shown, leader.replica.machine.epoch.time) == (end, end)
+
+    run_scenario(scenario)
+
+
+async def take_over(client: Client, *, accepts_loss: bool = False) -> None:
+    """Ask again as the client library does."""
+    while (response := await client.response(client.send("take_over", accepts_loss))).error is not None:
+        assert response.error.code in ("unknown", "unavailable"), response.error
+
+
+def test_an_empty_node_of_a_standby_names_no_lineage_to_a_new_client(both: Both) -> None:
+    """A client keeps the first lineage that it is told, so after a promotion all its payments would be refused."""
+
+    async def scenario() -> None:
+        async with both() as (old, _, standby):
+            lost, *_ = await standby.followers()
+            for cluster in (old, standby):
+                for node in list(cluster.nodes.values()):
+                    await cluster.close_node(node)
+            shutil.rmtree(lost.node_config.data)
+            await standby.start(lost.name)
+
+            greeting = await (await standby.client(standby.nodes[lost.name])).call("greet", None)
+
+            assert (greeting["standing"], greeting["is_open"]) == ("standby", False)
+
+    run_scenario(scenario)
+
+
+def test_a_switch_loses_nothing(both: Both) -> None:
+    async def scenario() -> None:
+        async with both() as (old, client, standby):
+            successor = await standby.leader()
+            new = await standby.client(successor)
+            await pay(client, "t0")
+            taking_over, paid, refusal = asyncio.create_task(take_over(new)), ["t0"], None
+            while refusal is None:
+                id_ = f"t{len(paid)}"
+                refusal = (await client.response(client.send_transfers(Transfer(id_, "alice", "bob", 1)))).error
+                paid += [id_] * (refusal is None)
+            await taking_over
+
+            assert refusal.code in ("unavailable", "unknown")
+            assert has(successor, *paid)
+            # Who knew the old books may go on: nothing is missing.
+            assert (await new.call("greet", 0))["lineage"] == 0
+            await pay(new, "after")
+            # The old ones are closed for good, and their answers would be old.
+            await until(lambda: all(node.replica.machine.epoch.successor for node in old.nodes.values()))
+            assert (await client.refusal("lookup_transfers", ["t0"]))[0] == "unavailable"
+            assert (await client.refusal("open_books"))[0] == "invalid"
+
+    run_scenario(scenario)
+
+
+def waiting_reads(node: Node) -> list[Iterator[None]]:
+    """From now on queries wait for a majority, until their steps in this list are taken."""
+    waiting: list[Iterator[None]] = []
+    node.service.reads.submit = lambda _call, steps, _deriver=None, **_: waiting.append(steps)  # type: ignore[method-assign]
+    return waiting
+
+
+def test_a_query_that_waited_during_a_switch_is_not_answered_from_the_old_books(both: Both) -> None:
+    async def scenario() -> None:
+        async with both() as (old, client, standby):
+            leader = await old.leader()
+            waiting = waiting_reads(leader)
+            number = client.send("lookup_transfers", ["t1"])
+            await until(lambda: waiting)
+            await take_over(await standby.client(await standby.leader()))
+            await until(lambda: leader.replica.machine.epoch.successor)
+
+            list(waiting.pop())
+
+            assert (await client.refusal_of(number))[0] == "unavailable"
+
+    run_scenario(scenario)
+
+
+def test_only_a_confirmed_leader_says_whether_books_are_open(both: Both) -> None:
+    async def scenario() -> None:
+        async with both() as (old, client, _):
+            waiting = waiting_reads(await old.leader())
+
+            number = client.send("opening")
+            await until(lambda: waiting)
+            list(waiting.pop())
+
+            assert (await client.result(number))["epoch"]["is_open"]
+
+    run_scenario(scenario)
+
+
+def test_after_an_election_a_standby_knows_that_it_was_told_to_take_over(both: Both) -> None:
+    async def scenario() -> None:
+        async with both() as (old, _, standby):
+            first = await standby.leader()
+            await until(lambda: first.service.reporter.following().time)
+            leader = await old.leader()
+            assert leader.fence is not None
+            await leader.fence.stop()  # it does not close its books
+            assert (await (await standby.client(first)).refusal("take_over"))[0] == "unknown"
+            await standby.close_node(first)
+
+            second = await standby.leader()
+            assert second.following is not None
+            second.following._problem = "the backup is out of reach"
+
+            assert (await (await standby.client(second)).refusal("take_over"))[0] == "unknown"
+
+    run_scenario(scenario)
+
+
+def test_a_switch_goes_on_though_both_leaders_die(both: Both) -> None:
+    async def scenario() -> None:
+        async with both() as (old, client, standby):
+            await pay(client, "t1")
+            leader, first = await old.leader(), await standby.leader()
+            dying: list[asyncio.Task[None]] = []
+            assert leader.fence is not None
+            # It has seen its heir, and cannot close the books any more.
+            leader.service.group_commit._propose = lambda *_: (
+                dying or dying.append(asyncio.create_task(old.close_node(leader)))
+            )
+            new = await standby.client(first)
+            while not dying:
+                assert (await new.refusal("take_over"))[0] in ("unknown", "unavailable")
+            await standby.close_node(first)
+            await asyncio.wait(dying)
+
+            second = await standby.leader()
+            new = await standby.client(second)
+            await take_over(new)
+
+            assert has(second, "t1")
+            assert (await new.call("greet", None))["lineage"] == 0
+
+    run_scenario(scenario)
+
+
+def test_a_standby_whose_books_differ_stops_following(both: Both) -> None:
+    async def scenario() -> None:
+        async with both() as (old, client, standby):
+            successor = await standby.leader()
+            for node in old.nodes.values():
+                node.replica.ledger.sample = lambda: 1  # type: ignore[method-assign]  # as if other books were there
+
+            async def pay_on() -> None:
+                """There is a sample for each second."""
+                for number in range(1_000_000):
+                    await pay(client, f"t{number}")
+
+            paying = asyncio.create_task(pay_on())
+            await until(lambda: "differs from that of the cluster" in successor.service.reporter.following().problem)
+            paying.cancel()
+            await asyncio.wait({paying})
+
+            assert (await (await standby.client(successor)).refusal("take_over"))[0] == "invalid"
+
+    run_scenario(scenario)
+
+
+def test_with_a_lease_a_node_leads_that_reaches_the_backup(run_cluster: RunCluster, target: Path) -> None:
+    def away() -> None:
+        raise StorageError("no route to the target")
+
+    async def scenario() -> None:
+        async with run_cluster(f"{STEADY}{backup_to(target)}lease_s = 2\n") as cluster:
+            first = await cluster.leader()
+            assert first.fence is not None
+            await until(first.fence.may_acknowledge)
+            first.fence._target.open = away  # this machine has lost its way there
+
+            await until(lambda: first.raft.leader not in (None, first.name))
+            second = await cluster.leader()
+            assert second.fence is not None
+            await until(second.fence.may_acknowledge)
+            await (await cluster.client(second)).create_accounts("alice", "bob")
+
+    run_scenario(scenario)
+
+
+def test_a_standby_does_not_begin_empty(run_cluster: RunCluster, target: Path) -> None:
+    async def scenario() -> None:
+        async with run_cluster(f'[standby]\nsource = "{target.as_uri()}"\n', start=False) as cluster:
+            await cluster.start("n1")
+            client = await cluster.client(cluster.nodes["n1"])
+
+            code, message = await client.refusal("found", ["n1", "n2", "n3"])
+
+            assert (code, "`raftpay restore`" in message) == ("invalid", True)
+
+    run_scenario(scenario)
+
+
+def test_a_standby_that_was_replaced_in_turn_does_not_take_over_again(both: Both) -> None:
+    async def scenario() -> None:
+        async with both() as (_, _, standby):
+            successor = await standby.leader()
+            client = await standby.client(successor)
+            await take_over(client)
+            successor.service.group_commit.end(7)
+            await until(lambda: successor.replica.machine.epoch.successor)
+
+            assert (await client.refusal("take_over"))[0] == "invalid"
+            assert successor.service.reporter.following() is None
+
+    run_scenario(scenario)
+
+
+def test_a_standby_that_cannot_read_on_does_not_end_the_cluster_that_it_follows(
+    both: Both, target: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        async with both() as (_, client, standby):
+            successor = await standby.leader()
+            monkeypatch.setattr(following, "is_known", lambda *_: False)
+            await pay(client, "t1")
+            await until(lambda: successor.service.reporter.following().problem)
+
+            code, message = await (await standby.client(successor)).refusal("take_over", True)
+
+            assert (code, "upgrade all nodes of this standby" in message) == ("unavailable", True)
+            assert BackupRepository(FolderStore(target)).history("test").successor == 0
+
+    run_scenario(scenario)

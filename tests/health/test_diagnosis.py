@@ -1,0 +1,342 @@
+"""Each cause is found on the right node, and what only looks like it is not."""
+
+from dataclasses import replace
+
+import pytest
+
+from raftpay.health.conditions import CONDITIONS
+from raftpay.health.diagnosis import diagnose_cluster, diagnose_past, past_findings
+from raftpay.health.findings import Cause
+from raftpay.protocol import EpochInfo, ExpiringClient, FollowingInfo, PeerInfo, ScrubInfo, ShippingInfo
+from raftpay.protocol.recovery import ArmingInfo
+from raftpay.protocol.relays import EndpointInfo
+from raftpay.protocol.status import PauseInfo
+from tests.health.fake_indicators import START_S, Story
+
+ALL = "n1 n2 n3"
+SLOW_FSYNC = {"fsync_s": 0.02, "fsync_mean_s": 0.02}
+DECLINED = {"declined": {"exceeds_credits": 60}}
+
+
+def restarting(story):
+    for first in range(10, 110, 20):
+        story.down("n2", first, first + 2)
+    return story
+
+
+SICK = {
+    "slow disk": (lambda s: s.change("n2", **SLOW_FSYNC), "n2", "slow_disk"),
+    "disk that hangs": (
+        lambda s: s.change("n2", fsyncs=0, fsync_s=None, fsync_mean_s=None, fsync_max_s=lambda second: second + 1),
+        "n2",
+        "slow_disk",
+    ),
+    "disk that was always slow": (lambda s: s.change("n3", 0, **SLOW_FSYNC), "n3", "slow_disk"),
+    "starved, which slows its fsyncs too": (lambda s: s.change("n1", stalled=0.8, **SLOW_FSYNC), "n1", "starved_cpu"),
+    "leader's links": (lambda s: s.delay("n1"), "n1", "slow_link"),
+    "follower's links": (lambda s: s.delay("n3"), "n3", "slow_link"),
+    "one link": (lambda s: s.delay("n1", "n2"), "n2", "slow_link"),
+    "far node that gets farther": (
+        lambda s: s.zoned(n3="b").delay("n3", "", 0, 0.02, round_trip_usual_s=0.02).delay("n3", seconds=0.2),
+        "n3",
+        "slow_link",
+    ),
+    "whole network": (lambda s: s.delay("n1").delay("n2"), None, "slow_link"),
+    "loss": (lambda s: s.links("n1", round_trip_max_s=0.21), "n1", "lossy_link"),
+    "whole machine": (lambda s: s.change(ALL, stalled=0.8), None, "starved_cpu"),
+    "all disks": (lambda s: s.change(ALL, 100, **SLOW_FSYNC).change("n1", 100, commit_s=0.04), None, "slow_disk"),
+    "follower's clock": (lambda s: s.change("n2", clock_offset_s=-30.0), "n2", "clock"),
+    "leader's clock, which the others follow": (lambda s: s.change("n2 n3", clock_offset_s=-3.0), "n1", "clock"),
+    "disk filling": (lambda s: s.change("n2", disk_free_bytes=lambda t: 10**10 - t * 10**8), "n2", "disk_filling"),
+    "disk nearly full": (lambda s: s.change("n2", 0, disk_free_bytes=10**9), "n2", "disk_filling"),
+    "disk full": (lambda s: s.says("n1", refusal="its disk is full. Free some space"), "n1", "disk_filling"),
+    "leak": (lambda s: s.change("n3", memory_bytes=lambda t: 10**8 + t * 10**7), "n3", "memory_filling"),
+    "little memory": (lambda s: s.change("n3", memory_free_bytes=10**7), "n3", "memory_filling"),
+    "down": (lambda s: s.down("n2"), "n2", "node_down"),
+    "crash loop": (restarting, "n2", "node_down"),
+    "no leader": (
+        lambda s: s.change(ALL, is_leader=False, has_leader=False).says(ALL, is_ready=False, leader=None),
+        None,
+        "no_quorum",
+    ),
+    "cut off": (lambda s: s.cut("n3"), "n3", "lossy_link"),
+    "stuck": (lambda s: s.change("n2", applied_index=8000), "n2", "lagging"),
+    "backup": (lambda s: s.says("n1", shipping=ShippingInfo(True, 90.0, "no route")), "n1", "backup_stalled"),
+    "damage": (lambda s: s.says("n2", scrub=ScrubInfo(damaged=["archive/1: crc"])), "n2", "damage"),
+    "repaired damage": (lambda s: s.change("n2", 50, 51, damage_found=1), "n2", "damage"),
+    "certificate": (lambda s: s.says("n3", certificate_expires_s=START_S + 86_400), "n3", "certificate_expiring"),
+    "declined transfers": (lambda s: s.change("n1", **DECLINED), "n1", "unusual_refusals"),
+    "refused requests": (lambda s: s.change("n2", refused={"forbidden": 80}), "n2", "unusual_refusals"),
+    "slow payments": (lambda s: s.change("n1", 100, commit_s=0.1), None, "unknown"),
+    "flapping": (lambda s: s.change("n1", term=lambda second: 2 + second // 4), None, "unknown"),
+    "refusing leader": (lambda s: s.says("n1", refusal="its lease has ended"), "n1", "unknown"),
+    "replaced cluster": (lambda s: s.says("n1", epoch=EpochInfo(is_open=False, is_ended=True)), None, "unknown"),
+}
+
+CLOSED = EpochInfo(2, is_open=False)
+UNINFORMED = {"epoch": EpochInfo(2, is_open=False, origin_id=7), "founding_id": 8}
+SHIPS = ShippingInfo(True, 1.0, "")
+
+
+def standby(story, problem="", **more):
+    return story.says(ALL, epoch=CLOSED, following=FollowingInfo("s3://backup", 7, 1, problem, **more))
+
+
+def armed(story, state, why):
+    return standby(story, arming=ArmingInfo(state=state, by="a", admits=False, silence_s=60, silent_s=0, held_back=why))
+
+
+def endpoint(**fields):
+    return [EndpointInfo(id="1", name="webhook.shop", **fields)]
+
+
+# What shows in the nodes' statuses: the condition, the exit code of `status`, and the story. tests/test_prometheus.py
+# gives the metrics of the same stories to promtool.
+REPORTED = [
+    ("entry_failed", 0, lambda s: s.says("n2", failed_entry="entry 5 raised KeyError")),
+    ("payments_refused", 3, lambda s: s.says("n1", refusal="its lease has ended")),
+    ("payments_refused", 3, lambda s: s.says("n1", refusal="its disk is full")),
+    ("upgrade_held", 0, lambda s: s.says(ALL, upgrade_held_by=["n2"])),
+    ("disk_full", 0, lambda s: s.says("n2", is_disk_full=True)),
+    ("ledger_closed", 3, lambda s: s.says(ALL, epoch=EpochInfo(is_open=False, is_ended=True))),
+    ("ledger_unopened", 0, lambda s: s.says(ALL, epoch=CLOSED)),
+    ("writes_not_admitted", 0, lambda s: s.says(ALL, epoch=EpochInfo(2, is_admitted=False))),
+    ("several_ledgers", 0, lambda s: s.says("n1 n2", bootstrap_id=7).says("n3", bootstrap_id=8)),
+    ("backup_stalled", 1, lambda s: s.says(ALL, shipping=ShippingInfo(True, 1.0, "", damage="a bad object"))),
+    (
+        "cannot_back_up",
+        0,
+        lambda s: s.says(ALL, shipping=SHIPS).says("n3", shipping=ShippingInfo(False, 1, "", failure="no key")),
+    ),
+    ("cannot_back_up", 0, lambda s: s.says("n1 n2", shipping=SHIPS)),
+    ("spare_unusable", 0, lambda s: s.says("n1", spare_problem="n4 does not answer")),
+    ("maintenance", 0, lambda s: s.says(ALL, pause=PauseInfo(10**18, 60.0, "ann", "new kernel"))),
+    ("standby_stalled", 0, lambda s: standby(s, "no route")),
+    ("standby_orphaned", 0, lambda s: standby(s, "replaced", is_orphaned=True)),
+    ("standby_unusable", 0, lambda s: standby(s, has_other_cas=True)),
+    ("standby_uninformed", 0, lambda s: standby(s).says("n2", **UNINFORMED)),
+    ("ledger_time_ahead", 0, lambda s: s.says(ALL, ledger_ahead_s=7200.0)),
+    ("promotion_held_back", 0, lambda s: armed(s, "armed", "start n3")),
+    ("maintenance", 0, lambda s: armed(s, "paused", "it is paused")),
+    (None, 0, lambda s: armed(s, "armed", "")),
+    ("client_certificate_expiring", 0, lambda s: s.says(ALL, expiring_clients=[ExpiringClient("admin", 86_400)])),
+    ("relay_stuck", 0, lambda s: s.says(ALL, relays=endpoint(state="stopped", silent_s=90))),
+    ("relay_stuck", 0, lambda s: s.says(ALL, relays=endpoint(state="failing", lag_s=400))),
+    ("relay_absent", 0, lambda s: s.says(ALL, relays=endpoint(state="absent", lag_s=400, silent_s=400))),
+    (None, 0, lambda s: s.says(ALL, relays=endpoint(state="absent", lag_s=25, silent_s=25))),
+    (None, 0, lambda s: s.says(ALL, relays=endpoint(silent_s=400), epoch=EpochInfo(2, is_copy=True))),
+    (None, 0, standby),
+    (None, 0, lambda s: s.says(ALL, epoch=EpochInfo(2, is_open=False, is_copy=True))),
+    (None, 0, lambda s: s.says(ALL, epoch=EpochInfo(2, is_copy=True, is_admitted=False))),
+    (None, 0, lambda s: s.says("n2", epoch=CLOSED)),
+]
+
+HARMLESS = {
+    "calm": lambda s: s,
+    "a hiccup": lambda s: s.change("n2", 115, 118, stalled=0.9, **SLOW_FSYNC),
+    "three times next to nothing": lambda s: s.change(ALL, 0, fsync_s=1e-5, fsync_mean_s=1e-5).change(
+        "n2", fsync_s=3e-4, fsync_mean_s=3e-4
+    ),
+    "one disk that was always faster": lambda s: s.change("n1 n2", 0, fsync_s=0.005, fsync_mean_s=0.005),
+    "large writes": lambda s: s.change("n2", fsyncs=10, written_bytes=2 * 10**7, **SLOW_FSYNC),
+    "a busy machine": lambda s: s.change("n1 n2", stalled=0.3).change("n3", stalled=0.2),
+    "another zone": lambda s: s.zoned(n3="b").delay("n3", "", 0, round_trip_usual_s=0.05),
+    "needless resends": lambda s: s.links("n1", retransmits=3),
+    "late replies of a busy node": lambda s: s.links("n1", round_trip_max_s=0.3).change("n1", loop_delay_max_s=0.25),
+    "more load": lambda s: s.change("n1", 100, events=100_000, cpu=0.9, commit_s=0.1),
+    "history in memory": lambda s: s.change(ALL, 0, memory_bytes=lambda second: 10**8 + second * 5 * 10**6),
+    "one large file": lambda s: s.change("n2", 110, disk_free_bytes=10**10),
+    "a restart": lambda s: s.down("n2", 110, 114),
+    "catching up": lambda s: s.change("n2", 0, applied_index=lambda second: max(0, second - 100) * 300),
+    "fetching a snapshot": lambda s: s.change("n2", applied_index=0, written_bytes=10**7),
+    "declined as ever": lambda s: s.change("n1", 0, **DECLINED),
+    "redirects": lambda s: s.change("n2", refused={"not_leader": 500}),
+    "a clock read late": lambda s: s.change("n2", 117, clock_offset_s=-1.5, loop_delay_max_s=1.6),
+}
+
+
+@pytest.mark.parametrize("name", SICK)
+def test_a_fault_is_one_finding_with_its_node_and_cause(name):
+    make, node, cause = SICK[name]
+
+    assert make(Story()).found() == [(node, cause)]
+
+
+@pytest.mark.parametrize(("condition", "exit_code", "make"), REPORTED)
+def test_what_the_nodes_report_is_one_finding_with_its_exit_code(condition, exit_code, make):
+    found = [(one.condition, CONDITIONS[one.condition].exit_code) for one in make(Story()).diagnosis().findings]
+
+    assert found == ([(condition, exit_code)] if condition else [])
+
+
+def test_full_disks_are_named_and_the_network_is_not_blamed():
+    story = Story().says("n2 n3", is_disk_full=True).says("n1", refusal="the disks of n2 and n3 are full. Free some")
+
+    assert story.diagnosis().summary == "Payments have stopped: the disks of n2 and n3 are full."
+
+    story.change(ALL, is_leader=False, has_leader=False).says(ALL, is_ready=False, leader=None, is_disk_full=True)
+    assert "free disk space on n1, n2, n3" in story.diagnosis().findings[0].advice
+
+
+def test_every_condition_has_a_case():
+    measured = {one.condition for make, _, _ in SICK.values() for one in make(Story()).diagnosis().findings}
+
+    # These have tests of their own.
+    others = {"unobserved", "gateway_failing", "backup_untested"}
+    assert CONDITIONS.keys() - measured - {name for name, _, _ in REPORTED} == others
+
+
+def test_every_cause_has_a_case():
+    assert {cause for _, _, cause in SICK.values()} == set(Cause)
+
+
+@pytest.mark.parametrize("name", HARMLESS)
+def test_what_is_harmless_is_no_finding(name):
+    assert HARMLESS[name](Story()).found() == []
+
+
+def test_the_links_of_a_starved_node_are_no_measure_for_the_others():
+    story = Story(5).change("n3", stalled=0.8, loop_delay_max_s=0.09)
+    for name in story.names:
+        story.delay(name, first=0, seconds=0.001, round_trip_usual_s=0.001)
+    story.delay("n1", "n2", seconds=0.004)
+
+    assert story.found() == [("n3", "starved_cpu")]
+
+
+def test_no_link_is_blamed_if_all_are_nearly_as_slow():
+    story = Story(5)
+    for name in story.names:
+        story.delay(name, seconds=0.003)
+
+    assert story.delay("n1", "n2", seconds=0.005).found() == []
+    assert story.delay("n1", "n2", seconds=0.02).found() == [("n2", "slow_link")]
+
+
+def test_a_slow_route_between_two_groups_of_nodes_is_found():
+    found = Story(5).delay("n1", "n3 n4 n5").delay("n2", "n3 n4 n5").found()
+
+    assert found == [("n1", "slow_link"), ("n2", "slow_link")]
+
+
+def test_a_finding_has_its_beginning_its_evidence_and_its_effect():
+    diagnosis = Story().delay("n1").change("n1", commit_s=0.12).diagnosis()
+
+    (finding,) = diagnosis.findings
+    assert diagnosis.summary == "The cluster needs attention: n1 has a slow link."
+    assert finding.since_s == pytest.approx(START_S + 80, abs=2)
+    assert "50 ms to n2 (at best 0.2 ms)" in finding.evidence
+    assert "On the other links it takes 0.3 ms" in finding.evidence
+    assert "A commit takes 120 ms; it took 2 ms before" in finding.effect
+    assert "round trip" in " ".join(finding.explanation)
+
+
+def test_a_starved_leader_delays_payments_before_their_commit_is_timed():
+    (finding,) = Story().change("n1", stalled=0.8, loop_delay_max_s=0.09).diagnosis().findings
+
+    assert "every payment waits up to 90 ms" in finding.effect
+
+
+def test_a_slow_machine_is_named_with_its_beginning():
+    (finding,) = Story().change(ALL, stalled=0.8).diagnosis().findings
+
+    assert finding.title == "the machine is starved of processor time"
+    assert finding.since_s == pytest.approx(START_S + 80, abs=2)
+
+
+def test_two_sick_nodes_of_five_are_both_found():
+    story = Story(nodes=5).change("n2", **SLOW_FSYNC).delay("n4")
+
+    assert story.found() == [("n4", "slow_link"), ("n2", "slow_disk")]
+
+
+def test_two_disks_of_three_that_become_slow_are_both_found():
+    assert Story().change("n2 n3", **SLOW_FSYNC).found() == [("n2", "slow_disk"), ("n3", "slow_disk")]
+
+
+def test_a_node_that_has_just_gone_is_neither_a_finding_nor_healthy():
+    diagnosis = Story().down("n2", 116).diagnosis()
+
+    assert diagnosis.findings == []
+    assert [one.node for one in diagnosis.pending] == ["n2"]
+    assert "healthy" not in diagnosis.summary
+
+
+@pytest.mark.parametrize(("silent_s", "found"), [(1, []), (20, [("n1", "unknown")])])
+def test_a_leader_that_answers_only_its_peers_may_be_stopping_and_is_not_down(silent_s, found):
+    story = Story().says("n2 n3", peers=[PeerInfo("n1", connected=True)])
+    leader, *others = story.nodes
+
+    findings = diagnose_cluster([leader.with_status(None, "", story.now_s - silent_s), *others], story.now_s).findings
+
+    assert [(one.node, one.cause) for one in findings] == found
+
+
+def test_a_majority_that_only_we_cannot_reach_has_not_stopped_payments():
+    story = Story().says("n3", peers=[PeerInfo("n1", connected=True), PeerInfo("n2", connected=True)])
+    *hidden, reached = story.nodes
+
+    findings = diagnose_cluster(
+        [*(node.with_status(None, "", START_S) for node in hidden), reached], story.now_s
+    ).findings
+
+    assert [(one.node, one.cause) for one in findings] == [("n1", "unknown"), ("n2", "unknown")]
+
+
+def test_a_lost_majority_is_a_finding_at_once():
+    story = Story().down("n2", 119).down("n3", 119).says("n1", has_quorum=False)
+
+    assert story.found() == [(None, "no_quorum"), ("n2", "node_down"), ("n3", "node_down")]
+    assert story.diagnosis().summary.startswith("Payments have stopped")
+
+
+def test_nodes_that_refuse_us_are_not_called_down():
+    nodes = [replace(node, status=None, samples=(), refusal="the token is unknown") for node in Story().nodes]
+
+    findings = diagnose_cluster(nodes, START_S).findings
+
+    assert {(one.cause, one.condition) for one in findings} == {("unknown", "unobserved")}
+
+
+def test_nodes_without_samples_are_judged_by_their_status():
+    story = Story().says("n2", clock_offset_s=60.0).says("n1", clock_offset_s=0.0).down("n3")
+
+    diagnosis = diagnose_cluster([replace(node, samples=(), machine="") for node in story.nodes], story.now_s)
+
+    assert [(one.node, one.cause) for one in diagnosis.findings] == [("n3", "node_down"), ("n2", "clock")]
+    assert "older release" in diagnosis.notes[0]
+
+
+def test_a_leader_that_has_lost_its_samples_was_not_down_and_hides_nothing():
+    story = Story(nodes=5).change("n2", 20, 50, **SLOW_FSYNC)
+    rebuilt, *others = story.nodes
+
+    found = past_findings([replace(rebuilt, samples=rebuilt.samples[100:]), *others], story.now_s)
+
+    assert [(one.node, one.cause) for one in found] == [("n2", "slow_disk")]
+
+
+def test_the_only_node_with_samples_does_not_stand_for_the_machine():
+    sick, *others = Story().change("n1", fsync_s=0.3, fsync_mean_s=0.3).nodes
+
+    assert diagnose_cluster([sick, *(replace(node, samples=()) for node in others)], Story().now_s).findings == []
+
+
+def test_the_past_is_told_after_it_has_ended():
+    story = Story().change("n2", 20, 50, **SLOW_FSYNC).down("n3", 70, 100)
+
+    disk, down = past_findings(story.nodes, story.now_s)
+
+    assert story.found() == []
+    assert (disk.node, disk.cause, down.node, down.cause) == ("n2", "slow_disk", "n3", "node_down")
+    assert (disk.since_s, down.since_s) == pytest.approx((START_S + 20, START_S + 70), abs=2)
+    assert (disk.until_s, down.until_s) == pytest.approx((START_S + 53, START_S + 101), abs=5)
+    assert [one.cause for one in diagnose_past(story.nodes, START_S + 23, story.now_s).findings] == ["slow_disk"]
+    assert diagnose_past(story.nodes, START_S + 16, story.now_s).findings == []
+
+
+@pytest.mark.parametrize(("first", "words"), [(0, "have not heard from it for at least"), (80, "last heard from it")])
+def test_a_node_is_said_to_have_been_heard_only_if_it_was(first, words):
+    (found,) = Story().down("n3", first).diagnosis().findings
+
+    assert words in found.evidence

@@ -1,0 +1,175 @@
+"""Pages of an account: compiled code writes the bytes that Python would, and trusts no number in a file."""
+
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from datetime import date
+from random import Random
+from uuid import UUID
+
+import pytest
+from msgspec import Raw, msgpack, structs
+
+from raftpay import native
+from raftpay.history.account_history import compiled_pager
+from raftpay.history.archive import Archive
+from raftpay.history.index.lookup_format import LookupField, LookupSection
+from raftpay.history.index.lookup_reader import LookupFile
+from raftpay.history.index.pages import PAGE_BYTES, PageDamagedError, PagedContent, PagedFile
+from raftpay.history.index.read_cache import ReadCache
+from raftpay.history.queries import SealedFiles
+from raftpay.ledger import TIME_MAX, Account, AccountQuery, Command, CreateAccounts, CreateTransfers, Ledger, Transfer
+from raftpay.ledger.row import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, VOID
+from raftpay.ledger.sealed_history import RowQuery
+from raftpay.ledger.slices import DiskJob, run_slices
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.storage.disk import RealDisk, RealFile
+from raftpay.storage.overlay import file_in_memory
+from tests.history.histories import CALLERS, CODES, PAIRS, PLAIN, REFERENCES, run
+from tests.history.test_queries import SideBySide
+
+pytestmark = pytest.mark.skipif(not native.IS_COMPILED, reason="compares compiled code with Python")
+NAMES = ("a", "b" * 31, "c" * 64)
+AMOUNTS = [2**bits + step for bits in (1, 7, 8, 16, 32, 50) for step in (-1, 0)]
+
+
+def transfer(dice, id_, before):
+    kinds = (0, 0, 0, FORCED, PENDING, PENDING, POST, POST | KEEP_REST, ADJUST, VOID, REVERSAL)
+    flags = dice.choice(kinds)
+    targets = [one.id for one in before if one.flags == (0 if flags == REVERSAL else PENDING)]
+    if flags & (POST | ADJUST | VOID | REVERSAL):
+        return Transfer(id_, "", "", None if flags == VOID else 1, flags=flags, target_id=dice.choice(targets or ["?"]))
+    many = {f"k{number}": "ü" * 9 * number for number in range(16)}
+    return Transfer(
+        id_,
+        *dice.sample(NAMES, 2),
+        dice.choice(AMOUNTS),
+        dice.choice(CODES),
+        flags,
+        dice.choice(REFERENCES),
+        timeout_s=dice.choice((0, 1)) * (flags == PENDING),
+        metadata=dice.choice((None, many, dict(dice.sample(PAIRS, 2)))),
+        value_date=dice.choice((None, None, date(2020, 2, dice.randint(1, 29)))),
+    )
+
+
+@dataclass
+class PagedLedgers:
+    """sealed, kept: the same ledger with its rows in files, and in memory."""
+
+    archive: Archive
+    sealed: Ledger
+    kept: Ledger
+
+
+@pytest.fixture
+def state(tmp_path):
+    with closing(Archive.open(RealDisk(tmp_path), "pay-1", PLAIN)) as archive:
+        dice, made, sizes = Random(1), [], WindowSizes(20, 60, 2**32 - 100)
+        found = PagedLedgers(archive, Ledger(SealedFiles(archive), sizes=sizes), Ledger(sizes=sizes))
+        requests = [CreateAccounts([Account(name, "EUR") for name in NAMES])]
+        for number in range(330):
+            made.append(transfer(dice, str(UUID(int=number**15)) if number < 150 else f"t{number}", made))
+            requests.append(CreateTransfers(made[-1:], dice.choice(CALLERS) if number > 80 else "shop"))
+        for number, request in enumerate(requests):
+            for ledger in (found.sealed, found.kept):
+                ledger.apply(Command(17 * 10**17 + number * 10**8, [request]))
+        for segment in found.sealed.segments():
+            run(archive.seal(segment.rows()))
+        found.sealed.drop_before(archive.segments)
+        yield found
+
+
+def test_a_reply_has_the_bytes_that_python_makes_of_the_same_rows(state):
+    dice, encoded = Random(2), []
+    times = [one.timestamp for one in state.kept.account_transfers(AccountQuery("a", limit=256)).items]
+    for _ in range(150):
+        query = AccountQuery(
+            dice.choice(NAMES),
+            dice.choice((0, 0, -(2**70), dice.choice(times))),
+            dice.choice((TIME_MAX, 2**70, dice.choice(times))),
+            dice.choice((None, None, None, None, -1, 2**64, *CODES)),
+            dice.choice(("", "", "debit", "credit")),
+            dice.choice((3, 20, 256)),
+            dice.random() < 0.5,
+        )
+        with_balances = dice.random() < 0.3
+        while True:
+            plain = (state.kept.account_balances if with_balances else state.kept.account_transfers)(query)
+            page = run_slices(state.sealed.queries.account_reply(query, with_balances=with_balances))
+
+            assert msgpack.encode(page) == msgpack.encode(plain), query
+            encoded += [one for one, sent in zip(plain.items, page.items, strict=True) if isinstance(sent, Raw)]
+            if not (query := structs.replace(query, cursor=page.cursor)).cursor:
+                break
+
+    for field in ("target_id", "metadata", "value_date", "reference", "by", "transfer_id"):
+        assert any(getattr(one, field, None) for one in encoded), field
+    assert {getattr(one, "pending_status", "") for one in encoded} == {"", "posted", "voided", "expired"}
+
+
+def test_pages_that_the_kernel_lacks_are_read_by_jobs_only(state, monkeypatch):
+    reads, pread = [], RealFile.pread
+    for number in range(state.archive.segments):
+        state.archive.lookup(number).compiled.descriptor = -1
+    monkeypatch.setattr(native.sealing, "gather", lambda *_: None)
+    monkeypatch.setattr(RealFile, "pread", lambda *arguments: reads.append(1) or pread(*arguments))
+
+    in_jobs = 0
+    for step in state.sealed.queries.account_reply(AccountQuery("a"), with_balances=True):
+        assert len(reads) == in_jobs
+        if isinstance(step, DiskJob):
+            run(step.steps)
+            in_jobs = len(reads)
+
+    assert len(reads) == in_jobs > 0
+
+
+def test_a_flipped_bit_is_noticed_and_the_file_is_made_again(state, tmp_path):
+    path, query = tmp_path / state.archive.derived[0], AccountQuery("a")
+    whole = path.read_bytes()
+    path.write_bytes(whole[:4100] + bytes([whole[4100] ^ 1]) + whole[4101:])
+
+    page = run_slices(state.sealed.queries.account_reply(query, with_balances=True))
+
+    assert msgpack.encode(page) == msgpack.encode(state.kept.account_balances(query))
+    assert path.read_bytes() == whole
+
+
+def garbled(dice, file):
+    """With wrong numbers in its header or in a section, and right crcs."""
+    lookup, data = LookupFile(file, ReadCache()), bytearray(PagedFile(file).pages(0, file.size() // PAGE_BYTES))
+    name, section = dice.choice([*lookup.header.sections.items()])
+    for _ in range(dice.choice((1, 30)) * bool(section.size)):
+        data[lookup._start + section.start + dice.randrange(section.size)] = dice.choice((0, 255, dice.randrange(256)))
+    lookup = LookupFile(file_in_memory(file.name, PagedContent(bytes(data))), ReadCache())
+    odd = dice.choices((-(2**63), -1, 0, 1, 3, 8, 9, 320, 4092, 2**31, 2**47, 2**63 - 1, 2**64 - 1), k=3)
+    match dice.randrange(6):
+        case 0:
+            lookup.header.sections[name] = LookupSection(dice.choice((section.start, odd[0])), odd[1])
+        case 1:
+            lookup._fields[dice.choice([*lookup._fields])] = LookupField(*dice.choice(((0, 8), odd[:2])), odd[2])
+        case 2:
+            lookup.header = structs.replace(lookup.header, row_bytes=odd[0], has_uuids=odd[1] > 8)
+    return lookup
+
+
+@pytest.mark.long
+def test_no_file_makes_it_read_out_of_bounds():
+    """`make sanitize` sees those reads that do not crash."""
+    dice, refused = Random(3), 0
+    pair = SideBySide(dice)
+    pair.seal(4, 60)
+    archive, state, numbers = pair.archive, pair.maker.state, range(4)
+    pager, files = compiled_pager(archive), [pair.disk.open(next(archive.derived_of(number))) for number in numbers]
+    for _ in range(1000):
+        number, names = dice.choice(numbers), dice.choice((None, (state.account_ids, state.currencies)))
+        archive._opened[number] = garbled(dice, files[number])
+        try:
+            with suppress(UnicodeDecodeError):
+                pager.rows(0, RowQuery(dice.randrange(20), 999, 999, names=names), 999, numbers)
+                pager.last_row(1, dice.randrange(200), dice.randrange(state.time), numbers[::-1])
+        except PageDamagedError:
+            refused += 1
+        del archive._opened[number]
+
+    assert 100 < refused < 900

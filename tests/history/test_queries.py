@@ -1,0 +1,357 @@
+"""Sealed rows are answered for from files as they are from a list: every question, against the plainest version."""
+
+import itertools
+from array import array
+from contextlib import closing
+from random import Random
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from raftpay.history.archive import Archive
+from raftpay.history.index.account_index import AccountSegmentIndex
+from raftpay.history.index.key_index import KeyIndex
+from raftpay.history.index.keys import KeyHasher
+from raftpay.history.index.pages import CONTENT_BYTES
+from raftpay.history.queries import SealedFiles
+from raftpay.history.verification import check_derived
+from raftpay.lab.sim.disk import SimDisk
+from raftpay.ledger.row import joined_texts
+from raftpay.ledger.sealed_history import FailedId, RowQuery
+from raftpay.ledger.slices import run_slices
+from raftpay.storage.disk import RealDisk
+from tests.history.histories import CODES, CURRENCIES, PAIRS, PLAIN, REFERENCES, HistoryMaker, run
+from tests.ledger.sealed_in_memory import SealedInMemory
+
+STEADY = settings(derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+
+
+class EagerIndex(KeyIndex):
+    fan_in = 2
+    unmerged = 0
+
+
+class EagerAccountRuns(AccountSegmentIndex):
+    width = fan_in = 2
+
+
+class EagerArchive(Archive):
+    """Merges and lists within a few segments."""
+
+    list_segments = 3
+    index_type = EagerIndex
+    by_account_type = EagerAccountRuns
+
+
+class SideBySide:
+    """The same segments on a disk and in a list."""
+
+    def __init__(self, dice: Random, disk=None) -> None:
+        self.dice = dice
+        self.disk = disk or SimDisk()
+        self.archive = EagerArchive.open(self.disk, "pay-1", PLAIN, cache_bytes=dice.choice((0, 5000, 1 << 20)))
+        self.plain = SealedInMemory()
+        self.maker = HistoryMaker(dice)
+
+    def seal(self, count: int, rows_max: int) -> None:
+        for _ in range(count):
+            self.maker.is_new |= self.dice.random() < 0.5
+            segment = self.maker.segment(
+                self.dice.randint(0, rows_max),
+                failed=self.dice.choice((0, 0, 1, 5)),
+                accounts=self.dice.choice((0, 0, 1, 4)),
+                is_out_of_order=self.dice.random() < 0.3,
+            )
+            run(self.archive.seal(segment))
+            self.plain.seal(segment)
+
+    @property
+    def files(self) -> SealedFiles:
+        return SealedFiles(self.archive)
+
+    def query(self, *, of_account: bool) -> RowQuery:
+        dice, end = self.dice, len(self.plain.movements)
+        times = [movement.timestamp for movement in self.plain.movements] or [0]
+        first, last = sorted((dice.randint(0, end), dice.randint(0, end)))
+        return RowQuery(
+            dice.choice((0, first)),
+            dice.choice((end, last)),
+            dice.choice((0, 1, 2, 10, 1000)),
+            newest_first=dice.random() < 0.5,
+            code=dice.choice((None, None, *CODES)),
+            reference=None if of_account else dice.choice((None, None, None, *REFERENCES, "nowhere")),
+            metadata=None if of_account or dice.random() < 0.5 else dice.choice((*PAIRS, ("order", "7"))),
+            currency=None if of_account else dice.choice((None, None, *CURRENCIES)),
+            direction=dice.choice(("", "debit", "credit")) if of_account else "",
+            time_from=dice.choice((0, dice.choice(times))),
+            time_to=dice.choice((2**63 - 1, dice.choice(times))),
+            with_balances=True,
+        )
+
+
+def check_ids(pair: SideBySide) -> None:
+    known = list(pair.plain.by_id)
+    asked = [*pair.dice.sample(known, min(len(known), 50)), "nobody", "t" * 64, "ä", "x" * 65]
+    for ids in (asked, asked[:3], asked[-1:], known):
+        found = run_slices(pair.files.find(ids))
+
+        for count in range(pair.archive.segments + 1):
+            early = {id_ for id_ in ids if pair.plain.segments_of.get(id_, count) < count}
+            assert early <= set(run_slices(pair.files.may_contain(ids, segments=count)))
+        assert found == run_slices(pair.plain.find(ids))
+
+
+def check_rows(pair: SideBySide) -> None:
+    for _ in range(10):
+        query, currencies = pair.query(of_account=False), pair.maker.state.currencies
+        assert run_slices(pair.files.rows(query, currencies)) == run_slices(pair.plain.rows(query, currencies)), query
+    first, last = query.first, min(query.last, query.first + 100)
+    assert (
+        run_slices(pair.files.balanced_columns(first, last)).all
+        == run_slices(pair.plain.balanced_columns(first, last)).all
+    )
+    for count in (3, 40):
+        rows, end = pair.dice.sample(range(query.last + 1), min(query.last, count)), query.last
+        assert run_slices(pair.files.targeting(rows, end=end)) == run_slices(pair.plain.targeting(rows, end=end))
+
+
+def check_accounts(pair: SideBySide) -> None:
+    for _ in range(20):
+        account = pair.dice.randrange(len(pair.maker.state.account_ids) + 1)
+        query, looked_at_max = pair.query(of_account=True), pair.dice.choice((0, 1, 7, 1000))
+        found = run_slices(pair.files.account_rows(account, query, looked_at_max=looked_at_max))
+        assert found == run_slices(pair.plain.account_rows(account, query, looked_at_max=looked_at_max)), (
+            account,
+            query,
+        )
+        last, time = query.last, pair.dice.choice((query.time_from, query.time_to))
+        answer = run_slices(pair.files.last_account_row(account, last=last, time=time))
+        assert answer == run_slices(pair.plain.last_account_row(account, last=last, time=time)), (account, last, time)
+
+
+@settings(STEADY, max_examples=40)
+@given(seed=st.integers(0, 2**32), segments=st.integers(1, 4), rows_max=st.sampled_from((0, 3, 40, 400)))
+def test_every_question_is_answered_as_from_a_list(seed: int, segments: int, rows_max: int) -> None:
+    pair = SideBySide(Random(seed))
+    pair.seal(segments, rows_max)
+
+    check_ids(pair)
+    check_rows(pair)
+    check_accounts(pair)
+
+
+@pytest.mark.parametrize(("seed", "mask"), [(1, 2**64 - 1), (2, 2**64 - 1), (3, 2**63 + 63)])
+def test_so_it_is_from_real_files_which_compiled_code_reads(tmp_path, monkeypatch, seed, mask):
+    of = KeyHasher.of
+    monkeypatch.setattr(KeyHasher, "of", lambda *arguments: array("Q", (one & mask for one in of(*arguments))))
+    pair = SideBySide(Random(seed), RealDisk(tmp_path))
+    with closing(pair.archive):
+        pair.seal(5, 150)
+
+        for id_ in pair.plain.by_id:
+            assert run_slices(pair.files.find([id_])) == run_slices(pair.plain.find([id_]))
+        for row in range(end := len(pair.plain.movements)):
+            assert run_slices(pair.files.targeting([row], end=end)) == run_slices(pair.plain.targeting([row], end=end))
+        for _ in range(10):
+            check_rows(pair)
+            check_accounts(pair)
+
+
+@pytest.mark.medium
+def test_a_rows_texts_are_read_with_its_numbers_however_few_rows_have_any():
+    pair, dice = SideBySide(Random(2)), Random(2)
+    pair.maker.is_new = True
+    rows = pair.maker.segment(6000)
+    references = [dice.randbytes(60).hex() * (place % 2000 < 300) for place in range(len(rows.cells.ids))]
+    rows.cells.references = joined_texts([references])
+    run(pair.archive.seal(rows))
+    lookup, waits = pair.archive.lookup(0), 0
+    pieces, pages = lookup._pages.pieces, []
+    lookup._pages.pieces = lambda spans: pages.append({at // CONTENT_BYTES for n, at in spans if n}) or pieces(spans)
+
+    for place, reference in enumerate(references):
+        assert lookup.row(place)["reference"] == reference
+        waits += bool(reference) and not pages[-1] <= pages[-2]
+
+    assert waits < sum(map(bool, references)) / 10
+
+
+def test_a_search_uses_what_was_read_ahead_for_it_once_and_only_if_no_segment_has_come(monkeypatch):
+    pair, reads, try_few = SideBySide(Random(4)), [], KeyIndex.try_few
+    monkeypatch.setattr(KeyIndex, "try_few", lambda *arguments: reads.append(1) or try_few(*arguments))
+    pair.seal(2, 12)
+    files = pair.files
+
+    def reads_of(reference, limit):
+        query, currencies = RowQuery(0, 10**6, limit, reference=reference), pair.maker.state.currencies
+        reads.clear()
+        assert run_slices(files.rows(query, currencies)) == run_slices(pair.plain.rows(query, currencies))
+        return int(bool(reads))
+
+    one, other = [*filter(None, REFERENCES)][:2]
+    assert [reads_of(one, 0), reads_of(one, 99), reads_of(one, 99)] == [1, 0, 1]
+    assert [reads_of(one, 0), reads_of(other, 99)] == [1, 1]
+    reads_of(one, 0)
+    pair.seal(1, 30)
+    assert reads_of(one, 99) == 1
+
+
+def test_the_answers_are_the_same_after_a_restart() -> None:
+    pair = SideBySide(Random(5))
+    pair.seal(9, 60)
+
+    pair.archive = EagerArchive.open(pair.disk, "pay-1", PLAIN)
+
+    assert pair.archive.segments == 9
+    check_ids(pair)
+    check_rows(pair)
+    check_accounts(pair)
+
+
+def test_keys_of_one_fingerprint_are_told_apart_by_what_is_sealed(monkeypatch: pytest.MonkeyPatch) -> None:
+    of = KeyHasher.of
+    monkeypatch.setattr(KeyHasher, "of", lambda *arguments: array("Q", (one & 7 for one in of(*arguments))))
+    pair = SideBySide(Random(9))
+    pair.seal(3, 60)
+    asked = [*pair.plain.by_id, *(f"nobody{number}" for number in range(60))]
+
+    for ids in (asked, asked[:3], asked[-3:]):
+        assert run_slices(pair.files.find(ids)) == run_slices(pair.plain.find(ids))
+    for _ in range(10):
+        check_rows(pair)
+
+
+@pytest.mark.parametrize("odd", ["A", "g", "-", " "])
+def test_ids_that_only_look_like_uuids_stay_as_they_are(odd: str) -> None:
+    pair = SideBySide(Random(6))
+    ids = iter([f"0000000{odd}-0000-0000-0000-000000000000", "0000000a-0000-0000-0000-000000000000"])
+    pair.maker._new_id = lambda _: next(ids)
+    segment = pair.maker.segment(2)
+    run(pair.archive.seal(segment))
+
+    assert [row.id for row in run_slices(pair.files.rows(RowQuery(0, 2, 2), []))] == segment.cells.ids[:]
+
+
+def test_rows_before_a_time_are_counted_over_all_segments() -> None:
+    pair = SideBySide(Random(6))
+    for rows in (30, 0, 1, 50):
+        segment = pair.maker.segment(rows, failed=1)
+        run(pair.archive.seal(segment))
+        pair.plain.seal(segment)
+    times = [movement.timestamp for movement in pair.plain.movements]
+
+    for time in (0, times[0], times[0] + 1, times[30], times[31], times[50], times[-1], times[-1] + 1):
+        assert run_slices(pair.files.end_before(time)) == run_slices(pair.plain.end_before(time))
+
+
+def test_segments_before_an_account_was_opened_are_not_read_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    pair = SideBySide(Random(8))
+    for accounts in (5, 0, 0, 1):
+        run(pair.archive.seal(pair.maker.segment(30, accounts=accounts)))
+    asked: list[int] = []
+    lookup = pair.archive.lookup
+    monkeypatch.setattr(pair.archive, "lookup", lambda number: asked.append(number) or lookup(number))
+
+    for account, read in ((4, {0, 1, 2, 3}), (5, {3}), (6, set())):
+        asked.clear()
+        run_slices(pair.files.account_rows(account, RowQuery(0, 120, 1000), looked_at_max=1000))
+        assert set(asked) == read
+        asked.clear()
+        run_slices(pair.files.last_account_row(account, last=120, time=2**63 - 1))
+        assert set(asked) <= read
+
+
+def test_an_id_that_failed_has_the_number_of_its_failure() -> None:
+    pair = SideBySide(Random(7))
+    for _ in range(3):
+        segment = pair.maker.segment(4, failed=2)
+        run(pair.archive.seal(segment))
+
+    assert run_slices(pair.files.find(segment.failed)) == {
+        segment.failed[0]: FailedId(4),
+        segment.failed[1]: FailedId(5),
+    }
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_damaged_lookup_file_is_made_again_from_its_segment(seed: int) -> None:
+    pair = SideBySide(Random(seed))
+    pair.seal(3, 200)
+    name = next(name for name in pair.disk.list("index") if name.endswith(".lookup"))
+    # Behind the header, which is read at the start only.
+    pair.disk.flip_bit(f"index/{name}", 4096 + 50 + seed)
+
+    check_ids(pair)
+    check_rows(pair)
+    check_accounts(pair)
+
+
+@pytest.mark.parametrize("harm", ["gone", "empty", "another's"])
+def test_a_lookup_file_that_is_not_the_segments_own_is_made_again(harm: str) -> None:
+    """That of another segment is whole by its crcs, and would know none of the ids: they could be paid again."""
+    pair = SideBySide(Random(5))
+    pair.seal(3, 200)
+    names = sorted(f"index/{name}" for name in pair.disk.list("index") if name.endswith(".lookup"))
+    told: list[str] = []
+    pair.archive.on_repaired = told.append
+    other = pair.disk.open(names[1])
+    data = other.pread(other.size(), 0)
+    pair.disk.remove(names[0])
+    if harm != "gone":
+        file = pair.disk.create(names[0])
+        file.pwrite(data if harm == "another's" else b"", 0)
+
+    check_ids(pair)
+    check_rows(pair)
+
+    assert told == [names[0]]
+
+
+def test_a_damaged_lookup_file_on_a_full_disk_is_made_again_in_memory() -> None:
+    """Seed 120020084 of the simulator: the node stopped at the entry that needed it."""
+    pair = SideBySide(Random(4))
+    pair.seal(3, 200)
+    told: list[str] = []
+    pair.archive.on_repaired = told.append
+    for name in pair.disk.list("index"):
+        if name.endswith(".lookup"):
+            pair.disk.flip_bit(f"index/{name}", 4096 + 50)
+    pair.disk.capacity_bytes = 0
+
+    check_ids(pair)
+    check_rows(pair)
+
+    assert told == []
+
+
+@pytest.mark.long
+def test_a_read_may_make_a_lookup_file_again_at_any_step_of_a_scrub_that_does() -> None:
+    """Seed 120112531 of the simulator: both wrote the same temporary file."""
+    for steps in itertools.count():
+        pair = SideBySide(Random(4))
+        pair.seal(1, 200)
+        name = pair.archive.derived[0]
+        pair.disk.flip_bit(name, 4096 + 50)
+        scrub = pair.archive.rebuild_derived(name)
+        if len(list(itertools.islice(scrub, steps))) < steps:
+            break
+
+        check_ids(pair)
+        run(scrub)
+
+        run(check_derived(name, pair.disk.open))
+        assert not [name for name in pair.disk.list("index") if name.endswith(".tmp")]
+
+
+def test_a_lookup_file_that_cannot_be_read_is_made_again_from_its_segment() -> None:
+    """Seed 536864343 of the simulator: a node stopped at the row that it could not read, at each start."""
+    pair = SideBySide(Random(4))
+    pair.seal(3, 200)
+    for name in pair.disk.list("index"):
+        if name.endswith(".lookup"):
+            pair.disk.fail_sectors(f"index/{name}", 4096, 4096)
+
+    check_ids(pair)
+    check_rows(pair)
+    check_accounts(pair)

@@ -1,0 +1,32 @@
+"""Removals: what the client library says of a transfer that ended without an answer, and the order of a list."""
+
+from typing import Final
+
+from raftpay.client.batchers import Batcher, SharedRequest
+from raftpay.client.creation import EventCreation
+from raftpay.client.in_doubt import InDoubtIds
+from tests.lab.sim.mutations.mutant import Mutant
+from tests.lab.sim.mutations.operators import AtOnce, Given, ReadAs
+
+MUTANTS: Final = (
+    Mutant(
+        "outcome-over-calls",
+        "outcomes",
+        "a client forgets with each call that what it sends again may have happened",
+        (Given(InDoubtIds.has_any, {"ids": ()}),),
+        faults=("partition", "exile"),
+    ),
+    Mutant(
+        "outcome-over-restarts",
+        "outcomes",
+        "a program that was started again does not say that the one before may have sent it",
+        (Given(EventCreation.check_not_in_doubt, {"sent_before": False}),),
+        faults=("partition", "exile"),
+    ),
+    Mutant(
+        "parts-wait",
+        "order",
+        "a client sends a part of a list again before the one before has its results",
+        (ReadAs(SharedRequest, "turn", lambda shared: shared.turn and AtOnce(), within=Batcher._carry),),
+    ),
+)

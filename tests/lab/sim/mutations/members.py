@@ -1,0 +1,100 @@
+"""Removals: who belongs to the group, whose disk counts, and which commands all can apply."""
+
+from typing import Final
+from unittest.mock import ANY
+
+from raftpay.raft.bootstrap import Bootstrapper
+from raftpay.raft.configurations import Configurations
+from raftpay.raft.log import RaftLog
+from raftpay.raft.member_changes import MemberChanges
+from raftpay.raft.membership import Membership, PeerWatermarks
+from raftpay.raft.messages import Hello
+from raftpay.raft.replication import FollowerProgress, Replication
+from raftpay.storage.hard_state import HardStateFile
+from raftpay.storage.journal import Journal
+from tests.lab.sim.mutations.mutant import Mutant
+from tests.lab.sim.mutations.operators import Instead, ReadAs, Returns, Skipped, Unwritten
+
+
+def newest_version_of_any(membership: Membership) -> int:
+    return max((member.command_version for member in membership.members.values()), default=0)
+
+
+MUTANTS: Final = (
+    Mutant(
+        "one-change-at-a-time",
+        "S10",
+        "a change of the members is proposed while another is under way",
+        (Returns(MemberChanges.is_under_way, False),),
+        first=4,
+    ),
+    Mutant(
+        "members-after-restart",
+        "S23",
+        "a start forgets the changes of the members that are in the log",
+        (Returns(Journal.indexes_starting_with, (), within=RaftLog.__init__),),
+    ),
+    Mutant(
+        "members-in-snapshot",
+        "S23",
+        "a snapshot does not say who the members are",
+        (Skipped(Configurations.install),),
+    ),
+    Mutant(
+        "members-go-with-cut",
+        "S23",
+        "a change of the members stays in force when it is cut from the log",
+        (Skipped(Configurations.truncate_from),),
+        first=3,
+    ),
+    Mutant(
+        "heard-until-committed",
+        "seed 900149",
+        "a node hangs up on a member as soon as its removal is in the log, committed or not",
+        (Instead(Configurations.since, lambda known, _index: [known.members], within=Membership.addresses),),
+        remark="a removal has to be undone while its member leads without it: none in 400 seeds either; held by "
+        "`tests/raft/test_member_changes.py`",
+        faults=("blackout", "exile", "kill", "membership", "partition"),
+    ),
+    Mutant(
+        "empty-disks-do-not-count",
+        "rebuild",
+        "the votes and acknowledgements of a replaced disk count as those of the one that is gone",
+        (
+            ReadAs(Hello, "incarnation", lambda _hello: ANY, within=Membership._count),
+            ReadAs(HardStateFile, "incarnation", lambda _file: ANY, within=Membership._count),
+        ),
+        first=11,
+    ),
+    Mutant(
+        "progress-of-a-disk",
+        "S1, rebuild",
+        "what a disk had acknowledged stays counted after it was replaced, and when the new one says that it has less",
+        (Skipped(Replication.met), Unwritten(FollowerProgress, "match_index", within=FollowerProgress.answered)),
+        faults=("exile", "wipe"),
+    ),
+    Mutant(
+        "found-with-empty-disks-only",
+        "rebuild",
+        "an operator may found the cluster anew, although others have its books",
+        (
+            ReadAs(Hello, "bootstrap_id", lambda _hello: 0, within=Bootstrapper.found),
+            ReadAs(Hello, "is_fresh", lambda _hello: True, within=Bootstrapper.found),
+        ),
+        faults=("volume",),
+        first=6,
+    ),
+    Mutant(
+        "older-copies",
+        "rebuild",
+        "a node whose directory was put back to an older copy counts as what it was",
+        (Returns(PeerWatermarks.is_broken, False),),
+        faults=("copy",),
+    ),
+    Mutant(
+        "versions-all-know",
+        "S20",
+        "commands are written in the newest version that some member knows",
+        (ReadAs(Membership, "command_version", newest_version_of_any),),
+    ),
+)

@@ -1,0 +1,107 @@
+"""Simulated clusters back up to a target that misbehaves, and each check fails once its safeguard is taken out."""
+
+import random
+from collections import defaultdict
+from contextlib import closing
+
+import pytest
+
+from raftpay.backup.stores.bucket import S3ReplyError
+from raftpay.errors import StorageError
+from raftpay.lab.sim.backup_scenario import BLOCKS, HEALTHY_WEIGHT, HISTORY, LEASES, SNAPSHOTS, STATES, BackupScenario
+from raftpay.lab.sim.object_store import OUTAGES, SimRequests, StoreCondition, StoreRoute
+from raftpay.lab.sim.runtime import SimScheduler
+from raftpay.lab.sim.simulation import SimPlan, Simulation, simulate, without_logs_and_gc
+from raftpay.raft.timing import clock_replaced
+from tests.lab.sim.mutations import backups, standbys
+from tests.lab.sim.mutations.mutant import Mutant
+from tests.lab.sim.mutations.search import search
+
+URL = "s3://sim/backup"
+
+
+def test_a_backup_that_loses_every_kind_of_object_in_bad_weather_is_repaired(simulator) -> None:
+    losses = tuple((6.0, kind) for kind in (BLOCKS, STATES, SNAPSHOTS, HISTORY, LEASES))
+    lines: list[str] = []
+
+    outcome = simulate(
+        SimPlan(1, requests=150, scenario=BackupScenario(healthy_weight=HEALTHY_WEIGHT, losses=losses)), lines.append
+    )
+
+    assert (outcome.violation, outcome.what) == ("", "")
+    assert any("the target loses" in line for line in lines)
+
+
+def test_a_backup_that_is_lost_after_its_cluster_is_no_failure_of_liveness(simulator) -> None:
+    lines: list[str] = []
+
+    outcome = simulate(SimPlan(183473070117, requests=50, only=()), lines.append)
+
+    assert (outcome.violation, outcome.what) == ("", "")
+    assert any("the operator undeletes" in line for line in lines)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "removal", [one for one in (*backups.MUTANTS, *standbys.MUTANTS) if one.violation], ids=lambda one: one.name
+)
+def test_a_story_passes_with_its_safeguard_and_fails_without(removal: Mutant) -> None:
+    found = search(removal, nodes=3, first=removal.first, seeds=3, requests=20)
+
+    assert (found.violation, found.whole_fails) == (removal.violation, 0), found
+
+
+def test_after_a_restart_no_lease_is_renewed_over_a_gap_in_the_backup(
+    simulator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The journal was compacted before it was shipped, and the nodes restarted before a snapshot closed the gap."""
+    simulation = Simulation(SimPlan(1, requests=600, kinds=(), scenario=BackupScenario(lease_s=2.0)), links={})
+    objects, put = simulation.backup.objects, SimRequests.put
+
+    def put_only_the_log(requests: SimRequests, name: str, data: bytes, *, has_checksum: bool) -> None:
+        if name.startswith((STATES, SNAPSHOTS)):
+            raise S3ReplyError(503, "SlowDown")
+        put(requests, name, data, has_checksum=has_checksum)
+
+    with closing(simulation), clock_replaced(simulation.schedule.engine_clock), without_logs_and_gc():
+        simulation.begin()
+        simulation._pass_time(10.0, lambda: simulation.backup.shipped_index > 0)
+        monkeypatch.setattr(SimRequests, "put", put_only_the_log)
+        simulation._wait(3.0)
+        assert not simulation.workload.is_done
+        simulation.cluster.switch_off()
+        stopped_s = simulation.schedule.now_s
+        for name in sorted(name for name in objects if name.startswith(BLOCKS))[:-1]:
+            del objects[name]
+
+        simulation.cluster.switch_on()
+        simulation._wait(4.0)
+        last_s = max(attempt.answered_s for attempt in simulation.history.attempts)
+        monkeypatch.undo()
+        simulation._wait(8.0)
+
+    assert 0 < last_s <= stopped_s
+    assert max(attempt.answered_s for attempt in simulation.history.attempts) > stopped_s
+
+
+@pytest.mark.parametrize("condition", OUTAGES)
+def test_a_node_that_is_cut_off_gets_errors_while_the_others_get_answers(condition: StoreCondition) -> None:
+    route = StoreRoute(SimScheduler(), random.Random(1), defaultdict(dict))
+    route.cuts["n1"] = condition
+
+    for ask in (route.open_store(URL, "n1").get, route.open_store(URL, "n1").list):
+        with pytest.raises(StorageError):
+            ask("end")
+    assert route.open_store(URL, "n2").get("end") is None
+
+
+@pytest.mark.parametrize("condition", [StoreCondition.LOSING_ANSWERS, StoreCondition.STORED_BUT_500])
+def test_a_write_that_fails_may_be_stored(condition: StoreCondition) -> None:
+    route = StoreRoute(SimScheduler(), random.Random(1), defaultdict(dict))
+    route.cuts["n1"] = condition
+
+    with pytest.raises(StorageError):
+        route.open_store(URL, "n1").put_new("log/1", b"entries")
+    route.schedule.run_until(10.0, lambda: False)
+
+    assert route.buckets[URL] == {"log/1": b"entries"}

@@ -1,0 +1,202 @@
+"""Correct behaviour that looks wrong at first sight. The simulator's checks must accept it.
+
+Each test stages its situation and asserts that it occurred, so that it does not depend on what a seed draws.
+"""
+
+from contextlib import closing
+from random import Random
+
+import msgspec
+import pytest
+
+from raftpay import Account, CreateTransferResult, Transfer
+from raftpay.lab.sim.disk import PowerLossError
+from raftpay.lab.sim.linearizability import RecordedQuery, _meaning
+from raftpay.lab.sim.message_checks import STEP_DOWN_SLACK_S, TimingChecker
+from raftpay.lab.sim.node import leader_of
+from raftpay.lab.sim.request_generators import ApplicationGenerator
+from raftpay.lab.sim.simulation import SimPlan, Simulation
+from raftpay.lab.sim.slow_nodes import APART_S, StepAsideChecker
+from raftpay.lab.sim.trace import RunCounts, SimTrace, ViolationError
+from raftpay.lab.sim.volume_faults import NOTICED_S
+from raftpay.ledger import Command, CreateAccounts, CreateTransfers, Ledger
+from raftpay.ledger.change_feed import PackedPage
+from raftpay.ledger.slices import run_slices
+from raftpay.protocol import Operations, PackedChangesRequest
+from raftpay.raft.configurations import encode_members
+from raftpay.raft.log import MEMBERS
+from raftpay.raft.messages import HealthStats, Heartbeat, Ping, PreVoteReply
+from raftpay.raft.timing import clock_replaced
+from raftpay.replica.epochs import Epoch
+from raftpay.server.change_feed import changes_after
+from tests.lab.sim.test_self_promotion import LONG_S, logged_pause, two_sites
+
+
+@pytest.fixture
+def idle(simulator):
+    """Three simulated nodes that have elected a leader, without clients or faults."""
+    run = Simulation(SimPlan(1, kinds=()), links={})
+    with closing(run), clock_replaced(run.schedule.engine_clock):
+        run.cluster.start()
+        run.cluster.found()
+        run._wait(2.0)
+        yield run
+
+
+def test_a_ping_that_repeats_an_old_figure_is_no_sign_of_flapping():
+    now_s, counts = 0.0, RunCounts()
+    asides = StepAsideChecker("n1", SimTrace(lambda: now_s), counts)
+    just_stepped_aside = Ping(0, HealthStats(aside_s=0.0))
+    asides.received("n2", just_stepped_aside)
+    now_s = 0.9
+    asides.received("n2", just_stepped_aside)
+
+    now_s = APART_S - 0.1
+    with pytest.raises(ViolationError, match="no flapping"):
+        asides.stepping_aside()
+
+    now_s = APART_S + 0.1
+    asides.stepping_aside()
+    assert counts.asides == 1
+
+
+def test_a_payer_who_repeats_a_refused_payment_during_a_promotion_may_have_paid(simulator):
+    payment = Transfer("t1", "a", "b", 5)
+    successor = Ledger()
+    successor.apply(Command(1, [CreateAccounts([Account(id, "EUR") for id in "ab"]), CreateTransfers([payment])]))
+    with two_sites() as sites:
+        client_history = sites.run.workload.client_history
+
+        async def pay(client):
+            client_history.by_results([payment], await client.create_transfers([payment]))
+
+        sites.ask(pay)
+        assert client_history.last_refused == (payment, CreateTransferResult.CREDIT_ACCOUNT_NOT_FOUND)
+        sites.ask(ApplicationGenerator(0, client_history)._retry_refused)
+
+    with pytest.raises(ViolationError, match="told last is true"):
+        client_history.check(successor, lost=())
+    client_history.has_lost_writes = True
+    client_history.check(successor, lost=())
+
+
+@pytest.mark.parametrize("is_announced", [False, True])
+def test_a_leader_that_has_announced_long_work_may_wait_longer_for_a_majority(idle, is_announced):
+    leader = leader_of(idle.members)
+    process = leader.process
+    if is_announced:
+        process.loop.deliver(process.timing_checker.announce_work, process.raft)
+    for other in idle.members:
+        if other is not leader:
+            other.process.loop.pause()
+
+    idle._wait(2 * process.raft.timeouts.election_timeout_max_s + 3 * STEP_DOWN_SLACK_S)
+
+    assert (process.raft.role == "leader") == is_announced
+
+
+def test_a_pre_vote_may_be_granted_exactly_one_timeout_after_the_leader_was_heard(idle):
+    process = idle.members[0].process
+    options = process.timing_checker._options
+    timeout_s, grant = options.election_timeout_min_s, PreVoteReply(process.raft.term + 1, granted=True)
+    # A time at which rounding makes one timeout look shorter than it is.
+    now_s = heard_s = next(at_s for at_s in range(1, 1000) if at_s + timeout_s - at_s < timeout_s)
+    timing_checker = TimingChecker(options, SimTrace(lambda: now_s), lambda: now_s)
+    timing_checker.received(process.raft, Heartbeat(process.raft.term, 1, 0, 0))
+
+    now_s = heard_s + timeout_s - 0.001
+    with pytest.raises(ViolationError, match="a leader that is heard"):
+        timing_checker.sending(grant)
+
+    now_s = heard_s + timeout_s
+    timing_checker.sending(grant)
+
+
+def test_a_standby_that_a_logged_pause_holds_back_is_left_to_the_operator(simulator):
+    with two_sites() as sites:
+        unattended = sites.run.standby.unattended
+        logged_pause(sites)
+        sites.wait(LONG_S)
+        assert sites.status().following.arming.state == "paused"
+        assert not unattended.needs_operator
+
+        unattended._look(on_decided=lambda: pytest.fail("the standby promoted itself during a pause"))
+
+        assert sites.until(lambda: unattended.needs_operator)
+
+
+def test_a_page_of_events_means_the_same_however_it_is_packed():
+    ledger, query = Ledger(), PackedChangesRequest("start", 200)
+    payments = [Transfer(f"t{number}", "a", "b", 1) for number in range(100)]
+    ledger.apply(Command(1, [CreateAccounts([Account(id, "EUR") for id in "ab"]), CreateTransfers(payments)]))
+    packed = msgspec.msgpack.encode(run_slices(changes_after(ledger, query, Epoch(), 7)))
+    page = Operations.packed_changes.reply_decoder.decode(packed)
+    assert page.columns
+    plain = PackedPage(**msgspec.structs.asdict(page.unpacked()))
+    incomplete = msgspec.structs.replace(plain, items=plain.items[:-1])
+    question = RecordedQuery(Operations.packed_changes, query, is_local=False, floor=0)
+
+    assert _meaning(question, packed) == _meaning(question, msgspec.msgpack.encode(plain))
+    assert _meaning(question, packed) != _meaning(question, msgspec.msgpack.encode(incomplete))
+
+
+def test_a_change_of_members_may_follow_in_the_turn_that_commits_the_one_before(idle):
+    process, invariants = leader_of(idle.members).process, idle.invariants
+    raft = process.raft
+    change = raft.last_index + 1, raft.term, (MEMBERS + encode_members(raft.members), raft.term)
+
+    invariants.configurations[process.name] = raft.commit_index + 1, raft.members
+    with pytest.raises(ViolationError, match="one change of members at a time"):
+        invariants.appended(process.journal, *change)
+
+    # The node has committed the earlier change, which the checks will only see at the end of this turn.
+    invariants.configurations[process.name] = raft.commit_index, raft.members
+    invariants.commit_max = raft.commit_index - 1
+    invariants.appended(process.journal, *change)
+    assert invariants.changes[-1][0] == change[0]
+
+
+def test_a_stalled_process_sends_when_its_stall_is_over(idle):
+    leader = leader_of(idle.members)
+    process, stall_s = leader.process, 0.2
+    followers = [member.process.raft for member in idle.members if member is not leader]
+    term = process.raft.term
+
+    def stall_then_send():
+        process.loop.spend(stall_s)
+        for link in idle.network._hosts[leader.name].links.values():
+            idle.network.send(link, Heartbeat(term + 1, 1, 0, 0))
+
+    process.loop.deliver(stall_then_send)
+
+    idle._wait(stall_s - 0.01)
+    assert [raft.term for raft in followers] == [term, term]
+    idle._wait(0.1)
+    assert [raft.term for raft in followers] == [term + 1, term + 1]
+
+
+def test_an_older_copy_is_put_back_only_if_the_node_that_knows_can_tell(idle):
+    leader, volumes = leader_of(idle.members), idle.faults._volumes
+    copied = next(member for member in idle.members if member is not leader)
+    assert volumes.copy(copied, Random(0))
+    ((_, older, _),) = volumes._copies
+    copied.start()
+    idle.workload.start()
+    idle._wait(2.0)
+    assert volumes._knows(leader, copied, older)
+
+    leader.process.loop.deliver(leader.process.loop.spend, 0.1)
+    idle._wait(0.01)
+    assert not volumes._knows(leader, copied, older)
+
+    # These faults have not struck yet, and would silence the node that knows.
+    idle._wait(0.5)
+    knowing = next(member for member in idle.members if volumes._knows(member, copied, older))
+    knowing.process.loop.stall(1, 10.0)
+    knowing.disk.interrupt(0, PowerLossError())
+    volumes.put_back()
+    idle._wait(NOTICED_S)
+
+    assert copied.disk is older.disk
+    assert copied.process.hard_state.incarnation != older.incarnation
+    assert (knowing.starts, knowing.process.loop.busy_s < 1.0) == (1, True)

@@ -1,0 +1,80 @@
+"""Each remedy of the engine can be taken out, and the simulator then says what is missing.
+
+`python -m tests.lab.sim.mutations` runs them all; here only some that fail at once.
+"""
+
+import ast
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from tests.lab.sim.mutations.catalogue import MUTANTS, UNDETECTABLE
+from tests.lab.sim.mutations.mutant import Mutant
+from tests.lab.sim.mutations.operators import taken_out
+from tests.lab.sim.mutations.search import control, search
+
+ROOT = Path(__file__).resolve().parents[3]
+# Those of docs/internals/raft.md; there is no D2.
+DEFECTS = {*(f"S{number}" for number in range(1, 24)), "D1", *(f"D{number}" for number in range(3, 17))}
+
+
+@pytest.mark.parametrize("removal", MUTANTS, ids=lambda removal: removal.name)
+def test_every_remedy_is_where_it_can_be_taken_out(removal: Mutant) -> None:
+    with taken_out(removal.mutations):
+        assert removal.mutations
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("follower-fsync", "persist before you send"),
+        ("commit-own-term", "commit through the current term only"),
+        ("file-name-fsync", "persist before you send"),
+    ],
+)
+def test_without_a_remedy_a_run_soon_fails(name: str, expected: str) -> None:
+    removal = next(removal for removal in MUTANTS if removal.name == name)
+
+    found = search(removal, nodes=3, first=0, seeds=30, requests=500)
+
+    assert found.violation == expected, found
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "name", ["clocks-of-a-majority", "books-compared", "saved-then-believed", "compact-behind-synced", "announce-cut"]
+)
+def test_without_a_remedy_a_run_with_the_faults_that_it_names_soon_fails(name: str) -> None:
+    removal = next(removal for removal in MUTANTS if removal.name == name)
+
+    found = search(removal, nodes=removal.nodes, first=removal.first, seeds=20)
+
+    assert removal.faults
+    assert found.violation, found
+
+
+@pytest.mark.long
+def test_with_all_remedies_back_in_place_the_same_runs_pass() -> None:
+    with taken_out(MUTANTS[0].mutations):
+        pass
+
+    assert control(3, 0, 3, requests=500).whole_fails == 0
+
+
+def test_every_defect_is_taken_out_or_said_to_be_out_of_reach() -> None:
+    listed = {name for entry in (*MUTANTS, *UNDETECTABLE) for name in entry.defects.split(", ")}
+
+    assert DEFECTS - listed == set()
+
+
+def test_what_is_out_of_reach_is_held_by_a_test_that_exists() -> None:
+    held_by = [test.partition("::") for entry in UNDETECTABLE for test in entry.held_by]
+
+    assert [(path, name) for path, _, name in held_by if name not in _functions_in(ROOT / path)] == []
+
+
+@cache
+def _functions_in(path: Path) -> set[str]:
+    return {node.name for node in ast.parse(path.read_text()).body if isinstance(node, ast.FunctionDef)}

@@ -1,0 +1,23 @@
+"""Sums that are taken during payments and leader kills are exact, and the simulator would notice if they were not."""
+
+from itertools import count
+
+import pytest
+
+from raftpay.lab.sim.request_generators import CardGenerator
+from raftpay.lab.sim.simulation import SimPlan, simulate
+from raftpay.ledger.query import report_queries
+from raftpay.ledger.tables.totals import GroupSums
+
+PLAN = SimPlan(next(seed for seed in count() if CardGenerator(seed).are_used), requests=150, kinds=("kill", "transfer"))
+
+
+@pytest.mark.long
+def test_sums_are_exact_only_because_later_payments_are_subtracted(monkeypatch):
+    outcome = simulate(PLAN)
+    assert outcome.violation == "", outcome.what
+    assert any((fault.kind, fault.whom) == ("kill", "leader") for fault in outcome.faults)
+
+    monkeypatch.setattr(report_queries, "new_sums", GroupSums)
+    monkeypatch.setattr(GroupSums, "subtract", lambda *_: None)
+    assert simulate(PLAN).violation == "sums are exact"

@@ -1,0 +1,80 @@
+"""Failing seeds whose cause was in the simulator, each as a short scenario."""
+
+import random
+
+import pytest
+
+from raftpay.lab.sim.network import Network, SimLinks
+from raftpay.lab.sim.node import leader_of
+from raftpay.lab.sim.runtime import NodeLoop, SimScheduler
+from raftpay.lab.sim.simulation import SimPlan, Simulation, without_logs_and_gc
+from raftpay.lab.sim.trace import SimTrace
+from raftpay.raft.messages import PROTOCOL_VERSION, Hello, Message, ReadIndex, Watermark
+from raftpay.raft.options import RaftOptions
+from raftpay.raft.timing import clock_replaced
+from raftpay.raft.transport import PeerEvents
+from raftpay.storage.snapshots import FOLDER
+
+PEERS = {"a": "sim:1", "b": "sim:1"}
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_the_end_of_an_old_connection_does_not_arrive_on_the_next_one(seed: int) -> None:
+    """Seed 918887887086: a partition healed during a handshake. The follower took the old connection's end for that of
+    the new one, which the leader kept using."""
+    schedule, heard = SimScheduler(), list[Message]()
+    network = Network(schedule, random.Random(seed), SimTrace(lambda: schedule.now_s))
+
+    def heal(hello: Hello) -> None:
+        network.block(hello.sender, hello.receiver)
+        network.unblock(hello.sender, hello.receiver)
+
+    def attach(name: str) -> SimLinks:
+        def hello(peer: str) -> Hello:
+            return Hello(PROTOCOL_VERSION, "sim", name, peer, "sim:1", 1, False, 0, 1, 1, 1, 1, Watermark(0, 0, 0))
+
+        loop = NodeLoop(schedule, rate=1.0, offset_s=0.0)  # type: ignore[abstract]
+        events = PeerEvents(hello, heal, lambda _, message: heard.append(message), *[lambda _peer: None] * 4)
+        links = SimLinks(network, network.attach(loop, RaftOptions(name, "sim", PEERS), events), lambda *_: None)
+        links.set_peers({peer: address for peer, address in PEERS.items() if peer != name})
+        loop.deliver(lambda: loop.create_task(links.start()))
+        return links
+
+    sender, _ = attach("a"), attach("b")
+    schedule.run_until(1.0, lambda: False)
+    network.delays_s = (0.6, 0.6)
+
+    network.cut("a", "b")
+    schedule.at(10.0, sender.send, "b", ReadIndex(7))
+    schedule.run_until(12.0, lambda: False)
+    schedule.enter(None)
+
+    assert heard == [ReadIndex(7)]
+
+
+def test_a_copy_taken_while_a_snapshot_is_installed_has_what_the_snapshot_has(simulator) -> None:
+    """Seed 136009284: its journal was still empty, so the copy was expected to be noticed as an older one."""
+    simulation = Simulation(SimPlan(1, requests=150, kinds=()))
+    schedule, volumes = simulation.schedule, simulation.faults._volumes
+
+    def look() -> None:
+        if any(name.endswith(".snap") for name in follower.disk.list(FOLDER)):
+            journal_ends.append(follower.process.journal.last_index)
+            volumes.copy(follower, random.Random(0))
+        else:
+            schedule.after(0.0001, look)
+
+    journal_ends: list[int] = []
+    with clock_replaced(schedule.engine_clock), without_logs_and_gc():
+        simulation.begin()
+        schedule.run_until(10.0, lambda: False)
+        follower = next(member for member in simulation.members if member is not leader_of(simulation.members))
+        follower.wipe()
+        follower.start()
+        schedule.after(0.001, look)
+        schedule.run_until(15.0, lambda: bool(journal_ends))
+        snapshot_index = leader_of(simulation.members).process.raft.snapshot_index
+        simulation.close()
+
+    ((_, copied, _),) = volumes._copies
+    assert journal_ends[0] < copied.last_index == snapshot_index

@@ -1,0 +1,286 @@
+"""Sums by prefix, statements by value date, and the steps of a payment, over rows in memory and in sealed files."""
+
+from collections import defaultdict
+from datetime import timedelta
+from functools import partial
+from operator import add
+from random import Random
+
+import pytest
+from msgspec import msgpack
+from msgspec.structs import astuple, replace
+
+from raftpay.client.reports import BalanceAggregator
+from raftpay.errors import CursorLost, NotCommitted
+from raftpay.ledger import (
+    AMOUNT_MAX,
+    TIME_MAX,
+    Account,
+    AuditEvent,
+    BalancesQuery,
+    Command,
+    CreateAccounts,
+    CreateTransfers,
+    GroupTotals,
+    Transfer,
+    TransferFlag,
+    ValueQuery,
+    days,
+)
+from raftpay.ledger.query import report_queries
+from raftpay.ledger.slices import run_slices
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.ledger.tables import totals
+from raftpay.protocol import Operations
+from raftpay.server import query_replies
+from tests.history.test_queries_against_model import OnDisk
+from tests.ledger.model import LedgerModel
+from tests.ledger.real import Real, pages
+from tests.ledger.sealed_in_memory import SealedInMemory
+
+F = TransferFlag
+DAY = 86_400 * 10**9
+# Ten days before a multiple of 1,024, where the spans of the index meet.
+FIRST_DAY = 20_470
+NAMES = ["c:de:1", "bank", "c:fr:1", "c", "c:de:2", "c:", "cash:1", ":x", "c::y", "fees:fx", "fees"]
+
+
+class Pair:
+    """A ledger that seals and drops as soon as it can, and the naive twin."""
+
+    def __init__(self, sealed=None, **version):
+        self.real, self.model = (
+            Real(WindowSizes(4, 16), sealed=sealed or SealedInMemory(), **version),
+            LedgerModel(**version),
+        )
+        self.ledger = self.real.ledger
+
+    def apply(self, command):
+        results = self.real.apply(command)
+        assert results == self.model.apply(command)
+        self.real.seal(100)
+        self.real.drop()
+        return results
+
+    def send(self, *events, after=1):
+        kind = {Account: CreateAccounts, Transfer: CreateTransfers}.get(type(events[0]))
+        time = max(self.ledger.time, FIRST_DAY * DAY) + after
+        return self.apply(Command(time, [kind(list(events))] if kind else list(events)))[0][1]
+
+    def sheet(self, query, *, work_max=1000, meanwhile=lambda: None, lineage=0):
+        aggregator, self.parts = BalanceAggregator(query), 0
+        while True:
+            slices = query_replies.sum_part(self.ledger, lineage, replace(aggregator.request, work_max=work_max))
+            self.parts += 1
+            try:
+                while True:
+                    next(slices)
+                    meanwhile()
+            except StopIteration as end:
+                if sheet := aggregator.take(Operations.balances.reply_decoder.decode(msgpack.encode(end.value))):
+                    return sheet
+
+    def lines(self, query, **how):
+        sheet = self.sheet(query, **how)
+        assert len({line.group for line in sheet.items}) <= (query.limit or 1000)
+        return sheet.items + (self.lines(replace(query, cursor=sheet.cursor), **how) if sheet.cursor else [])
+
+    def statement(self, query, limit=100, meanwhile=lambda: None):
+        found = []
+        for page in pages(lambda one: run_slices(query_replies.value_transfers(self.ledger, 0, one)), query, limit):
+            found += [one.id for one in page.items]
+            meanwhile()
+        return found
+
+    def moved(self, account, offset=0):
+        """By the twin: each transfer with its value date."""
+        return [
+            (one.value_date or days.date_of((one.timestamp + offset) // DAY), one)
+            for one in self.model.state.transfers.values()
+            if account in (one.debit_account, one.credit_account)
+            and one.amount
+            and not one.flags & (F.PENDING | F.VOID_PENDING | F.ADJUST)
+        ]
+
+    def expected(self, query, offset=0):
+        """By the twin, one account after the other."""
+        lines = defaultdict(lambda: [0] * 5)
+        time = (days.day_number(query.value_date) + 1) * DAY - offset - 1 if query.value_date else query.at
+        for name, account in self.model.state.accounts.items():
+            then = self.model.state.balance_at(name, time)
+            figures = [1, *astuple(then)[1:5]] if then else [0] * 5
+            if query.value_date:
+                counted = [one for day, one in self.moved(name, offset) if day <= query.value_date]
+                figures[2] = sum(one.amount for one in counted if one.debit_account == name)
+                figures[4] = sum(one.amount for one in counted if one.credit_account == name)
+            if any(figures) and name.startswith(query.prefix) and query.account_id in ("", name) and " " not in name:
+                group = "".join(f"{part}:" for part in name.split(":")[: query.depth])[: len(name)]
+                line = lines[max(group, query.prefix, query.account_id, key=len), account.currency]
+                line[:] = map(add, line, figures)
+        return [GroupTotals(*key, *line) for key, line in sorted(lines.items())]
+
+
+def go_on(pair, dice, offset=0):
+    """Some hours later: perhaps a new account, and payments, holds, captures and refunds, some of them back-dated."""
+    state = pair.model.state
+    if fresh := [name for name in NAMES if name not in state.accounts][:2]:
+        pair.send(*(Account(name, "USD" if name in ("c:de:2", "fees:fx") else "EUR") for name in fresh))
+    today, events = days.date_of((pair.ledger.time + offset) // DAY), []
+    for number in range(5):
+        id_, sides = f"t{pair.ledger.time}-{number}", dice.sample([one for one in NAMES if one in state.accounts], 2)
+        dated = dice.choice((None, today - timedelta(dice.choice((0, 1, 2, 9, 40, 3000)))))
+        target = dice.choice([*state.transfers][-12:] or ["none"])
+        kinds = (
+            *[Transfer(id_, *sides, dice.randint(5, 99), value_date=dated)] * 3,
+            Transfer(id_, *sides, 50, flags=F.PENDING, timeout_s=dice.choice((0, 40_000))),
+            Transfer(id_, "", "", 7, flags=F.POST_PENDING | F.KEEP_REST, target_id=target, value_date=dated),
+            Transfer(id_, "", "", 2, flags=F.REVERSAL, target_id=target, value_date=dated),
+        )
+        events.append(dice.choice(kinds))
+    pair.send(*events, after=dice.randrange(1, DAY))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("minutes", "lookup_work", "is_compiled"), [(0, 128, True), (-300, 1, True), (780, 8, False)])
+def test_sums_and_statements_are_the_twins_whatever_is_paid_meanwhile(minutes, lookup_work, is_compiled, monkeypatch):
+    monkeypatch.setattr(report_queries, "_STEP", 4)
+    monkeypatch.setattr(report_queries, "_LOOKUP_WORK", lookup_work)
+    if not is_compiled:
+        monkeypatch.setattr(report_queries, "new_sums", totals.GroupSums)
+    pair, dice, offset = Pair(OnDisk()), Random(minutes), minutes * 60 * 10**9
+    pair.send(Account("bank", "EUR"))
+    pair.send(AuditEvent("ann", "set_day_offset", days.day_offset_setting(minutes)))
+    for _ in range(16):
+        go_on(pair, dice, offset)
+        todo = [partial(go_on, pair, dice, offset)]
+        meanwhile = partial(lambda todo: todo and dice.random() < 0.2 and todo.pop()(), todo)
+        times = [one.timestamp - dice.randrange(2) for one in pair.model.state.transfers.values() if one.timestamp] or [
+            1
+        ]
+        first, last = sorted(days.date_of(dice.choice(times) // DAY - dice.choice((0, 0, 3))) for _ in range(2))
+        name = dice.choice(NAMES[:4])
+        grouped = BalancesQuery(
+            dice.choice(("", "", "c", "c:", "c:d")), dice.randrange(4), limit=dice.choice((None, 3))
+        )
+        queries = [grouped, replace(grouped, at=dice.choice(times)), replace(grouped, value_date=first)]
+        for query in dice.sample([*queries, BalancesQuery(account_id=name, value_date=last)], 4):
+            expected = pair.expected(query, offset)
+            assert pair.lines(query, work_max=dice.choice((20, 1000)), meanwhile=meanwhile) == expected, query
+        asked = ValueQuery(name, dice.choice((None, first, first)), dice.choice((None, last)))
+        moved = sorted(pair.moved(name, offset), key=lambda one: one[0])
+        expected = [one.id for day, one in moved if (asked.date_from or day) <= day <= (asked.date_to or day)]
+        assert pair.statement(asked, dice.choice((1, 3, 100)), meanwhile) == expected, asked
+    assert pair.ledger.boundaries[0].number > 2
+
+
+def opened(**version):
+    pair = Pair(**version)
+    pair.send(*(Account(name, "EUR") for name in NAMES))
+    return pair
+
+
+def test_a_closed_period_keeps_its_figures():
+    pair, dice, day = Pair(), Random(1), days.date_of(FIRST_DAY + 3)
+
+    def figures():
+        queries = BalancesQuery(depth=9, value_date=day), BalancesQuery(depth=9, at=(FIRST_DAY + 4) * DAY - 1)
+        return [*map(pair.lines, queries), *(pair.statement(ValueQuery(name, date_to=day)) for name in NAMES)]
+
+    while pair.ledger.time < (FIRST_DAY + 3) * DAY:
+        go_on(pair, dice)
+    open_figures = figures()
+    pair.send(Transfer("late", "bank", "c", 1, value_date=day), after=DAY)
+    final = figures()
+    pair.send(AuditEvent("ann", "close_period", days.close_period_setting(day)))
+
+    assert pair.send(Transfer("later", "bank", "c", 1, value_date=day)) == ["period_closed"]
+    pair.send(Account("old", "EUR", flags=8, timestamp=(FIRST_DAY + 4) * DAY - 1))
+    pair.ledger.apply(
+        Command(pair.ledger.time + 1, [AuditEvent("ann", "set_day_offset", days.day_offset_setting(600))])
+    )
+    pair.send(Transfer("undone", "", "", 1, flags=F.REVERSAL, target_id="late"))
+    for _ in range(15):
+        go_on(pair, dice)
+    assert figures() == final != open_figures
+
+
+def test_an_instant_is_never_inside_a_chain():
+    pair = opened()
+    pair.send(*(Transfer(f"t{n}", "bank", "c", 1, flags=F.LINKED * (n < 299)) for n in range(300)))
+
+    found = [pair.lines(BalancesQuery("bank", at=pair.ledger.time - ago))[0].balance for ago in (1, 0)]
+
+    assert found == [0, -300]
+
+
+def test_sums_have_no_bound_count_closed_accounts_and_tell_no_match_from_zero():
+    pair = opened()
+    pair.send(*(Transfer(a, a, b, AMOUNT_MAX) for a, b in (("bank", "c"), ("fees", "c:"), (":x", "c::y"))))
+    pair.send(Transfer("end", "c:de:1", "c:de:2", 0, flags=F.PENDING | F.CLOSING_DEBIT))
+
+    assert pair.lines(BalancesQuery("c")) == [GroupTotals("c", "EUR", 7, 0, 0, 0, 3 * AMOUNT_MAX)]
+    assert pair.lines(BalancesQuery("c", at=pair.ledger.time - 4), work_max=4)[0].balance == 0
+    assert pair.lines(BalancesQuery("c:de:")) == [GroupTotals("c:de:", "EUR", 2, 0, 0, 0, 0)]
+    assert pair.lines(BalancesQuery("d")) == pair.lines(BalancesQuery("ç")) == pair.lines(BalancesQuery(at=5)) == []
+
+
+def test_the_work_for_an_old_sum_does_not_grow_with_the_rows_since():
+    pair = opened()
+    then = pair.ledger.time
+    pair.ledger.apply(Command(then + 1, [CreateTransfers([Transfer(f"t{n}", "bank", "c", 1) for n in range(8000)])]))
+
+    assert (pair.lines(BalancesQuery("c", at=then))[0].balance, pair.parts) == (0, 1)
+
+
+def test_nor_do_the_replies_if_each_account_is_a_group(monkeypatch):
+    monkeypatch.setattr(report_queries, "_STEP", 4)
+    monkeypatch.setattr(report_queries, "_LINES_MAX", 4)
+    pair = opened()
+    query = BalancesQuery(depth=9, at=pair.ledger.time)
+    pair.send(*(Transfer(f"t{n}", NAMES[n % 10], NAMES[n % 10 + 1], 1) for n in range(100)))
+
+    assert (pair.lines(query), pair.parts) == (pair.expected(query), 4)
+
+
+def test_an_import_of_the_first_release_that_is_dated_before_an_expiry_counts_at_its_time():
+    pair = opened(version=1)
+    pair.send(Transfer("h", "bank", "c", 5, flags=F.PENDING, timeout_s=1))
+    then = pair.ledger.time + 10
+    pair.send(Transfer("i", "fees", "c:", 7, flags=F.IMPORTED, timestamp=then), after=DAY)
+
+    for query in (BalancesQuery(depth=9, at=at) for at in (then - 1, then, TIME_MAX - 1)):
+        assert pair.lines(query) == pair.expected(query)
+
+
+def test_a_position_holds_on_a_node_that_has_reached_it_until_a_restore():
+    pair, behind = opened(), opened()
+    pair.send(Transfer("t1", "bank", "c", 1))
+    first = pair.sheet(BalancesQuery("c"))
+    pair.send(Transfer("t2", "bank", "c", 1))
+    again = BalancesQuery("c", position=first.position)
+
+    assert pair.sheet(again) == first
+    with pytest.raises(NotCommitted, match="behind"):
+        behind.sheet(again)
+    with pytest.raises(CursorLost, match="restored"):
+        pair.sheet(again, lineage=7)
+
+
+@pytest.mark.parametrize("others", [0, 20], ids=["in memory", "sealed"])
+def test_any_step_of_a_payment_leads_to_all(others):
+    pair = opened(sealed=OnDisk())
+    steps = [
+        Transfer("hold", "c", "bank", 100, flags=F.PENDING),
+        Transfer("more", "", "", 120, flags=F.ADJUST, target_id="hold"),
+        Transfer("part", "", "", 30, flags=F.POST_PENDING | F.KEEP_REST, target_id="hold"),
+        Transfer("refund", "", "", 10, flags=F.REVERSAL, target_id="part"),
+        Transfer("rest", "", "", 20, flags=F.POST_PENDING, target_id="hold"),
+        Transfer("disputed", "", "", 10, flags=F.REVERSAL, target_id="refund"),
+    ]
+    for step in steps:
+        pair.send(step, *(Transfer(f"{step.id}{n}", "c", "bank", 1) for n in range(others)))
+
+    for step in steps:
+        found = run_slices(pair.ledger.queries.related_transfers(step.id, "c"))
+        assert ([one.id for one in found], found[0].captured) == ([one.id for one in steps], 50)
+    assert run_slices(pair.ledger.queries.related_transfers("hold", "fees")) == []

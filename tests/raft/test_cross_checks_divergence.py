@@ -1,0 +1,180 @@
+"""How members notice that one of them has other books (raftpay/raft/cross_checks.py)."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from raftpay.errors import DivergedLedgerError
+from raftpay.raft.cross_checks import DivergenceDetector
+from raftpay.raft.handover import Handover
+from raftpay.raft.messages import TimeoutNow
+from raftpay.raft.node_health import StepAsidePolicy
+from tests.raft.engine_group import FREQUENT, Clock, Lab, simulated_clock
+
+
+@pytest.fixture
+def clock() -> Iterator[Clock]:
+    with simulated_clock() as clock:
+        yield clock
+
+
+class Group:
+    """Three members, of which n1 leads."""
+
+    def __init__(self) -> None:
+        self.members = {
+            name: DivergenceDetector(name, lambda names: len(list(names)) >= 2) for name in ("n1", "n2", "n3")
+        }
+
+    def sample(self, index: int, **digests: int) -> None:
+        for name, divergence in self.members.items():
+            if name in digests:
+                divergence.record_sample(index, digests[name])
+
+    def heartbeat(self, *followers: str) -> list[str]:
+        """To these and back; returns who has stopped."""
+        stopped = []
+        leader = self.members["n1"]
+        for name in followers:
+            try:
+                self.members[name].from_leader(*leader.to_followers())
+                leader.from_follower(name, *self.members[name].to_leader())
+            except DivergedLedgerError as error:
+                stopped.append(str(error).split()[3])
+        return stopped
+
+
+@pytest.fixture
+def group(clock: Clock) -> Group:
+    return Group()
+
+
+def test_members_with_the_same_books_go_on(group: Group, clock: Clock) -> None:
+    for index in range(1, 200):
+        group.sample(index, n1=index, n2=index, n3=index)
+
+        assert group.heartbeat("n2", "n3") == []
+        clock.now_s += 1
+
+    assert group.members["n1"].doubt == ""
+
+
+@pytest.mark.parametrize("wrong", ["n1", "n2", "n3"])
+def test_the_one_that_differs_stops_whether_it_leads_or_not(group: Group, wrong: str) -> None:
+    group.sample(10, **{name: 8 if name == wrong else 7 for name in group.members})
+
+    assert {*group.heartbeat("n2", "n3"), *group.heartbeat("n2", "n3")} == {wrong}
+
+
+def test_one_that_applies_an_entry_late_is_compared_then(group: Group) -> None:
+    group.sample(10, n1=7, n2=7)
+    assert group.heartbeat("n2", "n3", "n2", "n3") == []
+    group.sample(11, n1=1, n2=1)
+    assert group.heartbeat("n2", "n3", "n2", "n3") == []
+
+    group.sample(10, n3=8)
+
+    assert group.heartbeat("n3") == ["n3"]
+
+
+def test_where_two_differ_and_one_is_away_nothing_is_answered_until_it_is_back(group: Group, clock: Clock) -> None:
+    group.sample(10, n1=7, n2=8)
+    assert group.heartbeat("n2") == []
+    clock.now_s += 1.5
+
+    assert group.members["n1"].doubt.startswith("the ledgers of n1, n2 differ after entry 10, and no majority agrees")
+
+    assert group.members["n1"].may_have_diverged
+    assert group.heartbeat("n2") == []
+    assert group.members["n2"].may_have_diverged
+
+    # It comes back by a snapshot, behind the entry in question; the leader goes on taking samples.
+    group.sample(11, n1=5, n2=6, n3=5)
+
+    assert group.heartbeat("n3", "n2") == ["n2"]
+    assert group.members["n1"].doubt == ""
+    assert not group.members["n1"].may_have_diverged
+
+
+def test_where_a_sample_is_a_part_of_the_books_a_doubt_lasts_until_all_was_compared(group: Group, clock: Clock) -> None:
+    def sample(index: int, **digests: int) -> None:
+        for name, digest in digests.items():
+            group.members[name].record_sample(index, digest, 3)
+
+    sample(10, n1=7, n2=8)
+    group.heartbeat("n2")
+    clock.now_s += 1.5
+    for index in (11, 12):
+        sample(index, n1=1, n2=1)
+        assert group.heartbeat("n2") == []
+        assert group.members["n1"].doubt
+
+    sample(13, n1=7, n2=7)  # n2 was restarted
+    group.heartbeat("n2")
+
+    assert group.members["n1"].doubt == ""
+
+
+def test_a_follower_that_is_slow_raises_no_doubt(group: Group, clock: Clock) -> None:
+    group.sample(10, n1=7)
+    group.heartbeat("n2", "n3")
+    clock.now_s += 60
+
+    assert group.members["n1"].doubt == ""
+
+
+def test_no_snapshot_is_made_while_it_may_hold_wrong_books(clock: Clock) -> None:
+    lab = Lab(clock, snapshots=FREQUENT)
+    lab.elect("n1")
+    lab.propose(b"x")
+    lab.run_s(1)
+    lab.kill("n3")
+    both = [lab.members[name] for name in ("n1", "n2")]
+    for digest, member in enumerate(both, 1):
+        member.engine.cross_checks.divergence.record_sample(member.engine.applied_index, digest)
+    lab.run_s(1)
+
+    for member in both:
+        assert member.snapshots is not None
+        member.snapshots.is_wanted = True
+    lab.run_s(3)
+    assert [member.snapshots.index for member in both if member.snapshots is not None] == [0, 0]
+
+    for member in both:
+        member.engine.cross_checks.divergence.record_sample(member.engine.applied_index + 1, 3)
+    lab.run_s(1)
+    assert all(member.snapshots.index > 0 for member in both if member.snapshots is not None)
+
+
+@pytest.mark.parametrize(("size", "gone"), [(3, ["n3"]), (5, ["n3", "n4", "n5"])])
+def test_a_leader_whose_books_are_in_doubt_asks_another_to_lead(clock: Clock, size: int, gone: list[str]) -> None:
+    """Seeds 54000080 and 110000606. Of five, two cannot commit the last entry."""
+    lab = Lab(clock, size=size)
+    leader = lab.elect("n1")
+    lab.run_s(1)
+    for name in gone:
+        lab.kill(name)
+    for digest, member in enumerate(lab.members.values(), 1):
+        member.engine.cross_checks.divergence.record_sample(member.engine.applied_index, digest)
+    lab.propose(b"x")
+    lab.run_s(0.2)
+    handover = Handover(
+        leader, until=None, successors=lambda _: [], health=None, step_aside_policy=StepAsidePolicy("n1", 8)
+    )
+    handover.tick()
+
+    clock.now_s += 10
+    handover.tick()
+
+    assert lab.deliver("n1", "n2") == TimeoutNow(leader.term)
+
+
+def test_the_clock_of_a_member_that_is_gone_counts_no_longer(clock: Clock) -> None:
+    """Seed 52000556: it was wrong, and has been set right since; then the leader's own went wrong in the same way."""
+    lab = Lab(clock)
+    leader = lab.elect("n1")
+    lab.run_s(1)
+
+    lab.kill("n3")
+
+    assert leader.cross_checks.clocks.known == ["n1", "n2"]

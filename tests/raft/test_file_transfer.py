@@ -1,0 +1,150 @@
+"""Files between peers: who is asked, how much is on its way, and what a node gives."""
+
+import pytest
+
+from raftpay.lab.sim.disk import SimDisk
+from raftpay.raft.file_transfer import TIMEOUT_S, FileTransfers, entry_name
+from raftpay.raft.messages import FileChunk, FileFetch, Message
+from raftpay.raft.state_machine import SnapshotOptions
+from raftpay.raft.timing import clock_replaced
+from raftpay.storage.journal import Journal, JournalOptions
+
+NAME = "archive/1.parquet"
+CONTENT = bytes(range(250))
+
+
+class Peers:
+    """Nodes with a disk each; messages between them wait in `sent` until the test delivers them."""
+
+    def __init__(self, *names: str, rate_bytes_s: int = 1 << 30) -> None:
+        self.now_s = 100.0
+        self.sent: list[tuple[str, str, Message]] = []
+        self.disks = {name: SimDisk(seed=number) for number, name in enumerate(names)}
+        self.files = {name: self._node(name, rate_bytes_s) for name in names}
+
+    def _node(self, name: str, rate_bytes_s: int) -> FileTransfers:
+        disk = self.disks[name]
+        journal = Journal.open(disk, JournalOptions(segment_bytes=4096, first_segment_bytes=4096, reserve_bytes=0))
+        options = SnapshotOptions(chunk_bytes=100, rate_bytes_s=rate_bytes_s)
+        others = [other for other in self.disks if other != name]
+        return FileTransfers(
+            journal, disk, options, lambda peer, message: self.sent.append((name, peer, message)), lambda: others
+        )
+
+    def give(self, name: str, content: bytes = CONTENT) -> None:
+        self.disks[name].make_folder("archive")
+        self.disks[name].create(NAME).pwrite(content, 0)
+
+    def deliver(self, *, silent: str = "") -> None:
+        while self.sent:
+            sender, receiver, message = self.sent.pop(0)
+            if silent not in (sender, receiver):
+                self.files[receiver].received(sender, message)
+
+    def fetch(self, name: str, file: str = NAME) -> tuple[bytearray, list[str | None]]:
+        data, givers = bytearray(), list[str | None]()
+
+        def take(chunk: bytes, offset: int) -> None:
+            data[offset:] = chunk
+
+        self.files[name].fetch(file, 1000, take, givers.append, peers=self.files[name].connected())
+        return data, givers
+
+
+def test_a_peer_that_has_none_or_is_silent_is_passed_over() -> None:
+    peers = Peers("n1", "n2", "n3", "n4")
+    peers.give("n4")
+    with clock_replaced(lambda: peers.now_s):
+        data, givers = peers.fetch("n1")
+        peers.deliver(silent="n3")
+        assert givers == []
+
+        peers.now_s += TIMEOUT_S + 1
+        peers.files["n1"].tick()
+        peers.deliver(silent="n3")
+
+    assert (bytes(data), givers) == (CONTENT, ["n4"])
+
+
+@pytest.mark.parametrize(("late_s", "expected"), [(0.01, ["n2"]), (TIMEOUT_S + 1, [])])
+def test_a_request_waits_for_the_way_back_unless_it_has_been_given_up(late_s: float, expected: list[str]) -> None:
+    """Seed 137005218: the answer was dropped, and the follower waited five seconds for it, and five more to retry."""
+    peers, reached = Peers("n1", "n2"), set[str]()
+    peers.give("n2")
+    peers.files["n2"].is_reached = reached.__contains__
+    with clock_replaced(lambda: peers.now_s):
+        _, givers = peers.fetch("n1")
+        peers.deliver()
+        peers.files["n2"].reconnected("n1")  # The other way.
+        assert (peers.sent, givers) == ([], [])
+
+        peers.now_s += late_s
+        reached.add("n1")
+        peers.files["n2"].reconnected("n1")
+        peers.deliver()
+
+    assert givers == expected
+
+
+def test_what_nobody_has_is_said_to_be_nowhere() -> None:
+    peers = Peers("n1", "n2")
+    with clock_replaced(lambda: peers.now_s):
+        _, givers = peers.fetch("n1", entry_name(7, 1))
+        peers.deliver()
+
+    assert givers == [None]
+
+
+def test_an_entry_is_given_for_its_index_and_term_only() -> None:
+    peers = Peers("n1", "n2")
+    peers.files["n2"].journal.append(1, 3, b"payload")
+    with clock_replaced(lambda: peers.now_s):
+        right, _ = peers.fetch("n1", entry_name(1, 3))
+        wrong, givers = peers.fetch("n1", entry_name(1, 2))
+        peers.deliver()
+
+    assert (bytes(right), bytes(wrong), givers) == (b"payload", b"", [None])
+
+
+def test_a_node_gives_no_more_than_its_rate_and_to_all_in_turns() -> None:
+    peers = Peers("n1", "n2", "n3", rate_bytes_s=100)
+    peers.give("n1", CONTENT + CONTENT)
+    with clock_replaced(lambda: peers.now_s):
+        for asker in ("n2", "n3"):
+            for offset in (0, 100, 200):
+                peers.files["n1"].received(asker, FileFetch(NAME, offset, 100))
+        given = {0.0: len(peers.sent)}
+        for _ in range(6):
+            peers.now_s += 1.0
+            peers.files["n1"].tick()
+            given[peers.now_s - 100.0] = len(peers.sent)
+
+    assert [receiver for _, receiver, _ in peers.sent] == ["n2", "n2", "n3", "n2", "n3", "n3"]
+    assert all(count <= 2 + seconds for seconds, count in given.items()), given
+
+
+@pytest.mark.parametrize("size", [0, 1 << 20])
+def test_a_file_that_is_longer_than_expected_is_refused(size: int) -> None:
+    peers = Peers("n1", "n2")
+    with clock_replaced(lambda: peers.now_s):
+        data, givers = peers.fetch("n1")
+        peers.files["n1"].received("n2", FileChunk(NAME, 0, size, b""))
+
+    assert (bytes(data), givers) == (b"", [None])
+
+
+def test_a_file_that_became_shorter_is_asked_of_the_next_peer() -> None:
+    """A repaired one may be packed otherwise. Asking again would break one connection after another."""
+    peers = Peers("n1", "n2", "n3")
+    peers.give("n2", CONTENT[:150])
+    peers.give("n3")
+    data, givers = bytearray(CONTENT[:200]), list[str | None]()
+
+    def take(chunk: bytes, offset: int) -> None:
+        data[offset:] = chunk
+
+    with clock_replaced(lambda: peers.now_s):
+        peers.files["n1"].fetch(NAME, 1000, take, givers.append, peers=["n2", "n3"], have_bytes=200)
+        peers.deliver()
+
+    assert (bytes(data), givers) == (CONTENT, ["n3"])

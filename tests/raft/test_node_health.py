@@ -1,0 +1,88 @@
+"""Who is sick, and when a leader steps aside: seconds of figures in, successors out."""
+
+from itertools import count
+
+import pytest
+from msgspec.structs import replace
+
+from raftpay.raft.messages import HealthStats, LinkStats
+from raftpay.raft.node_health import SLOW_DISK, SLOW_LINKS, STARVED, HealthSurvey, StepAsidePolicy
+
+WELL = HealthStats(late_s=0.0005, busy=0.1, fsync_s=0.001)
+NEAR, SLOW, FAR = LinkStats(0.0002, 0.0002, 0.0004), LinkStats(0.05, 0.0002, 0.051), LinkStats(0.05, 0.05, 0.051)
+LOSSY, WAITING = LinkStats(0.0002, 0.0002, 0.2), LinkStats(0.02, 0.0002, 0.09)
+HUNGRY = {"stalled": 0.8, "late_s": 0.06}
+
+
+def survey(links=None, size=3, **figures) -> HealthSurvey:
+    """links: by the two digits of a pair. figures: by node, where it is not well."""
+    names = [f"n{number}" for number in range(1, size + 1)]
+
+    def links_of(name: str) -> dict[str, LinkStats]:
+        pairs = {other: "".join(sorted(name[1] + other[1])) for other in names if other != name}
+        return {other: (links or {}).get(pair, NEAR) for other, pair in pairs.items()}
+
+    return HealthSurvey({name: replace(WELL, links=links_of(name), **figures.get(name, {})) for name in names}, names)
+
+
+CASES = {
+    "starved": (survey(n1=HUNGRY), STARVED, ["n2", "n3"]),
+    "slow links": (survey({"12": SLOW, "13": SLOW}), SLOW_LINKS, ["n2", "n3"]),
+    "lossy links": (survey({"12": LOSSY, "13": LOSSY}), SLOW_LINKS, ["n2", "n3"]),
+    "slow disk": (survey(n1={"fsync_s": 0.02}), SLOW_DISK, ["n2", "n3"]),
+    "a peer is sick in another way": (survey(n1=HUNGRY, n2={"fsync_s": 0.05}), STARVED, ["n3"]),
+    "two of three disks": (survey(n1={"fsync_s": 0.05}, n2={"fsync_s": 0.05}), "", []),
+    "three of four links": (survey({"12": SLOW, "13": SLOW, "14": SLOW}, size=5), SLOW_LINKS, ["n2", "n3", "n4", "n5"]),
+    "two of four links": (survey({"12": SLOW, "13": SLOW}, size=5), "", []),
+    "one of two links": (survey({"12": SLOW}), "", []),
+    "far": (survey({"12": FAR, "13": FAR}), "", []),
+    "the whole network": (survey({"12": SLOW, "13": SLOW, "23": SLOW}), SLOW_LINKS, []),
+    "the whole machine": (survey(n1=HUNGRY, n2={"stalled": 0.4}, n3={"stalled": 0.3}), "", []),
+    "all disks": (survey(n1={"fsync_s": 0.06}, n2={"fsync_s": 0.03}, n3={"fsync_s": 0.02}), "", []),
+    "busy": (survey({"12": WAITING, "13": WAITING}, n1={"late_s": 0.04, "busy": 0.6, "stalled": 0.3}), "", []),
+    "writing bulk": (survey(n1={"fsync_s": 0.02, "sent_bytes_s": 10**7}), "", []),
+    "peers of an older release": (HealthSurvey({"n1": replace(WELL, stalled=0.9)}, ["n1", "n2", "n3"]), "", []),
+}
+
+
+@pytest.mark.parametrize(("seen", "sickness", "better"), CASES.values(), ids=CASES)
+def test_a_node_is_judged_against_its_peers_and_its_past(seen: HealthSurvey, sickness: str, better: list[str]) -> None:
+    assert (seen.sickness("n1"), seen.better_than("n1")) == (sickness, better)
+
+
+def asides(is_starved, seconds: int) -> list[int]:
+    """When leadership moves among three nodes. is_starved: of the leader, by the second and its seconds in office."""
+    nodes = {name: StepAsidePolicy(name, 8.0) for name in ("n1", "n2", "n3")}
+    leader, moves = "n1", []
+    nodes[leader].begin_term(0)
+    for now_s in range(1, seconds):
+        figures = {name: dict(zip(("aside_s", "is_resting"), nodes[name].told(now_s), strict=True)) for name in nodes}
+        figures[leader] |= HUNGRY if is_starved(now_s, now_s - max([0, *moves])) else {}
+        if successors := nodes[leader].successors(survey(**figures), now_s):
+            nodes[leader].stepped_aside(now_s)
+            leader = successors[0]
+            nodes[leader].begin_term(now_s)
+            moves.append(now_s)
+    return moves
+
+
+def test_short_spells_move_nothing() -> None:
+    assert asides(lambda now_s, _: now_s % 10 < 5, 600) == []
+
+
+def test_each_new_fault_is_healed_soon_but_not_right_after_another() -> None:
+    assert asides(lambda _, in_office_s: in_office_s > 4, 100) == [10, 30, 50, 70, 90]
+
+
+def test_leadership_moves_ever_more_rarely_if_whoever_leads_is_starved() -> None:
+    assert asides(lambda *_: True, 3600) == [8, 128, 608, 1088, 3008]
+
+
+def test_a_node_rests_for_longer_each_time_that_it_steps_aside() -> None:
+    node, rests_s = StepAsidePolicy("n1", 8.0), []
+
+    for at_s in (0, 1000, 2000, 20_000):
+        node.stepped_aside(at_s)
+        rests_s.append(next(rest_s for rest_s in count() if not node.told(at_s + rest_s)[1]))
+
+    assert rests_s == [32, 128, 512, 32]

@@ -1,0 +1,285 @@
+"""Two ledgers with a common past, compared by `raftpay reconcile` and, in the plainest way, here."""
+
+import csv
+from io import StringIO
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from raftpay.app.json_lines import event_in, line_of
+from raftpay.ledger import (
+    TIME_MAX,
+    Account,
+    AuditEvent,
+    Command,
+    CreateAccounts,
+    CreateTransactions,
+    CreateTransferResult,
+    CreateTransfers,
+    Ledger,
+    Operate,
+    OperatorAction,
+    Transfer,
+    TransferFlag,
+    TransferQuery,
+    TransferRecord,
+)
+from raftpay.ledger.slices import run_slices
+from raftpay.payments.csv_export import PAYMENT_COLUMNS, payment_line
+from raftpay.payments.ids import next_id
+from raftpay.payments.register import CURRENCY, FILES, RUNS, register_record
+from raftpay.reconcile.comparison import (
+    UNSAFE_TO_RESEND,
+    TransferFate,
+    TransferFinding,
+    as_sent,
+    compare_transfers,
+    transaction_as_sent,
+)
+from tests.ledger.random_commands import SECOND, CommandMaker
+from tests.ledger.real import RealState
+from tests.payments.file_reader import read
+
+
+class Told(RealState):
+    """A ledger to send commands to."""
+
+    def __init__(self) -> None:
+        super().__init__(Ledger(), page_limit=1000)
+
+    def apply(self, command: Command) -> None:
+        self.ledger.apply(command)
+
+    def results(self, transfers: list[Transfer]) -> list[CreateTransferResult]:
+        """Send these transfers one by one."""
+        commands = ([CreateTransfers([transfer])] for transfer in transfers)
+        answers = [self.ledger.apply(Command(self.ledger.time + 1, command))[0] for command in commands]
+        return [CreateTransferResult(answer.results[0]) for answer in answers]
+
+    def transfers(self) -> dict[str, TransferRecord]:
+        return {record.id: record for record in self.query_transfers(TransferQuery())}
+
+
+def histories(seed: int) -> tuple[Told, Told]:
+    """The books of before, and those of now: they lack the last commands, and have others, some of them repeated."""
+    dice, maker = Random(seed), CommandMaker(has_long_batches=True)
+    old, new = Told(), Told()
+    first, lost_after = maker.first_command(), dice.randrange(60)
+    old.apply(first)
+    new.apply(first)
+    for number in range(60):
+        maker.time, maker.created = old.ledger.time, list(map(as_sent, old.transfers().values()))
+        command = maker.command(dice)
+        old.apply(command)
+        if number < lost_after:
+            new.apply(command)
+    for _ in range(dice.randrange(30)):
+        maker.time = max(old.ledger.time, new.ledger.time) + SECOND
+        new.apply(maker.command(dice))
+    return old, new
+
+
+def compare(old: Told, new: Told, *, certain_until: int = TIME_MAX) -> list[TransferFinding]:
+    return list(compare_transfers(old.ledger, new.ledger, certain_until=certain_until, now_ns=old.ledger.time))
+
+
+def content(record: TransferRecord) -> TransferRecord:
+    return replace(record, timestamp=0, pending_status="", by="")
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_every_transfer_that_is_missing_or_was_made_again_is_found(seed: int) -> None:
+    old, new = histories(seed)
+    then, now = old.transfers(), new.transfers()
+
+    found = compare(old, new)
+
+    refused = run_slices(old.ledger.queries.failed_among(sorted(now.keys() - then.keys())))
+    wholes = run_slices(old.ledger.queries.failed_among(sorted({one.transaction_id for one in now.values()} - {""})))
+    refused |= {id_ for id_ in now.keys() - then.keys() if now[id_].transaction_id in wholes}
+    changed = [id_ for id_, record in then.items() if id_ not in now or now[id_].timestamp != record.timestamp]
+    assert [finding.then.id for finding in found if finding.then is not None] == changed
+    assert {finding.record.id for finding in found if finding.then is None} == refused
+    assert [finding.record.id for finding in found if finding.fate is TransferFate.AGAIN] == [
+        id_ for id_ in changed if id_ in now and content(now[id_]) == content(then[id_])
+    ]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_file_makes_lost_payments_once_whoever_else_sends_them(seed: int) -> None:
+    old, new = histories(seed)
+    lost = [finding.record for finding in compare(old, new) if finding.fate is TransferFate.LOST]
+    lost = [record for record in lost if not record.metadata and not record.transaction_id]
+    file = StringIO(newline="")
+    csv.writer(file).writerows([PAYMENT_COLUMNS, *(payment_line(as_sent(record)) for record in lost)])
+    sheet = read(file.getvalue().encode())
+
+    paid = [event for batch in sheet for event in batch.events if isinstance(event, Transfer)]
+    first = new.results(paid)
+    again = new.results([as_sent(record) for record in lost])
+
+    assert [event.id for event in paid] == [record.id for record in lost]
+    for before, after in zip(first, again, strict=True):
+        assert not before.wire_name.startswith("exists"), before
+        assert (after is CreateTransferResult.EXISTS) == (before is CreateTransferResult.CREATED), (before, after)
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_the_line_of_a_transaction_is_a_retry_of_it(seed: int) -> None:
+    ledger = histories(seed)[0].ledger
+    ids = {record.transaction_id: None for record in ledger.query_transfers(TransferQuery(limit=2000)).items}
+    made = [record for record in ledger.lookup_transactions(list(ids)) if record is not None]
+    sent = [event_in(line_of(transaction_as_sent(record))) for record in made]
+
+    (answer,) = ledger.apply(Command(ledger.time + 1, [CreateTransactions(sent)]))
+
+    assert made
+    assert [
+        (one, number) for one, number in zip(sent, answer.results, strict=True) if number != CreateTransferResult.EXISTS
+    ] == []
+
+
+def test_what_may_never_have_been_made_is_left_to_a_person() -> None:
+    old, new = Told(), Told()
+    for told in (old, new):
+        told.ledger.apply(Command(1, [CreateAccounts([Account("ann", "EUR"), Account("ben", "EUR")])]))
+    old.results([Transfer("certain", "ann", "ben", 1)])
+    committed = old.ledger.time
+    old.results([Transfer("doubtful", "ann", "ben", 2)])
+
+    found = compare(old, new, certain_until=committed)
+
+    assert [(finding.record.id, finding.fate) for finding in found] == [
+        ("certain", TransferFate.LOST),
+        ("doubtful", TransferFate.DECIDE),
+    ]
+
+
+def test_the_last_transfer_of_a_linked_chain_is_not_paid_alone() -> None:
+    old, new = Told(), Told()
+    for told in (old, new):
+        told.ledger.apply(Command(1, [CreateAccounts([Account("ann", "EUR"), Account("ben", "EUR")])]))
+    chain = [Transfer("sale", "ann", "ben", 9, flags=TransferFlag.LINKED), Transfer("fee", "ben", "ann", 1)]
+    old.apply(Command(10, [CreateTransfers([*chain, Transfer("other", "ann", "ben", 2)])]))
+
+    found = compare(old, new)
+
+    assert [(one.fate, one.why in UNSAFE_TO_RESEND) for one in found] == [
+        *[(TransferFate.DECIDE, True)] * 2,
+        (TransferFate.LOST, False),
+    ]
+
+
+def test_an_act_directly_after_the_recovery_point_is_listed() -> None:
+    """The ledger records it with the time of the event before, which both books have."""
+    old, new = Told(), Told()
+    for told in (old, new):
+        told.ledger.apply(Command(1, [CreateAccounts([Account("ann", "EUR"), Account("ben", "EUR")])]))
+        told.results([Transfer("kept", "ann", "ben", 1)])
+    old.ledger.apply(
+        Command(old.ledger.time + 1, [AuditEvent("eve", "freeze ann", Operate(OperatorAction.FREEZE, "ann"))])
+    )
+
+    (found,) = compare(old, new)
+
+    assert (found.fate, found.record.reference) == (TransferFate.DECIDE, "eve freeze ann")
+
+
+def test_an_import_that_was_repeated_hides_nothing_before_it() -> None:
+    """It has the same time in both books."""
+    old, new = Told(), Told()
+    for told in (old, new):
+        told.ledger.apply(Command(1, [CreateAccounts([Account("ann", "EUR"), Account("ben", "EUR")])]))
+    old.results([Transfer("lost", "ann", "ben", 1)])
+    for told in (old, new):
+        told.ledger.apply(Command(1_000, []))
+        told.results([Transfer("import", "ann", "ben", 2, flags=TransferFlag.IMPORTED, timestamp=999)])
+
+    assert [(finding.record.id, finding.fate) for finding in compare(old, new)] == [("lost", TransferFate.LOST)]
+
+
+# Transfers made before the recovery and lost, those made since, and what is said of the lost ones. Both books have the
+# reservation "hold" of 5 from ann to ben.
+HOLD = Transfer("hold", "ann", "ben", 5, flags=TransferFlag.PENDING)
+POST = Transfer("post", "", "", None, flags=TransferFlag.POST_PENDING, target_id="hold")
+VOID = Transfer("void", "", "", None, flags=TransferFlag.VOID_PENDING, target_id="hold")
+PAID = Transfer("paid", "ann", "ben", 7)
+
+
+@pytest.mark.parametrize(
+    ("lost", "since", "said"),
+    [
+        ([POST], [], [(TransferFate.DECIDE, "hold")]),
+        ([VOID], [], [(TransferFate.DECIDE, "hold")]),
+        ([POST], [replace(POST, id="post-2")], [(TransferFate.OTHERWISE, None)]),
+        ([POST], [VOID], [(TransferFate.DECIDE, None)]),
+        ([VOID], [POST], [(TransferFate.OTHERWISE, None)]),
+        ([replace(HOLD, id="h2"), replace(POST, target_id="h2")], [], [(TransferFate.DECIDE, None)] * 2),
+        ([replace(HOLD, id="h2"), replace(VOID, target_id="h2")], [], [(TransferFate.NOTHING, None)] * 2),
+        ([PAID], [PAID], [(TransferFate.AGAIN, None)]),
+        ([PAID], [replace(PAID, amount=8)], [(TransferFate.OTHERWISE, None)]),
+        ([PAID], [replace(PAID, id="paid-2")], [(TransferFate.DECIDE, None)]),
+        # `raftpay pay --retry-refused` gives a refused payment an id of its own.
+        ([PAID], [replace(PAID, id=next_id("paid"))], [(TransferFate.AGAIN, None)]),
+    ],
+)
+def test_what_is_said_of_a_lost_transfer(
+    lost: list[Transfer], since: list[Transfer], said: list[tuple[TransferFate, str | None]]
+) -> None:
+    old, new = Told(), Told()
+    for told in (old, new):
+        told.ledger.apply(Command(1, [CreateAccounts([Account("ann", "EUR"), Account("ben", "EUR")])]))
+        assert told.results([HOLD]) == [CreateTransferResult.CREATED]
+    assert set(old.results(lost)) == {CreateTransferResult.CREATED}
+    new.ledger.apply(Command(SECOND, []))
+    assert set(new.results(since)) <= {CreateTransferResult.CREATED}
+
+    found = compare(old, new)
+
+    assert [(finding.fate, finding.hold and finding.hold.id) for finding in found] == said
+
+
+@pytest.mark.parametrize(("lost", "fate"), [(POST, TransferFate.DECIDE), (VOID, TransferFate.NOTHING)])
+def test_a_reservation_that_is_due_expires_before_anybody_can_post_it(lost: Transfer, fate: TransferFate) -> None:
+    """Closed books have no time: it is pending until they are opened."""
+    old, new = Told(), Told()
+    for told in (old, new):
+        told.ledger.apply(Command(1, [CreateAccounts([Account("ann", "EUR"), Account("ben", "EUR")])]))
+        told.results([replace(HOLD, timeout_s=600)])
+    assert old.results([lost]) == [CreateTransferResult.CREATED]
+
+    (found,) = compare_transfers(old.ledger, new.ledger, certain_until=TIME_MAX, now_ns=601 * SECOND)
+
+    assert (found.fate, found.hold, found.why in UNSAFE_TO_RESEND) == (fate, None, fate is TransferFate.DECIDE)
+
+
+@pytest.mark.parametrize(
+    ("now", "fates"),
+    [
+        (
+            "c0ffee 3 0 2 2026-03/wages.csv",
+            [TransferFate.OTHERWISE, TransferFate.DECIDE, TransferFate.DECIDE, TransferFate.DECIDE],
+        ),
+        (
+            "c0ffee 3 0 2 2026-02/copy.csv",
+            [TransferFate.OTHERWISE, TransferFate.AGAIN, TransferFate.LOST, TransferFate.AGAIN],
+        ),
+    ],
+)
+def test_the_wages_of_march_do_not_pass_for_those_of_february(now: str, fates: list[TransferFate]) -> None:
+    """Both were the second run of their file, and so have the same ids."""
+    old, new = Told(), Told()
+    wages = [Transfer(f"c0ffee:2:{line}", "ann", "ben", line) for line in (2, 3)]
+    retry = Transfer(next_id("c0ffee:2:4"), "ann", "ben", 4)
+    accounts = [Account("ann", "EUR"), Account("ben", "EUR"), Account(FILES, CURRENCY), Account(RUNS, CURRENCY)]
+    for told in (old, new):
+        told.ledger.apply(Command(1, [CreateAccounts(accounts)]))
+    old.results([register_record("run:c0ffee:2", "c0ffee 3 0 2 2026-02/wages.csv"), *wages, retry])
+    new.ledger.apply(Command(SECOND, []))
+    new.results([register_record("run:c0ffee:2", now), wages[0], retry])
+
+    found = compare(old, new)
+
+    assert [finding.fate for finding in found] == fates
+    assert ("2026-02/wages.csv" in found[0].why) == (TransferFate.DECIDE in fates)

@@ -1,0 +1,384 @@
+"""`reconcile --apply` on two ledgers with a common past."""
+
+from contextlib import suppress
+from functools import partial
+from random import Random
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from raftpay.errors import OutcomeUnknown
+from raftpay.history.archive import Archive
+from raftpay.history.queries import SealedFiles
+from raftpay.lab.sim.disk import SimDisk
+from raftpay.ledger import (
+    TIME_MAX,
+    Access,
+    Account,
+    AccountFlag,
+    AccountsQuery,
+    AuditEvent,
+    Command,
+    Condition,
+    CreateAccounts,
+    CreateTransactions,
+    CreateTransfers,
+    Ledger,
+    Operate,
+    OperatorAction,
+    SetSetting,
+    Transaction,
+    Transfer,
+    TransferFlag,
+    TransferQuery,
+    UpdateAccount,
+)
+from raftpay.ledger.command_codec import read_command
+from raftpay.ledger.rules.replays import AHEAD, MALFORMED
+from raftpay.ledger.slices import run_slices
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.ledger.types import ReplaySteps, SpendId, Step
+from raftpay.money.units import setting_of
+from raftpay.payments.register import CURRENCY, FILES, RUNS, register_record
+from raftpay.reconcile import planner, replay
+from raftpay.reconcile.mistakes import MistakeFilter
+from raftpay.reconcile.planner import PlanOptions, all_missing, events_since
+from raftpay.reconcile.replay import replay_plan, summarize_plan
+from raftpay.reconcile.report import reconcile
+from tests.history.histories import PLAIN, run
+from tests.ledger.random_commands import SECOND, CommandMaker
+from tests.ledger.sealed_in_memory import SealedInMemory
+
+SIZES = WindowSizes(3, 7)
+
+
+class Live:
+    """A ledger with the methods of a client. It seals all that it can. dice: lose requests and replies, and repeat."""
+
+    def __init__(self, dice=None):
+        self.sealed, self.dice = SealedInMemory(), dice
+        self.ledger = Ledger(self.sealed, sizes=SIZES)
+
+    def __getattr__(self, name):
+        return getattr(self.ledger, name)
+
+    def apply(self, command, **how):
+        answers = self.ledger.apply(read_command(b"\5" + msgspec.msgpack.encode(command)), **how)
+        for segment in self.ledger.segments():
+            self.sealed.seal(segment.rows())
+            self.ledger.drop_before(segment.number + 1)
+        return answers
+
+    def lookup_refusals(self, ids):
+        return run_slices(self.ledger.queries.lookup_refusals(ids, None))
+
+    def changes(self, after, *, follow):
+        return events_since(self.ledger, 0 if after == "start" else int(after[1:]))
+
+    def replay(self, steps, *, planned_at):
+        luck = self.dice.random() if self.dice else 1
+        for _ in range(0 if luck < 0.05 else 2 if luck < 0.1 else 1):
+            (answer,) = send(self, ReplaySteps(steps, planned_at, "operator"))
+        if luck < 0.05 or 0.1 <= luck < 0.15:
+            raise OutcomeUnknown("interrupted")
+        return answer.timestamp, bytes(answer.results)
+
+
+def send(ledger, *requests, after=1):
+    asked = [CreateTransfers([one], "app") if isinstance(one, Transfer) else one for one in requests]
+    return ledger.apply(Command(ledger.time + after, asked))
+
+
+def applied(old, new, *, keeps_going=False, **choices):
+    """What was refused, and the plan afterwards."""
+    plan = partial(
+        all_missing, old, None, new, PlanOptions(**{"certain_until": TIME_MAX, "now_ns": new.time, **choices})
+    )
+    refused = replay_plan(plan, new, planned_at=new.time, keeps_going=keeps_going)
+    return refused, summarize_plan(plan(), with_ids=True)
+
+
+def cut_history(seed, kind=CommandMaker):
+    """The old ledger, the new one with its first commands, and all ids that were sent."""
+    dice, maker = Random(seed), kind(has_long_batches=seed % 4 == 2)
+    old, new, cut, command = Ledger(sizes=SIZES), Live(dice), dice.randrange(60), maker.first_command()
+    for number in range(60):
+        named = (by_somebody(one, dice) if isinstance(one, Operate) else one for one in command.requests)
+        command = Command(command.time, [replace(one, by=one.by or "cy") for one in named])
+        for ledger in (old, new) if number < cut else (old,):
+            ledger.apply(command)
+        maker.time, maker.next_expiry = old.time, old.next_expiry
+        maker.created = old.query_transfers(TransferQuery(limit=2000)).items
+        maker.pending = [one for one in maker.created if one.pending_status == "pending"]
+        command = maker.command(dice)
+    # In the outage, holds expire.
+    reopened = old.time + dice.choice((1, SECOND, 60 * SECOND))
+    for ledger in (old, new):
+        ledger.apply(Command(reopened, []))
+    return old, new, [*maker.sent, *(one.id for one in maker.wholes)]
+
+
+def by_somebody(change, dice):
+    return dice.choice((change, AuditEvent("eve", f"{change.action.name.lower()} {change.account_id}", change)))
+
+
+def story(ledger, lapsed):
+    """All events but expiries, without the times that a replay cannot keep. lapsed: holds that the outage has ended."""
+    for event in events_since(ledger, 0):
+        if event.kind == "hold.expired" or event.act.startswith("reconcile") or " " in event.account_id:
+            continue
+        if (one := event.transfer) and one.target_id in lapsed:
+            amount = 0 if one.flags & TransferFlag.VOID_PENDING else one.amount
+            flags = one.flags & ~int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
+            yield replace(one, flags=flags, target_id="", amount=amount, timestamp=0)
+        elif one:
+            yield replace(one, timestamp=0)
+        elif event.account:
+            yield replace(event.account, created_at=0)
+        elif event.transaction:
+            yield replace(event.transaction, legs=[leg.id for leg in event.transaction.legs], timestamp=0, balances={})
+        else:
+            yield replace(event, sequence=0, cursor="")
+
+
+def accounts(ledger):
+    found = ledger.list_accounts(AccountsQuery(limit=1000)).items
+    return [replace(one, created_at=0) for one in found if " " not in one.id]
+
+
+def holds(ledger):
+    ids = [event.transfer.id for event in events_since(ledger, 0) if event.kind == "hold.placed"]
+    return {one.id: one.pending_status for one in ledger.lookup_transfers(ids)}
+
+
+@pytest.mark.parametrize("seed", [*range(30), 115])
+def test_any_history_cut_anywhere_comes_back_however_often_that_is_interrupted(seed, monkeypatch):
+    monkeypatch.setattr(replay, "_EVENTS_MAX", (1, 4, 1000)[seed % 3])
+    monkeypatch.setattr(planner, "_ASKED_MAX", (3, 400)[seed % 2])
+    old, new, ids = cut_history(seed)
+    lapsed = {id_: status for id_, status in holds(new.ledger).items() if status == "expired"}
+
+    ended, now_ns = None, new.time
+    while ended is None:
+        with suppress(OutcomeUnknown):
+            ended = applied(old, new, now_ns=now_ns)
+    digest = new.state_digest()
+
+    assert ended == applied(old, new, now_ns=now_ns) == ([], replay.PlanSummary(omitted=ended[1].omitted))
+    assert new.state_digest() == digest
+    assert (accounts(new), dict(new.access), holds(new.ledger)) == (accounts(old), old.access, holds(old) | lapsed)
+    voids = [one.transfer for one in events_since(old, 0) if one.kind == "hold.voided"]
+    needless = {one.id for one in voids if one.target_id in lapsed and new.lookup_transfers([one.id]) == [None]}
+    assert set(named(ended[1].omitted)) == needless
+    assert [*story(new.ledger, ())] == [one for one in story(old, lapsed) if getattr(one, "id", "") not in needless]
+    assert run_slices(new._history.refusals(ids)) == run_slices(old._history.refusals(ids))
+    assert reconcile(old, new, certain_until=TIME_MAX, now_ns=now_ns).is_good
+    restarted = Ledger(new.sealed, sizes=SIZES)
+    restarted.load(new.snapshot().chunks())()
+    assert restarted.state_digest() == digest
+
+
+ACCOUNTS = [
+    Account("ann", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS),
+    *(Account(name, "EUR") for name in ("bank", "ben", "dan", "eve")),
+    *(Account(name, CURRENCY) for name in (FILES, RUNS)),
+]
+PAID, OTHER = Transfer("paid", "ann", "ben", 100), Transfer("other", "dan", "eve", 1)
+HOLD = Transfer("hold", "ann", "ben", 100, flags=TransferFlag.PENDING)
+POST = Transfer("post", "", "", 30, flags=TransferFlag.POST_PENDING, target_id="hold")
+SPENT = Transfer("spent", "ann", "bank", 1)
+FREEZE = AuditEvent("eve", "freeze ben", Operate(OperatorAction.FREEZE, "ben"))
+GRANT = AuditEvent("root", "add_access shop payer", Access("shop", "payer", b"1"))
+REVOKE = AuditEvent("root", "remove_access app", Access("app", ""))
+
+
+def parted(lost, since=(), *, shared=()):
+    """Ann has 100 in both."""
+    old, new = Ledger(), Live()
+    for ledger in (old, new):
+        send(ledger, CreateAccounts(ACCOUNTS), Transfer("funds", "bank", "ann", 100), *shared)
+    send(old, *lost)
+    send(new, *since, after=60 * SECOND)
+    return old, new
+
+
+def named(items):
+    return [item.ids[0] for item in items]
+
+
+def has(ledger, *ids):
+    return [one.id for one in ledger.lookup_transfers(ids) if one]
+
+
+@pytest.mark.parametrize(
+    "lost",
+    [
+        PAID,
+        replace(PAID, flags=TransferFlag.BALANCING_DEBIT),
+        CreateTransfers([Transfer("fee", "ben", "bank", 1, flags=TransferFlag.LINKED), PAID]),
+        CreateTransactions([Transaction("sale", [Transfer("fee", "ben", "bank", 1), PAID])]),
+        CreateTransactions([Transaction("sale", [replace(PAID, amount=2)], [Condition("ann", 98)])]),
+    ],
+)
+def test_it_stops_before_a_refusal_and_goes_on_when_the_money_is_there(lost):
+    old, new = parted([lost, OTHER], [SPENT])
+
+    refused, _ = applied(old, new)
+    assert (len(refused), has(new, "fee", "paid", "other"), new.lookup_refusals(["paid", "sale"])) == (1, [], [0, 0])
+
+    applied(old, new, keeps_going=True)
+    assert has(new, "fee", "paid", "other") == ["other"]
+
+    send(new, Transfer("more", "bank", "ann", 1))
+    assert (applied(old, new), has(new, "paid")) == (([], replay.PlanSummary()), ["paid"])
+
+
+@pytest.mark.parametrize(
+    ("lost", "since", "choices", "left", "omitted", "back"),
+    [
+        ([PAID], [PAID], {}, [], [], ["paid"]),
+        ([SPENT], [replace(SPENT, id="instead")], {}, ["spent"], [], []),
+        ([SPENT], [replace(SPENT, id="instead")], {"include": ["sp*"]}, [], [], ["spent"]),
+        ([PAID], [], {"certain_until": 0, "include": ["other"]}, ["paid"], [], []),
+        ([PAID], [replace(PAID, amount=101)], {"include": ["*"]}, ["paid"], [], []),
+        ([HOLD, POST], [], {"skip": ["hold"]}, [], ["hold", "post"], []),
+        ([HOLD, POST], [replace(HOLD, amount=99)], {"include": ["*"]}, ["hold", "post"], [], ["hold"]),
+        ([HOLD, POST], [HOLD, replace(POST, id="instead")], {"include": ["*"]}, ["post"], [], ["hold"]),
+        ([replace(PAID, amount=101)], [PAID], {}, ["paid"], [], ["paid"]),
+    ],
+)
+def test_what_may_be_paid_twice_is_left_to_a_person(lost, since, choices, left, omitted, back):
+    old, new = parted([*lost, OTHER], since)
+
+    _, rest = applied(old, new, **choices)
+
+    assert (named(rest.left), named(rest.omitted)) == (left, omitted)
+    assert has(new, "paid", "spent", "hold", "post", "other") == [*back, "other"]
+
+
+@pytest.mark.parametrize(
+    ("include", "left"), [([], ["on", "ben", "shop"]), (["*", "paid", "fee"], ["on"]), (["on", "*"], [])]
+)
+def test_a_mistake_never_comes_back_nor_unasked_what_may_belong_to_it(include, left):
+    chain = CreateTransfers([Transfer("fee", "ann", "bank", 0, flags=TransferFlag.LINKED), PAID])
+    refund = Transfer("refund", "", "", 1, flags=TransferFlag.REVERSAL, target_id="paid")
+    old, new = parted([chain, refund, Transfer("on", "ben", "bank", 5), OTHER, FREEZE, GRANT, REVOKE])
+
+    _, rest = applied(old, new, mistake_filter=lambda: MistakeFilter(["paid"]), include=include)
+
+    assert (named(rest.left), named(rest.omitted), has(new, "fee", "paid", "other")) == (
+        left,
+        ["fee", "refund"],
+        ["other"],
+    )
+    assert ("shop" in new.access, new.access["app"].role) == (bool(include), "")
+
+
+def test_what_was_decided_since_stands():
+    thaw = AuditEvent("eve", "unfreeze ben", Operate(OperatorAction.UNFREEZE, "ben"))
+    ended = AuditEvent("root", "remove_access shop", Access("shop", ""))
+    regranted = replace(GRANT, change=Access("shop", "payer", b"2"))
+    old, new = parted([thaw, GRANT, ended], [FREEZE, regranted], shared=[FREEZE])
+
+    _, rest = applied(old, new)
+
+    assert (named(rest.omitted), rest.left) == (["ben", "shop", "shop"], [])
+    assert (new.lookup_accounts(["ben"])[0].status, new.access["shop"]) == ("frozen", regranted.change)
+
+
+def test_a_capture_is_paid_although_its_hold_expired_in_the_outage():
+    old, new = parted([POST], shared=[replace(HOLD, timeout_s=10)])
+
+    assert applied(old, new) == ([], replay.PlanSummary())
+    assert any(send(new, POST)[0].results)
+    assert accounts(new) == accounts(old)
+
+
+def test_a_file_does_not_pass_for_paid_while_one_of_its_payments_is_missing():
+    for since in (SPENT, replace(PAID, id="instead")):
+        old, new = parted([register_record("run:f:1", "f 2 1 1 /f.csv"), PAID, register_record("done:f:1")], [since])
+
+        applied(old, new, keeps_going=True)
+        assert has(new, "run:f:1", "done:f:1") == ["run:f:1"]
+        applied(old, new, skip=["paid"])
+        assert has(new, "paid", "done:f:1") == ["done:f:1"]
+
+
+def test_a_ledger_from_before_notes_and_callers_comes_back_as_it_was_in_the_end():
+    old, new = Ledger(), Live()
+    for ledger in (old, new):
+        ledger.apply(Command(1, [CreateAccounts(ACCOUNTS), Operate(OperatorAction.FREEZE, "ann")]), version=3)
+    old.apply(Command(50, [CreateTransfers([OTHER]), FREEZE.change, CreateAccounts([Account("x", "EUR")])]), version=3)
+    send(new, after=SECOND)
+
+    assert (applied(old, new), accounts(new)) == (([], replay.PlanSummary()), accounts(old))
+
+
+@pytest.mark.parametrize(
+    ("step", "result"),
+    [
+        (Step(CreateTransfers([])), MALFORMED),
+        (Step(CreateTransfers([replace(PAID, flags=TransferFlag.LINKED)])), MALFORMED),
+        (Step(CreateAccounts([Account("x", "EUR", flags=AccountFlag.LINKED)])), MALFORMED),
+        (Step(CreateTransactions([Transaction("", [PAID])])), MALFORMED),
+        (Step(CreateTransfers([PAID], "\0")), MALFORMED),
+        (Step(SpendId("x", 1 << 16, 0, "")), MALFORMED),
+        (Step(AuditEvent("eve", "freeze")), MALFORMED),
+        (Step(AuditEvent("eve", "set x", SetSetting("recovery/replayed", b"x"))), MALFORMED),
+        (Step(UpdateAccount("ann", {"a": "b"}), TIME_MAX + 1), AHEAD),
+    ],
+)
+def test_a_step_that_no_ledger_can_have_made_changes_nothing(step, result):
+    _, new = parted([])
+    before = new.ledger.changes.extent
+
+    assert new.replay([step], planned_at=new.time)[1] == bytes([result])
+    assert new.ledger.changes.extent == before
+
+
+def test_refused_ids_come_back_from_sealed_history():
+    archive, new = Archive.open(SimDisk(), "test", PLAIN), Live()
+    old, ids = Ledger(SealedFiles(archive), sizes=SIZES), [f"refused-{number}" for number in range(30)]
+    for id_ in ids:
+        send(old, replace(PAID, id=id_))
+        for segment in old.segments():
+            run(archive.seal(segment.rows()))
+            old.drop_before(segment.number + 1)
+
+    replay_plan(partial(planner.lost_refusals, old, archive, new), new, planned_at=0, keeps_going=False)
+
+    assert archive.segments > 1
+    assert run_slices(new._history.refusals(ids)) == run_slices(old._history.refusals(ids))
+
+
+@pytest.mark.parametrize(("decimals", "back"), [(6, ["other"]), (2, [])])
+def test_nothing_follows_a_unit_that_has_other_decimals_now(decimals, back):
+    then, now = (AuditEvent("eve", f"set_unit USDC {number}", setting_of("USDC", number)) for number in (6, decimals))
+    old, new = parted([then, OTHER], [now])
+
+    applied(old, new)
+
+    assert has(new, "other") == back
+
+
+def test_a_long_run_of_plain_transfers_comes_back():
+    """A page of changes keeps such a run in columns, apart from its other events."""
+    old, new = Ledger(sizes=SIZES), Live()
+    for ledger in (old, new):
+        send(ledger, CreateAccounts([Account("ann", "EUR"), Account("bob", "EUR")], "app"))
+    send(old, *(Transfer(f"t{number}", "ann", "bob", 1) for number in range(500)))
+
+    applied(old, new)
+
+    assert new.lookup_accounts(["bob"])[0].credits_posted == 500
+
+
+def test_many_refusals_do_not_make_the_rest_travel_again_and_again():
+    old, new = parted([replace(SPENT, id=f"t{number}") for number in range(100)], [PAID])
+    sent, replay = [], new.replay
+    new.replay = lambda steps, **how: sent.extend(steps) or replay(steps, **how)
+
+    refused, _ = applied(old, new, keeps_going=True)
+
+    assert (len(refused), len(sent) < 400) == (100, True)

@@ -1,0 +1,98 @@
+"""Two sites in one process: which of them answers before and after a promotion, and what readers are told."""
+
+import asyncio
+import json
+
+import pytest
+
+from raftpay import Account, AsyncClient, CursorLost, NotCommitted, Transfer
+from raftpay.admin.discovery import live_addresses
+from raftpay.backup.repository import BackupRepository
+from raftpay.backup.stores.store import FolderStore
+from raftpay.gateway.gateway import GatewayOptions
+from raftpay.health.doctor import Doctor
+from raftpay_cli.root import run
+from tests.gateway.web import in_thread
+from tests.reconcile.test_report import raftpay
+from tests.server.cluster import STEADY, backup_to, run_scenario, until
+from tests.server.test_admin_operations import level
+from tests.server.test_recovery_operations import restored, running
+
+
+async def verdicts(cluster):
+    """Of its nodes on an unknown token."""
+    return {(await (await cluster.client(node)).refusal("log_in", "new.token"))[0] for node in cluster.nodes.values()}
+
+
+def check_readers(both, kept, lost):
+    words = ["tail", "--json", "--no-follow", *(f"--address={address}" for address in both), "--after"]
+    for cursor in (kept.cursor, lost.cursor):
+        assert raftpay(*words, cursor).exit_code == 1
+        rewound, opened, *_ = map(json.loads, raftpay(*words, cursor, "--rewind").stdout.splitlines())
+        assert (rewound["kind"], rewound["sequence"], opened["sequence"]) == ("ledger.rewound", 3, 4)
+    with in_thread(GatewayOptions(both)) as web:
+        for path in ("changes", "changes/stream"):
+            gone = web("GET", f"/v1/{path}?after={lost.cursor}&rewinds=true")
+            assert (gone.status, gone["rewind_to"], gone["sequence"]) == (410, kept.cursor, 3)
+            gone = web("GET", f"/v1/{path}?after={kept.cursor}")
+            assert (gone.status, gone["sequence"]) == (410, 3)
+        for after in (gone["rewind_to"], f"{kept.cursor}&rewinds=true"):
+            assert web.get(f"/v1/changes?after={after}")["items"][0]["sequence"] == 4
+
+
+@pytest.mark.long
+def test_only_the_promoted_site_answers_and_its_readers_rewind(run_cluster, tmp_path):
+    target, way = tmp_path / "target", tmp_path / "way"
+    target.mkdir()
+    way.symlink_to(target)
+
+    async def promote(old, new, client, both):
+        doctor, successor = Doctor(client, timeout_s=20), await new.leader()
+        await doctor.examine()
+        assert ("forbidden" in await verdicts(old), await verdicts(new)) == (True, {"unavailable"})
+        await client.lookup_accounts(["a"])
+        way.unlink()
+        await client.create_transfer(Transfer("lost", "a", "b", 1))
+        *_, kept, lost = (await client.changes_page()).items
+
+        async with AsyncClient(new.config.client_addresses, deadline_s=60) as admin:
+            await admin.take_over(accepts_loss=True)
+
+        assert ("forbidden" in await verdicts(new), await verdicts(old)) == (True, {"unavailable"})
+        for address in old.config.client_addresses:
+            with pytest.raises(NotCommitted):
+                await client.changes_page(lost.cursor, address=address)
+            assert await client.lookup_transfers(["kept"], address=address, read="local") != [None]
+        with pytest.raises(CursorLost) as told:
+            await client.changes_page(lost.cursor, rewinds=True)
+        assert (told.value.rewind_to, told.value.sequence) == (kept.cursor, 3)
+        assert kept in [change async for change in client.changes(follow=False, rewinds=True)]
+        await until(lambda: client.known.clusters._replaced)
+        await level(new)
+        await doctor.examine()
+        assert {node.status.founding_id for node in doctor.nodes} == {successor.raft.bootstrap_id}
+        assert set(await asyncio.to_thread(live_addresses, both)) & set(new.config.client_addresses)
+        await asyncio.to_thread(check_readers, both, kept, lost)
+
+    async def scenario():
+        async with run_cluster(f"{STEADY}{backup_to(way)}lease_s = 4.0\n") as old:
+            leader, backups = await old.leader(), BackupRepository(FolderStore(target))
+            async with AsyncClient(old.config.client_addresses, deadline_s=60) as client:
+                await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
+                await client.create_transfer(Transfer("kept", "a", "b", 1))
+            await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
+            new = restored(target, tmp_path / "new", f'{STEADY}[standby]\nsource = "{target.as_uri()}"\n')
+            restored(target, tmp_path / "copy", is_copy=True)
+            restored(target, tmp_path / "standby", f'{STEADY}[standby]\nsource = "{target.as_uri()}"\n')
+            both = [*old.config.client_addresses, *new.config.client_addresses]
+            async with running(new), AsyncClient(both, deadline_s=60) as client:
+                await promote(old, new, client, both)
+
+    run_scenario(scenario)
+
+    def export(site, *words):
+        data = next((tmp_path / site).rglob("n1"))
+        return run(["export", "--data", str(data), "--to", str(tmp_path / site / "out"), *words])
+
+    assert (export("standby"), export("copy", "--refuse-copy"), [*(tmp_path / "copy").rglob("*.parquet")]) == (8, 2, [])
+    assert export("copy") == 0

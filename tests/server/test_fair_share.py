@@ -1,0 +1,289 @@
+"""A caller gains nothing by opening more connections, and waits for what its requests cost."""
+
+import asyncio
+import threading
+import time
+from functools import partial
+
+import pytest
+from msgspec.msgpack import encode
+
+from raftpay import Account, AsyncClient
+from raftpay.client.arguments import TRANSFER_EVENTS, encode_events, join_events
+from raftpay.client.transactions import _encode_transactions
+from raftpay.config import MIB, LimitsConfig
+from raftpay.errors import Rejected, TooLargeError
+from raftpay.ledger import CreateTransfers, Ledger, Transaction, Transfer, TransferFlag
+from raftpay.ledger.slices import run_slices
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.replica.epochs import Epoch
+from raftpay.server.callers import known_client
+from raftpay.server.reads import HEAVY_MAX, QueryScheduler
+from raftpay.server.requests import ITEMS_MAX, check_create_transactions, check_create_transfers
+from raftpay.server.rpc_calls import RpcCall
+from raftpay.server.rpc_server import RpcServer
+from raftpay.server.write_queue import QueuedWrite, WriteQueue, WriteThrottle
+from raftpay.wire.fair_share import TURN_BUDGET_S
+from raftpay.wire.rpc import encode_request
+from tests.server.cluster import STEADY, run_scenario, until
+from tests.server.test_calls import Collected
+from tests.server.test_query_scheduler import Line
+from tests.server.test_sealing import LedgerFixture
+
+GREEDY, MODEST = known_client("greedy", "payer"), known_client("modest", "payer")
+MOST = {f"{key:x}": "é" * 250 for key in range(16)}
+LEG = Transfer("", "alice", "bob", 1)
+
+
+class Wire(Line):
+    def write(self, data):
+        assert data
+
+    def close(self):
+        self.is_read = False
+
+    abort = close
+
+
+def connect(rpc_server, caller):
+    connection, wire = rpc_server.connect(), Wire()
+    connection.caller = caller
+    connection.connection_made(wire)
+    return connection
+
+
+def write_of(caller, count=1):
+    return QueuedWrite(RpcCall(Collected(caller), 0), check_create_transfers(encode([LEG] * count)), 1.0, False)
+
+
+def refunds(name, count, flags=0):
+    return [
+        Transfer(f"{name}{n}", "", "", 0, flags=TransferFlag.REVERSAL | flags, target_id="fat") for n in range(count)
+    ]
+
+
+def test_a_full_node_takes_connections_from_the_caller_that_has_most():
+    async def scenario():
+        rpc_server = RpcServer(LimitsConfig(connections_max=6), lambda *_: None)
+        for caller in [GREEDY] * 9 + [MODEST] * 9 + [GREEDY]:
+            connect(rpc_server, caller)
+
+        assert sorted(one.caller.name for one in rpc_server.connections) == ["greedy"] * 3 + ["modest"] * 3
+
+    run_scenario(scenario)
+
+
+def test_slow_requests_on_many_connections_delay_another_caller_by_one():
+    async def scenario():
+        begun = []
+
+        def begin(call, *_):
+            begun.append(call.caller.name)
+            time.sleep(TURN_BUDGET_S)
+
+        rpc_server = RpcServer(LimitsConfig(), begin)
+        for caller in [GREEDY] * 5 + [MODEST]:
+            connect(rpc_server, caller).data_received(encode_request(1, "status", []))
+
+        await until(lambda: len(begun) == 6)
+        assert begun.index("modest") == 1
+
+    run_scenario(scenario)
+
+
+def test_queries_take_turns_by_caller_and_few_heavy_ones_are_under_way():
+    async def scenario():
+        questions, done, running, most = QueryScheduler("n1", lambda _, then: then()), [], set(), 0
+
+        def steps(call):
+            nonlocal most
+            running.add(call)
+            most = max(most, len(running))
+            yield from [None] * 10
+            running.remove(call)
+            done.append(call.caller.name)
+
+        for caller in [GREEDY] * 50 + [MODEST]:
+            questions.add(call := RpcCall(Collected(caller), 0), steps(call), is_heavy=True)
+
+        await until(lambda: len(done) == 51)
+        assert (done[0], most) == ("modest", HEAVY_MAX + 1)
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize(("size_bytes_max", "requests_max"), [(MIB, 50), (1500, 1000)])
+def test_a_caller_that_fills_the_write_queue_neither_keeps_another_out_nor_goes_first(size_bytes_max, requests_max):
+    queue = WriteQueue(size_bytes_max=size_bytes_max, small_events_max=10, requests_max=requests_max)
+    while queue.has_room((write := write_of(GREEDY)).call, write.request):
+        queue.add(write)
+
+    write = write_of(MODEST)
+    assert queue.has_room(write.call, write.request)
+    queue.add(write)
+    assert write in queue.take_batch(2, MIB)
+
+
+def test_a_caller_rests_after_a_slow_command_only_if_others_write():
+    now_s, large, small = 100.0, write_of(GREEDY, 20), write_of(GREEDY)
+    pacing = WriteThrottle(Ledger(), lambda: now_s, small_events_max=10)
+    pacing.ended([large], 0.6)
+    assert not pacing.held([large])
+
+    pacing.ended([write_of(MODEST)], 0.001)
+    pacing.ended([large], 0.6)
+    assert pacing.held([large, small, write_of(MODEST, 20)]) == {large}
+    now_s += 0.6
+    assert not pacing.held([large])
+
+
+def test_requests_that_may_store_much_wait_for_sealing_and_for_memory(run_cluster, monkeypatch):
+    monkeypatch.setattr("raftpay.server.write_queue.UNSEALED_BYTES_MAX", MIB)
+
+    def payroll(id_):
+        return [Transaction(id_, [LEG] * 256, [], MOST)]
+
+    async def scenario():
+        async with run_cluster(STEADY + "[limits]\nrequest_timeout_s = 60\n", start=False) as cluster:
+            await cluster.start(sizes=WindowSizes(block_entries=20, segment_entries=100))
+            leader = await cluster.leader()
+            commit, (one, other, small) = leader.service.group_commit, [await cluster.client(leader) for _ in range(3)]
+            await one.create_accounts("alice", "bob")
+            leader.replica.sealer._retry_at_s = float("inf")
+            await one.call("create_transactions", payroll("first"))
+
+            shared, inherited = (
+                one.send("create_transactions", payroll("second")),
+                other.send_transfers(*refunds("r", 200)),
+            )
+            await until(lambda: len(commit._queue.held) == 2)
+            assert (await small.call("create_transfers", [Transfer("fat", "alice", "bob", 1, metadata=MOST)]))[
+                1
+            ] == bytes(1)
+            assert leader.replica.ledger.transfer_count == 257
+
+            leader.replica.sealer._retry_at_s = 0
+            leader.replica.sealer.look()
+            assert ((await one.result(shared))[1], (await other.result(inherited))[1]) == (bytes(1), bytes(200))
+
+            commit.pacing.memory_free_bytes = lambda: 130 * MIB
+            code, message = await one.refusal("create_transactions", payroll("third"))
+            assert (code, "it has 130" in message) == ("overloaded", True)
+
+    run_scenario(scenario)
+
+
+def test_long_chains_are_read_one_at_a_time(monkeypatch):
+    monkeypatch.setattr("raftpay.ledger.query.changes._LONG_CHAIN_METADATA", 1000)
+    fixture = LedgerFixture()
+    fixture.is_put_off = True
+    fixture.apply(CreateTransfers([Transfer("fat", "alice", "bob", 1, metadata={"k": "v" * 200})]))
+    changes, at = fixture.ledger.changes, fixture.ledger.changes.extent
+    fixture.apply(CreateTransfers(refunds("r", 600, TransferFlag.LINKED) + refunds("last", 1)))
+    first, second = (changes.page(at, limit=100, lineages=Epoch().lineages(1)) for _ in range(2))
+
+    for page in [first] * 2 + [second] * 100:
+        next(page)
+
+    assert run_slices(first) == run_slices(second)
+
+
+def test_a_batch_that_would_take_too_long_to_decode_is_refused():
+    pairs = b"\xdf" + (ITEMS_MAX + 1).to_bytes(4) + b"\xa0\xa0" * (ITEMS_MAX + 1)
+    with pytest.raises(TooLargeError, match="pairs of metadata"):
+        check_create_transfers(encode([LEG])[:-2] + pairs + encode(None))
+    with pytest.raises(TooLargeError, match="and conditions"):
+        check_create_transactions(encode([["t", [LEG], [[""]] * (ITEMS_MAX + 1)]]))
+
+
+def continuing(count, flags=TransferFlag.ADJUST, linked=0):
+    return [
+        Transfer(f"a{left}", "", "", 1, flags=flags | linked * bool(left), target_id="hold")
+        for left in reversed(range(count))
+    ]
+
+
+@pytest.mark.parametrize("flags", [TransferFlag.ADJUST, TransferFlag.POST_PENDING | TransferFlag.KEEP_REST])
+@pytest.mark.parametrize("reference", ["", "x" * 141], ids=["scanned", "decoded"])
+@pytest.mark.parametrize("as_legs", [False, True])
+def test_a_request_that_continues_holds_enters_no_more_rows_than_any_other(flags, reference, as_legs):
+    def check(events):
+        if as_legs:
+            return check_create_transactions(encode([Transaction(one.id, [one]) for one in events]))
+        return check_create_transfers(encode(events))
+
+    plain = [Transfer("last", "alice", "bob", 1, reference=reference)] * 2
+    assert check([*continuing(4094, flags), *plain]).weight == 8190
+    assert check(continuing(100, flags)).weight == 200
+    with pytest.raises(TooLargeError, match="found 8192 rows"):
+        check([*continuing(4095, flags), *plain])
+
+
+def test_the_client_splits_such_a_list_between_its_chains():
+    chains = [*continuing(3000, linked=TransferFlag.LINKED), *continuing(4095, linked=TransferFlag.LINKED)]
+    batches = encode_events(TRANSFER_EVENTS, chains)
+    wholes = _encode_transactions(None, [Transaction(one.id, [one]) for one in continuing(8190)])
+
+    assert [(one.count, one.more) for one in batches] == [(3000, 3000), (4095, 4095)]
+    assert [check_create_transactions(join_events([one.body], one.count)).weight for one in wholes] == [8190, 8190]
+    # So that the calls of many tasks do not add up to too much.
+    assert encode_events(TRANSFER_EVENTS, continuing(1))[0].more == 1
+    with pytest.raises(Rejected, match=r"transfers\[1\]: 4096 events must travel together"):
+        encode_events(TRANSFER_EVENTS, [*continuing(1), *continuing(4096, linked=TransferFlag.LINKED)])
+
+
+def test_more_steps_of_holds_than_fit_into_a_request_arrive_from_one_call_or_from_many(run_cluster):
+    def capture(number):
+        return Transfer(
+            f"c{number}", "", "", 1, flags=TransferFlag.POST_PENDING | TransferFlag.KEEP_REST, target_id="h"
+        )
+
+    async def scenario():
+        async with (
+            run_cluster(STEADY) as cluster,
+            AsyncClient(cluster.config.client_addresses, deadline_s=50) as client,
+        ):
+            await client.create_accounts([Account("alice", "EUR"), Account("bob", "EUR")])
+            await client.create_transfer(Transfer("h", "alice", "bob", 10_000, flags=TransferFlag.PENDING))
+            calls = [range(4200), range(4200, 6300), range(6300, 8400)]
+            results = await asyncio.gather(*(client.create_transfers([*map(capture, one)]) for one in calls))
+            (bob,) = await client.lookup_accounts(["bob"])
+
+            assert [(len(one), one.are_ok) for one in results] == [(4200, True), (2100, True), (2100, True)]
+            assert (bob.credits_posted, bob.credits_pending) == (8400, 1600)
+
+    run_scenario(scenario)
+
+
+def test_an_update_that_is_too_long_is_rejected_and_not_in_doubt(run_cluster):
+    async def scenario():
+        async with run_cluster() as cluster, AsyncClient(cluster.config.client_addresses) as client:
+            for size in (2 * MIB, 9 * MIB):
+                with pytest.raises(Rejected) as caught:
+                    await client.update_account("alice", {"k": "v" * size})
+                assert caught.value.code == "limit"
+
+    run_scenario(scenario)
+
+
+def test_a_follower_that_seals_slowly_stops_applying_and_then_catches_up(run_cluster, monkeypatch):
+    monkeypatch.setattr("raftpay.replica.sealer._METADATA_BYTES_MAX", 3 * MIB)
+
+    async def scenario():
+        async with run_cluster(STEADY, start=False) as cluster:
+            await cluster.start(sizes=WindowSizes(block_entries=20, segment_entries=100))
+            client, slow = await cluster.client(await cluster.leader()), (await cluster.followers())[0]
+            await client.create_accounts("alice", "bob")
+            may_seal = threading.Event()
+            slow.replica.background.run(iter(partial(may_seal.wait, 60), True), lambda _: None)
+
+            for number in range(4):
+                await client.call("create_transactions", [Transaction(f"t{number}", [LEG] * 256, [], MOST)])
+            await until(lambda: slow.replica.sealer._resume)
+            applied = slow.replica.ledger.transfer_count
+            may_seal.set()
+
+            assert applied == 2 * 256
+            await until(lambda: slow.replica.ledger.transfer_count == 4 * 256)
+
+    run_scenario(scenario)

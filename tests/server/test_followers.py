@@ -1,0 +1,72 @@
+"""Real followers answer history, and know each other's health."""
+
+from functools import partial
+
+from msgspec.structs import replace
+
+from raftpay import Account, AccountQuery, AsyncClient, Transfer
+from raftpay.ledger import Access, AuditEvent, Command
+from raftpay.protocol import HistoryRequest, Operations
+from raftpay.raft.node_health import STARVED, HealthMonitor
+from raftpay.server.callers import known_client
+from raftpay.server.rpc_calls import RpcCall
+from tests.server.cluster import run_scenario, until
+from tests.server.test_calls import Collected
+
+
+def test_history_from_followers_has_the_payment_just_made(run_cluster, monkeypatch):
+    monkeypatch.setattr("raftpay.raft.node_health.HealthSurvey.sickness", lambda *_: "")
+    monkeypatch.setattr("raftpay.client.read_routing.LAG_S_MAX", 10.0)
+
+    async def scenario():
+        async with run_cluster() as cluster, AsyncClient(cluster.config.client_addresses) as client:
+            await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
+            nodes = [await cluster.leader(), *await cluster.followers()]
+            newest = AccountQuery("a", limit=1, newest_first=True)
+            await client.account_transfers(newest)
+            await client._session.discovery._asking
+            before = [node.service.reads.round_count for node in nodes]
+
+            for number in range(20):
+                await client.create_transfer(Transfer(f"t{number}", "a", "b", 1))
+                assert (await client.account_transfers(newest)).items[0].id == f"t{number}"
+
+            leader, *followers = (n.service.reads.round_count - then for n, then in zip(nodes, before, strict=True))
+            assert leader < sum(followers)
+
+    run_scenario(scenario)
+
+
+def test_a_follower_that_was_behind_shows_nothing_under_rights_that_are_gone(run_cluster):
+    async def scenario():
+        async with run_cluster(start=False) as cluster:
+            await cluster.start("n1")
+            node, asked = cluster.nodes["n1"], HistoryRequest(AccountQuery("bank"), read="local")
+            errors = []
+            for entry in (Access("ann", "reader", accounts="shop:"), Access("bob", "monitor")):
+                connection = Collected(known_client(entry.name, "reader"))
+
+                node.service.begin(RpcCall(connection, 1), Operations.account_transfers, lambda: asked)
+                node.replica.ledger.apply(
+                    Command(node.replica.ledger.time + 1, [AuditEvent("eve", "add_access", entry)])
+                )
+                await until(partial(len, connection.responses))
+                errors.append(connection.only().error)
+
+            assert [error and error.code for error in errors] == ["unavailable"] * 2
+
+    run_scenario(scenario)
+
+
+def test_the_list_of_members_names_a_sick_one(run_cluster, monkeypatch):
+    async def scenario():
+        async with run_cluster() as cluster, AsyncClient(cluster.config.client_addresses) as client:
+            await cluster.followers()
+            well = replace(cluster.nodes["n1"].raft.health.own, stalled=0.0, busy=0.0)
+            monkeypatch.setattr(HealthMonitor, "peers", {"n2": well, "n3": replace(well, stalled=0.9)})
+
+            listed = await client.members(address=cluster.nodes["n1"].node_config.client)
+
+            assert [member.sickness == STARVED for member in listed.members[1:]] == [False, True]
+
+    run_scenario(scenario)

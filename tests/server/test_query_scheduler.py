@@ -1,0 +1,148 @@
+"""Who waits for whom: a client that asks for much is answered, and the others do not wait for the end of it."""
+
+import asyncio
+from collections.abc import Iterator
+
+from raftpay.config import LimitsConfig
+from raftpay.ledger.slices import as_disk_job
+from raftpay.server.calls import Call
+from raftpay.server.reads import QueryScheduler
+from raftpay.server.rpc_calls import RpcCall
+from raftpay.server.rpc_server import BULK_BYTES, BULK_PER_TURN, RpcServer
+from raftpay.wire.rpc import encode_request
+from tests.server.cluster import run_scenario, until
+from tests.server.test_calls import Collected
+
+
+def test_a_question_waits_for_one_step_of_each_other_connection() -> None:
+    """And not for the hundred questions, of a thousand steps each, that one of them has asked before."""
+
+    async def scenario() -> None:
+        questions = QueryScheduler("n1", lambda job, then: then())
+        greedy, modest = Collected(), Collected()
+        steps_done = steps_before_modest = 0
+
+        def long(call: Call) -> Iterator[None]:
+            nonlocal steps_done
+            for _ in range(1000):
+                steps_done += 1
+                yield
+            call.answer("long")
+
+        def short(call: Call) -> Iterator[None]:
+            nonlocal steps_before_modest
+            steps_before_modest = steps_done
+            call.answer("short")
+            yield
+
+        for number in range(100):
+            call = RpcCall(greedy, number)
+            questions.add(call, long(call))
+        call = RpcCall(modest, 0)
+        questions.add(call, short(call))
+        await until(lambda: modest.responses)
+
+        assert steps_before_modest == 1
+        await until(lambda: len(greedy.responses) == 100)
+        assert questions.count == 0
+
+    run_scenario(scenario)
+
+
+def test_a_question_that_waits_for_the_disk_holds_up_only_its_own_connection() -> None:
+    async def scenario() -> None:
+        jobs = []
+        questions = QueryScheduler("n1", lambda job, then: jobs.append((job, then)))
+        reader, other = Collected(), Collected()
+
+        def answer(call: Call, *, is_cold: bool) -> Iterator[None]:
+            call.answer((yield from as_disk_job(lambda: "read")) if is_cold else "known")
+
+        for number, connection in enumerate((reader, reader, other)):
+            call = RpcCall(connection, number)
+            questions.add(call, answer(call, is_cold=number == 0))
+        await until(lambda: other.responses)
+        assert not reader.responses
+
+        ((job, then),) = jobs
+        list(job.steps)
+        then()
+        await until(lambda: len(reader.responses) == 2)
+
+        assert [bytes(message.result) for message in reader.messages()] == [b"\xa4read", b"\xa5known"]
+
+    run_scenario(scenario)
+
+
+def test_a_question_that_raises_is_the_only_one_refused() -> None:
+    async def scenario() -> None:
+        questions = QueryScheduler("n1", lambda job, then: then())
+        client = Collected()
+
+        def answer(call: Call, reply: int) -> Iterator[None]:
+            if reply > 9:
+                raise OverflowError("a sum is too large")
+            call.answer(reply)
+            yield
+
+        for number, reply in ((1, 10), (2, 9)):
+            call = RpcCall(client, number)
+            questions.add(call, answer(call, reply))
+        await until(lambda: len(client.responses) == 2)
+
+        refused, answered = client.messages()
+        assert refused.error is not None
+        assert refused.error.code == "unavailable"
+        assert refused.error.message == "n1 could not answer this query, ask another node: a sum is too large"
+        assert answered.error is None
+
+    run_scenario(scenario)
+
+
+class Line(asyncio.Transport):
+    """A connection that always has more to say."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_read = True
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        assert high
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def pause_reading(self) -> None:
+        self.is_read = False
+
+    def resume_reading(self) -> None:
+        self.is_read = True
+
+    def is_closing(self) -> bool:
+        return False
+
+
+def test_who_sends_megabytes_is_read_a_part_a_turn_and_a_few_in_each() -> None:
+    """uvloop reads eight megabytes of one connection in a row, if it may."""
+
+    async def scenario() -> None:
+        rpc_server = RpcServer(LimitsConfig(), lambda call, operation, read: call.answer(None))
+        part = encode_request(1, "create_transfers", [bytes(4 * 1024 * 1024)])[:BULK_BYTES]
+        lines = [Line() for _ in range(3 * BULK_PER_TURN)]
+        for line in lines:
+            connection = rpc_server.connect()
+            connection.connection_made(line)
+            connection.data_received(part)
+        modest, quick = Line(), rpc_server.connect()
+        quick.connection_made(modest)
+        quick.data_received(encode_request(1, "status", [])[:-1])
+
+        read = []
+        for _ in range(4):
+            read.append(sum(line.is_read for line in lines))
+            await asyncio.sleep(0)
+
+        assert read == [0, BULK_PER_TURN, 2 * BULK_PER_TURN, 3 * BULK_PER_TURN]
+        assert modest.is_read
+
+    run_scenario(scenario)

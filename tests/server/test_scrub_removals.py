@@ -1,0 +1,118 @@
+"""What its owner removes, cuts or replaces while a scrub reads it is no damage, whatever the moment."""
+
+import asyncio
+from collections.abc import Callable
+
+import pytest
+
+from raftpay.config import ScrubConfig
+from raftpay.errors import StorageError
+from raftpay.history.archive import Archive
+from raftpay.lab.sim.disk import SimDisk
+from raftpay.lab.sim.plain_store import PlainStore
+from raftpay.raft.file_transfer import FileTransfers
+from raftpay.raft.snapshots import Snapshotter
+from raftpay.raft.state_machine import SnapshotOptions, SnapshotParts
+from raftpay.replica.scrubber import JournalItem, Scrubber, ScrubParts
+from raftpay.storage.background import BackgroundWorker, Steps, StepsDone
+from raftpay.storage.journal import Journal, JournalOptions
+from raftpay.storage.snapshots import SnapshotStore
+
+CLUSTER = "test"
+
+
+class Desk:
+    """A journal of small segments, and a scrub whose readings wait for `meanwhile` at their step number `at`."""
+
+    def __init__(self, at: int, meanwhile: Callable[["Desk"], None]) -> None:
+        self.disk = SimDisk()
+        options = JournalOptions(segment_bytes=4096, first_segment_bytes=4096, reserve_bytes=0, cluster_id=CLUSTER)
+        self.journal = Journal.open(self.disk, options)
+        for index in range(1, 31):
+            self.journal.append(index, 1, bytes(700))
+        self.journal.sync()
+        self.at, self.meanwhile = at, meanwhile
+        self.files = FileTransfers(self.journal, self.disk, SnapshotOptions(), lambda _peer, _message: None, list)
+        self.commit_index = 30
+        background = BackgroundWorker(self.disk, self, 1 << 30)
+        self.failures: list[Exception] = []
+        self.snapshots = Snapshotter(
+            SnapshotParts(
+                SnapshotStore.open(self.disk, CLUSTER),
+                None,  # type: ignore[arg-type]  # no image is made
+                background,
+            ),
+            self.files,
+            members=lambda _index: None,
+            install=lambda _info, _become: False,
+            cluster_id=CLUSTER,
+        )
+        archive = Archive.open(self.disk, CLUSTER, PlainStore())
+        parts = ScrubParts(self.journal, self, archive, background)
+        self.scrubber = Scrubber(ScrubConfig(rate_bytes_max=1 << 30), parts, lambda: 1)
+
+    def submit(self, steps: Steps, done: StepsDone) -> None:
+        error = None
+        try:
+            while True:
+                if self.at == 0:
+                    self.meanwhile(self)
+                self.at -= 1
+                next(steps)
+        except StopIteration:
+            pass
+        except StorageError as found:
+            error = found
+        done(error)
+
+    def stop(self) -> None:
+        """Nothing runs on."""
+
+    def fail(self, error: Exception) -> None:
+        self.failures.append(error)
+
+
+def compact(desk: Desk) -> None:
+    desk.journal.compact_to(20)
+
+
+def cut(desk: Desk) -> None:
+    """The second segment is written to again, with other entries."""
+    desk.journal.truncate_from(8)
+    for index in range(8, 20):
+        desk.journal.append(index, 2, bytes(600))
+    desk.journal.sync()
+
+
+@pytest.mark.parametrize("meanwhile", [compact, cut])
+@pytest.mark.parametrize("at", range(6))
+def test_a_segment_that_changes_under_the_scrub_is_not_called_damaged(
+    meanwhile: Callable[[Desk], None], at: int
+) -> None:
+    async def scenario() -> None:
+        desk = Desk(at, meanwhile)
+
+        await desk.scrubber._pass()
+
+        assert desk.at < 0, "it happened within the pass"
+        assert (desk.scrubber.report.found, desk.scrubber.damaged, desk.failures) == (0, [], [])
+
+    asyncio.run(scenario())
+
+
+def test_what_was_cut_while_it_was_mended_is_left_alone() -> None:
+    async def scenario() -> None:
+        desk = Desk(-1, compact)
+        number = desk.journal.segment_numbers[2]
+        item = JournalItem(ScrubParts(desk.journal, desk, None, None), number)  # type: ignore[arg-type]  # not asked
+        first = desk.journal._segments[2].first_index
+        desk.disk.flip_bit(item.name, desk.journal._segments[2].offset_of(first) + 100)
+        with pytest.raises(StorageError) as found:
+            list(item.read(desk.disk.open))
+        cut(desk)
+
+        assert await item.repair(found.value) is None
+
+        assert desk.journal.entry(9).term == 2
+
+    asyncio.run(scenario())

@@ -1,0 +1,405 @@
+"""What rots on the disk of a running node is found by its own passes, and put right: from memory, or from a peer."""
+
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
+from pathlib import Path
+
+import duckdb
+import pytest
+
+from raftpay.history.chain import file_metadata, lookup_name
+from raftpay.history.verification import check_archive
+from raftpay.ledger import Transfer
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.server.node import Node
+from tests.server.cluster import STEADY, Client, Cluster, run_scenario, until
+from tests.server.test_sealing import SIZES, pay, results_of, sealed, statement
+
+RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
+BUSY = "[scrub]\ninterval_s = 0.05\nrate_bytes_max = 1073741824\n"
+# Passes only where a test says so: a node is damaged before it begins to look.
+IDLE = "[scrub]\nrate_bytes_max = 0\n"
+
+
+def flip(node: Node, name: str, offset: int) -> None:
+    """Change a byte of a file behind the node's back."""
+    with (node.node_config.data / name).open("r+b") as file:
+        file.seek(offset)
+        byte = file.read(1)
+        file.seek(offset)
+        file.write(bytes((byte[0] ^ 0x10,)))
+
+
+def bytes_of(node: Node, name: str) -> bytes:
+    return (node.node_config.data / name).read_bytes()
+
+
+def packed_by_duckdb(file: Path, said: dict[str, str]) -> bytes:
+    """The rows of a Parquet file in other bytes: as nodes seal them that still run an older release."""
+    copy = file.with_name("copy.parquet")
+    metadata = ", ".join(f"{key}: '{value}'" for key, value in said.items())
+    duckdb.connect(":memory:").execute(
+        f"COPY (SELECT * FROM read_parquet('{file}')) TO '{copy}' "
+        f"(FORMAT parquet, PARQUET_VERSION v2, COMPRESSION zstd, DICTIONARY_SIZE_LIMIT 1, KV_METADATA {{{metadata}}})"
+    )
+    data = copy.read_bytes()
+    copy.unlink()
+    return data
+
+
+async def passes(node: Node, count: int = 2) -> None:
+    """Wait until the node has looked at all of its disk again, from beginning to end."""
+    wanted = node.replica.scrubber.report.passes + count
+    await until(lambda: node.replica.scrubber.report.passes >= wanted)
+
+
+async def mended(node: Node, count: int = 1) -> None:
+    """At least so many files, each as often as it was found."""
+    await until(lambda: node.replica.scrubber.report.repaired >= count and not node.replica.scrubber.damaged)
+    assert node.replica.scrubber.report.found == node.replica.scrubber.report.repaired
+
+
+async def begin(cluster: Cluster, payments: int = 400, sizes: WindowSizes = SIZES) -> Client:
+    await cluster.start(sizes=sizes)
+    client = await cluster.client(await cluster.leader())
+    await client.create_accounts("alice", "bob")
+    await pay(client, 0, payments)
+    return client
+
+
+async def pay_much(client: Client, first: int) -> None:
+    """A hundred kilobytes of payments."""
+    for start in range(first, first + 600, 100):
+        batch = [Transfer(f"t{i}", "alice", "bob", 1, reference="x" * 140) for i in range(start, start + 100)]
+        assert not any(await results_of(client, *batch))
+
+
+def make_segments_small(cluster: Cluster) -> None:
+    """Smaller than a configuration may ask for, so that a segment of the journal is soon full."""
+    journal = replace(cluster.config.journal, segment_bytes=1 << 15, reserve_bytes=0)
+    cluster.config = replace(cluster.config, journal=journal)
+
+
+def place_of(node: Node, index: int) -> tuple[str, int]:
+    """A byte in the payload of an entry."""
+    segment = node.replica.journal._segment_of(index)
+    return segment.file.name, segment.offset_of(index) + 60
+
+
+def test_an_entry_that_rots_is_written_again_from_memory(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster(BUSY, start=False) as cluster:
+            await begin(cluster)
+            for node in cluster.nodes.values():
+                before = node.replica.journal.entry(5)
+                name, offset = place_of(node, 5)
+
+                flip(node, name, offset)
+                flip(node, name, place_of(node, 6)[1])
+                await mended(node)
+
+                assert [node.replica.journal.is_intact(index) for index in (5, 6)] == [True, True]
+                assert node.replica.journal.entry(5) == before
+                assert node.replica.journal.synced_index == node.replica.journal.last_index
+
+    run_scenario(scenario)
+
+
+def test_an_entry_that_is_in_memory_no_more_is_fetched_from_a_peer(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster(STEADY + BUSY, start=False) as cluster:
+            await begin(cluster)
+            away = (await cluster.followers())[0]
+            await cluster.close_node(away)
+            await cluster.start(away.name, sizes=SIZES)
+            back = cluster.nodes[away.name]
+            await until(lambda: back.raft.applied_index > 8)
+            assert back.replica.journal.payload_in_memory(6) is None
+            name, offset = place_of(back, 6)
+            before = bytes_of(back, name)
+
+            flip(back, name, offset)
+            flip(back, name, 30)  # The header of the segment.
+            await mended(back)
+            await cluster.close_node(back)
+
+            assert len(bytes_of(back, name)) == len(before)
+            await cluster.start(back.name, sizes=SIZES)
+            again = cluster.nodes[back.name]
+            await until(lambda: again.raft.applied_index >= 10)
+            assert "removed a torn tail" not in str(again.replica.journal.recovery)
+            assert again.replica.journal.last_index >= back.replica.journal.last_index
+            leader = await cluster.leader()
+            await until(lambda: again.replica.ledger.state_digest() == leader.replica.ledger.state_digest())
+
+    run_scenario(scenario)
+
+
+def test_a_peer_with_the_same_damage_gives_nothing_and_the_next_one_is_asked(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster(STEADY + BUSY, start=False) as cluster:
+            client = await begin(cluster, 100)
+            followers = await cluster.followers()
+            for node in followers:
+                await cluster.close_node(node)
+                await cluster.start(node.name, sizes=SIZES)
+            await client.call("trial_balance")
+            backs = [cluster.nodes[node.name] for node in followers]
+            await until(lambda: all(node.raft.applied_index > 6 for node in backs))
+
+            for node in backs:
+                flip(node, *place_of(node, 4))
+            for node in backs:
+                await mended(node)
+
+            leader = await cluster.leader()
+            assert [node.replica.journal.entry(4) for node in backs] == [leader.replica.journal.entry(4)] * 2
+
+    run_scenario(scenario)
+
+
+def test_damage_that_stops_a_node_does_so_if_the_backup_has_found_it(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster(STEADY + IDLE, start=False) as cluster:
+            await begin(cluster, payments=1)
+            node = await cluster.leader()
+            name, _ = place_of(node, node.raft.last_index)
+            (node.node_config.data / name).unlink()
+
+            await node.replica.scrubber.check_now(name)
+
+            assert "while this node writes to it" in str(node.raft.failure.result())
+
+    run_scenario(scenario)
+
+
+def test_an_entry_that_nobody_has_any_more_is_compacted_away(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster(STEADY + BUSY, start=False) as cluster:
+            make_segments_small(cluster)
+            client = await begin(cluster)
+            followers = await cluster.followers()
+            # All in memory is gone but the leader's; and the leader's is too, by the next line.
+            for node in [*followers, await cluster.leader()]:
+                await cluster.close_node(node)
+            await cluster.start(sizes=SIZES)
+            leader = await cluster.leader()
+            client = await cluster.client(leader)
+            await until(lambda: all(node.raft.applied_index > 8 for node in cluster.nodes.values()))
+
+            for node in cluster.nodes.values():
+                flip(node, *place_of(node, 4))
+            await until(lambda: all(node.replica.scrubber.damaged for node in cluster.nodes.values()))
+            assert "no peer has an intact copy" in leader.replica.scrubber.damaged[0]
+            # The file is full after some more, and goes.
+            await pay_much(client, 400)
+            await until(lambda: not any(node.replica.scrubber.damaged for node in cluster.nodes.values()))
+
+            assert all(node.replica.journal.first_index > 4 for node in cluster.nodes.values())
+            assert all(not node.raft.failure.done() for node in cluster.nodes.values())
+
+    run_scenario(scenario)
+
+
+@pytest.mark.long
+def test_a_damaged_snapshot_is_made_anew(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        settings = "[snapshot]\nlog_bytes_max = 65536\ntail_bytes = 0\n" + BUSY
+        async with run_cluster(settings, start=False) as cluster:
+            await pay_much(await begin(cluster, 0), 0)
+            nodes = list(cluster.nodes.values())
+            await until(lambda: all(node.raft.snapshot_index > 1 for node in nodes))
+            for node in nodes:
+                await until(lambda node=node: not node.raft.snapshots.is_writing)
+                newest = node.replica.snapshots.newest
+                assert newest is not None
+
+                flip(node, newest.name, newest.size_bytes // 2)
+                await mended(node)
+
+                made = node.replica.snapshots.newest
+                assert made is not None
+                assert made.index >= newest.index
+                for _ in node.replica.snapshots.check(made):
+                    continue
+
+    run_scenario(scenario)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("place", [0, 1000])
+def test_a_damaged_segment_of_history_is_fetched_from_a_peer(run_cluster: RunCluster, place: int) -> None:
+    async def scenario() -> None:
+        async with run_cluster(BUSY, start=False) as cluster:
+            client = await begin(cluster)
+            await until(sealed(cluster, 3))
+            lines = await statement(client)
+            for node in cluster.nodes.values():
+                file = next(file for file in node.replica.archive.files if file.name.endswith("-transfers.parquet"))
+                before = bytes_of(node, file.name)
+
+                flip(node, file.name, place)
+                await mended(node)
+
+                assert bytes_of(node, file.name) == before
+                found = check_archive(node.replica.archive.disk, cluster.config.cluster_id, node.replica.archive.store)
+                assert [finding.problems for finding in found] == [[]] * node.replica.archive.segments
+                assert not list((node.node_config.data / "archive").glob("*.tmp"))
+            assert await statement(client) == lines
+
+    run_scenario(scenario)
+
+
+def test_a_peer_whose_copy_is_damaged_too_is_passed_over(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster(IDLE, start=False) as cluster:
+            await begin(cluster)
+            await until(sealed(cluster, 3))
+            nodes = list(cluster.nodes.values())
+            file = nodes[0].replica.archive.files[0]
+            before = bytes_of(nodes[0], file.name)
+            # The one that is asked last has the only whole copy.
+            asked = [peer.name for peer in nodes[0].raft.peers()]
+            flip(nodes[0], file.name, 100)
+            flip(cluster.nodes[asked[0]], file.name, 200)
+
+            scrubber = nodes[0].replica.scrubber
+            scrubber._config = type(scrubber._config)(interval_s=0.05, rate_bytes_max=1 << 30)
+            nodes[0].replica.background.rate_bytes_s = 1 << 30
+            scrubber.start()
+            await mended(nodes[0])
+
+            assert bytes_of(nodes[0], file.name) == before
+
+    run_scenario(scenario)
+
+
+def test_a_file_of_history_that_is_gone_comes_back(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster(BUSY, start=False) as cluster:
+            await begin(cluster)
+            await until(sealed(cluster, 3))
+            node = await cluster.leader()
+            file = node.replica.archive.files[0]
+            before = bytes_of(node, file.name)
+
+            node.replica.archive.disk.remove(file.name)
+            await mended(node)
+
+            assert bytes_of(node, file.name) == before
+
+    run_scenario(scenario)
+
+
+def test_rows_that_another_release_has_packed_otherwise_are_taken(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster(BUSY, start=False) as cluster:
+            client = await begin(cluster)
+            await until(sealed(cluster, 3))
+            node = await cluster.leader()
+            header = node.replica.archive.sealed.headers[0]
+            name = next(file.name for file in header.files if file.name.endswith("-transfers.parquet"))
+            data = packed_by_duckdb(node.node_config.data / name, file_metadata(header.manifest))
+            assert data != bytes_of(node, name)
+            for other in cluster.nodes.values():
+                if other is not node:
+                    other.replica.scrubber.stop()
+                    (other.node_config.data / name).write_bytes(data)
+
+            flip(node, name, 50)
+            await mended(node)
+
+            assert bytes_of(node, name) == data
+            assert next(file for file in node.replica.archive.files if file.name == name).size_bytes == len(data)
+            assert len(await statement(client)) == 400
+            found = node.replica.scrubber.report.found
+            await passes(node)
+            assert node.replica.scrubber.report.found == found
+
+    run_scenario(scenario)
+
+
+def test_what_is_derived_is_made_again(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster(BUSY, start=False) as cluster:
+            client = await begin(cluster)
+            await until(sealed(cluster, 4))
+            node = await cluster.leader()
+            await passes(node)
+            names = [lookup_name(node.replica.archive.sealed.headers[0].manifest), node.replica.archive.derived[-1]]
+            assert names[1].endswith(".run")
+            before = [bytes_of(node, name) for name in names]
+
+            for count, name in enumerate(names, start=1):
+                flip(node, name, 5000 % len(before[count - 1]))
+                await mended(node, count)
+
+            assert [bytes_of(node, name) for name in names] == before
+            assert len(await statement(client)) == 400
+
+    run_scenario(scenario)
+
+
+def test_a_lookup_file_that_is_mended_for_a_question_is_counted_and_logged(
+    run_cluster: RunCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario() -> None:
+        async with run_cluster(IDLE, start=False) as cluster:
+            client = await begin(cluster)
+            node = await cluster.leader()
+            await until(sealed(cluster, 3))
+            node.replica.archive.close()  # what it has read already it would not read again
+            name = lookup_name(node.replica.archive.sealed.headers[0].manifest)
+            flip(node, name, 10)
+
+            page = await client.call("query_transfers", {"limit": 50}, "local")
+
+            assert [transfer["id"] for transfer in page["items"]] == [f"t{number}" for number in range(50)]
+            assert (node.replica.scrubber.report.found, node.replica.scrubber.report.repaired) == (1, 1)
+            assert "found damaged during a query, and rebuilt" in caplog.text
+
+    run_scenario(scenario)
+
+
+def test_what_compaction_removes_is_no_damage(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        settings = "[snapshot]\nlog_bytes_max = 65536\ntail_bytes = 0\n"
+        async with run_cluster(settings + BUSY, start=False) as cluster:
+            make_segments_small(cluster)
+            client = await begin(cluster, 100)
+            await pay_much(client, 100)
+            await until(lambda: all(node.replica.journal.first_index > 1 for node in cluster.nodes.values()))
+
+            for node in cluster.nodes.values():
+                await passes(node)
+                assert node.replica.scrubber.report.found == 0
+                assert not node.raft.failure.done()
+
+    run_scenario(scenario)
+
+
+def test_the_status_says_what_was_found(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster(BUSY, start=False) as cluster:
+            client = await begin(cluster)
+            node = await cluster.leader()
+            await until(sealed(cluster, 4))
+            await passes(node)
+            for other in cluster.nodes.values():
+                if other is not node:
+                    other.replica.scrubber.stop()
+                    other.replica.archive.disk.remove(node.replica.archive.files[0].name)
+            flip(node, node.replica.archive.files[0].name, 20)
+            await until(lambda: node.replica.scrubber.damaged)
+            await passes(node)
+
+            scrub = (await client.call("status"))["scrub"]
+
+            assert (scrub["found"], scrub["repaired"]) == (1, 0)
+            assert scrub["passes"] > 0
+            assert scrub["last_pass_bytes"] > 1000
+            assert scrub["last_pass_ended"] > 10**18
+            assert scrub["damaged"] == [f"{node.replica.archive.files[0].name}: no peer has an intact copy"]
+
+    run_scenario(scenario)

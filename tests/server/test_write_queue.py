@@ -1,0 +1,116 @@
+"""Whose request goes into the next command, and how much of the queue one client may have."""
+
+import msgspec
+import pytest
+
+from raftpay.server.requests import CheckedRequest
+from raftpay.server.rpc_calls import RpcCall, RpcConnection
+from raftpay.server.write_queue import QueuedWrite, WriteQueue
+from tests.server.test_calls import Collected
+
+FULL = 8190
+
+
+@pytest.fixture
+def queue() -> WriteQueue:
+    return WriteQueue(size_bytes_max=10_000_000, small_events_max=1000, requests_max=1000)
+
+
+def put(queue: WriteQueue, connection: RpcConnection, events: int, *, number: int = 0, deadline: float = 1.0) -> None:
+    request = CheckedRequest(msgspec.Raw(b""), events * 100, events)
+    queue.add(QueuedWrite(RpcCall(connection, number), request, deadline, is_single=False))
+
+
+def taken(queue: WriteQueue) -> list[tuple[RpcConnection, int]]:
+    return [(write.call.connection, write.call.message_id) for write in queue.take_batch(FULL, 10_000_000)]
+
+
+def small_taken(queue: WriteQueue, events_max: int = FULL) -> list[tuple[RpcConnection, int]]:
+    return [(write.call.connection, write.call.message_id) for write in queue.take_small(events_max, 10_000_000)]
+
+
+def test_a_payment_can_go_first_whatever_others_have_sent_before(queue: WriteQueue) -> None:
+    greedy, modest = [Collected() for _ in range(3)], Collected()
+    for number in range(3):
+        for connection in greedy:
+            put(queue, connection, FULL, number=number)
+    assert taken(queue) == [(greedy[0], 0)]
+
+    put(queue, modest, 1)
+
+    assert small_taken(queue) == [(modest, 0)]
+    assert [taken(queue) for _ in range(3)] == [[(greedy[1], 0)], [(greedy[2], 0)], [(greedy[0], 1)]]
+
+
+def test_a_small_request_does_not_overtake_a_large_one_of_its_connection(queue: WriteQueue) -> None:
+    one, other = Collected(), Collected()
+    for number, events in enumerate((1, 1001, 1)):
+        put(queue, one, events, number=number)
+    put(queue, other, 1000)
+
+    assert small_taken(queue) == [(one, 0), (other, 0)]
+    assert (queue.has_large, small_taken(queue)) == (True, [])
+    assert taken(queue) == [(one, 1), (one, 2)]
+
+
+def test_small_requests_are_taken_as_far_as_they_fit(queue: WriteQueue) -> None:
+    connections = [Collected() for _ in range(3)]
+    for connection in connections:
+        put(queue, connection, 600)
+
+    assert not queue.has_large
+    assert small_taken(queue, 599) == []
+    assert small_taken(queue, 1200) == [(connections[0], 0), (connections[1], 0)]
+
+
+def test_the_requests_of_one_connection_keep_their_order(queue: WriteQueue) -> None:
+    one, other = Collected(), Collected()
+    for number, events in enumerate((5000, 1, 5000, 2, 3000)):
+        put(queue, one, events, number=number)
+    put(queue, other, 100)
+
+    order = [item for _ in range(5) for item in taken(queue)]
+
+    assert [number for connection, number in order if connection is one] == [0, 1, 2, 3, 4]
+    assert len(queue) == queue.size_bytes == queue.event_count == 0
+
+
+def test_a_full_batch_is_taken_however_many_small_requests_wait(queue: WriteQueue) -> None:
+    heavy, shops = Collected(), [Collected() for _ in range(200)]
+    for shop in shops:
+        put(queue, shop, 100)
+    put(queue, heavy, FULL)
+
+    assert taken(queue) == [(heavy, 0)]
+    assert taken(queue) == [(shop, 0) for shop in shops[: FULL // 100]]
+
+
+def test_what_fits_into_one_command_goes_in_the_order_of_arrival(queue: WriteQueue) -> None:
+    connections = [Collected() for _ in range(10)]
+    for connection in connections:
+        put(queue, connection, 800 if connection is connections[0] else 10)
+
+    assert [connection for connection, _ in taken(queue)] == connections
+
+
+def test_one_connection_never_fills_the_queue(queue: WriteQueue) -> None:
+    greedy, late = Collected(), Collected()
+    request = CheckedRequest(msgspec.Raw(b""), 819_000, FULL)
+    while queue.has_room(RpcCall(greedy, 0), request):
+        put(queue, greedy, FULL)
+
+    assert queue.size_bytes <= 5_000_000
+    assert queue.has_room(RpcCall(late, 0), request)
+
+
+def test_what_has_waited_too_long_is_taken_out_wherever_it_stands(queue: WriteQueue) -> None:
+    one, other = Collected(), Collected()
+    for number, deadline in enumerate((3.0, 1.0, 2.0)):
+        put(queue, one, FULL, number=number, deadline=deadline)
+    put(queue, other, 1, deadline=4.0)
+
+    due = queue.take_due(2.0)
+
+    assert [write.call.message_id for write in due] == [1, 2]
+    assert queue.next_deadline == 3.0
+    assert (len(queue), queue.event_count) == (2, FULL + 1)
