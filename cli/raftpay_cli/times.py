@@ -26,9 +26,9 @@ def period_options(function: Callable[..., int]) -> Callable[..., int]:
 
 
 def zone_option(function: Callable[..., int]) -> Callable[..., int]:
-    told = "The zone of dates and times that name none: UTC, or that of the ledger's days (see `period show`)."
+    help_text = "The zone of dates and times that name none: UTC, or that of the ledger's days (see `period show`)."
     choice = click.Choice(["utc", "ledger"], case_sensitive=False)
-    return click.option("--zone", type=choice, default="utc", show_default=True, help=told)(function)
+    return click.option("--zone", type=choice, default="utc", show_default=True, help=help_text)(function)
 
 
 def in_zone(settings: CliSettings, zone: str, *texts: str | None) -> list[str | None]:
@@ -46,9 +46,9 @@ def printed_notice(lock: PeriodLock, finality: Finality) -> str:
 
 
 def by_option(function: Callable[..., int]) -> Callable[..., int]:
-    told = "Go by the time of booking, or by value date. Value dates have no time or zone."
+    help_text = "Go by the time of booking, or by value date. Value dates have no time or zone."
     choice = click.Choice(["booking", "value"])
-    return click.option("--by", type=choice, default="booking", show_default=True, help=told)(function)
+    return click.option("--by", type=choice, default="booking", show_default=True, help=help_text)(function)
 
 
 @contextmanager

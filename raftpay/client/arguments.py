@@ -154,7 +154,7 @@ def _encode_some(
     if size_bytes <= EVENTS_BYTES_MAX and len(events) + more <= BATCH_EVENTS_MAX:
         return [EventBatch(body, len(events), is_alone, more)]
     if size_bytes <= EVENTS_BYTES_MAX:
-        middle = _middle_border(kind, events, first)
+        middle = _split_point(kind, events, first)
         return [*_encode_some(kind, events[:middle], first), *_encode_some(kind, events[middle:], first + middle)]
     if is_tied or len(events) == 1:
         raise Rejected(
@@ -170,17 +170,17 @@ def _encode_some(
     ]
 
 
-def _middle_border(kind: EventKind[Any, Any], events: Sequence[Any], first: int) -> int:  # Any: transfers
+def _split_point(kind: EventKind[Any, Any], events: Sequence[Any], first: int) -> int:  # Any: transfers
     """Where to halve events that may enter too many rows: between two chains."""
-    borders = [at for at, event in enumerate(events[:-1], 1) if not event.flags & _TIED]
-    if not borders:
+    boundaries = [at for at, event in enumerate(events[:-1], 1) if not event.flags & _TIED]
+    if not boundaries:
         raise Rejected(
             f"{kind.name}[{first}]: {len(events)} events must travel together, and those with ADJUST or KEEP_REST "
             f"count twice; at most {BATCH_EVENTS_MAX} fit into a request",
             code="limit",
             field=f"{kind.name}[{first}]",
         )
-    return min(borders, key=lambda at: abs(2 * at - len(events)))
+    return min(boundaries, key=lambda at: abs(2 * at - len(events)))
 
 
 def _encode_checked(kind: EventKind[Any, Any], events: Sequence[Any], first: int) -> tuple[bytes, bool, bool, int]:

@@ -182,7 +182,7 @@ class Batcher(ABC, Generic[ResultsT]):
         self._timer_due_s = inf
         self._is_flush_due = False
         # The last request carried one call and nothing waited: a lone caller need not wait for company.
-        self._is_lone_caller = False
+        self._has_single_caller = False
 
     @abstractmethod
     def _params(self, joined: bytes) -> Sequence[object]:
@@ -201,7 +201,7 @@ class Batcher(ABC, Generic[ResultsT]):
                 f"{self._advice}, when other calls have finished",
             )
         call = self._new_call(batch, deadline_s)
-        if self._is_lone_caller and not self._in_flight and not self._queue:
+        if self._has_single_caller and not self._in_flight and not self._queue:
             self._start([call])
         else:
             self._queue.append(call)
@@ -334,7 +334,7 @@ class Batcher(ABC, Generic[ResultsT]):
             self._settle(shared, response)
         except ClientError as error:
             if shared.retry_state.is_rejected and len(shared.calls) > 1:
-                self._take_apart(shared)
+                self._split(shared)
             else:
                 self._fail(shared, error)
         finally:
@@ -348,7 +348,7 @@ class Batcher(ABC, Generic[ResultsT]):
         for call in shared.calls:
             call.fail(copy(error))
 
-    def _take_apart(self, shared: SharedRequest) -> None:
+    def _split(self, shared: SharedRequest) -> None:
         """A node rejected the last attempt as a whole: find out whose events it objected to."""
         if shared.retry_state.may_have_happened:
             # An earlier attempt got no answer, which the efforts of the single calls will not know.
@@ -374,7 +374,7 @@ class Batcher(ABC, Generic[ResultsT]):
 
     def _end(self, shared: SharedRequest) -> None:
         self._in_flight.pop(shared, None)
-        self._is_lone_caller = len(shared.calls) == 1 and not self._queue
+        self._has_single_caller = len(shared.calls) == 1 and not self._queue
         if self._queue and not self._is_flush_due:
             self._flush_soon()
 
@@ -447,18 +447,18 @@ class LingerBatcher(EventBatcher):
     calls wait for its answer, but no longer than LINGER_S: on a long link they go on their own.
     """
 
-    _gathering: asyncio.TimerHandle | None = None
+    _linger_timer: asyncio.TimerHandle | None = None
 
     def _flush_soon(self) -> None:
         if not self._in_flight or self._waiting_events >= LINGER_EVENTS_MAX:
             super()._flush_soon()
-        elif self._gathering is None:
-            self._gathering = self._loop.call_later(LINGER_S, self._flush)
+        elif self._linger_timer is None:
+            self._linger_timer = self._loop.call_later(LINGER_S, self._flush)
 
     def _flush(self) -> None:
-        if self._gathering is not None:
-            self._gathering.cancel()
-            self._gathering = None
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+            self._linger_timer = None
         super()._flush()
 
 

@@ -60,7 +60,7 @@ class Connection(asyncio.Protocol):
         # Set by connection_made, which comes first.
         self._transport: asyncio.Transport
         self._last_id = 0
-        self._gathered: list[bytes] = []
+        self._coalesced: list[bytes] = []
         # Requests without a response. If the caller gave up, they stay until the response comes or the connection
         # closes.
         self._unanswered: dict[int, OnReply] = {}
@@ -70,14 +70,14 @@ class Connection(asyncio.Protocol):
         self._heard_at = 0.0
         self._watchdog: asyncio.TimerHandle | None = None
         # What the node said about the connection itself (message id 0) before closing it.
-        self._farewell = ""
+        self._close_reason = ""
         self.is_open = False
         # The node's latest greeting.
         self.epoch = Welcome(is_open=False)
         self.closed: Final[asyncio.Future[None]] = self._loop.create_future()
 
     def request(
-        self, method: str, params: Params, on_reply: OnReply, wait_s: float = 0.0, *, gathers: bool = False
+        self, method: str, params: Params, on_reply: OnReply, wait_s: float = 0.0, *, coalesces: bool = False
     ) -> int:
         """Send a request and return its number; on_reply is called with its result.
 
@@ -96,18 +96,18 @@ class Connection(asyncio.Protocol):
         else:
             self._expect()
         self._unanswered[self._last_id] = on_reply
-        if not gathers:
+        if not coalesces:
             self._transport.write(data)
         else:
-            if not self._gathered:
-                self._loop.call_soon(self._write_gathered)
-            self._gathered.append(data)
+            if not self._coalesced:
+                self._loop.call_soon(self._write_coalesced)
+            self._coalesced.append(data)
         return self._last_id
 
-    def _write_gathered(self) -> None:
-        gathered, self._gathered = self._gathered, []
+    def _write_coalesced(self) -> None:
+        coalesced, self._coalesced = self._coalesced, []
         if not self._transport.is_closing():
-            self._transport.write(b"".join(gathered))
+            self._transport.write(b"".join(coalesced))
 
     def _expect(self) -> None:
         """A response is about to be due."""
@@ -175,7 +175,7 @@ class Connection(asyncio.Protocol):
     def abort(self, why: str = "") -> None:
         """Close at once; unanswered requests are lost."""
         self.is_open = False
-        self._farewell = self._farewell or why
+        self._close_reason = self._close_reason or why
         self._transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -198,7 +198,7 @@ class Connection(asyncio.Protocol):
             self._watchdog = None
         while self._held:
             self._held.popitem()[1].cancel()
-        why = self._farewell or (str(error) if error else "the node closed the connection")
+        why = self._close_reason or (str(error) if error else "the node closed the connection")
         unanswered, self._unanswered = self._unanswered, {}
         for on_reply in unanswered.values():
             on_reply(ConnectionError(why))
@@ -211,7 +211,7 @@ class Connection(asyncio.Protocol):
         on_reply = self._unanswered.pop(message.message_id, None)
         if on_reply is None:
             if message.message_id == 0 and message.error is not None:
-                self._farewell = f"{message.error.code}: {message.error.message}"
+                self._close_reason = f"{message.error.code}: {message.error.message}"
                 return
             raise ProtocolError(f"a node answered request {message.message_id}, which is not open")
         if message.message_id in self._held:
@@ -329,9 +329,9 @@ class ConnectionPool:
                 return
             await asyncio.wait(awaited, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
 
-    def _keep_in_touch(self, turn: int) -> None:
+    def _greet_periodically(self, turn: int) -> None:
         """Greet the connected nodes, and one that is in no cluster of theirs."""
-        self._timer = self._loop.call_later(GREET_EVERY_S, self._keep_in_touch, turn + 1)
+        self._timer = self._loop.call_later(GREET_EVERY_S, self._greet_periodically, turn + 1)
         connected = [address for address, connection in self._open.items() if connection.is_open]
         covered = {*connected, *(member for node in self._greetings() for member in node.members)}
         others = [one for one in self._addresses() if one not in covered and one not in self.known.clusters.former]
@@ -362,7 +362,7 @@ class ConnectionPool:
         """Accept the copy that this node serves if all given addresses belong to it. Raises OSError."""
         copy = connection.epoch.lineage
         if self.known.lineage is None:
-            greetings = await self._survey()
+            greetings = await self._greet_all()
             unsure = {address for address in self._given if address not in greetings or not greetings[address].is_copy}
             unsure -= await self._members(connection) if unsure else set()
             is_alone = not unsure and all(one.lineage == copy for one in greetings.values() if one.is_copy)
@@ -374,7 +374,7 @@ class ConnectionPool:
         await self.connect(connection.address)
         return True
 
-    async def _survey(self) -> dict[str, EpochInfo]:
+    async def _greet_all(self) -> dict[str, EpochInfo]:
         """The greetings of all nodes that answer, by address."""
         if not self.is_closed:
             await asyncio.wait([self._begin_dial(address) for address in self._given])
@@ -420,10 +420,10 @@ class ConnectionPool:
 
     async def _greet(self, connection: Connection) -> None:
         """Every node has to know the client's lineage: also a standby that it met first, and that may take over."""
-        told = self.known.lineage
-        epoch = await connection.greet(told)
+        announced = self.known.lineage
+        epoch = await connection.greet(announced)
         self._meet(connection)
-        if told != self.known.lineage:
+        if announced != self.known.lineage:
             # Learned meanwhile from another node.
             await connection.greet(self.known.lineage)
         elif not self._is_suspect(epoch):
@@ -444,7 +444,7 @@ class ConnectionPool:
             self.known.clusters.meet(connection.address, connection.epoch)
             self.on_greeting()
             if self._timer is None and not self.is_closed:
-                self._timer = self._loop.call_later(GREET_EVERY_S, self._keep_in_touch, 0)
+                self._timer = self._loop.call_later(GREET_EVERY_S, self._greet_periodically, 0)
 
     async def close(self) -> None:
         """Close all connections, and wait until their sockets are closed."""

@@ -24,20 +24,20 @@ class LeaderProbe:
     def __init__(self, connections: ConnectionPool, router: Router) -> None:
         self._connections = connections
         self._router = router
-        self._under_way: dict[Connection, asyncio.Task[None]] = {}
+        self._probes: dict[Connection, asyncio.Task[None]] = {}
 
     def begin(self, silent: Connection) -> None:
-        if silent not in self._under_way:
-            task = self._under_way[silent] = asyncio.create_task(self._ask_around(silent))
-            task.add_done_callback(lambda _: self._under_way.pop(silent, None))
+        if silent not in self._probes:
+            task = self._probes[silent] = asyncio.create_task(self._probe(silent))
+            task.add_done_callback(lambda _: self._probes.pop(silent, None))
 
     async def close(self) -> None:
-        tasks = list(self._under_way.values())
+        tasks = list(self._probes.values())
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _ask_around(self, silent: Connection) -> None:
+    async def _probe(self, silent: Connection) -> None:
         for address in self._router.others(silent.address):
             status = await self._status(address, silent)
             named = status.leader_address if status is not None else None

@@ -65,7 +65,7 @@ class FollowerReads:
             self._watches[address] = self._loop.create_task(self._watch(address))
         try:
             method = retry_state.method_for(connection.epoch)
-            connection.request(method, params, lambda reply: _settle(answer, reply), gathers=len(waiting) > 1)
+            connection.request(method, params, lambda reply: _settle(answer, reply), coalesces=len(waiting) > 1)
             retry_state.sent()
             reply = await answer
         except ConnectionError:
@@ -158,8 +158,8 @@ class NodeDiscovery:
             near = [member for member in members if self._zone and member.zone == self._zone]
             self._router.prefer([member.client for member in near])
             if self._wants_followers:
-                well = {one.client for one in near or members if one.name != listed.leader and not one.sickness}
-                await self.followers.renew([address for address in self._router.others("") if address in well])
+                healthy = {one.client for one in near or members if one.name != listed.leader and not one.sickness}
+                await self.followers.renew([address for address in self._router.others("") if address in healthy])
 
     async def close(self) -> None:
         if self._asking is not None:

@@ -104,7 +104,7 @@ class Router:
         # The last to reply as leader, or to be named as leader; None once that proved wrong.
         self.leader: str | None = None
         # Efforts that have asked every node for the leader; the first one keeps asking.
-        self._seekers: dict[RetryState, None] = {}
+        self._searchers: dict[RetryState, None] = {}
         # Called once, when it is found.
         self.on_found: dict[Callable[[], None], None] = {}
         # Efforts in progress that are for one node only, with its address.
@@ -126,11 +126,11 @@ class Router:
 
     def first_seeker(self, retry_state: "RetryState") -> "RetryState":
         """Count the effort among those looking for the leader, and return the first of them."""
-        self._seekers.setdefault(retry_state)
-        return next(iter(self._seekers))
+        self._searchers.setdefault(retry_state)
+        return next(iter(self._searchers))
 
     def stop_seeking(self, retry_state: "RetryState") -> None:
-        self._seekers.pop(retry_state, None)
+        self._searchers.pop(retry_state, None)
 
     def found_leader(self, address: str) -> None:
         """It has just replied as leader."""
@@ -164,11 +164,11 @@ class Router:
     def accept_leader_hint(self, address: str | None, *, by: str) -> None:
         """Believe a node about who leads, unless it names itself while saying that it does not lead."""
         if address is None or address == by or not self._learn(address):
-            self.mark_in_doubt(by)
+            self._forget_leader(by)
         else:
             self.leader = address
 
-    def mark_in_doubt(self, address: str) -> None:
+    def _forget_leader(self, address: str) -> None:
         """The node at this address does not lead."""
         if self.leader == address:
             self.leader = None
@@ -179,7 +179,7 @@ class Router:
 
     def failed(self, address: str) -> None:
         """The node at this address cannot be reached, or does not answer."""
-        self.mark_in_doubt(address)
+        self._forget_leader(address)
         self.near.discard(address)
 
     def _learn(self, address: str) -> bool:
@@ -296,7 +296,7 @@ class RetryState:
         self._is_open = False
         self._is_uncertain = self._is_uncertain or is_uncertain
         self._was_refused = not is_uncertain
-        message = _of_one_attempt(error.message)
+        message = _reword_for_attempt(error.message)
         if error.code != "not_leader" or not self._problem:
             # What the leader says matters more than that others do not lead.
             self._problem = f"{self.address}: {error.code}: {message}"
@@ -308,17 +308,17 @@ class RetryState:
             # During an upgrade another node may know it: ask each once, and wait for one that does.
             return self._elsewhere()
         if then is _NextStep.NEVER:
-            told, is_restored = f"{self.method}: {error.code}: {message}", error.code == "restored"
+            text, is_restored = f"{self.method}: {error.code}: {message}", error.code == "restored"
             self.is_rejected = not is_restored
             if self.may_have_happened:
                 unknown = OutcomeUnknown(
-                    told, f"An earlier attempt got no answer and may have happened. {RESTORED_ADVICE}"
+                    text, f"An earlier attempt got no answer and may have happened. {RESTORED_ADVICE}"
                 )
                 return GiveUp(unknown) if is_restored else self._give_up()
             return GiveUp(
-                BooksRestored(told, RESTORED_ADVICE)
+                BooksRestored(text, RESTORED_ADVICE)
                 if is_restored
-                else self._rejection(told, with_reason_and_field(error))
+                else self._rejection(text, with_reason_and_field(error))
             )
         if self._pinned is not None or (is_uncertain and self._kind is RetryKind.ACT):
             return self._give_up()
@@ -326,17 +326,17 @@ class RetryState:
             return Retry(self._pause(BUSY_PAUSE_S, BUSY_PAUSE_S_MAX))
         return self._elsewhere()
 
-    def _rejection(self, told: str, error: RpcError) -> Rejected:
+    def _rejection(self, text: str, error: RpcError) -> Rejected:
         if _is_too_new(error):
-            told = (
-                f"{self.address} runs a release that lacks this feature: upgrade all nodes first ({told.split(';')[0]})"
+            text = (
+                f"{self.address} runs a release that lacks this feature: upgrade all nodes first ({text.split(';')[0]})"
             )
-            return Rejected(told, code="unsupported")
+            return Rejected(text, code="unsupported")
         # As the caller knows it.
         field = re.sub("^events", self.method.removeprefix("create_"), error.field)
         if isinstance(error.rewind, tuple):
-            return CursorLost(told, field=field, rewind_to=error.rewind[0], sequence=error.rewind[1])
-        return (CursorLost if error.reason == CursorLost.code else Rejected)(told, code=error.reason, field=field)
+            return CursorLost(text, field=field, rewind_to=error.rewind[0], sequence=error.rewind[1])
+        return (CursorLost if error.reason == CursorLost.code else Rejected)(text, code=error.reason, field=field)
 
     def failed_ahead(self, error: RpcError | None) -> None:
         """An attempt that was to follow another request was refused, or lost if there is no error.
@@ -363,8 +363,8 @@ class RetryState:
     def _give_up(self, reason: str = "") -> GiveUp:
         attempts = f"sent {self._attempts} time{'s' if self._attempts != 1 else ''}" if self._attempts else "never sent"
         parts = (reason, self._problem and f"last from {self._problem}", self._skip_reason)
-        told = "; ".join(part for part in parts if part)
-        found = f"{self.method}: {told or 'stopped'} ({attempts})"
+        text = "; ".join(part for part in parts if part)
+        found = f"{self.method}: {text or 'stopped'} ({attempts})"
         if self._kind is RetryKind.QUESTION:
             return GiveUp(NotCommitted(found, ASK_AGAIN))
         if not self.may_have_happened:
@@ -432,6 +432,6 @@ def _is_too_new(error: RpcError) -> bool:
     return error.code == "method_not_found" or (error.code == "invalid" and bool(_UNKNOWN_FIELD.search(error.message)))
 
 
-def _of_one_attempt(message: str) -> str:
+def _reword_for_attempt(message: str) -> str:
     """A node's message, reworded so that it is not read as a verdict on the payment."""
     return _NOTHING_WRITTEN.sub(lambda said: f"{'That' if said[1] == 'N' else 'that'} attempt was refused", message)

@@ -315,18 +315,18 @@ def _others_running() -> list[LoopRunner]:
 
 
 def _before_fork() -> None:
-    rests = _fork_pauses[real_thread_id()] = []
+    pauses = _fork_pauses[real_thread_id()] = []
     ends_s = time.monotonic() + FORK_TIMEOUT_S
     for runner in _others_running():
-        rests.append(_ForkPause())
-        runner._submit(rests[-1])
-    for rest in rests:
-        rest.begun.wait(max(0.0, ends_s - time.monotonic()))
+        pauses.append(_ForkPause())
+        runner._submit(pauses[-1])
+    for pause in pauses:
+        pause.begun.wait(max(0.0, ends_s - time.monotonic()))
 
 
 def _after_fork() -> None:
-    for rest in _fork_pauses.pop(real_thread_id(), ()):
-        rest.over.wake()
+    for pause in _fork_pauses.pop(real_thread_id(), ()):
+        pause.over.wake()
 
 
 def _at_exit() -> None:

@@ -150,39 +150,39 @@ class Logins:
         self._failures: OrderedDict[str, tuple[float, int]] = OrderedDict()
         # When the last try of each wrong token began, and what the node said.
         self._refusals: OrderedDict[str, tuple[float, str]] = OrderedDict()
-        self._lines: WeakValueDictionary[tuple[str, ...], asyncio.Semaphore] = WeakValueDictionary()
+        self._queues: WeakValueDictionary[tuple[str, ...], asyncio.Semaphore] = WeakValueDictionary()
         self._paused_until_s = 0.0
 
     async def check(self, token: str, source: str) -> None:
         """source: the caller's address. Raises ProblemError or ClientError."""
-        asked_s = time.monotonic()
+        arrived_s = time.monotonic()
         async with contextlib.AsyncExitStack() as places:
 
-            async def wait_in(width: int, *line: str) -> None:
-                await places.enter_async_context(self._lines.setdefault(line, asyncio.Semaphore(width)))
+            async def wait_in_queue(width: int, *queue: str) -> None:
+                await places.enter_async_context(self._queues.setdefault(queue, asyncio.Semaphore(width)))
 
             try:
                 async with asyncio.timeout(2 * self._limits.deadline_s):
-                    await wait_in(1, "name", source, token.partition(".")[0])
-                    if self._is_accepted(token, source, asked_s):
+                    await wait_in_queue(1, "name", source, token.partition(".")[0])
+                    if self._is_accepted(token, source, arrived_s):
                         return
-                    await wait_in(_AT_ONCE, "address", source)
+                    await wait_in_queue(_AT_ONCE, "address", source)
                     if self._failures_of(source):
-                        await wait_in(1, "suspects")
+                        await wait_in_queue(1, "suspects")
                         await asyncio.sleep(self._paused_until_s - time.monotonic())
-                    await wait_in(_AT_ONCE, "all")
+                    await wait_in_queue(_AT_ONCE, "all")
             except TimeoutError:
                 detail = "the nodes did not judge the token in time. Send the request again"
                 raise problem("unavailable", detail) from None
-            if not self._is_accepted(token, source, asked_s):
+            if not self._is_accepted(token, source, arrived_s):
                 await self._try(token, source)
 
-    def _is_accepted(self, token: str, source: str, asked_s: float) -> bool:
+    def _is_accepted(self, token: str, source: str, arrived_s: float) -> bool:
         """False if it needs a try. Raises ProblemError if another request's try has shown it to be wrong."""
         if token in self.accepted:
             return True
         tried_s, why = self._refusals.get(token, (0.0, ""))
-        if why and tried_s >= asked_s - (_RETRY_AFTER_S if self._is_throttled(source) else 0):
+        if why and tried_s >= arrived_s - (_RETRY_AFTER_S if self._is_throttled(source) else 0):
             raise self._refusal(source, why)
         return False
 

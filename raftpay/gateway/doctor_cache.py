@@ -26,18 +26,18 @@ class _CachedExamination:
 
 class DoctorCache:
     def __init__(self) -> None:
-        self._visits: dict[AsyncClient, _CachedExamination] = {}
+        self._cached: dict[AsyncClient, _CachedExamination] = {}
 
     async def examine(self, client: AsyncClient) -> Examination:
         """Raises ClientError."""
-        now, visit = time.monotonic(), self._visits.get(client)
-        if visit is None or (visit.task.done() and now - visit.begun_at > _FRESH_S):
-            self._visits = {one: last for one, last in self._visits.items() if now - last.begun_at < _KEPT_S}
-            doctor = visit.doctor if visit else Doctor(client, timeout_s=_ANSWER_TIMEOUT_S)
-            visit = self._visits[client] = _CachedExamination(
+        now, cached = time.monotonic(), self._cached.get(client)
+        if cached is None or (cached.task.done() and now - cached.begun_at > _FRESH_S):
+            self._cached = {one: last for one, last in self._cached.items() if now - last.begun_at < _KEPT_S}
+            doctor = cached.doctor if cached else Doctor(client, timeout_s=_ANSWER_TIMEOUT_S)
+            cached = self._cached[client] = _CachedExamination(
                 doctor, asyncio.create_task(_examine(doctor, client)), now
             )
-        return await asyncio.shield(visit.task)
+        return await asyncio.shield(cached.task)
 
 
 async def _examine(doctor: Doctor, client: AsyncClient) -> Examination:

@@ -213,29 +213,29 @@ class Gateway:
     async def _write(self, call: ApiCall, handle: Callable[[], Awaitable[object]], token: str, lineage: int) -> object:
         """A write that names no lineage is repeated, under the same ids, for one that has been admitted since."""
         try:
-            await self._take_writer(call, token, lineage)
+            await self._use_writer(call, token, lineage)
             return await handle()
         except (ClientError, ProblemError) as error:
             found = problem_of(error) if isinstance(error, ClientError) else error
             if found.problem.code != "restored" or LINEAGE in call.request.headers:
                 raise
             try:
-                self._hand(call, self._clients.reader(token))
+                self._swap_client(call, self._clients.reader(token))
                 if await self._admission.look(call.client) == lineage:
                     raise
-                await self._take_writer(call, token, self._admission.lineage)
+                await self._use_writer(call, token, self._admission.lineage)
                 return await handle()
             except NotCommitted as later:
                 if isinstance(error, OutcomeUnknown):
                     raise OutcomeUnknown(later.args[0], "Send the same request again") from later
                 raise
 
-    async def _take_writer(self, call: ApiCall, token: str, lineage: int) -> None:
+    async def _use_writer(self, call: ApiCall, token: str, lineage: int) -> None:
         call.headers[LINEAGE] = str(lineage)
         if call.client is not self._clients.try_get(token, lineage):
-            self._hand(call, await self._clients.writer(token, lineage, reader=call.client))
+            self._swap_client(call, await self._clients.writer(token, lineage, reader=call.client))
 
-    def _hand(self, call: ApiCall, client: RecordClient) -> None:
+    def _swap_client(self, call: ApiCall, client: RecordClient) -> None:
         self._clients.hold(client)
         self._clients.release(call.client)
         call.client = client

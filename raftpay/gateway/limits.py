@@ -82,7 +82,7 @@ class TokenScheduler:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._turns = LoopTimeBudget(self._loop)
-        self._lines: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._queues: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     @types.coroutine
     def run(self, token: str, work: Coroutine[Any, None, Reply]) -> Generator[Any, None, Reply]:  # Any: futures
@@ -107,6 +107,6 @@ class TokenScheduler:
                 turns.charge(token, begun_s)
 
     async def _wait_turn(self, token: str) -> None:
-        async with self._lines.setdefault(token, asyncio.Semaphore(_WOKEN_MAX)):
+        async with self._queues.setdefault(token, asyncio.Semaphore(_WOKEN_MAX)):
             while not self._turns.try_start(token, (turn := asyncio.Event()).set):
                 await turn.wait()

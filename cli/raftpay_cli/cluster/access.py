@@ -131,8 +131,8 @@ def add(
             emit(value, is_json=settings.is_json, table=lambda: [token])
         raise
     if output is not None:
-        settings.mark_done(told := f"{name} has the role {role}. Its token is in {output}.")
-        emit({"name": name, "role": role, "file": str(output)}, is_json=settings.is_json, table=lambda: [told])
+        settings.mark_done(message := f"{name} has the role {role}. Its token is in {output}.")
+        emit({"name": name, "role": role, "file": str(output)}, is_json=settings.is_json, table=lambda: [message])
         return ExitCode.OK
     emit(value, is_json=settings.is_json, table=lambda: [token])
     if (problem := write_error_of(sys.stdout)) is not None:

@@ -19,9 +19,9 @@ def found(settings: CliSettings) -> int:
     if it is refused, for example because a reachable node already has this cluster's data. `raftpay up` and `raftpay
     demo` bootstrap their own clusters.
     """
-    founded = found_cluster(settings.cluster(), deadline_s=settings.deadline_s)
-    members = ", ".join(founded.members)
-    told = f"bootstrapped with {members}" if founded.is_new else f"already bootstrapped, nothing changed: {members}"
-    settings.mark_done(f"{told}.")
-    emit(msgspec.to_builtins(founded), is_json=settings.is_json, table=lambda: [told])
+    result = found_cluster(settings.cluster(), deadline_s=settings.deadline_s)
+    members = ", ".join(result.members)
+    message = f"bootstrapped with {members}" if result.is_new else f"already bootstrapped, nothing changed: {members}"
+    settings.mark_done(f"{message}.")
+    emit(msgspec.to_builtins(result), is_json=settings.is_json, table=lambda: [message])
     return ExitCode.OK

@@ -56,7 +56,7 @@ def ca(settings: CliSettings, replace: bool, drop_old: bool) -> int:
     else:
         written = certificates.make_authorities(settings.cluster().cluster_id, folder, replace=replace)
     _refresh_hosts(settings)
-    return _tell(
+    return _report_written(
         settings, written, "Keep the two *-ca.key safe, and on no node: anyone who has them can be any node or client."
     )
 
@@ -77,7 +77,9 @@ def node(settings: CliSettings, names: Sequence[str], days: int) -> int:
     ]
     _refresh_hosts(settings)
     _warn_if_cut_short(folder, NODES_CA, days)
-    return _tell(settings, written, "Copy each to its node, into the same folder. A running node reads it on SIGHUP.")
+    return _report_written(
+        settings, written, "Copy each to its node, into the same folder. A running node reads it on SIGHUP."
+    )
 
 
 @cert.command()
@@ -111,7 +113,7 @@ def client(settings: CliSettings, name: str, role: str | None, days: int) -> int
     role = certificates.last_role(folder, name)
     rights = "may do everything; --role limits that" if role == ALL_ROLES else f"has the role {role}"
     _warn_if_cut_short(folder, CLIENTS_CA, days)
-    return _tell(settings, written, f"{name} {rights}. It needs both files, and nodes-ca.crt beside them.")
+    return _report_written(settings, written, f"{name} {rights}. It needs both files, and nodes-ca.crt beside them.")
 
 
 @cert.command()
@@ -180,9 +182,9 @@ def _tls(settings: CliSettings) -> TlsConfig:
     return config.tls
 
 
-def _tell(settings: CliSettings, written: Sequence[Path], advice: str) -> int:
-    told = f"written: {', '.join(path.name for path in written)}"
-    settings.mark_done(f"{told}.")
-    emit([str(path) for path in written], is_json=settings.is_json, table=lambda: [Text(told)])
+def _report_written(settings: CliSettings, written: Sequence[Path], advice: str) -> int:
+    message = f"written: {', '.join(path.name for path in written)}"
+    settings.mark_done(f"{message}.")
+    emit([str(path) for path in written], is_json=settings.is_json, table=lambda: [Text(message)])
     say(advice)
     return ExitCode.OK

@@ -41,7 +41,7 @@ def _history_json(checked: "DeepCheck") -> dict[str, Any]:  # Any: what json car
                 "segments": len(archive.findings),
                 "rows": archive.rows,
                 "digest": archive.findings[-1].manifest.digest.hex() if archive.findings else None,
-                "replay": _replay_value(archive.replay),
+                "replay": _replay_json(archive.replay),
                 "problems": archive.problems,
             }
             for archive in checked.archives
@@ -49,7 +49,7 @@ def _history_json(checked: "DeepCheck") -> dict[str, Any]:  # Any: what json car
     }
 
 
-def _replay_value(made: "ReplayResult | None") -> dict[str, int | bool] | None:
+def _replay_json(made: "ReplayResult | None") -> dict[str, int | bool] | None:
     if made is None:
         return None
     return {
@@ -156,7 +156,7 @@ def check(settings: CliSettings, deep: bool, data: tuple[Path, ...]) -> int:
         use_units(partial(_units, settings, outcome))
         directories = view.data_directories(settings.data_directories()) if deep else {}
     history = _check_history(directories, outcome) if deep else None
-    value = {} if outcome is None else _value(outcome)
+    value = {} if outcome is None else _check_json(outcome)
     if history is not None:
         value["history"] = _history_json(history)
         value["is_good"] = value.get("is_good", True) and history.is_good
@@ -197,18 +197,18 @@ def _all_tables(outcome: ClusterCheck | None, history: "DeepCheck | None") -> It
         yield from _history_tables(history)
 
 
-def _value(outcome: ClusterCheck) -> dict[str, Any]:  # Any: what json carries
+def _check_json(outcome: ClusterCheck) -> dict[str, Any]:  # Any: what json carries
     return {
         "is_good": outcome.is_good,
         "is_balanced": outcome.is_balanced,
         "has_equal_digests": outcome.has_equal_digests,
         "index": outcome.index,
         "unreachable": outcome.unreachable,
-        "nodes": [_node_value(node, outcome) for node in outcome.nodes],
+        "nodes": [_node_json(node, outcome) for node in outcome.nodes],
     }
 
 
-def _node_value(node: NodeCheck, outcome: ClusterCheck) -> dict[str, Any]:  # Any: what json carries
+def _node_json(node: NodeCheck, outcome: ClusterCheck) -> dict[str, Any]:  # Any: what json carries
     if node.problem is not None:
         return {"name": node.name, "address": node.address, "is_up": False, "problem": node.problem}
     assert node.totals is not None

@@ -59,10 +59,10 @@ def doctor(
         raise click.UsageError("use only one of --watch, --history and --ago, and --bundle without --watch")
     if watch:
         return _watch(settings, is_explained=explain)
-    nodes, present = _settled(settings)
+    nodes, present = _examine_until_settled(settings)
     diagnosis = present
     if ago:
-        diagnosis = _earlier(nodes, present.time_s - ago)
+        diagnosis = _diagnose_at(nodes, present.time_s - ago)
     elif history:
         found = past_findings(nodes, present.time_s)
         oldest_s = known_since(nodes) or present.time_s
@@ -76,7 +76,9 @@ def doctor(
         value["bundle"] = str(path := _write_bundle(bundle_path, nodes, present))
         say(f"Wrote {path}: indicators and findings, without payments, secrets or logs.")
     emit(
-        value, is_json=settings.is_json, table=lambda: [*_shown(diagnosis, nodes, is_explained=explain), *_steps(steps)]
+        value,
+        is_json=settings.is_json,
+        table=lambda: [*_diagnosis_parts(diagnosis, nodes, is_explained=explain), *_step_tables(steps)],
     )
     return ExitCode.REFUSED if diagnosis.findings else ExitCode.OK
 
@@ -105,7 +107,7 @@ def _examinations(settings: CliSettings) -> Iterator[tuple[list[ObservedNode], D
         time.sleep(INTERVAL_S)
 
 
-def _settled(settings: CliSettings) -> tuple[list[ObservedNode], Diagnosis]:
+def _examine_until_settled(settings: CliSettings) -> tuple[list[ObservedNode], Diagnosis]:
     """A cluster with a node missing is never called healthy: the node comes back in time, or it is a finding."""
     deadline_s = time.monotonic() + settings.deadline_s
     examinations = _examinations(settings)
@@ -117,7 +119,7 @@ def _settled(settings: CliSettings) -> tuple[list[ObservedNode], Diagnosis]:
     return nodes, diagnose_cluster(nodes, time.time(), grace_s=0) if diagnosis.pending else diagnosis
 
 
-def _earlier(nodes: Sequence[ObservedNode], time_s: float) -> Diagnosis:
+def _diagnose_at(nodes: Sequence[ObservedNode], time_s: float) -> Diagnosis:
     oldest_s = known_since(nodes)
     if oldest_s is None:
         raise ConfigError("--ago: no node has sent indicators. Start the nodes; older releases keep none")
@@ -142,7 +144,7 @@ def _watch(settings: CliSettings, *, is_explained: bool) -> int:
                 sys.stdout.write(json_text(msgspec.to_builtins(diagnosis)) + "\n")
             elif is_redrawn or state != shown:
                 screen.clear() if is_redrawn else screen.print(f"--- {_clock(diagnosis.time_s)}")
-                parts = _shown(diagnosis, nodes, is_explained=is_explained)
+                parts = _diagnosis_parts(diagnosis, nodes, is_explained=is_explained)
                 emit(None, is_json=False, table=lambda: parts)  # noqa: B023 - called at once
             sys.stdout.flush()
             shown = state
@@ -162,13 +164,15 @@ def _write_bundle(name: str, nodes: Sequence[ObservedNode], diagnosis: Diagnosis
     return path
 
 
-def _shown(diagnosis: Diagnosis, nodes: Sequence[ObservedNode], *, is_explained: bool) -> Iterator[Table | Text]:
+def _diagnosis_parts(
+    diagnosis: Diagnosis, nodes: Sequence[ObservedNode], *, is_explained: bool
+) -> Iterator[Table | Text]:
     yield Text(
         diagnosis.summary, style="bold red" if diagnosis.findings else "yellow" if diagnosis.pending else "green"
     )
     for finding in diagnosis.findings:
         yield Text.assemble("\n", (finding.title, "bold"), f" [{finding.condition}]")
-        rows = [("when", when(finding, diagnosis.time_s))] if finding.since_s is not None else []
+        rows = [("when", _format_when(finding, diagnosis.time_s))] if finding.since_s is not None else []
         rows += [("evidence", finding.evidence), ("effect", finding.effect), ("what to do", finding.advice)]
         if is_explained:
             rows += [("" if number else "why", step) for number, step in enumerate(finding.explanation)]
@@ -184,14 +188,14 @@ def _shown(diagnosis: Diagnosis, nodes: Sequence[ObservedNode], *, is_explained:
         yield from (Text(), shown) if signals else ()
 
 
-def _steps(steps: Sequence[AutomaticStep]) -> Iterator[Table | Text]:
+def _step_tables(steps: Sequence[AutomaticStep]) -> Iterator[Table | Text]:
     shown = table("time (UTC)", "automatic step", "evidence", whole=["time (UTC)"])
     for step in steps:
         shown.add_row(format_time_s(step.time_ns), step.step, step.evidence)
     yield from (Text(), shown) if steps else ()
 
 
-def when(finding: Finding, now_s: float) -> str:
+def _format_when(finding: Finding, now_s: float) -> str:
     assert finding.since_s is not None
     if finding.until_s is not None:
         return f"{_clock(finding.since_s)} to {_clock(finding.until_s)}, for {span(finding.until_s - finding.since_s)}"

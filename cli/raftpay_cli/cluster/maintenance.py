@@ -46,16 +46,16 @@ def maintenance(settings: CliSettings, length: str | None, reason: str, end: boo
         raise click.UsageError(f"--reason: expected one line of at most {PAUSE_REASON_LENGTH_MAX} characters")
     seconds = 0 if length is None else _seconds(length)
     until_ns = seconds and _now_ns(settings) + seconds * 10**9
-    in_target, problem = _tell_target(settings, until_ns)
-    in_cluster = _tell_cluster(settings, seconds, reason, in_target=in_target)
+    in_target, problem = _record_in_target(settings, until_ns)
+    in_cluster = _record_in_cluster(settings, seconds, reason, in_target=in_target)
     if problem:
         raise NotCommitted(f"the cluster has recorded it, but a standby may not know: {problem}")
     what = "Automatic steps are" if in_cluster else "A standby's self-promotion is"
     ended = f"{what} no longer paused." if in_cluster else "The backup target has no pause any more."
-    told = f"{what} paused until {format_time_s(until_ns)} UTC." if seconds else ended
-    settings.mark_done(told)
+    message = f"{what} paused until {format_time_s(until_ns)} UTC." if seconds else ended
+    settings.mark_done(message)
     value = {"until": until_ns or None, "in_cluster": in_cluster, "in_target": in_target}
-    emit(value, is_json=settings.is_json, table=lambda: [told])
+    emit(value, is_json=settings.is_json, table=lambda: [message])
     return ExitCode.OK
 
 
@@ -77,7 +77,7 @@ def _now_ns(settings: CliSettings) -> int:
         return time.time_ns()
 
 
-def _tell_target(settings: CliSettings, until_ns: int) -> tuple[bool, str]:
+def _record_in_target(settings: CliSettings, until_ns: int) -> tuple[bool, str]:
     """Whether the backup target has recorded it, and what went wrong."""
     if settings.given_addresses and settings.config is None:
         say("Without --config the backup target is not told: a standby learns of this only through the log.")
@@ -95,7 +95,7 @@ def _tell_target(settings: CliSettings, until_ns: int) -> tuple[bool, str]:
     return True, ""
 
 
-def _tell_cluster(settings: CliSettings, seconds: int, reason: str, *, in_target: bool) -> bool:
+def _record_in_cluster(settings: CliSettings, seconds: int, reason: str, *, in_target: bool) -> bool:
     """Whether the cluster has recorded it. One that runs must, or its spares would not be held back."""
     if in_target:
         say("The backup target has recorded it.")
@@ -131,7 +131,7 @@ def finish(settings: CliSettings, yes: bool) -> int:
     with open_client(settings) as client:
         version = client.status().command_version
         is_done = version >= COMMAND_VERSION
-        told = f"The cluster has command version {version} already; nothing was changed."
+        message = f"The cluster has command version {version} already; nothing was changed."
         if not is_done:
             say("After this no node can go back to the old release, and a standby that is old or held stops following.")
             if not yes and not is_confirmed("Finish the upgrade?"):
@@ -144,7 +144,7 @@ def finish(settings: CliSettings, yes: bool) -> int:
                     f"the cluster still has command version {version}, because its leader runs an older release: "
                     "upgrade all nodes first. Nothing was changed"
                 )
-            told = f"The cluster has command version {version}. Remove RAFTPAY_HOLD_UPGRADE; that needs no restart."
-            settings.mark_done(told)
-    emit({"command_version": version}, is_json=settings.is_json, table=lambda: [told])
+            message = f"The cluster has command version {version}. Remove RAFTPAY_HOLD_UPGRADE; that needs no restart."
+            settings.mark_done(message)
+    emit({"command_version": version}, is_json=settings.is_json, table=lambda: [message])
     return ExitCode.DONE_BEFORE if is_done else ExitCode.OK

@@ -37,7 +37,7 @@ def member() -> None:
 @pass_settings
 def list_members(settings: CliSettings) -> int:
     """Show the members: voters count for majorities, learners are catching up, spares wait for a voter to fail."""
-    _show(settings)
+    _print_members(settings)
     return ExitCode.OK
 
 
@@ -66,7 +66,7 @@ def add(settings: CliSettings, *, name: str, peer: str, client_address: str, spa
             zone = zone or in_file.zone
         client.add_member(name, peer=peer, client=client_address, is_spare=spare, zone=zone)
         settings.mark_done(f"{name} is a member.")
-    _show(settings)
+    _print_members(settings)
     then = "waits as a spare" if spare else "votes by itself"
     say(f"Once {name} runs, it catches up and then {then}: watch it with `raftpay member list`.")
     return ExitCode.OK
@@ -101,11 +101,11 @@ def replace(settings: CliSettings, /, *, old: str, new: str | None, zone: str | 
         raise click.UsageError("another zone or port needs a new name: add --with NAME=HOST")
     host = _make_host(settings, old, successor)
     name, folder = host.node.name, os.path.relpath(host.folder)
-    told = f"Made the folder {folder}. It holds secret keys: copy it only over a safe channel."
+    message = f"Made the folder {folder}. It holds secret keys: copy it only over a safe channel."
     before = None if successor is None else host.update_own_file()
-    settings.mark_done(told)
+    settings.mark_done(message)
     value = {"name": name, "replaces": old, "folder": str(host.folder), "client": host.node.client}
-    emit(value, is_json=settings.is_json, table=lambda: [told])
+    emit(value, is_json=settings.is_json, table=lambda: [message])
     say(f"Start the node on its host: raftpay node run --config {name}/cluster.toml --name {name}")
     if (config := settings.cluster()).backup or config.standby:
         say("Like the other hosts, it needs the mount or the credentials of the backup target.")
@@ -152,7 +152,7 @@ def remove(settings: CliSettings, name: str) -> int:
     with open_client(settings) as client:
         client.remove_member(name)
         settings.mark_done(f"{name} is no longer a member.")
-    _show(settings)
+    _print_members(settings)
     say(f"{name} is no longer a member: stop it, and remove its section from the cluster files.")
     return ExitCode.OK
 
@@ -169,12 +169,12 @@ def lead(settings: CliSettings, name: str) -> int:
     with open_client(settings) as client:
         term = client.hand_over(name)
         settings.mark_done(f"{name} leads.")
-    _show(settings)
+    _print_members(settings)
     say(f"{name} leads, in term {term}.")
     return ExitCode.OK
 
 
-def _show(settings: CliSettings) -> None:
+def _print_members(settings: CliSettings) -> None:
     """The members according to the leader if there is one: only it knows how far the others are."""
     view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
     if view.members is None:
@@ -195,11 +195,11 @@ def _tables(found: MemberList) -> Iterator[Table | Text]:
         # A leader assumes entry 1 until the member has answered it.
         is_unknown = one.match_index is None or (one.match_index <= 1 and not one.connected)
         log_up_to = "" if is_unknown else f"{one.match_index:,}"
-        shown.add_row(one.name, one.peer, one.client, _standing(one, found), reached, log_up_to)
+        shown.add_row(one.name, one.peer, one.client, _member_role(one, found), reached, log_up_to)
     yield shown
 
 
-def _standing(one: MemberInfo, found: MemberList) -> str:
+def _member_role(one: MemberInfo, found: MemberList) -> str:
     if one.name == found.leader:
         return "leader"
     if one.is_spare and one.replaces:

@@ -134,9 +134,11 @@ def rebuild(settings: CliSettings, name: str, force: bool) -> int:
     config = settings.cluster()
     aside = put_aside(config, name, leader_within_s=None if force else settings.deadline_s)
     value = {"node": name, "aside": None if aside is None else str(aside)}
-    told = f"{name} has no data: start it, and it fetches everything" if aside is None else f"{name}: moved to {aside}"
-    settings.mark_done(f"{told}.")
-    emit(value, is_json=settings.is_json, table=lambda: [Text(told)])
+    message = (
+        f"{name} has no data: start it, and it fetches everything" if aside is None else f"{name}: moved to {aside}"
+    )
+    settings.mark_done(f"{message}.")
+    emit(value, is_json=settings.is_json, table=lambda: [Text(message)])
     start = f"node run --config {config.path} --name {name}"
     if (config.path.parent / SOCKET_NAME).exists():
         # A node that `raftpay up` has not started would outlive it.

@@ -118,11 +118,11 @@ def status(settings: CliSettings) -> int:
     if not seen.is_ready:
         say(f"This is from {seen.name}, which does not lead: it may lack the latest reports.")
     found = seen.relays
-    emit({"endpoints": msgspec.to_builtins(found)}, is_json=settings.is_json, table=lambda: _shown(found))
+    emit({"endpoints": msgspec.to_builtins(found)}, is_json=settings.is_json, table=lambda: _endpoint_tables(found))
     return ExitCode.OK if all(one.state == "ok" for one in found) else ExitCode.REFUSED
 
 
-def _shown(found: list[EndpointInfo]) -> Iterator[Table | str]:
+def _endpoint_tables(found: list[EndpointInfo]) -> Iterator[Table | str]:
     if not found:
         yield "No relay has reported to this cluster. That needs a token added `--with relay`, and all nodes upgraded."
         return

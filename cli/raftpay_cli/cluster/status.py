@@ -51,7 +51,7 @@ def status(settings: CliSettings, watch: bool) -> int:
         _watch(settings)
     view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
     findings = _findings(observe(view, settings.certificate()))
-    value = {**_value(settings, view), "findings": msgspec.to_builtins(findings)}
+    value = {**_status_json(settings, view), "findings": msgspec.to_builtins(findings)}
     emit(value, is_json=settings.is_json, table=lambda: tables(settings, view, findings))
     # Also if it is only we who cannot see a leader.
     names = ["no_quorum"] if view.leader is None else [finding.condition for finding in findings]
@@ -79,15 +79,15 @@ def _watch(settings: CliSettings) -> None:
             return
 
 
-def _value(settings: CliSettings, view: ClusterSurvey) -> dict[str, Any]:  # Any: what json carries
+def _status_json(settings: CliSettings, view: ClusterSurvey) -> dict[str, Any]:  # Any: what json carries
     nodes, offsets, last = [], _clock_offsets(view), None
     for node in view.nodes:
         place = {"address": node.address, "is_member": node.is_member}
         if node.status is None:
             nodes.append({"is_up": False, "name": node.name, **place, "problem": node.problem})
         else:
-            told = {**msgspec.to_builtins(node.status), "clock_offset_s": offsets.get(node.name)}
-            nodes.append({"is_up": True, **place, "lag": _lag(node.status, view), **told})
+            reported = {**msgspec.to_builtins(node.status), "clock_offset_s": offsets.get(node.name)}
+            nodes.append({"is_up": True, **place, "lag": _lag(node.status, view), **reported})
     with suppress(ConfigError):
         last = _last_restore(settings, view)
     statuses = [node.status for node in view.nodes if node.status is not None]
@@ -153,10 +153,10 @@ def _remarks(settings: CliSettings, view: ClusterSurvey) -> Iterator[Text]:
             yield Text(f"{node.name}, backup: {shipping.problem}", style="yellow")
     slow = [node.name for node in view.nodes if node.status is not None and not node.status.is_compiled]
     if slow:
-        told = (
+        message = (
             f"{', '.join(slow)}: the ledger runs in Python, several times slower. Install raftpay where a C compiler is"
         )
-        yield Text(told, style="dim")
+        yield Text(message, style="dim")
     holders = sorted({name for node in view.nodes if node.status for name in node.status.upgrade_held_by})
     # A leader of the old release does not report it.
     if holders and not (view.leader and view.leader.upgrade_held_by):
@@ -164,7 +164,7 @@ def _remarks(settings: CliSettings, view: ClusterSurvey) -> Iterator[Text]:
     if view.leader and view.leader.shipping and (verified_ns := view.leader.shipping.verified_ns) is not None:
         when = f"{format_duration(max(0, time.time() - verified_ns / 1e9))} ago" if verified_ns else "never"
         yield Text(f"Last good `raftpay backup verify`: {when}", style="dim")
-    yield from _old_drill(settings, view)
+    yield from _restore_drill_notes(settings, view)
     if view.members is None or settings.given_addresses:
         return
     in_file, members = set(settings.named_addresses()), set(view.member_addresses)
@@ -192,7 +192,7 @@ def _last_restore(settings: CliSettings, view: ClusterSurvey) -> PastDrill | Non
     return found[-1] if found else None
 
 
-def _old_drill(settings: CliSettings, view: ClusterSurvey) -> Iterator[Text]:
+def _restore_drill_notes(settings: CliSettings, view: ClusterSurvey) -> Iterator[Text]:
     try:
         last = _last_restore(settings, view)
     except ConfigError as error:
@@ -200,14 +200,14 @@ def _old_drill(settings: CliSettings, view: ClusterSurvey) -> Iterator[Text]:
         return
     if last is not None:
         age_s = time.time() - datetime.datetime.fromisoformat(last.began_at).timestamp()
-        told = f"The backup was last restored in a drill {format_duration(age_s)} ago"
-        yield Text(told, style="yellow" if age_s > DRILL_WARNING_S else "dim")
+        message = f"The backup was last restored in a drill {format_duration(age_s)} ago"
+        yield Text(message, style="yellow" if age_s > DRILL_WARNING_S else "dim")
     elif not settings.given_addresses and any(node.status and node.status.shipping for node in view.nodes):
-        told = (
+        message = (
             "No drill has restored the backup yet. To test it without affecting the cluster: raftpay drill restore "
             "--live"
         )
-        yield Text(told, style="yellow")
+        yield Text(message, style="yellow")
 
 
 def _clock_offsets(view: ClusterSurvey) -> dict[str, float]:

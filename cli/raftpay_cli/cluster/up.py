@@ -97,7 +97,7 @@ def up(
     def on_ready(leader: str) -> None:
         gateway.start(tester.routes())
         _show_ready(settings, cluster, leader, {name: cluster.pid(name) for name in cluster.names})
-        say(_what_next(cluster.directory, ending="Ctrl-C here stops the cluster."))
+        say(_next_steps(cluster.directory, ending="Ctrl-C here stops the cluster."))
 
     async def supervise() -> SupervisorExit:
         async with contextlib.aclosing(tester), contextlib.aclosing(gateway):
@@ -172,7 +172,7 @@ def _show_ready(settings: CliSettings, cluster: LocalCluster, leader: str, pids:
     sys.stdout.flush()
 
 
-def _what_next(directory: Path, *, ending: str) -> str:
+def _next_steps(directory: Path, *, ending: str) -> str:
     lines = ["Try, in another terminal:"]
     if directory != Path(DATA_DEFAULT).absolute():
         lines.append(f"  export RAFTPAY_CONFIG={shlex.quote(str(directory / CONFIG_NAME))}")
@@ -215,7 +215,7 @@ def _detach(settings: CliSettings, cluster: LocalCluster, options: list[str]) ->
         assert answer.leader is not None
         settings.mark_done(f"The local cluster in {cluster.directory} runs in the background.")
         _show_ready(settings, cluster, answer.leader, {node.name: node.pid for node in answer.nodes})
-        say(_what_next(cluster.directory, ending="`raftpay down` stops the cluster."))
+        say(_next_steps(cluster.directory, ending="`raftpay down` stops the cluster."))
         return ExitCode.OK
-    said = log.read_text(errors="replace").strip().removeprefix("Error: ")
-    raise LocalClusterError(f"the local cluster did not start:\n{said}")
+    logged = log.read_text(errors="replace").strip().removeprefix("Error: ")
+    raise LocalClusterError(f"the local cluster did not start:\n{logged}")

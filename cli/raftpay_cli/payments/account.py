@@ -179,7 +179,7 @@ def update(settings: CliSettings, account_id: str, metadata: dict[str, str], rem
         raise click.UsageError(f"set {min(both)}, or remove it?")
     with open_client(settings, follows_switch=True) as client:
         outcome = client.update_account(account_id, {**metadata, **dict.fromkeys(removed)})
-        return _tell(settings, outcome, account_id, action="update", done="updated")
+        return _report_action(settings, outcome, account_id, action="update", done="updated")
 
 
 def _operate(
@@ -187,10 +187,12 @@ def _operate(
 ) -> int:
     with open_client(settings, follows_switch=True) as client:
         outcome = client.operate(action, account_id, overdraft_limit=overdraft_limit)
-        return _tell(settings, outcome, account_id, action=action.name.lower(), done=done)
+        return _report_action(settings, outcome, account_id, action=action.name.lower(), done=done)
 
 
-def _tell(settings: CliSettings, outcome: Outcome[OperatorResult], account_id: str, *, action: str, done: str) -> int:
+def _report_action(
+    settings: CliSettings, outcome: Outcome[OperatorResult], account_id: str, *, action: str, done: str
+) -> int:
     if outcome.is_ok:
         settings.mark_done(f"{account_id} is {done}.")
     value = {**result_json(account_id, outcome.result, outcome.timestamp), "action": action}

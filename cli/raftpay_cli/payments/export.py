@@ -80,7 +80,7 @@ def export(
     if url is None and (identity is not None or founding is not None):
         raise click.UsageError("--identity and --founding are for a backup: add --from")
     until_ns = TIME_MAX + 1 if until is None else parse_period_end(until, "'--until'")
-    doubts, is_current = list[str](), False
+    warnings, is_current = list[str](), False
     if url is not None:
         opening = _backup(settings, url, identity, founding)
     elif data is not None:
@@ -90,7 +90,7 @@ def export(
         opening = node_source(data_directory(view, settings.data_directories(), node), view.leader)
         is_current = view.leader is not None
         if not is_current:
-            doubts.append("No leader answered: other nodes may have later transfers.")
+            warnings.append("No leader answered: other nodes may have later transfers.")
     store = exporting.open_target(target)
     with opening as source:
         if source.is_copy and refuse_copy:
@@ -98,19 +98,19 @@ def export(
         if source.is_copy:
             say("This is a test copy: payments that were made in it are not real.")
         done = exporting.export(source, store, until_ns, _progress(), internal=not no_internal)
-        doubts.append(source.doubt)
+        warnings.append(source.doubt)
     is_short, notes = done.until_ns < until_ns, list[str]()
     if done.until_ns > min(until_ns, source.until):
         notes.append("The target was already exported beyond that point. Rows are never removed from it.")
     if until is not None and is_short:
         # If a leader has confirmed the end, the ledger was merely idle.
-        (notes if is_current else doubts).append(
+        (notes if is_current else warnings).append(
             f"The history here ends at {format_time(done.until_ns)}, before --until."
         )
     code = ExitCode.OK
-    if is_short and any(doubts):
+    if is_short and any(warnings):
         code = ExitCode.INCOMPLETE
-        notes.append(" ".join((*filter(None, doubts), "A later run on the live ledger adds what is missing.")))
+        notes.append(" ".join((*filter(None, warnings), "A later run on the live ledger adds what is missing.")))
     if done.files:
         settings.mark_done(f"The history is exported up to {format_time(done.until_ns)}.", code)
     _show(done, is_json=settings.is_json)
@@ -138,15 +138,15 @@ def _backup(
 
 
 def _progress() -> Callable[[exporting.ExportResult], None]:
-    told_s = time.monotonic()
+    printed_s = time.monotonic()
 
-    def tell(done: exporting.ExportResult) -> None:
-        nonlocal told_s
-        if time.monotonic() - told_s >= _PROGRESS_EVERY_S:
-            told_s = time.monotonic()
+    def report(done: exporting.ExportResult) -> None:
+        nonlocal printed_s
+        if time.monotonic() - printed_s >= _PROGRESS_EVERY_S:
+            printed_s = time.monotonic()
             say(f"{done.rows['transfers']:,} transfers written, up to {format_time(done.until_ns)}")
 
-    return tell
+    return report
 
 
 def _show(done: exporting.ExportResult, *, is_json: bool) -> None:

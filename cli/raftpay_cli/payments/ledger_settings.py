@@ -53,10 +53,10 @@ def set_unit(settings: CliSettings, code: str, decimals: int, in_use: bool) -> i
                 f"{smallest}, permanently and in closed periods too. If that is right, add --in-use"
             )
         client.set_unit(code, decimals)
-        settings.mark_done(told := f"{code} has {decimals} decimals: its minor unit is {smallest}.")
+        settings.mark_done(message := f"{code} has {decimals} decimals: its minor unit is {smallest}.")
         if changes_reading and in_use:
             warn(f"what was shown as 1 {code} now reads {smallest}, also in the reports of closed periods.")
-    emit({"code": code, "decimals": decimals}, is_json=settings.is_json, table=lambda: [told])
+    emit({"code": code, "decimals": decimals}, is_json=settings.is_json, table=lambda: [message])
     return ExitCode.OK
 
 
@@ -117,7 +117,7 @@ def close(settings: CliSettings, day: str, confirm: str | None, mid_month: bool)
                 f"good. If that is right, add --confirm {through}{more}"
             )
         client.close_period(through, confirm=again, mid_month=mid_month)
-        settings.mark_done(_sentence(lock := PeriodLock(through, lock.offset_minutes)))
+        settings.mark_done(_describe_lock(lock := PeriodLock(through, lock.offset_minutes)))
     return _print_lock(settings, lock)
 
 
@@ -148,11 +148,11 @@ def set_offset(settings: CliSettings, offset: str) -> int:
 
 
 def _print_lock(settings: CliSettings, lock: PeriodLock) -> int:
-    emit(msgspec.to_builtins(lock), is_json=settings.is_json, table=lambda: [_sentence(lock)])
+    emit(msgspec.to_builtins(lock), is_json=settings.is_json, table=lambda: [_describe_lock(lock)])
     return ExitCode.OK
 
 
-def _sentence(lock: PeriodLock) -> str:
+def _describe_lock(lock: PeriodLock) -> str:
     closed = f"Closed through {lock.closed_through}." if lock.closed_through else "No period is closed."
     return f"{closed} Days end at midnight {_zone(lock)}."
 

@@ -100,8 +100,8 @@ def guard_submission(settings: CliSettings, noun: str, event_id: str, *, is_give
     except BooksRestored as error:
         raise NotCommitted(f"{error.args[0]}. {DATA_LOSS_ADVICE}. {_retry_advice(event_id)}") from error
     except OutcomeUnknown as error:
-        told = f"{error.args[0]}. {DATA_LOSS_ADVICE}." if is_restored(error) else error
-        raise OutcomeUnknown(f"{told}\n{_retry_advice(event_id)}") from error
+        message = f"{error.args[0]}. {DATA_LOSS_ADVICE}." if is_restored(error) else error
+        raise OutcomeUnknown(f"{message}\n{_retry_advice(event_id)}") from error
     except KeyboardInterrupt:
         if settings.done is None:
             say(f"It may have happened. {_retry_advice(event_id)}")

@@ -194,15 +194,15 @@ def _layout(given: dict[str, Any]) -> Layout:
     layout = read_profile(given["profile"]) if given["profile"] else Layout()
     if given["profile"] and layout == Layout():
         warn(f"the profile {given['profile']} changes no setting, so the defaults are used.")
-    said = {name: given[name] for name in ("decimal", "encoding", "sheet", "complete", "hidden") if given[name]}
-    said["ignore"] = (*layout.ignore, *given["ignore"])
+    overrides = {name: given[name] for name in ("decimal", "encoding", "sheet", "complete", "hidden") if given[name]}
+    overrides["ignore"] = (*layout.ignore, *given["ignore"])
     for name in ("map", "set"):
         pairs = [text.partition("=") for text in given[name]]
         for ours, equals, _ in pairs:
             if not equals or [each[0] for each in pairs].count(ours) > 1:
                 raise ConfigError(f"--{name} {ours}: expected each column once, as in --{name} currency=…")
-        said[name] = getattr(layout, name) | {ours: theirs for ours, _, theirs in pairs}
-    return msgspec.structs.replace(layout, **said)
+        overrides[name] = getattr(layout, name) | {ours: theirs for ours, _, theirs in pairs}
+    return msgspec.structs.replace(layout, **overrides)
 
 
 def _exponents(texts: Sequence[str]) -> dict[str, int]:
@@ -234,10 +234,10 @@ def _process_file(settings: CliSettings, options: PayOptions, given: dict[str, A
     run = asyncio.run(_run(options))
     options, summary = run.options, run.summary
     in_ledger = summary.created + summary.exists
-    told = f"{options.path}: {in_ledger} lines are known to be in the ledger, {summary.rejected} were rejected."
+    message = f"{options.path}: {in_ledger} lines are known to be in the ledger, {summary.rejected} were rejected."
     if summary.ending == "done_before":
-        told = f"{options.path}: already done; nothing changed."
-    code = settings.mark_done(told, _exit_code(summary))
+        message = f"{options.path}: already done; nothing changed."
+    code = settings.mark_done(message, _exit_code(summary))
     emit(summary_json(options, summary), is_json=settings.is_json, table=lambda: summary_tables(options, summary))
     if summary.ending not in ("done", "done_before"):
         say(early_stop_message(options, summary))

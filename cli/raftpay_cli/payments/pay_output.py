@@ -34,7 +34,7 @@ def progress(name: str) -> Iterator["ProgressDisplay"]:
         TextColumn("{task.description}", markup=False),
         BarColumn(),
         TaskProgressColumn(),
-        TextColumn("{task.fields[told]}", markup=False),
+        TextColumn("{task.fields[summary]}", markup=False),
         TimeRemainingColumn(),
         console=console(is_error=True),
     )
@@ -47,24 +47,24 @@ class ProgressDisplay:
 
     def __init__(self, name: str, bar: Progress | None) -> None:
         self._name, self._bar = name, bar
-        self._task = None if bar is None else bar.add_task(name, total=None, told="")
+        self._task = None if bar is None else bar.add_task(name, total=None, summary="")
         self._lines = self._rejected = 0
-        self._told_at = time.monotonic()
+        self._printed_at = time.monotonic()
 
     def acknowledged(self, answer: Acknowledgement) -> None:
         self._lines += answer.lines
         self._rejected += answer.rejected
         rate = self._lines / answer.seconds if answer.seconds > 0 else 0.0
         rejected = f", {self._rejected:,} rejected" if self._rejected else ""
-        told = f"{self._lines:,} lines, {rate:,.0f}/s{rejected}"
+        summary = f"{self._lines:,} lines, {rate:,.0f}/s{rejected}"
         if self._bar is not None and self._task is not None:
-            self._bar.update(self._task, total=answer.size, completed=answer.position, told=told)
-        elif time.monotonic() - self._told_at >= LINE_EVERY_S:
-            self._told_at = time.monotonic()
+            self._bar.update(self._task, total=answer.size, completed=answer.position, summary=summary)
+        elif time.monotonic() - self._printed_at >= LINE_EVERY_S:
+            self._printed_at = time.monotonic()
             left = answer.size - answer.position
             eta = f", {left * answer.seconds / answer.position:.0f} s left" if answer.position else ""
             percent = 100 * answer.position // answer.size if answer.size else 100
-            say(f"{self._name}: {percent} %, {told}{eta}")
+            say(f"{self._name}: {percent} %, {summary}{eta}")
 
     def notice(self, text: str) -> None:
         if self._bar is None:
@@ -142,13 +142,13 @@ def summary_tables(options: PayOptions, summary: Summary) -> Iterator[Table | Te
     """The summary of a run, for people."""
     is_payments = options.noun is Noun.PAYMENTS
     done = "opened" if not is_payments else "paid or reserved" if summary.has_pending else "paid"
-    yield from _understood(summary)
+    yield from _format_notes(summary)
     if summary.answer:
         yield Text(f"The answer is in {summary.answer}")
     if summary.ending == "done_before":
         yield (
             f"All of this file was {done} by {moment(summary.done_at)}, as {summary.file}, and nothing was {done} now. "
-            f"{_again(summary)}"
+            f"{_repeat_advice(summary)}"
         )
         return
     pairs = [
@@ -163,7 +163,7 @@ def summary_tables(options: PayOptions, summary: Summary) -> Iterator[Table | Te
     yield from _total_tables(options, summary.totals, f"{done}, now and before")
     yield from _rejection_tables(summary)
     if summary.is_repeat:
-        yield f"No payment was made now. {_again(summary)}"
+        yield f"No payment was made now. {_repeat_advice(summary)}"
 
 
 def _since(summary: Summary) -> str:
@@ -172,7 +172,7 @@ def _since(summary: Summary) -> str:
     )
 
 
-def _again(summary: Summary) -> str:
+def _repeat_advice(summary: Summary) -> str:
     """What to do if the payments were meant to be made again. It must be true even for people who read no further."""
     how = "give them new ids" if summary.has_ids else "--run NAME pays all of them, under a name that says which"
     if summary.is_message:
@@ -182,7 +182,7 @@ def _again(summary: Summary) -> str:
 
 def check_tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text | str]:
     """The summary of a check, for people."""
-    yield from _understood(summary)
+    yield from _format_notes(summary)
     if summary.first_events:
         rows = [{"line": str(line), **_cells(options, event)} for line, event in summary.first_events]
         names = [name for name in rows[0] if any(row[name] for row in rows)]
@@ -197,7 +197,7 @@ def check_tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text
     yield from _rejection_tables(summary)
 
 
-def _understood(summary: Summary) -> Iterator[str]:
+def _format_notes(summary: Summary) -> Iterator[str]:
     if summary.understood:
         yield f"Read as: {'; '.join(summary.understood)}"
 

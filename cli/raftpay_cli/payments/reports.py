@@ -184,12 +184,12 @@ def statement(
             places = decimals(account.currency)
             emit_csv(
                 line_columns(time_range),
-                (line_cells(line, time_range, places) for lines in _wanted_pages(found) for line in lines),
+                (line_cells(line, time_range, places) for lines in _pages_while_read(found) for line in lines),
             )
         else:
             _write_camt(found, now_ns)
-    if write_error_of(sys.stdout) is None and (complaint := _complaint(found)):
-        print_error(complaint)
+    if write_error_of(sys.stdout) is None and (mismatch := _mismatch(found)):
+        print_error(mismatch)
         return ExitCode.REFUSED
     if not settings.is_json and (notice := printed_notice(lock, finality)):
         if form == "text":
@@ -199,7 +199,7 @@ def statement(
     return ExitCode.OK
 
 
-def _complaint(found: Statement) -> str:
+def _mismatch(found: Statement) -> str:
     """What is wrong with a statement whose lines have all been read; "" if nothing is."""
     debits, credits_ = found.difference()
     if not debits and not credits_:
@@ -214,7 +214,7 @@ def _complaint(found: Statement) -> str:
 # ---- files
 
 
-def _wanted_pages(found: Statement) -> Iterator[list[StatementLine]]:
+def _pages_while_read(found: Statement) -> Iterator[list[StatementLine]]:
     """Ends early if nobody reads them."""
     return takewhile(lambda _: write_error_of(sys.stdout) is None, found.pages())
 
@@ -224,7 +224,7 @@ def _write_camt(found: Statement, now_ns: int) -> None:
         sys.stdout.reconfigure(encoding="utf-8")
     units = {found.account.currency: decimals(found.account.currency)}
     _write(camt_head(found, units, now_ns=now_ns))
-    for lines in _wanted_pages(found):
+    for lines in _pages_while_read(found):
         _write(camt_entries(lines, found.period, units))
     _write(camt.TAIL)
 
@@ -238,15 +238,15 @@ def _write_json(found: Statement, time_range: Period, finality: Finality) -> Non
     head = {"account": account.id, "currency": account.currency, "from": time_range.first, "to": _end(time_range)}
     _write(json_text({**head, "opening": _balances(found.opening)})[:-1] + ', "lines": [')
     separator = "\n"
-    for lines in _wanted_pages(found):
-        _write(separator + ",\n".join(json_text(_line_value(line, time_range)) for line in lines))
+    for lines in _pages_while_read(found):
+        _write(separator + ",\n".join(json_text(_line_json(line, time_range)) for line in lines))
         separator = ",\n"
     tail = {
         "line_count": found.line_count,
         "debits": found.debits,
         "credits": found.credits,
         "closing": _balances(found.closing),
-        "is_good": not _complaint(found),
+        "is_good": not _mismatch(found),
         **finality._asdict(),
     }
     _write("\n], " + json_text(tail)[1:] + "\n")
@@ -257,7 +257,7 @@ def _end(time_range: Period) -> int:
 
 
 # Any: whatever JSON can represent.
-def _line_value(line: StatementLine, time_range: Period) -> dict[str, Any]:
+def _line_json(line: StatementLine, time_range: Period) -> dict[str, Any]:
     return {
         "direction": "debit" if line.is_debit else "credit",
         "counterparty": line.counterparty,
@@ -290,7 +290,7 @@ def _write_text(found: Statement, time_range: Period) -> None:
     _write(f"Statement of {account.id}, {currency}, {span}\n\n")
     _write(_row(when, ("out", "in", "balance"), _words("transfer", "with", "kind", "code", "reference")))
     _write(_row("", ("", "", format_amount(found.opening.balance, currency)), "opening balance"))
-    for lines in _wanted_pages(found):
+    for lines in _pages_while_read(found):
         _write("".join(_line_text(line, time_range) for line in lines))
     totals = (format_amount(found.debits, currency), format_amount(found.credits, currency))
     _write(_row("", (*totals, format_amount(found.closing.balance, currency)), "totals, closing balance"))

@@ -64,7 +64,7 @@ def sql(settings: CliSettings, query: str, node: str | None, data: Path | None, 
     """
     if is_csv and settings.is_json:
         raise click.UsageError("--json and --format csv cannot be combined")
-    leader, is_as_it_lies = None, sealed or data is not None
+    leader, is_offline = None, sealed or data is not None
     if data is None:
         view = settings.view(timeout_s=TIMEOUT_S)
         data, leader = data_directory(view, settings.data_directories(), node), view.leader
@@ -74,11 +74,11 @@ def sql(settings: CliSettings, query: str, node: str | None, data: Path | None, 
         emit_csv(answer.columns, (map(_csv_value, row) for row in answer.rows))
     else:
         _show(answer, is_json=settings.is_json)
-    say(_reach(data, history))
-    doubt = "" if sealed else _doubt(history, leader)
-    if doubt:
-        say(doubt)
-    return ExitCode.INCOMPLETE if doubt and not is_as_it_lies else ExitCode.OK
+    say(_coverage(data, history))
+    warning = "" if sealed else _incompleteness(history, leader)
+    if warning:
+        say(warning)
+    return ExitCode.INCOMPLETE if warning and not is_offline else ExitCode.OK
 
 
 def _show(answer: SqlResult, *, is_json: bool) -> None:
@@ -127,7 +127,7 @@ def _table(names: Sequence[str], rows: Sequence[tuple[Any, ...]]) -> Table:  # A
     return shown
 
 
-def _reach(data: Path, history: KnownHistory) -> str:
+def _coverage(data: Path, history: KnownHistory) -> str:
     """How far the answer reaches."""
     cuts, newer = history.manifests, history.recent_rows
     if not cuts and not newer:
@@ -136,7 +136,7 @@ def _reach(data: Path, history: KnownHistory) -> str:
     return f"Read from {data}: {sealed}, up to {format_time(history.time)}."
 
 
-def _doubt(history: KnownHistory, leader: NodeStatus | None) -> str:
+def _incompleteness(history: KnownHistory, leader: NodeStatus | None) -> str:
     """What may be wrong with the answer, "" for nothing. Someone who misses a payment here may make it again."""
     if leader is None:
         return "No leader was asked: the last transfers may not be committed, and later ones may be missing."

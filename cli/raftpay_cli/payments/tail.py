@@ -83,9 +83,11 @@ def tail(
         read = partial(_read, client, internal=not no_internal, rewind=rewind)
         try:
             for page in _pages(read, cursor, follow=not no_follow):
-                for loss in _passed(page, cursor):
+                for loss in _losses_between(page, cursor):
                     sys.stdout.write(f"{_rewound(loss, is_json=settings.is_json)}\n")
-                lines = (json_text(_value(one)) if settings.is_json else printable(_line(one)) for one in page.items)
+                lines = (
+                    json_text(_change_json(one)) if settings.is_json else printable(_line(one)) for one in page.items
+                )
                 sys.stdout.write("".join(f"{line}\n" for line in lines))
                 if cursor_file is not None and page.cursor != cursor:
                     sync_stdout()
@@ -113,7 +115,7 @@ def _read(client: Client, after: str, *, internal: bool, rewind: bool, wait_s: f
         raise
 
 
-def _passed(page: ChangePage, cursor: str) -> list[Loss]:
+def _losses_between(page: ChangePage, cursor: str) -> list[Loss]:
     """The losses between the cursor and the page. Also if it survived: lines may have been printed beyond it."""
     numbers = {loss.lineage: number for number, loss in enumerate(page.losses, 1)}
     first, last = numbers.get(lineage_of(cursor), 0), numbers.get(lineage_of(page.cursor), 0)
@@ -125,31 +127,31 @@ def _rewound(loss: Loss, *, is_json: bool) -> str:
         # As the relay names it: the same place in the new lineage.
         cursor = loss.rewind_to.replace(lineage_of(loss.rewind_to), loss.lineage, 1)
         event = Change(loss.sequence, cursor, _REWOUND, loss.time)
-        return json_text(_value(event) | {"rewind_to": loss.rewind_to})
+        return json_text(_change_json(event) | {"rewind_to": loss.rewind_to})
     return f"{format_time(loss.time)}  {loss.sequence}  {_REWOUND:20}  the events above with a greater number were lost"
 
 
 def _pages(read: Callable[..., ChangePage], after: str, *, follow: bool) -> Iterator[ChangePage]:
     # The first request is not repeated, so that a wrong address is an error.
-    page, is_out = read(after), False
+    page, is_unreachable = read(after), False
     yield page
     while follow or not page.is_end:
         try:
-            page = read(page.cursor, wait_s=_WAIT_S if follow and not is_out else 0.0)
+            page = read(page.cursor, wait_s=_WAIT_S if follow and not is_unreachable else 0.0)
         except NotCommitted as error:
             if not follow:
                 raise
-            if not is_out:
+            if not is_unreachable:
                 say(f"No node answers; still trying. {error.args[0]}")
-            is_out = True
+            is_unreachable = True
         else:
-            if is_out:
+            if is_unreachable:
                 say("The cluster answers again.")
-            is_out = False
+            is_unreachable = False
             yield page
 
 
-def _value(change: Change) -> dict[str, Any]:  # Any: what json carries
+def _change_json(change: Change) -> dict[str, Any]:  # Any: what json carries
     records = {"transfer": change.transfer, "account": change.account, "transaction": change.transaction}
     value = {**msgspec.structs.asdict(change), "balances": msgspec.to_builtins(change.balances)}
     value["is_internal"] = change.is_internal
@@ -157,11 +159,11 @@ def _value(change: Change) -> dict[str, Any]:  # Any: what json carries
 
 
 def _line(change: Change) -> str:
-    words = [format_time(change.time), str(change.sequence), f"{change.kind:20}", *_about(change)]
+    words = [format_time(change.time), str(change.sequence), f"{change.kind:20}", *_describe(change)]
     return "  ".join([*filter(None, words), *([f"by {change.by}"] if change.by else [])])
 
 
-def _about(change: Change) -> list[str]:
+def _describe(change: Change) -> list[str]:
     if (one := change.transfer) is not None:
         moved = f"{one.debit_account} -> {one.credit_account}  {format_money(one.amount, one.currency)}"
         target = one.target_id and f"of {one.target_id}"

@@ -232,14 +232,14 @@ def load(settings: CliSettings, file: Path | None, line: str | None, allow_empty
                 refused.append(outcome_json(event.id, outcome))
                 report_outcome(event.id, outcome)
     code = ExitCode.REFUSED if refused else ExitCode.OK
-    told = f"{counts['created']:,} created, {counts['exists']:,} existed already, {len(refused):,} refused."
+    message = f"{counts['created']:,} created, {counts['exists']:,} existed already, {len(refused):,} refused."
     if left := len(events) - counts.total():
-        told += (
+        message += (
             f" {left:,} not made, because an import leaves no gap: correct the refused line, and run the file again."
         )
-    settings.mark_done(told, code)
+    settings.mark_done(message, code)
     value = {"created": counts["created"], "exists": counts["exists"], "refused": refused, "left": left}
-    emit(value, is_json=settings.is_json, table=lambda: [told])
+    emit(value, is_json=settings.is_json, table=lambda: [message])
     return code
 
 
@@ -267,13 +267,13 @@ def _send(settings: CliSettings, client: Client, event: Transaction | Transactio
         if outcome.is_ok:
             settings.mark_done(f"The transaction {event.id} is in the ledger.")
     if settings.is_json:
-        emit(_value(event.id, outcome), is_json=True, table=list)
+        emit(_outcome_json(event.id, outcome), is_json=True, table=list)
     elif outcome.is_ok:
-        emit(None, is_json=False, table=lambda: _made(client, event.id, outcome))
+        emit(None, is_json=False, table=lambda: _created_parts(client, event.id, outcome))
     return ExitCode.OK if outcome.is_ok else report_outcome(event.id, outcome)
 
 
-def _value(transaction_id: str, outcome: TransactionOutcome) -> dict[str, Any]:  # Any: what json carries
+def _outcome_json(transaction_id: str, outcome: TransactionOutcome) -> dict[str, Any]:  # Any: what json carries
     return {
         **outcome_json(transaction_id, outcome),
         "legs": [msgspec.structs.asdict(leg) for leg in outcome.legs],
@@ -281,7 +281,7 @@ def _value(transaction_id: str, outcome: TransactionOutcome) -> dict[str, Any]: 
     }
 
 
-def _made(client: Client, transaction_id: str, outcome: TransactionOutcome) -> Iterator[Table | str]:
+def _created_parts(client: Client, transaction_id: str, outcome: TransactionOutcome) -> Iterator[Table | str]:
     """It has happened, so an error here must not suggest otherwise."""
     yield f"{outcome.result.wire_name}  {transaction_id}"
     try:

@@ -135,7 +135,7 @@ def create(settings: CliSettings, /, words: tuple[str, ...], given_id: str | Non
     if given["take_rest"]:
         args = _without_amount(words, currency, has_target=bool(target))
     else:
-        args = _sort_words(words, currency, has_target=bool(target), is_void=kind == TransferFlag.VOID_PENDING)
+        args = _parse_words(words, currency, has_target=bool(target), is_void=kind == TransferFlag.VOID_PENDING)
     if kind == TransferFlag.ADJUST and args.amount is None and not given["timeout_s"]:
         raise click.UsageError("--adjust needs the hold's new total as AMOUNT, a --timeout above 0, or both")
     with open_client(settings, follows_switch=True) as client:
@@ -169,18 +169,18 @@ def show_transfer(settings: CliSettings, transfer_id: str, story: bool) -> int:
             say(f"{transfer_id} is a transaction, and is in the ledger: use `raftpay transaction show`.")
             return report_not_found("transfer", transfer_id, settings)
         if record is None:
-            fate = _fate(client, transfer_id)
+            fate = _explain_absence(client, transfer_id)
             code = report_not_found("transfer", transfer_id, settings)
             say(fate)
             return code
         if story:
-            return _tell_story(settings, client.related_transfers(transfer_id))
+            return _print_story(settings, client.related_transfers(transfer_id))
     found = record
     emit(record_json(found), is_json=settings.is_json, table=lambda: [key_value_table(_facts(found))])
     return ExitCode.OK
 
 
-def _fate(client: Client, transfer_id: str) -> str:
+def _explain_absence(client: Client, transfer_id: str) -> str:
     """Of a transfer that is not in the ledger."""
     # Nodes of an older release do not tell.
     with contextlib.suppress(Rejected):
@@ -190,7 +190,7 @@ def _fate(client: Client, transfer_id: str) -> str:
     return "If it was sent and its answer lost, it may still arrive: to be sure, send the same again with this id."
 
 
-def _tell_story(settings: CliSettings, steps: list[TransferRecord]) -> int:
+def _print_story(settings: CliSettings, steps: list[TransferRecord]) -> int:
     value = {"transfers": [*map(record_json, steps)], "has_more": len(steps) >= RELATED_MAX}
     emit(value, is_json=settings.is_json, table=lambda: [steps_table(steps)])
     if value["has_more"]:
@@ -220,7 +220,7 @@ def _without_amount(words: Sequence[str], currency: str, *, has_target: bool) ->
     return _TransferArgs(debit_account, credit_account, None, currency)
 
 
-def _sort_words(words: Sequence[str], currency: str, *, has_target: bool, is_void: bool) -> _TransferArgs:
+def _parse_words(words: Sequence[str], currency: str, *, has_target: bool, is_void: bool) -> _TransferArgs:
     """Sorts the words: [DEBIT CREDIT] [AMOUNT] [CURRENCY], with accounts and amount only where they make sense."""
     if has_target and words and not words[0].strip():
         raise click.UsageError(

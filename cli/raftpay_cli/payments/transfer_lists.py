@@ -119,7 +119,7 @@ def history(
         limit = limit or HISTORY_LIMIT
         lines, has_more = fetch_up_to(partial(_lines, client), query, limit)
     account = record
-    value = {"account": account_id, "lines": [_line_value(line) for line in lines], "has_more": has_more}
+    value = {"account": account_id, "lines": [_line_json(line) for line in lines], "has_more": has_more}
     emit(value, is_json=settings.is_json, table=lambda: [_history_table(account, lines)])
     if has_more:
         say(_MORE.format(limit))
@@ -137,7 +137,7 @@ def _page(client: Client, query: AccountQuery) -> Page[HistoryLine]:
     return Page([(change, found.get(change.transfer_id)) for change in page.items], page.cursor)
 
 
-def _line_value(line: HistoryLine) -> dict[str, Any]:  # Any: what json carries
+def _line_json(line: HistoryLine) -> dict[str, Any]:  # Any: what json carries
     change, transfer = line
     return {
         "balances": msgspec.structs.asdict(change),

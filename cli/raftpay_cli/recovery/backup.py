@@ -117,9 +117,9 @@ def list_backups(settings: CliSettings, url: str, identity: Path | None) -> int:
     """Show the backups of all clusters there, oldest first, and how far the log reaches that continues them."""
     histories = _histories(open_backups(url, identity), url)
     emit(
-        [{**_value(one), "states": msgspec.to_builtins(one.states)} for one in histories],
+        [{**_history_json(one), "states": msgspec.to_builtins(one.states)} for one in histories],
         is_json=settings.is_json,
-        table=lambda: [_table([state for one in histories for state in one.states]), *map(_reach, histories)],
+        table=lambda: [_table([state for one in histories for state in one.states]), *map(_describe_reach, histories)],
     )
     return ExitCode.OK if histories else ExitCode.REFUSED
 
@@ -139,7 +139,7 @@ def verify(settings: CliSettings, url: str, identity: Path | None, is_all: bool)
     for history in _histories(backups, url, is_whole=is_all):
         say(f"Rebuilding the ledger of {history.cluster_id} up to entry {history.end:,}")
         verdicts.append((history, _problem(backups, history, is_all=is_all)))
-    value = [{**_value(history), "is_good": not problem, "problem": problem} for history, problem in verdicts]
+    value = [{**_history_json(history), "is_good": not problem, "problem": problem} for history, problem in verdicts]
     emit(value, is_json=settings.is_json, table=lambda: _verdicts(verdicts))
     is_good = verdicts and not backups.damage and not any(problem for _, problem in verdicts)
     return ExitCode.OK if is_good else ExitCode.REFUSED
@@ -243,7 +243,7 @@ def _problem(backups: BackupRepository, history: BackupHistory, *, is_all: bool)
     return ""
 
 
-def _value(history: BackupHistory) -> dict[str, str | int]:
+def _history_json(history: BackupHistory) -> dict[str, str | int]:
     return {"cluster_id": history.cluster_id, "founding_id": history.bootstrap_id, "end": history.end}
 
 
@@ -290,7 +290,7 @@ def _table(states: Sequence[SavedState]) -> Table:
     return shown
 
 
-def _reach(history: BackupHistory) -> str:
+def _describe_reach(history: BackupHistory) -> str:
     return f"{history.cluster_id}, bootstrap id {history.bootstrap_id:x}: can be restored up to entry {history.end:,}"
 
 

@@ -158,7 +158,7 @@ def reconcile(settings: CliSettings, /, **options: Any) -> int:  # Any: the fiel
     code = ExitCode.OK if found.is_good else ExitCode.REFUSED
     if files is not None:
         settings.mark_done("The ledgers were compared, and the files are written.", code)
-    value = {**_value(found), "unapplied": msgspec.to_builtins(read.unapplied), "unchecked": gaps}
+    value = {**_summary_json(found), "unapplied": msgspec.to_builtins(read.unapplied), "unchecked": gaps}
     emit(value, is_json=settings.is_json, table=lambda: [*_tables(found, gaps), *unapplied_tables(read.unapplied)])
     advice = _name_the_mistakes(suspicion, files) if is_unnamed else _advice(files, _cluster_options(settings))
     for line in (*refusals, *(() if found.is_good else advice), *gaps):
@@ -299,7 +299,7 @@ def _open_old_ledger(args: _ReconcileArgs, now: Ancestry) -> Iterator[RebuiltLed
         yield replace(ledger, unapplied=tuple(events_in(entry for entry in entries if entry.index > ledger.index)))
 
 
-def _value(found: ReconcileSummary) -> dict[str, Any]:  # Any: what json carries
+def _summary_json(found: ReconcileSummary) -> dict[str, Any]:  # Any: what json carries
     return {
         "is_good": found.is_good,
         "transfers": {fate.name.lower(): asdict(tally) for fate, tally in found.transfers.items()},

@@ -30,8 +30,8 @@ from raftpay_cli.settings import CliSettings
 # JSON has all of them.
 _SHOWN: Final = 20
 _FIRST_LENGTH_MAX: Final = 48
-_TOLD_EVERY: Final = 50_000
-_AGAIN: Final = "Some of it may have come back. Run the same command again: it brings back the rest"
+_PROGRESS_EVERY: Final = 50_000
+_RETRY_ADVICE: Final = "Some of it may have come back. Run the same command again: it brings back the rest"
 
 
 class ApplyMode(NamedTuple):
@@ -98,21 +98,25 @@ def _apply(
             )
             rest = summarize_plan(make(), with_ids=settings.is_json)
         except (NotCommitted, OutcomeUnknown) as error:
-            raise OutcomeUnknown(error.args[0], _AGAIN) from error
+            raise OutcomeUnknown(error.args[0], _RETRY_ADVICE) from error
         except KeyboardInterrupt:
-            say(f"{_AGAIN}.")
+            say(f"{_RETRY_ADVICE}.")
             raise
     code = ExitCode.REFUSED if rest.count or rest.left else ExitCode.OK
     dropped = dropped_since(plan, rest, read_spooled_plan(kept))
     count = plan.count - rest.count - dropped.count
-    told = "Nothing was changed." if rest is plan else f"Brought back {count:,} of {plan.count:,}."
-    settings.mark_done(told, code)
-    value = {**_value(plan, rest, dropped, refused), "unapplied": msgspec.to_builtins(old.unapplied), "unchecked": gaps}
+    message = "Nothing was changed." if rest is plan else f"Brought back {count:,} of {plan.count:,}."
+    settings.mark_done(message, code)
+    value = {
+        **_result_json(plan, rest, dropped, refused),
+        "unapplied": msgspec.to_builtins(old.unapplied),
+        "unchecked": gaps,
+    }
     lists = [*_listed("refused", refused)]
     for title, before, after in (("stays out", plan.omitted, rest.omitted), ("left to you", plan.left, rest.left)):
         shown = {tuple(item.ids) for item in before}
         lists += _listed(title, [item for item in after if tuple(item.ids) not in shown])
-    emit(value, is_json=settings.is_json, table=lambda: [*lists, told])
+    emit(value, is_json=settings.is_json, table=lambda: [*lists, message])
     for line in _advice(rest, refused, mode, gaps, is_admitted=bool(status.epoch.is_admitted)):
         say(line)
     return code
@@ -121,11 +125,11 @@ def _apply(
 def _counted(verb: str, items: Iterator[PlanItem]) -> Iterator[PlanItem]:
     for count, item in enumerate(items, 1):
         yield item
-        if not count % _TOLD_EVERY:
+        if not count % _PROGRESS_EVERY:
             say(f"{verb} {count:,}")
 
 
-def _value(
+def _result_json(
     plan: PlanSummary, rest: PlanSummary, dropped: PlanSummary, refused: Sequence[PlanItem]
 ) -> dict[str, Any]:  # Any: what json carries
     missing = {*rest.ids, *dropped.ids}
@@ -135,7 +139,7 @@ def _value(
         "brought_back": [id_ for id_ in plan.ids if id_ not in missing],
         "waiting": rest.ids,
         **{
-            key: [{"id": id_, "what": _about(item), "why": item.why} for item in items for id_ in item.ids]
+            key: [{"id": id_, "what": _describe(item), "why": item.why} for item in items for id_ in item.ids]
             for key, items in (("left", [*refused, *rest.left]), ("omitted", rest.omitted))
         },
     }
@@ -158,13 +162,13 @@ def _listed(title: str, items: Sequence[PlanItem]) -> Iterator[Table | str]:
     if items:
         shown = table(title, "what", "why", whole=[title])
         for item in items[:_SHOWN]:
-            shown.add_row(item.ids[0], _about(item), item.why)
+            shown.add_row(item.ids[0], _describe(item), item.why)
         yield shown
     if len(items) > _SHOWN:
         yield f"and {len(items) - _SHOWN:,} more: see --json"
 
 
-def _about(item: PlanItem) -> str:
+def _describe(item: PlanItem) -> str:
     if not item.records:
         return item.what or "a new account"
     first, more = item.records[0], f", and {len(item.records) - 1:,} more" if item.records[1:] else ""

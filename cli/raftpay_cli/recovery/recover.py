@@ -145,7 +145,7 @@ def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | N
     checks = _checks(planned, [url, *(one.target for one in planned.backups), _configured(settings)], identity)
     for check in obstacles(checks):
         if check.reach is BackupReach.REPLACED or not ignore_backup:
-            raise Rejected(f"nothing was written. {_about(check, planned)}")
+            raise Rejected(f"nothing was written. {_describe_check(check, planned)}")
     found, override = planned.found, "" if ignore_backup else "--ignore-backup"
     for check in checks:
         # Only a target that was ignored above cannot be opened.
@@ -159,7 +159,7 @@ def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | N
         is_json=settings.is_json,
         table=lambda: [key_value_table(restored_facts(restored))],
     )
-    for line in filter(None, [planned.caution, *_after(checks, config), where_restored(config)]):
+    for line in filter(None, [planned.caution, *_notes_after_apply(checks, config), where_restored(config)]):
         say(line)
     say(advice(restored, is_restored=True))
     return ExitCode.OK
@@ -182,7 +182,7 @@ def _checks(made: RecoveryPlan, targets: Sequence[str | None], identity: Path | 
     ]
 
 
-def _about(check: BackupCheck, made: RecoveryPlan) -> str:
+def _describe_check(check: BackupCheck, made: RecoveryPlan) -> str:
     """What was found at a target, and what to do."""
     restore = shlex.join(["raftpay", "restore", "--from", check.target])
     match check.reach:
@@ -214,13 +214,13 @@ def _next_steps(made: RecoveryPlan, out: Path, identity: Path | None) -> Iterato
     if made.caution:
         yield made.caution
     if found := obstacles(made.backups):
-        yield from (_about(check, made) for check in found)
+        yield from (_describe_check(check, made) for check in found)
         return
     for check in made.backups:
         yield f"The backup target {check.target} adds nothing to these disks: {check.found}."
     if not made.backups:
         yield "No backup was compared with these disks. If the cluster had one, plan again with --from URL."
-    yield _meaning(made)
+    yield _describe_loss(made)
     if made.unapplied:
         yield (
             f"Whoever sent entry {made.unapplied[0].index} will send it again, and may stop the new cluster too. Stop "
@@ -233,7 +233,7 @@ def _next_steps(made: RecoveryPlan, out: Path, identity: Path | None) -> Iterato
     )
 
 
-def _after(checks: Sequence[BackupCheck], config: ClusterConfig) -> Iterator[str]:
+def _notes_after_apply(checks: Sequence[BackupCheck], config: ClusterConfig) -> Iterator[str]:
     own = None if config.backup is None else config.backup.target
     if not checks:
         yield "No backup was compared with the old disks. If there is one, it may have more payments."
@@ -267,7 +267,7 @@ def _tables(made: RecoveryPlan) -> Iterator[Table | str]:
         yield shown
 
 
-def _meaning(made: RecoveryPlan) -> str:
+def _describe_loss(made: RecoveryPlan) -> str:
     """What the plan means for those who hold an answer of the old cluster."""
     if made.complete_until:
         lost = (

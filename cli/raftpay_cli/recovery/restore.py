@@ -152,7 +152,7 @@ def restore(
     else:
         say(advice(restored, is_restored=not dry_run, is_rewound=bool(points)))
         if not dry_run:
-            say(_replacing(history))
+            say(_replacement_warning(history))
     return ExitCode.OK
 
 
@@ -229,7 +229,7 @@ def _successor(history: BackupHistory) -> str:
     )
 
 
-def _replacing(history: BackupHistory) -> str:
+def _replacement_warning(history: BackupHistory) -> str:
     """Which cluster a recovery ends."""
     if history.successor:
         return (

@@ -50,12 +50,12 @@ def rejoin(settings: CliSettings, identity: Path | None) -> int:
     site = SiteRejoin(settings.cluster(), settings.certificate(), max(settings.deadline_s, _REJOIN_DEADLINE_S_MIN))
     states = site.look(say)
     if has_rejoined(states):
-        code, told = ExitCode.DONE_BEFORE, "This is the standby of the live ledger already; nothing was changed."
+        code, message = ExitCode.DONE_BEFORE, "This is the standby of the live ledger already; nothing was changed."
     else:
         states = site.rejoin(states, b"" if identity is None else identity.read_bytes(), say)
         code = settings.mark_done("This cluster is the standby of the live ledger.")
         site.wait_following()
-        told = (
+        message = (
             "This cluster is now the standby of the live ledger. It promotes itself only after `raftpay standby arm`. "
             "After a loss, keep the old data until `raftpay reconcile --old DIR` finds nothing missing."
         )
@@ -64,7 +64,7 @@ def rejoin(settings: CliSettings, identity: Path | None) -> int:
         is_json=settings.is_json,
         table=lambda: [key_value_table(_rejoin_facts(states))],
     )
-    say(told)
+    say(message)
     return code
 
 
@@ -193,7 +193,7 @@ def _take_over(settings: CliSettings, *, accepts_loss: bool, is_decided: bool) -
         settings.mark_done("This cluster has taken over.")
         # The leader's: other nodes may not know it yet.
         epoch = client.opening().epoch
-    emit(msgspec.to_builtins(epoch), is_json=settings.is_json, table=lambda: [key_value_table(_opened(epoch))])
+    emit(msgspec.to_builtins(epoch), is_json=settings.is_json, table=lambda: [key_value_table(_epoch_facts(epoch))])
     if epoch.lineage == before.epoch.lineage:
         say("This cluster has taken over, and nothing is missing. Give all programs the addresses of its nodes.")
         say("To make the other site its standby, run `raftpay standby rejoin` with that site's file.")
@@ -217,16 +217,16 @@ def _consequence(leader: NodeStatus, *, accepts_loss: bool) -> str:
     """Names the cluster that is ended."""
     following = _following(leader)
     last = f", last {format_duration(max(0, time.time() - following.time / 1e9))} ago" if following.time else ""
-    told = (
+    message = (
         f"This closes another cluster for good: {leader.cluster_id}, bootstrap id {leader.epoch.origin_id:x}, backed "
         f"up to {following.source}{last}."
     )
     cut_off = " Unless it has a lease, it takes payments while it is cut off from that target: keep its nodes down."
     other_cas = " WARNING: this standby trusts other CAs, so that cluster's clients may be unable to connect to it."
-    return told + cut_off * accepts_loss + other_cas * following.has_other_cas
+    return message + cut_off * accepts_loss + other_cas * following.has_other_cas
 
 
-def _opened(epoch: EpochInfo) -> Iterator[tuple[str, str]]:
+def _epoch_facts(epoch: EpochInfo) -> Iterator[tuple[str, str]]:
     yield "epoch", f"{epoch.number}"
     yield "ledger time", format_time(epoch.time)
 

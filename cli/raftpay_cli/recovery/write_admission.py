@@ -108,7 +108,7 @@ def admit(settings: CliSettings, yes: bool) -> int:
         epoch = client.opening().epoch
         if not epoch.is_open:
             raise Rejected("the ledger is not open: run `raftpay open` first. Nothing was changed")
-        told = "Gateways take writes already; nothing was changed."
+        message = "Gateways take writes already; nothing was changed."
         if not epoch.is_admitted:
             say(
                 "This is a test copy: gateways that are connected to it will accept payments that are not real."
@@ -120,7 +120,7 @@ def admit(settings: CliSettings, yes: bool) -> int:
                 say("Nothing was changed.")
                 return ExitCode.NOT_COMMITTED
             client.admit_writes()
-            told = "All gateways take writes now. Restart the programs that use the Python client."
-            settings.mark_done(told)
-    emit({"is_admitted": True, "lineage": str(epoch.lineage)}, is_json=settings.is_json, table=lambda: [told])
+            message = "All gateways take writes now. Restart the programs that use the Python client."
+            settings.mark_done(message)
+    emit({"is_admitted": True, "lineage": str(epoch.lineage)}, is_json=settings.is_json, table=lambda: [message])
     return ExitCode.DONE_BEFORE if epoch.is_admitted else ExitCode.OK

@@ -215,9 +215,9 @@ def run(
     with balances of zero, and slow down real payments, so the command asks first. Ctrl-C shows the results so far, and
     exits with 130.
     """
-    chosen = [_fitted(LOADS.get(name, WALLET), batch, payers) for name in loads or LOADS]
+    chosen = [_resized(LOADS.get(name, WALLET), batch, payers) for name in loads or LOADS]
     if WALLET.name in loads:
-        chosen += _over_http(settings, _fitted(WALLET, batch, payers), gateway)
+        chosen += _over_http(settings, _resized(WALLET, batch, payers), gateway)
     elif gateway is not None:
         raise click.UsageError("--gateway: only the load wallet runs over HTTP; name it")
     for load in chosen:
@@ -243,11 +243,11 @@ def run(
     )
     result = run_load(_run(made), is_paced=rate is not None)
     verdict = ExitCode.REFUSED if any(one.wrong_results for one in result.runs) else ExitCode.OK
-    code = settings.mark_done(_left(result), ExitCode.INTERRUPTED if result.is_stopped else verdict)
+    code = settings.mark_done(_leftover_message(result), ExitCode.INTERRUPTED if result.is_stopped else verdict)
     emit(msgspec.to_builtins(result, str_keys=True), is_json=settings.is_json, table=lambda: _result_tables(result))
     if out is not None:
         _write(out, result)
-    say(_left(result))
+    say(_leftover_message(result))
     return code
 
 
@@ -271,7 +271,7 @@ def compare(settings: CliSettings, before: Path, after: Path) -> int:
     return ExitCode.OK
 
 
-def _fitted(load: Load, batch: int | None, payers: int | None) -> Load:
+def _resized(load: Load, batch: int | None, payers: int | None) -> Load:
     """With the sizes that were asked for, where it has any."""
     if load is LOADS["single"]:
         return load
@@ -334,7 +334,7 @@ async def _run(made: Bench) -> BenchResult:
             raise click.Abort from None
 
 
-def _left(result: BenchResult) -> str:
+def _leftover_message(result: BenchResult) -> str:
     balances = "their balances are zero" if result.is_settled else "not all are at zero, and the next bench tries again"
     return f"The bench has left {result.left:,} transfers between its accounts {PREFIX}… in the ledger; {balances}."
 

@@ -57,7 +57,7 @@ from raftpay_cli.testing.demo import interrupted_by_signals
 _LIVE_PER_S: Final = 200
 _QUICK: Final = AutomationTimes(silence_s=SILENCE_S_MIN, lease_s=8, replace_after_s=8)
 # On a busy machine, a node may take half a minute to restart.
-_PATIENT: Final = AutomationTimes(silence_s=30, lease_s=15, replace_after_s=60)
+_GENEROUS: Final = AutomationTimes(silence_s=30, lease_s=15, replace_after_s=60)
 _OPERATOR: Final = "raftpay.drill.operator"
 
 
@@ -449,7 +449,7 @@ def system(
     "--minutes", type=Duration(0, 1440, min_open=True), default=5.0, show_default=True, metavar="M", help="How long."
 )
 @click.option("--seed", type=int, metavar="S", help="Determines the order of the events.  [default: a new one]")
-@_time_options(_PATIENT)
+@_time_options(_GENEROUS)
 @out_option
 @operator_option
 @pass_settings
@@ -511,13 +511,13 @@ def list_drills(settings: CliSettings, out: Path | None) -> int:
     folder = _folder(settings, out)
     found = read_drill_history(folder)
     value = [{"report": str(path), **msgspec.to_builtins(one)} for path, one in found.items()]
-    emit(value, is_json=settings.is_json, table=lambda: [_past(found)])
+    emit(value, is_json=settings.is_json, table=lambda: [_past_drills_table(found)])
     if not found:
         say(f"There is no report in {folder}.")
     return ExitCode.OK if found else ExitCode.REFUSED
 
 
-def _past(drills: Mapping[Path, PastDrill]) -> Table:
+def _past_drills_table(drills: Mapping[Path, PastDrill]) -> Table:
     numbers = ["without payments", "lost"]
     shown = table("began (UTC)", "drill", "cluster", "", *numbers, "report", right=numbers, whole=["began (UTC)"])
     for path, one in drills.items():
@@ -548,11 +548,11 @@ def _run(settings: CliSettings, drill_log: DrillLog, out: Path | None, body: Cal
         report, folder = run_drill(drill_log, _folder(settings, out), body)
     code = ExitCode.OK if report.is_good else ExitCode.REFUSED
     settings.mark_done(f"The report of the drill is {folder / PAGE_NAME}.", code)
-    emit(msgspec.to_builtins(report), is_json=settings.is_json, table=lambda: _shown(report, folder))
+    emit(msgspec.to_builtins(report), is_json=settings.is_json, table=lambda: _report_parts(report, folder))
     return code
 
 
-def _shown(report: DrillReport, folder: Path) -> Iterator[Table | Text]:
+def _report_parts(report: DrillReport, folder: Path) -> Iterator[Table | Text]:
     yield key_value_table(_figures(report))
     if report.cases:
         cases = table(*CASE_HEADS, right=CASE_HEADS[2:])

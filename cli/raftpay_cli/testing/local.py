@@ -41,7 +41,7 @@ def list_nodes(settings: CliSettings, data: Path | None) -> int:
     return ExitCode.OK
 
 
-def _order(settings: CliSettings, data: Path | None, order: ControlRequest) -> int:
+def _send_order(settings: CliSettings, data: Path | None, order: ControlRequest) -> int:
     answer = send(settings.directory(data), order)
     settings.mark_done(f"{answer.message}.")
     value = {"action": order.action, "node": answer.node, "message": answer.message}
@@ -49,7 +49,7 @@ def _order(settings: CliSettings, data: Path | None, order: ControlRequest) -> i
     return ExitCode.OK
 
 
-def _strength(flag: str, field: str, help_line: str) -> Callable[[Callable[..., int]], Callable[..., int]]:
+def _severity_option(flag: str, field: str, help_line: str) -> Callable[[Callable[..., int]], Callable[..., int]]:
     """An option whose value may be left out."""
     usual, unit = getattr(USUAL, field), field.rpartition("_")[2].upper()
     help_line += f"  [without {unit}: {usual}]"
@@ -58,15 +58,17 @@ def _strength(flag: str, field: str, help_line: str) -> Callable[[Callable[..., 
 
 @local.command()
 @click.argument("node")
-@_strength("--disk", "disk_ms", "Each fsync takes MS milliseconds longer.")
-@_strength("--cpu", "cpu_percent", "The node runs for only PERCENT of every 100 ms, as under a CPU quota.")
-@_strength("--link", "link_ms", "Messages to and from the other nodes take MS milliseconds longer, each way.")
-@_strength("--loss", "loss_percent", "PERCENT of those messages are lost; each loss stalls its connection for 200 ms.")
+@_severity_option("--disk", "disk_ms", "Each fsync takes MS milliseconds longer.")
+@_severity_option("--cpu", "cpu_percent", "The node runs for only PERCENT of every 100 ms, as under a CPU quota.")
+@_severity_option("--link", "link_ms", "Messages to and from the other nodes take MS milliseconds longer, each way.")
+@_severity_option(
+    "--loss", "loss_percent", "PERCENT of those messages are lost; each loss stalls its connection for 200 ms."
+)
 @click.option("--to", "peers", multiple=True, metavar="NODE", help="Only the link to this node is slow or lossy.")
 @data_option
 @pass_settings
 def slow(
-    settings: CliSettings, /, node: str, peers: tuple[str, ...], data: Path | None, **strengths: float | None
+    settings: CliSettings, /, node: str, peers: tuple[str, ...], data: Path | None, **severities: float | None
 ) -> int:
     """Make NODE sick while it runs: a slow disk, too little CPU, or slow or lossy links.
 
@@ -74,12 +76,12 @@ def slow(
     `raftpay local cure NODE` or the end of `raftpay up`. Clients' connections are not slowed. It needs no root, and
     cannot reach a node that `raftpay up` did not start.
     """
-    given = {field: value for field, value in strengths.items() if value is not None}
+    given = {field: value for field, value in severities.items() if value is not None}
     if not given:
         raise click.UsageError("say what is to be slow: --disk, --cpu, --link or --loss")
     if peers and not given.keys() & {"link_ms", "loss_percent"}:
         raise click.UsageError("--to names a link: add --link or --loss")
-    return _order(settings, data, ControlRequest("slow", node, Sickness(peers=peers, **given)))
+    return _send_order(settings, data, ControlRequest("slow", node, Sickness(peers=peers, **given)))
 
 
 def _add(action: Action, help_line: str) -> None:
@@ -90,7 +92,7 @@ def _add(action: Action, help_line: str) -> None:
     @data_option
     @pass_settings
     def act(settings: CliSettings, node: str, data: Path | None) -> int:
-        return _order(settings, data, ControlRequest(action, node))
+        return _send_order(settings, data, ControlRequest(action, node))
 
 
 _add("kill", "Kill NODE at once with SIGKILL, as if its machine had lost power.")

@@ -82,13 +82,13 @@ def sim(
     if seconds is not None:
         tally = soak(like, seconds=seconds, jobs=jobs or cores(), report=say)
     elif seeds > 1:
-        tally = search(iter(range(first, first + seeds)), like, report=_tell)
+        tally = search(iter(range(first, first + seeds)), like, report=_report_failure)
     else:
         outcome = simulate(like, _write_line if trace else None)
         _explain(outcome)
-        emit(_value(outcome), is_json=settings.is_json, table=lambda: _tables(outcome))
+        emit(_outcome_json(outcome), is_json=settings.is_json, table=lambda: _tables(outcome))
         return ExitCode.REFUSED if outcome.violation else ExitCode.OK
-    emit(_tally_value(tally, faults), is_json=settings.is_json, table=lambda: _tally_tables(tally, faults))
+    emit(_tally_json(tally, faults), is_json=settings.is_json, table=lambda: _tally_tables(tally, faults))
     if tally.failures:
         _explain(simulate(replace(like, seed=tally.failures[0].seed)))
     return ExitCode.REFUSED if tally.failed else ExitCode.OK
@@ -98,7 +98,7 @@ def _write_line(line: str) -> None:
     sys.stderr.write(line + "\n")
 
 
-def _tell(outcome: SimOutcome) -> None:
+def _report_failure(outcome: SimOutcome) -> None:
     if outcome.violation:
         say(f"FAILED {outcome.plan.command()}\n  {outcome.violation}: {outcome.what}")
 
@@ -118,7 +118,7 @@ def _explain(outcome: SimOutcome) -> None:
     say(f"replay: {shortest.plan.command()}")
 
 
-def _value(outcome: SimOutcome) -> dict[str, Any]:  # Any: what json carries
+def _outcome_json(outcome: SimOutcome) -> dict[str, Any]:  # Any: what json carries
     return {
         "command": outcome.plan.command(),
         "violation": outcome.violation,
@@ -145,7 +145,7 @@ def _tables(outcome: SimOutcome) -> Iterator[Table | Text | str]:
     )
 
 
-def _unmet(tally: SeedTally, kinds: tuple[str, ...]) -> list[str]:
+def _missed_pairs(tally: SeedTally, kinds: tuple[str, ...]) -> list[str]:
     """The pairs of a fault and the role of the node it hits, "kill leader", that never occurred."""
     return [pair for pair in _pairs(kinds) if not tally.faults.get(pair)]
 
@@ -154,7 +154,7 @@ def _pairs(kinds: tuple[str, ...]) -> list[str]:
     return [f"{kind} {role}" for kind in kinds for role in ROLES if (kind, role) not in IMPOSSIBLE]
 
 
-def _tally_value(tally: SeedTally, kinds: tuple[str, ...]) -> dict[str, Any]:  # Any: what json carries
+def _tally_json(tally: SeedTally, kinds: tuple[str, ...]) -> dict[str, Any]:  # Any: what json carries
     return {
         "seeds": tally.seeds,
         "failed": tally.failed,
@@ -167,7 +167,7 @@ def _tally_value(tally: SeedTally, kinds: tuple[str, ...]) -> dict[str, Any]:  #
         "recovery_max_s": tally.recovery_max_s,
         "seeds_per_minute_per_core": tally.seeds_per_minute,
         "faults": tally.faults,
-        "faults_unmet": _unmet(tally, kinds),
+        "faults_unmet": _missed_pairs(tally, kinds),
     }
 
 
@@ -217,7 +217,7 @@ def _tally_tables(tally: SeedTally, kinds: tuple[str, ...]) -> Iterator[Table | 
         hits = [tally.faults.get(f"{kind} {role}", 0) for role in ROLES]
         shown.add_row(kind, *(f"{count:,}" for count in (*hits, sum(hits))))
     yield shown
-    unmet, count = _unmet(tally, kinds), len(_pairs(kinds))
+    unmet, count = _missed_pairs(tally, kinds), len(_pairs(kinds))
     named = f"; not {', '.join(unmet)}" if 0 < len(unmet) <= UNMET_NAMED_MAX else ""
     yield f"{count - len(unmet)} of {count} pairs of a fault and a role occurred{named}"
     for failure in tally.failures:
