@@ -34,7 +34,7 @@ class LineFormatter(logging.Formatter):
     """Always one line: `2026-01-02T03:04:05.678Z INFO node listening client=127.0.0.1:7201`."""
 
     def format(self, record: logging.LogRecord) -> str:
-        room = record.name.removeprefix("raftpay.")
+        package = record.name.removeprefix("raftpay.")
         line = f"{_time_of(record)} {record.levelname} {room} {record.getMessage()}"
         fields: dict[str, object] = getattr(record, _FIELDS, {})
         line += "".join(f" {key}={_shown(value)}" for key, value in fields.items())

@@ -37,21 +37,21 @@ def event_in(line: str) -> Event:
             raise ValueError(f"found the keys {list(found)}, expected one of {', '.join(_KINDS)}")
         if not found[kind].get("id"):
             raise ValueError(f"the {kind} has no id, so running the file again would make it again")
-        is_ending = kind == "transaction" and any(found[kind].get(key) is not None for key in ("posts", "voids"))
-        event: Event = _read(TransactionSettlement if is_ending else _KINDS[kind], found[kind])
+        is_settlement = kind == "transaction" and any(found[kind].get(key) is not None for key in ("posts", "voids"))
+        event: Event = _read(TransactionSettlement if is_settlement else _KINDS[kind], found[kind])
     except (ValueError, RecursionError, Rejected) as error:  # ValueError: msgspec's errors too
         raise ConfigError(str(error)) from error
     return event
 
 
-def _once(pairs: list[tuple[str, object]]) -> None:
+def _reject_duplicate_keys(pairs: list[tuple[str, object]]) -> None:
     if len(dict(pairs)) < len(pairs):
         raise ValueError(
             f"the key {Counter(key for key, _ in pairs).most_common(1)[0][0]!r} stands twice in one object"
         )
 
 
-_check_keys: Final = json.JSONDecoder(object_pairs_hook=_once).decode
+_check_keys: Final = json.JSONDecoder(object_pairs_hook=_reject_duplicate_keys).decode
 
 
 def _flag_kind(kind: type[Struct]) -> type[AccountFlag | TransferFlag]:

@@ -173,17 +173,17 @@ def scope_violation(
         used = f"uses {foreign!r}" if foreign else "does not name the account that it uses"
         return f"{operation.name} {used}"
     if operation is Operations.create_accounts:
-        return _complaint_about_limits(event for event in request.events if event not in _REGISTER)
+        return _overdraft_violation(event for event in request.events if event not in _REGISTER)
     if operation is Operations.create_transfers:
-        return next(filter(None, map(_complaint_about_transfer, request.events)), "")
+        return next(filter(None, map(_transfer_violation, request.events)), "")
     if operation is Operations.create_transactions:
         # The id of a transaction is checked like that of a transfer.
         events = (one for event in request.events for one in (Transfer(event.id, "", "", None), *event.legs))
-        return next(filter(None, map(_complaint_about_transfer, events)), "")
+        return next(filter(None, map(_transfer_violation, events)), "")
     return ""
 
 
-def _complaint_about_transfer(event: Transfer) -> str:
+def _transfer_violation(event: Transfer) -> str:
     if _OF_PAY.match(event.id):
         return f"ids like {event.id!r} are those of `raftpay pay`: begin yours with a name of your own"
     if event.id.startswith(MARK_PREFIX):
@@ -193,7 +193,7 @@ def _complaint_about_transfer(event: Transfer) -> str:
     return ""
 
 
-def _complaint_about_limits(accounts: Iterable[Account]) -> str:
+def _overdraft_violation(accounts: Iterable[Account]) -> str:
     for account in accounts:
         if not account.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS or account.overdraft_limit:
             return (

@@ -72,14 +72,14 @@ class AdminOperations:
         # Membership changes in progress; a task without a reference may be garbage collected.
         self._changes: set[asyncio.Task[None]] = set()
 
-    def _is_recorded(self, call: Call) -> bool:
+    def _is_audited(self, call: Call) -> bool:
         """Not while the cluster has nodes of an older release: they could not apply it. Nor in closed books, whose
         members may have to change too.
         """
         return call.caller is not LOCAL and self._raft.command_version >= _AUDIT_VERSION and self._machine.epoch.is_open
 
-    def _submit(self, call: Call, what: str, change: Operate | Access | None) -> None:
-        act = AuditEvent(call.caller.name, what, change)
+    def _submit(self, call: Call, description: str, change: Operate | Access | None) -> None:
+        act = AuditEvent(call.caller.name, description, change)
         # Full disks must not keep an admin from revoking a token, or from adding members with larger ones.
         request = replace(
             check_single_request(act, f"`{what}`"), is_urgent=change is None or isinstance(change, Access)
@@ -88,10 +88,10 @@ class AdminOperations:
 
     # ---- accounts ---------------------------------------------------------------------------------------------------
 
-    def operate(self, call: Call, asked: OperateRequest) -> None:
+    def operate(self, call: Call, params: OperateRequest) -> None:
         # Enough is left of an overlong id to be just as invalid.
-        change = Operate(asked.action, asked.account_id[: ID_LENGTH_MAX + 1], asked.overdraft_limit)
-        if self._is_recorded(call):
+        change = Operate(params.action, params.account_id[: ID_LENGTH_MAX + 1], params.overdraft_limit)
+        if self._is_audited(call):
             limit = (
                 ""
                 if change.action in (OperatorAction.FREEZE, OperatorAction.UNFREEZE)
@@ -104,59 +104,59 @@ class AdminOperations:
             )
             self._group_commit.submit(call, request, is_single=True)
 
-    def set_unit(self, call: Call, asked: NewUnit) -> None:
+    def set_unit(self, call: Call, request: NewUnit) -> None:
         try:
-            change = setting_of(asked.code, asked.decimals)
+            change = setting_of(request.code, request.decimals)
         except AmountError as error:
             raise ProtocolError(f"code: {error}") from error
         act = AuditEvent(call.caller.recorded_name, f"set_unit {asked.code} {asked.decimals}", change)
         self._group_commit.submit(call, check_single_request(act, "recording a unit's decimals"), is_single=True)
 
-    def close_period(self, call: Call, asked: ClosePeriodRequest) -> None:
+    def close_period(self, call: Call, request: ClosePeriodRequest) -> None:
         act = AuditEvent(
-            call.caller.recorded_name, f"close_period {asked.through}", close_period_setting(asked.through)
+            call.caller.recorded_name, f"close_period {asked.through}", close_period_setting(request.through)
         )
         self._group_commit.submit(call, check_single_request(act, "closing a period"), is_single=True)
 
-    def set_day_offset(self, call: Call, asked: DayOffsetRequest) -> None:
+    def set_day_offset(self, call: Call, request: DayOffsetRequest) -> None:
         act = AuditEvent(
-            call.caller.recorded_name, f"set_day_offset {asked.minutes}", day_offset_setting(asked.minutes)
+            call.caller.recorded_name, f"set_day_offset {asked.minutes}", day_offset_setting(request.minutes)
         )
         self._group_commit.submit(call, check_single_request(act, "an offset of the ledger's days"), is_single=True)
 
     # ---- access -----------------------------------------------------------------------------------------------------
 
-    def add_access(self, call: Call, asked: NarrowAccess) -> None:
-        role, accounts = asked.role.value, asked.accounts
-        if asked.name == call.caller.name:
+    def add_access(self, call: Call, request: NarrowAccess) -> None:
+        role, accounts = request.role.value, request.accounts
+        if request.name == call.caller.name:
             # The access list also limits a certificate of the same name.
             call.refuse(
                 FORBIDDEN, f"{asked.name} is your own name: it would be limited to this role for good. Use another"
             )
             return
-        if not operations_of(asked.role) <= with_current_rights(call.caller, self._ledger.access).operations:
+        if not operations_of(request.role) <= with_current_rights(call.caller, self._ledger.access).operations:
             call.refuse(FORBIDDEN, f"{call.caller.name} may not give the role {role}, which allows more than its own")
             return
-        if accounts and asked.role in (Role.MONITOR, Role.ADMIN):
+        if accounts and request.role in (Role.MONITOR, Role.ADMIN):
             raise ProtocolError(f"accounts: found {accounts!r} for the role {role}, which uses no accounts")
         if accounts and not is_id(accounts):
             raise ProtocolError(f"accounts: found {accounts!r}, expected the start of account ids, without spaces")
-        if set(asked.without) - {"backdate"} and not (accounts and asked.role is Role.PAYER):
+        if set(request.without) - {"backdate"} and not (accounts and request.role is Role.PAYER):
             raise ProtocolError(
                 "without: capture and metadata can be withheld only from a payer that is limited to some accounts"
             )
-        if asked.without and asked.role is not Role.PAYER:
+        if request.without and request.role is not Role.PAYER:
             raise ProtocolError(f"without: found the role {role}, but only a payer has the right to back-date")
-        if "relay" in asked.extra and asked.role is not Role.READER:
+        if "relay" in request.extra and request.role is not Role.READER:
             raise ProtocolError("extra: only a reader can get the right to store a relay's positions")
-        if "force" in asked.extra and (accounts or asked.role is not Role.PAYER):
+        if "force" in request.extra and (accounts or request.role is not Role.PAYER):
             raise ProtocolError("extra: only a payer for all accounts can get the right to force, which can make money")
-        entry = Access(asked.name, role, asked.token, accounts).without(*asked.without).with_extra(*asked.extra)
-        what = " without ".join((f"add_access {asked.name} {role} {accounts}".rstrip(), *entry.withheld))
-        self._change_access(call, " with ".join((what, *entry.extra)), entry)
+        entry = Access(request.name, role, request.token, accounts).without(*request.without).with_extra(*request.extra)
+        description = " without ".join((f"add_access {asked.name} {role} {accounts}".rstrip(), *entry.withheld))
+        self._change_access(call, " with ".join((description, *entry.extra)), entry)
 
-    def remove_access(self, call: Call, asked: AccessName) -> None:
-        if asked.name == call.caller.name:
+    def remove_access(self, call: Call, request: AccessName) -> None:
+        if request.name == call.caller.name:
             # So at least one admin is left, who can do this.
             call.refuse(FORBIDDEN, f"{asked.name} would lock itself out for good: do this as another admin")
             return
@@ -164,23 +164,23 @@ class AdminOperations:
             self._group_commit.check_writable()
         elif not self._raft.is_ready:
             raise NotLeaderError(self._raft.leader)
-        self._change_access(call, f"remove_access {asked.name}", Access(asked.name, ""))
+        self._change_access(call, f"remove_access {asked.name}", Access(request.name, ""))
 
-    def _change_access(self, call: Call, what: str, entry: Access) -> None:
+    def _change_access(self, call: Call, description: str, entry: Access) -> None:
         if complaint := name_complaint(entry.name):
             raise ProtocolError(f"name: {complaint}")
         if call.caller is LOCAL:
             raise ProtocolError("this cluster has no TLS: every program on its machine may do everything")
         if self._awaits_opening():
-            act = AuditEvent(call.caller.name, what, entry)
+            act = AuditEvent(call.caller.name, description, entry)
             self._group_commit.turn(call, check_single_request(act), self._machine.epoch)
-        elif not self._is_recorded(call):
+        elif not self._is_audited(call):
             call.refuse(UNAVAILABLE, "a node runs an older release, which has no access list: upgrade all nodes first")
         elif entry.accounts:
-            marking = _AuditedCall(call, partial(self._submit, call, what, entry))
-            self._group_commit.submit(marking, token_mark(entry.token))
+            marked_call = _AuditedCall(call, partial(self._submit, call, description, entry))
+            self._group_commit.submit(marked_call, token_mark(entry.token))
         else:
-            self._submit(call, what, entry)
+            self._submit(call, description, entry)
 
     def _awaits_opening(self) -> bool:
         """Whether the books were restored and are still closed. They may have brought back access that had been taken
@@ -191,56 +191,58 @@ class AdminOperations:
 
     # ---- members ----------------------------------------------------------------------------------------------------
 
-    def found(self, call: Call, asked: BootstrapRequest) -> None:
+    def found(self, call: Call, request: BootstrapRequest) -> None:
         """Start a new ledger, as requested by an operator."""
         if self._config.standby is not None and not self._raft.members:
             raise ProtocolError(
                 "a standby starts from a backup, not empty: fill its data directories with `raftpay restore`"
             )
         try:
-            is_new = self._raft.found(asked.founders)
+            is_new = self._raft.found(request.founders)
         except (MembershipError, DiskFullError) as error:
             self._refusals.refuse(call, error)
         else:
             call.answer(Founded(is_new, sorted(self._raft.members)))
 
-    def add_member(self, call: Call, asked: PlacedMember) -> None:
+    def add_member(self, call: Call, request: PlacedMember) -> None:
         has_tls = self._config.tls is not None
         complaints = {
-            "name": name_complaint(asked.name),
-            "peer": address_complaint(asked.peer, has_tls=has_tls),
-            "client": address_complaint(asked.client, has_tls=has_tls),
-            "zone": asked.zone and name_complaint(asked.zone),
-            "replaces": asked.replaces and name_complaint(asked.replaces),
+            "name": name_complaint(request.name),
+            "peer": address_complaint(request.peer, has_tls=has_tls),
+            "client": address_complaint(request.client, has_tls=has_tls),
+            "zone": request.zone and name_complaint(request.zone),
+            "replaces": request.replaces and name_complaint(request.replaces),
         }
         for field, complaint in complaints.items():
             if complaint:
                 raise ProtocolError(f"{field}: {complaint}")
-        in_file = self._config.nodes.get(asked.name)
-        if asked.replaces and in_file is not None and in_file.peer != asked.peer:
+        in_file = self._config.nodes.get(request.name)
+        if request.replaces and in_file is not None and in_file.peer != request.peer:
             raise ProtocolError(f"name: the leader's cluster file has {asked.name} at {in_file.peer}. Use a new name")
-        new = new_member(asked.peer, asked.client, is_spare=asked.is_spare, zone=asked.zone, replaces=asked.replaces)
-        role = f" in place of {asked.replaces}" if asked.replaces else " as a spare" if asked.is_spare else ""
-        what = f"add_member {asked.name} {asked.peer} {asked.client}{role}"
-        self._change(call, what, lambda: self._raft.add_member(asked.name, new))
+        new = new_member(
+            request.peer, request.client, is_spare=request.is_spare, zone=request.zone, replaces=request.replaces
+        )
+        role = f" in place of {asked.replaces}" if request.replaces else " as a spare" if request.is_spare else ""
+        description = f"add_member {asked.name} {asked.peer} {asked.client}{role}"
+        self._change(call, description, lambda: self._raft.add_member(request.name, new))
 
-    def remove_member(self, call: Call, asked: MemberName) -> None:
-        if complaint := name_complaint(asked.name):
+    def remove_member(self, call: Call, request: MemberName) -> None:
+        if complaint := name_complaint(request.name):
             raise ProtocolError(f"name: {complaint}")
-        self._change(call, f"remove_member {asked.name}", lambda: self._raft.remove_member(asked.name))
+        self._change(call, f"remove_member {asked.name}", lambda: self._raft.remove_member(request.name))
 
-    def hand_over(self, call: Call, asked: MemberName) -> None:
-        if complaint := name_complaint(asked.name):
+    def hand_over(self, call: Call, request: MemberName) -> None:
+        if complaint := name_complaint(request.name):
             raise ProtocolError(f"name: {complaint}")
         try:
-            self._raft.check_successor(asked.name)
+            self._raft.check_successor(request.name)
         except MembershipError as error:
             self._refusals.refuse(call, error)
             return
-        if asked.name == self._raft.options.name:
+        if request.name == self._raft.options.name:
             call.answer(self._raft.term)
         else:
-            self._change(call, f"hand_over {asked.name}", lambda: self._raft.hand_over_to(asked.name))
+            self._change(call, f"hand_over {asked.name}", lambda: self._raft.hand_over_to(request.name))
 
     def finish_upgrade(self, call: Call) -> None:
         async def finish() -> int:
@@ -249,7 +251,7 @@ class AdminOperations:
 
         self._change(call, "finish_upgrade", finish)
 
-    def _change(self, call: Call, what: str, change: Callable[[], Coroutine[None, None, int | None]]) -> None:
+    def _change(self, call: Call, description: str, change: Callable[[], Coroutine[None, None, int | None]]) -> None:
         """Change the members or the leader, once that has been recorded. change: may return a reply of its own."""
 
         def begin() -> None:
@@ -258,8 +260,8 @@ class AdminOperations:
             task.add_done_callback(self._changes.discard)
 
         # A leader that is to be removed only hands over: the next one records it.
-        if self._is_recorded(call) and what != f"remove_member {self._raft.options.name}":
-            self._submit(_AuditedCall(call, begin), what, None)
+        if self._is_audited(call) and description != f"remove_member {self._raft.options.name}":
+            self._submit(_AuditedCall(call, begin), description, None)
         else:
             begin()
 
@@ -315,10 +317,10 @@ class AutomationOperations:
             spares.has_seen_target = lambda name: bool(name in health.peers and health.peers[name].has_seen_target)
         health.on_second.append(self._log_next)
 
-    def pause(self, call: Call, asked: Pause) -> None:
-        if not asked.reason.isprintable():
+    def pause(self, call: Call, request: Pause) -> None:
+        if not request.reason.isprintable():
             raise ProtocolError(f"reason: found {asked.reason!r}, expected one line of printable text")
-        act = pause_event(self._replica, asked.seconds, by=call.caller.recorded_name, reason=asked.reason)
+        act = pause_event(self._replica, request.seconds, by=call.caller.recorded_name, reason=request.reason)
         self._group_commit.submit(call, check_single_request(act, "`raftpay maintenance`"), is_single=True)
 
     def _log_next(self) -> None:

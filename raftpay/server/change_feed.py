@@ -29,12 +29,12 @@ _SINCE: Final = re.compile(r"@([0-9]{1,19})\Z")
 _UNOPENED: Final = "this ledger was restored, and nobody has opened it yet"
 
 
-def _valid(lineages: Lineages, asked: ChangesRequest) -> Lineages:
+def _valid_lineages(lineages: Lineages, request: ChangesRequest) -> Lineages:
     """Those whose cursors this reader may use."""
-    return lineages if isinstance(asked, PackedChangesRequest) and asked.rewinds else lineages.newest
+    return lineages if isinstance(request, PackedChangesRequest) and request.rewinds else lineages.newest
 
 
-def _lost(after: str, loss: Loss, valid: Lineages, since: int) -> CursorLost:
+def _cursor_lost(after: str, loss: Loss, valid: Lineages, since: int) -> CursorLost:
     place = try_position(min(loss.rewind_to, after, key=order_of))
     assert place is not None
     rewind_to = f"{valid.cursor_at(place)}@{since}" if since else valid.cursor_at(place)
@@ -57,24 +57,24 @@ def _position(ledger: Ledger, after: str, lineages: Lineages) -> LedgerPosition 
 
 
 def changes_after(
-    ledger: Ledger, asked: ChangesRequest, epoch: Epoch, bootstrap_id: int, prefix: str = ""
+    ledger: Ledger, request: ChangesRequest, epoch: Epoch, bootstrap_id: int, prefix: str = ""
 ) -> Slices[ChangePage]:
     """The answer. prefix: of the caller's accounts. Raises Rejected, or NotCommitted if another node may know."""
-    after, timed = asked.after[:80], _SINCE.search(asked.after)
+    after, timed = request.after[:80], _SINCE.search(request.after)
     since = min(int(timed[1]), TIME_MAX) if timed else 0
     lineages = epoch.lineages(bootstrap_id, ledger.changes.start.row)
     # A restore that nobody has opened may still be given up: no reader should undo anything for it.
     losses = [
         loss for loss in lineages.losses if epoch.is_open or epoch.successor or loss.lineage != f"{bootstrap_id:x}"
     ]
-    valid = _valid(lineages, asked)
+    valid = _valid_lineages(lineages, request)
     if timed and not timed.start():
         position: LedgerPosition | None = yield from ledger.changes.before(since)
     else:
-        position = _position(ledger, asked.after, valid)
+        position = _position(ledger, request.after, valid)
     if position is not None:
-        make = ledger.changes.packed_page if isinstance(asked, PackedChangesRequest) else ledger.changes.page
-        page = yield from make(position, limit=asked.limit, lineages=valid, prefix=prefix, since=since)
+        make = ledger.changes.packed_page if isinstance(request, PackedChangesRequest) else ledger.changes.page
+        page = yield from make(position, limit=request.limit, lineages=valid, prefix=prefix, since=since)
         if any(lineage_of(page.cursor) == loss.lineage for loss in valid.losses if loss not in losses):
             # With that cursor, the reader would count as told of the loss.
             raise NotCommitted(_UNOPENED)
@@ -85,13 +85,13 @@ def changes_after(
             "seconds. Until then, read from the start",
             code="unsupported",
         )
-    if try_position(asked.after) is None:
+    if try_position(request.after) is None:
         raise Rejected(
             f"after: found {after!r}, expected the cursor of a change, 'start', 'end' or '@NANOSECONDS'", field="after"
         )
     if (loss := lineages.loss_of(after) if valid.knows(after) else lineages.loss_after(after)) is not None:
-        raise _lost(after, loss, valid, since) if loss in losses else NotCommitted(_UNOPENED)
-    if asked.read == "local" and (lineages.knows(after) or not ledger.time):
+        raise _cursor_lost(after, loss, valid, since) if loss in losses else NotCommitted(_UNOPENED)
+    if request.read == "local" and (lineages.knows(after) or not ledger.time):
         raise NotCommitted(f"this node has not come as far as {after} yet; ask another one")
     raise CursorLost(
         f"after: {after!r} belongs to another ledger, or to this one before it was restored, so events that you have "
@@ -119,24 +119,24 @@ class ChangeWaiters:
         self._shares = FairShare()
         # Where they wait.
         self._end = replica.ledger.changes.extent
-        replica.machine.on_applied.append(self._look)
+        replica.machine.on_applied.append(self._wake_if_changed)
 
-    def submit(self, call: Call, asked: ChangesRequest) -> None:
+    def submit(self, call: Call, request: ChangesRequest) -> None:
         replica = self._replica
-        valid = _valid(replica.machine.epoch.lineages(replica.raft.bootstrap_id), asked)
-        position = _position(replica.ledger, asked.after, valid)
+        valid = _valid_lineages(replica.machine.epoch.lineages(replica.raft.bootstrap_id), request)
+        position = _position(replica.ledger, request.after, valid)
         if position is None:
             # This node may only be behind: it must be up to date before it calls a cursor lost.
-            self._answer(call, asked if asked.read == "local" else replace(asked, read="linearizable"))
-        elif not asked.wait_s or asked.after == "end" or not replica.ledger.changes.is_end(position):
-            self._answer(call, asked)
+            self._answer(call, request if request.read == "local" else replace(request, read="linearizable"))
+        elif not request.wait_s or request.after == "end" or not replica.ledger.changes.is_end(position):
+            self._answer(call, request)
         elif not self._shares.has_room(call.caller.name, 1, self._waiting_max):
             call.refuse(OVERLOADED, f"{len(self._waiting)} readers are waiting already (queue_requests_max)")
         else:
-            self._look()
+            self._wake_if_changed()
             self._end = replica.ledger.changes.extent
             self._shares.add(call.caller.name, 1)
-            self._waiting[call] = asked, self._loop.call_later(asked.wait_s, self._wake, call)
+            self._waiting[call] = request, self._loop.call_later(request.wait_s, self._wake, call)
 
     def close(self) -> None:
         """Refuse the calls that wait."""
@@ -145,13 +145,13 @@ class ChangeWaiters:
             timer.cancel()
             call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
 
-    def _look(self) -> None:
+    def _wake_if_changed(self) -> None:
         if self._waiting and self._end != self._replica.ledger.changes.extent:
             for call in list(self._waiting):
                 self._wake(call)
 
     def _wake(self, call: Call) -> None:
-        asked, timer = self._waiting.pop(call)
+        request, timer = self._waiting.pop(call)
         self._shares.add(call.caller.name, -1)
         timer.cancel()
-        self._answer(call, asked)
+        self._answer(call, request)

@@ -25,7 +25,7 @@ from raftpay.storage.snapshots import StateFile
 
 CHECK_INTERVAL_S: Final = 0.25
 # History only grows, so each look takes the next few segments: its cost stays the same.
-_SEGMENTS_PER_LOOK: Final = 8
+_SEGMENTS_PER_CHECK: Final = 8
 _RETRY_S: Final = 5.0
 
 
@@ -38,7 +38,7 @@ class DataWatch:
         self._path, self._path_of, self._replica = replica.disk.root, replica.disk.path_of, replica
         self._files = DirectoryWatch(replica.disk, replica.journal, replica.hard_state)
         self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._look)
+        self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._on_timer)
         self._next_segment = 0
         # Sealed files waiting to be fetched, by name, and those of them that no peer has supplied.
         self._lost: dict[str, StateFile] = {}
@@ -66,8 +66,8 @@ class DataWatch:
         try:
             self._files.check()
             if not self._replica.raft.failure.done():
-                self._look_at_snapshots()
-                self._look_at_sealed()
+                self._check_snapshots()
+                self._check_sealed()
         except StorageError as error:
             # A moment without a free descriptor says nothing about the files.
             if getattr(error.__cause__, "errno", None) not in (errno.EMFILE, errno.ENFILE):
@@ -80,15 +80,15 @@ class DataWatch:
             self._fetching.cancel()
         self._files.close()
 
-    def _look(self) -> None:
+    def _on_timer(self) -> None:
         if self._replica.raft.failure.done():
             return
         if (error := self.look()) is not None:
             self._replica.raft.fail(error)
         else:
-            self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._look)
+            self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._on_timer)
 
-    def _look_at_snapshots(self) -> None:
+    def _check_snapshots(self) -> None:
         snapshots = self._replica.raft.snapshots
         assert snapshots is not None
         for info in (snapshots.store.previous, snapshots.store.newest):
@@ -98,10 +98,10 @@ class DataWatch:
                 self._has_lost_snapshot = True
         self._has_lost_snapshot = self._has_lost_snapshot and snapshots.has_gap
 
-    def _look_at_sealed(self) -> None:
+    def _check_sealed(self) -> None:
         headers = self._replica.archive.sealed.headers
         first = self._next_segment if self._next_segment < len(headers) else 0
-        self._next_segment = first + _SEGMENTS_PER_LOOK
+        self._next_segment = first + _SEGMENTS_PER_CHECK
         for header in headers[first : self._next_segment]:
             for file in header.files:
                 if self._is_here(file.name, file.size_bytes):

@@ -242,18 +242,20 @@ class LimitedWrites:
         ids = [*{id_: None for event in events for id_ in (event.id, event.target_id) if id_}]
         found = yield from ledger.queries.lookup_transfers(ids, with_metadata=False)
         yield from pause
-        sight = TransferVisibility(prefix, events, {one.id: one for one in found if one is not None})
-        credited = sight.credited_in_trial()
+        visibility = TransferVisibility(prefix, events, {one.id: one for one in found if one is not None})
+        credited = visibility.credited_in_trial()
         yield from pause
         credited += yield from self._refunded_in_trial(request, prefix)
         yield from pause
-        complaint = sight.complaint_about_credits(ledger.lookup_accounts([id_])[0] for id_ in dict.fromkeys(credited))
-        if complaint := complaint or (yield from self._complaint_about_targets(call, sight.targets(), prefix)):
+        complaint = visibility.complaint_about_credits(
+            ledger.lookup_accounts([id_])[0] for id_ in dict.fromkeys(credited)
+        )
+        if complaint := complaint or (yield from self._target_violation(call, visibility.targets(), prefix)):
             call.refuse(FORBIDDEN, scope_refusal(call.caller.name, prefix, complaint))
         elif not was_ready or self._raft.term != term:
             call.refuse(UNAVAILABLE, "the leader has changed; nothing was written, try again")
         elif isinstance(call, _MarkedWrite):
-            call.shown = sight.shown
+            call.shown = visibility.shown
             self._submit(call, request)
         else:
             self._group_commit.submit(call, request)
@@ -270,7 +272,7 @@ class LimitedWrites:
             credited += undone if undone and made is None else ()
         return [name for name in credited if not is_in_prefix(name, prefix)]
 
-    def _complaint_about_targets(
+    def _target_violation(
         self, call: Call, targets: Sequence[tuple[Transfer, TransferRecord]], prefix: str
     ) -> Slices[str]:
         name, access = call.caller.name, self._ledger.access

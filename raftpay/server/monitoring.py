@@ -211,7 +211,7 @@ class HealthPort:
         node.sampler.on_sample.append(lambda sample: self._metrics.add(sample, node.raft.health))
         # What the leader had committed at the last look.
         self._due_index: int | None = None
-        self._look()
+        self._refresh()
         self._is_closed = False
         self.thread = threading.Thread(target=self._serve, args=(address,), name="raftpay metrics", daemon=True)
         self.thread.start()
@@ -223,8 +223,8 @@ class HealthPort:
 
     # ---- on the loop ------------------------------------------------------------------------------------------------
 
-    def _look(self) -> None:
-        self._timer = self._loop.call_later(REFRESH_INTERVAL_S, self._look)
+    def _refresh(self) -> None:
+        self._timer = self._loop.call_later(REFRESH_INTERVAL_S, self._refresh)
         raft, service = self._node.raft, self._node.service
         status = service.reporter.status(service.group_commit.refusal)
         leader = raft.health.peers.get(raft.leader or "")
@@ -238,7 +238,7 @@ class HealthPort:
             ),
         )
         self._due_index = raft.leader_commit_index
-        self._looked = time.monotonic(), unready
+        self._readiness = time.monotonic(), unready
         self._metrics.state = status, not unready
 
     # ---- in threads -------------------------------------------------------------------------------------------------
@@ -262,9 +262,9 @@ class HealthPort:
             return HTTPStatus.OK, self._metrics.render()
         if path not in ("/alive", "/ready"):
             return HTTPStatus.NOT_FOUND, b"not found; there are /metrics, /alive and /ready\n"
-        looked_s, unready = self._looked
+        refreshed_s, unready = self._readiness
         limit_s, problem = (UNREADY_AFTER_S, unready) if path == "/ready" else (DEAD_AFTER_S, "")
-        if (silent_s := time.monotonic() - looked_s) > limit_s:
+        if (silent_s := time.monotonic() - refreshed_s) > limit_s:
             problem = f"its event loop has hung for {silent_s:.0f} s"
         if problem:
             return HTTPStatus.SERVICE_UNAVAILABLE, f"not {path[1:]}: {problem}. Run `raftpay status`\n".encode()

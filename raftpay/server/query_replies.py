@@ -41,20 +41,20 @@ RESTART_ADVICE = "Start again at the first page, and compare it with what you ha
 _LINEAGE_END = "."
 
 
-def strip_lineage(asked: Request, lineage: int) -> Request:
+def strip_lineage(request: Request, lineage: int) -> Request:
     """The request with the ledger's own cursor. Raises CursorLost for a cursor from before the books lost rows."""
     if (
-        not isinstance(asked, HistoryRequest | AccountsRequest | HoldsRequest | TransfersRequest | ValueDatesRequest)
-        or not asked.query.cursor
+        not isinstance(request, HistoryRequest | AccountsRequest | HoldsRequest | TransfersRequest | ValueDatesRequest)
+        or not request.query.cursor
     ):
-        return asked
-    found, _, cursor = asked.query.cursor.rpartition(_LINEAGE_END)
+        return request
+    found, _, cursor = request.query.cursor.rpartition(_LINEAGE_END)
     if found != _lineage_text(lineage):
         raise CursorLost(
             f"query.cursor: {asked.query.cursor!r} belongs to another lineage: the ledger was restored, so rows may "
             f"be missing. {RESTART_ADVICE}"
         )
-    return replace(asked, query=replace(asked.query, cursor=cursor))
+    return replace(request, query=replace(request.query, cursor=cursor))
 
 
 def with_lineage(reply: object, lineage: int) -> object:
@@ -121,13 +121,13 @@ class LookupReply:
 _POSITION: Final = re.compile(r"([0-9a-f]{1,16})-([0-9]{1,18})-([0-9]{1,18})-([0-9]{1,19})")
 
 
-def sum_part(ledger: Ledger, lineage: int, asked: BalancesRequest) -> Slices[dict[str, object]]:
+def sum_part(ledger: Ledger, lineage: int, request: BalancesRequest) -> Slices[dict[str, object]]:
     """A SumPart. Its sums are decimal text, because a msgpack integer ends at 2^64-1."""
-    end, time = _position(ledger, lineage, asked.query.position)
-    if asked.progress:
-        _check_reached(ledger, LedgerPosition(asked.progress.row, 0))
-    part = ledger.queries.partial_sum(asked.query, end, (asked.after, asked.until))
-    progress = yield from part.run(asked.progress, asked.work_max)
+    end, time = _position(ledger, lineage, request.query.position)
+    if request.progress:
+        _check_reached(ledger, LedgerPosition(request.progress.row, 0))
+    part = ledger.queries.partial_sum(request.query, end, (request.after, request.until))
+    progress = yield from part.run(request.progress, request.work_max)
     lines = [(*key, line[0], *map(str, line[1:])) for key, line in part.sums.lines().items()]
     yield
     position = f"{lineage:x}-{end.row}-{end.account}-{time}"

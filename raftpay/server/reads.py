@@ -52,7 +52,7 @@ class QueryScheduler:
         self._name, self._run_job = name, run_job
         self._loop = asyncio.get_running_loop()
         # Per connection, in order of arrival.
-        self._lines: dict[CallerConnection, deque[PendingQuery]] = {}
+        self._queues: dict[CallerConnection, deque[PendingQuery]] = {}
         # By caller, the connections whose first query can go on. The first one of the first caller is next.
         self._ready: dict[str, deque[CallerConnection]] = {}
         # By caller, the connections whose first query is heavy. The first HEAVY_MAX are under way.
@@ -71,21 +71,21 @@ class QueryScheduler:
 
     def add(self, call: Call, steps: Iterator[DiskJob | None], *, is_heavy: bool = False) -> None:
         """Answer the call with these steps when it is its connection's turn."""
-        line = self._lines.setdefault(call.connection, deque())
-        line.append((call, steps, is_heavy))
+        queue = self._queues.setdefault(call.connection, deque())
+        queue.append((call, steps, is_heavy))
         self.update_counts(call, 1)
-        if len(line) == 1:
-            self._start(line[0])
+        if len(queue) == 1:
+            self._start(queue[0])
 
-    def _start(self, question: PendingQuery) -> None:
-        call, _, is_heavy = question
+    def _start(self, query: PendingQuery) -> None:
+        call, _, is_heavy = query
         if is_heavy:
             self._heavy[call.caller.name].append(call.connection)
         if not is_heavy or len(self._heavy[call.caller.name]) <= HEAVY_MAX:
             self._make_ready(call.caller.name, call.connection)
 
     def _make_ready(self, name: str, connection: CallerConnection) -> None:
-        if connection in self._lines:
+        if connection in self._queues:
             self._ready.setdefault(name, deque()).append(connection)
             if not self._is_due:
                 self._is_due = True
@@ -93,24 +93,24 @@ class QueryScheduler:
 
     def close(self) -> None:
         """Refuse what waits."""
-        for line in self._lines.values():
-            for call, _, _ in line:
+        for queue in self._queues.values():
+            for call, _, _ in queue:
                 self.update_counts(call, -1)
                 if call.is_open:
                     call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
-        for table in (self._lines, self._ready, self._heavy):
+        for table in (self._queues, self._ready, self._heavy):
             table.clear()
 
     def _answer_some(self) -> None:
         end = self._loop.time() + SLICE_S
         while self._ready:
             connections = self._ready.pop(name := next(iter(self._ready)))
-            line = self._lines[connection := connections.popleft()]
+            queue = self._queues[connection := connections.popleft()]
             if connections:
                 self._ready[name] = connections
-            step = self._go_on(*line[0][:2])
+            step = self._run_step(*queue[0][:2])
             if step is _DONE:
-                self._finish(line)
+                self._finish(queue)
             elif isinstance(step, DiskJob):
                 self._run_job(step, partial(self._make_ready, name, connection))
             else:
@@ -125,27 +125,27 @@ class QueryScheduler:
             else:
                 self._loop.call_soon(self._answer_some)
 
-    def _finish(self, line: deque[PendingQuery]) -> None:
-        call, _, is_heavy = line.popleft()
+    def _finish(self, queue: deque[PendingQuery]) -> None:
+        call, _, is_heavy = queue.popleft()
         self.update_counts(call, -1)
         if is_heavy:
             (heavy := self._heavy[call.caller.name]).remove(call.connection)
             if len(heavy) >= HEAVY_MAX:
                 self._make_ready(call.caller.name, heavy[HEAVY_MAX - 1])
-        if line:
-            self._start(line[0])
+        if queue:
+            self._start(queue[0])
         else:
-            del self._lines[call.connection]
+            del self._queues[call.connection]
 
-    def _go_on(self, call: Call, steps: Iterator[DiskJob | None]) -> object:
+    def _run_step(self, call: Call, steps: Iterator[DiskJob | None]) -> object:
         """Do the next step. Returns what it yields, or _DONE if it was the last one."""
         try:
             return next(steps, _DONE)
         except Exception as error:  # noqa: BLE001  a question's outermost frame, where it ends
-            self._give_up(call, error)
+            self._fail_query(call, error)
             return _DONE
 
-    def _give_up(self, call: Call, error: Exception) -> None:
+    def _fail_query(self, call: Call, error: Exception) -> None:
         if isinstance(error, StorageError):
             log_line(logger, logging.ERROR, "query failed: corrupt data", error=str(error))
         else:

@@ -64,19 +64,19 @@ class LossOperations:
         act = admission_event(call.caller.recorded_name, self._machine.epoch.lineage)
         self._group_commit.submit(call, check_single_request(act, "`raftpay admit`"), is_single=True)
 
-    def replay(self, call: Call, asked: ReplayRequest) -> None:
+    def replay(self, call: Call, params: ReplayRequest) -> None:
         # It pays, freezes and grants in the names of others. No token has more than one role.
         if with_current_rights(call.caller, self._ledger.access).operations != LOCAL.operations:
             call.refuse(FORBIDDEN, f"{call.caller.name} may not call replay: that requires a certificate of all roles")
             return
         if not self._machine.epoch.lineage:
             raise ProtocolError("this ledger was never recovered with a loss, so there is nothing to bring back")
-        request = ReplaySteps(asked.steps, asked.planned_at, call.caller.recorded_name)
+        request = ReplaySteps(params.steps, params.planned_at, call.caller.recorded_name)
         if request.weight > BATCH_EVENTS_MAX:
             raise TooLargeError(f"steps: found {request.weight} events, expected at most {BATCH_EVENTS_MAX}")
-        check_rows(request.weight, more := successors_max(event for step in asked.steps for event in step.transfers))
+        check_rows(request.weight, more := successors_max(event for step in params.steps for event in step.transfers))
         checked = check_single_request(request, "`raftpay reconcile --apply`")
-        batches = (step.request for step in asked.steps if isinstance(step.request, CreateTransactions))
+        batches = (step.request for step in params.steps if isinstance(step.request, CreateTransactions))
         copied = sum(len(encode_metadata(event.metadata)) * event.weight for batch in batches for event in batch.events)
         heavy = heavy_kib(checked.size_bytes + copied, request.weight)
         self._group_commit.submit(call, replace(checked, event_count=request.weight, heavy_kib=heavy, successors=more))
@@ -141,24 +141,24 @@ class EpochOperations:
         except (ClockError, NotLeaderError, ProtocolError) as error:
             self._refusals.refuse(call, error)
         else:
-            shown = epoch if epoch.is_open else replace(epoch, time=self._time())
+            shown = epoch if epoch.is_open else replace(epoch, time=self._restore_time())
             info = describe_epoch(shown, is_admitted=is_admitted(epoch, self._ledger, self._raft.command_version))
             opening = Opening(info, len(due), due[:_DUE_MAX])
-            if (inheriting := self._must_inherit()) is None:
+            if (inheriting := self._pending_takeover()) is None:
                 call.answer(opening)
             else:
-                self._begin(
+                self._start_task(
                     call, inheriting.predecessor(), lambda found: call.answer(replace(opening, predecessor=found))
                 )
 
-    def open_books(self, call: Call, asked: OpenLedgerRequest) -> None:
+    def open_books(self, call: Call, request: OpenLedgerRequest) -> None:
         self._check_may_open()
-        if (inheriting := self._must_inherit()) is None:
+        if (inheriting := self._pending_takeover()) is None:
             self._open(call)
         else:
-            self._begin(call, inheriting.inherit(asked.replaces), lambda _: self._open(call))
+            self._start_task(call, inheriting.inherit(request.replaces), lambda _: self._open(call))
 
-    def _must_inherit(self) -> TakeoverPort | None:
+    def _pending_takeover(self) -> TakeoverPort | None:
         """None if opening ends no other cluster."""
         return None if self._machine.epoch.is_open or self._machine.epoch.is_copy else self._inheriting
 
@@ -172,7 +172,7 @@ class EpochOperations:
         if self._config.standby is not None and not epoch.is_open and not epoch.is_copy:
             raise ProtocolError("this is a standby: use `raftpay standby switch` or `raftpay standby promote`")
 
-    def _time(self) -> int:
+    def _restore_time(self) -> int:
         """When closed books end: later payments may be missing."""
         epoch = self._machine.epoch
         # Books that were restored to follow others keep the lineage of those, and have had payments since.
@@ -188,11 +188,11 @@ class EpochOperations:
             return
         # Recorded also on clusters without TLS, where it is the only act: it decides what everybody owns.
         act = AuditEvent(call.caller.name, f"open epoch {epoch.number}")
-        self._group_commit.turn(call, check_single_request(act), self._opened())
+        self._group_commit.turn(call, check_single_request(act), self._opened_epoch())
 
     def open_automatically(self, evidence: str, admits: bool) -> None:
         """For a standby that has promoted itself."""
-        epoch, after = self._machine.epoch, self._opened()
+        epoch, after = self._machine.epoch, self._opened_epoch()
         if epoch.is_open or epoch.successor:
             return
         acts = [audit_event_of(self._ledger, AutomaticStep(time_of(self._replica), "take_over", evidence))]
@@ -201,39 +201,43 @@ class EpochOperations:
             acts.append(admission_event(BY, after.lineage))
         self._group_commit.turn_automatically(acts, after)
 
-    def _opened(self) -> Epoch:
+    def _opened_epoch(self) -> Epoch:
         epoch, own = self._machine.epoch, self._raft.bootstrap_id
         # With the other cluster's last entry nothing is missing.
         lineage = epoch.origin.lineage if epoch.origin is not None and epoch.origin.successor == own else own
-        return replace(epoch, is_open=True, lineage=lineage, time=self._time())
+        return replace(epoch, is_open=True, lineage=lineage, time=self._restore_time())
 
-    def take_over(self, call: Call, asked: TakeOver) -> None:
+    def take_over(self, call: Call, request: TakeOver) -> None:
         if not self._raft.is_ready:
             raise NotLeaderError(self._raft.leader)
         if self._machine.epoch.is_copy:
             call.refuse(INVALID, "this is a test copy, which takes over from nobody: use `raftpay open`")
         elif self._machine.epoch.is_open:
             call.answer((self._ledger.time, 0))
-        elif self.was_standby and asked.accepts_loss:
+        elif self.was_standby and request.accepts_loss:
             self.open_books(call, OpenLedgerRequest(self._machine.epoch.origin_id))
         elif self._following is None:
             call.refuse(INVALID, "this cluster follows no other: its file has no section [standby]")
         else:
-            self._begin(call, self._following.take_over(accepts_loss=asked.accepts_loss), lambda _: self._open(call))
+            self._start_task(
+                call, self._following.take_over(accepts_loss=request.accepts_loss), lambda _: self._open(call)
+            )
 
-    def arm_standby(self, call: Call, asked: ArmStandby) -> None:
+    def arm_standby(self, call: Call, request: ArmStandby) -> None:
         if not self._raft.is_ready:
             raise NotLeaderError(self._raft.leader)
         if self._promoting is None or self._following is None or self._following.info is None:
             raise ProtocolError("this cluster is no standby, or has taken over already")
-        self._begin(call, self._promoting.arm(asked, call.caller.name), lambda _: call.answer(bool(asked.silence_s)))
+        self._start_task(
+            call, self._promoting.arm(request, call.caller.name), lambda _: call.answer(bool(request.silence_s))
+        )
 
-    def rejoin(self, call: Call, asked: Rejoin) -> None:
+    def rejoin(self, call: Call, request: Rejoin) -> None:
         if self.rejoining is None:
             raise ProtocolError("its cluster file has neither [backup] nor [standby], so there is nothing to follow")
-        self._begin(call, self.rejoining.rejoin(asked), call.answer)
+        self._start_task(call, self.rejoining.rejoin(request), call.answer)
 
-    def _begin(self, call: Call, work: Awaitable[T], then: Callable[[T], None]) -> None:
+    def _start_task(self, call: Call, work: Awaitable[T], then: Callable[[T], None]) -> None:
         """work: waits for the backup target."""
         task = asyncio.get_running_loop().create_task(self._finish(call, work, then))
         self._tasks.add(task)

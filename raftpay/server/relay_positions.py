@@ -112,16 +112,16 @@ class RelayOperations:
         # By owner, then by key.
         self._unstored: dict[str, dict[str, RelayRecord]] = {}
 
-    def report(self, call: Call, asked: RelayReport) -> None:
+    def report(self, call: Call, request: RelayReport) -> None:
         # Not guarded like a payment: a relay must go on after a loss, to tell its receivers.
         self._group_commit.check_writable()
         owner = call.caller.recorded_name
-        key, former_key = (_key(owner, asked.name, target) for target in (asked.target, asked.replaces))
+        key, former_key = (_key(owner, request.name, target) for target in (request.target, request.replaces))
         found, former = self._table.get(key), self._table.get(former_key)
 
         def reply(*, is_kept: bool = True) -> RelayReply:
             record = self._table.get(key)
-            namesake = None if record else self._unstored.get(owner, {}).get(key) or self._namesake(call, asked)
+            namesake = None if record else self._unstored.get(owner, {}).get(key) or self._find_namesake(call, request)
             lease = None if self._fence is None else self._fence.lease
             return RelayReply(self._replica.machine.epoch.lineage, is_kept, record, namesake, lease)
 
@@ -130,16 +130,25 @@ class RelayOperations:
         )
         if not may_store or (found is None and self._is_full(owner)):
             own = self._unstored.setdefault(owner, {})
-            if asked.progress and (key in own or len(own) < ENDPOINTS_OF_OWNER_MAX):
-                own[key] = RelayRecord(owner, asked.name, asked.target, "", 0, False, asked.progress, RelayOrders())
+            if request.progress and (key in own or len(own) < ENDPOINTS_OF_OWNER_MAX):
+                own[key] = RelayRecord(
+                    owner, request.name, request.target, "", 0, False, request.progress, RelayOrders()
+                )
             call.answer(reply(is_kept=False))
-        elif asked.progress is None or (found and not _may_write(asked, found)):
+        elif request.progress is None or (found and not _may_write(request, found)):
             call.answer(reply())
         else:
             self._unstored.get(owner, {}).pop(key, None)
             now, orders = self._table.now(), found.orders if found else RelayOrders()
             new = RelayRecord(
-                owner, asked.name, asked.target, asked.holder, now, not asked.is_leaving, asked.progress, orders
+                owner,
+                request.name,
+                request.target,
+                request.holder,
+                now,
+                not request.is_leaving,
+                request.progress,
+                orders,
             )
 
             def finish(result: int) -> None:
@@ -153,7 +162,7 @@ class RelayOperations:
     def _is_full(self, owner: str) -> bool:
         return sum(key.startswith(f"{_KIND}{owner}/") for key in self._ledger.settings) >= ENDPOINTS_OF_OWNER_MAX
 
-    def _namesake(self, call: Call, asked: RelayReport) -> RelayRecord | None:
+    def _find_namesake(self, call: Call, request: RelayReport) -> RelayRecord | None:
         def accounts_of(name: str) -> str:
             return entry.accounts if (entry := self._ledger.access.get(name)) else ""
 
@@ -161,31 +170,31 @@ class RelayOperations:
         found = (
             one
             for one in self._table.records().values()
-            if one.name == asked.name
-            and (one.owner == owner or (one.target == asked.target and accounts_of(one.owner) == accounts_of(owner)))
+            if one.name == request.name
+            and (one.owner == owner or (one.target == request.target and accounts_of(one.owner) == accounts_of(owner)))
         )
-        return max(found, key=lambda one: (one.target == asked.target, one.time), default=None)
+        return max(found, key=lambda one: (one.target == request.target, one.time), default=None)
 
-    def steer(self, call: Call, asked: SteerRelayRequest) -> None:
-        key, record = self._named(asked.endpoint)
+    def steer(self, call: Call, request: SteerRelayRequest) -> None:
+        key, record = self._find_endpoint(request.endpoint)
         what, now = f"relay_{asked.action} {_id(key)}", self._table.now()
         orders = replace(record.orders, time=max(now, record.orders.time + 1))
-        if asked.action == "skip":
-            what, orders = f"{what} {asked.event}", replace(orders, skips=self._skips(record, asked.event))
-        elif asked.action == "replay":
-            if asked.time > now:
+        if request.action == "skip":
+            what, orders = f"{what} {asked.event}", replace(orders, skips=self._skips(record, request.event))
+        elif request.action == "replay":
+            if request.time > now:
                 raise ProtocolError(f"time: found {timestamp_of(asked.time)}, expected a time in the past")
             is_due = orders.replay_time > record.progress.replayed
-            since = min(asked.time, orders.replay_from) if is_due else asked.time
+            since = min(request.time, orders.replay_from) if is_due else request.time
             what, orders = f"{what} {timestamp_of(asked.time)}", RelayOrders(orders.time, (), orders.time, since)
-        elif asked.action == "forget" and record.is_held:
+        elif request.action == "forget" and record.is_held:
             raise ProtocolError(
                 f"endpoint: a relay serves {record.name}. Remove it from the relay's file, and restart the relay first"
             )
-        new = None if asked.action == "forget" else replace(record, orders=orders)
+        new = None if request.action == "forget" else replace(record, orders=orders)
         self._write(call, key, new, lambda _: call.answer(_id(key)), what)
 
-    def _named(self, name: str) -> tuple[str, RelayRecord]:
+    def _find_endpoint(self, name: str) -> tuple[str, RelayRecord]:
         shown = [one.id for one in self._table.endpoints()]
         found = [
             (key, one)
@@ -221,8 +230,8 @@ class RelayOperations:
         self._group_commit.submit(_SettingCall(call, finish), request, is_single=True)
 
 
-def _may_write(asked: RelayReport, found: RelayRecord) -> bool:
-    return found.holder == asked.holder or (not found.is_held and found.time == asked.known)
+def _may_write(request: RelayReport, found: RelayRecord) -> bool:
+    return found.holder == request.holder or (not found.is_held and found.time == request.known)
 
 
 class _SettingCall(CallProxy):

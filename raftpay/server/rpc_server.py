@@ -67,10 +67,10 @@ class _Connection(asyncio.Protocol):
     must wait.
     """
 
-    def __init__(self, front: "RpcServer") -> None:
-        self._front = front
-        self._loop = front.loop
-        self._decoder = RpcDecoder(front.limits.message_bytes_max)
+    def __init__(self, server: "RpcServer") -> None:
+        self._server = server
+        self._loop = server.loop
+        self._decoder = RpcDecoder(server.limits.message_bytes_max)
         # From connection_made on, which comes first.
         self._transport: asyncio.Transport
         self.caller = LOCAL
@@ -91,7 +91,7 @@ class _Connection(asyncio.Protocol):
         self.lineage: int | None = None
         self.last_write: Call | None = None
         # It is waiting for its next turn to send much.
-        self._is_resting = False
+        self._is_throttled = False
         # An incomplete message has been counted.
         self._is_part_known = False
         # Nothing more will be read: the connection is closing, or its bytes made no sense.
@@ -113,9 +113,9 @@ class _Connection(asyncio.Protocol):
         """Whether this client's replies take so much memory that queries should be refused; also True if it has
         gone.
         """
-        if self._is_write_paused and self._front.slow_clients.is_exhausted:
+        if self._is_write_paused and self._server.slow_clients.is_exhausted:
             return True
-        return self._is_closing or self.unsent_bytes > UNSENT_MESSAGES_MAX * self._front.limits.message_bytes_max
+        return self._is_closing or self.unsent_bytes > UNSENT_MESSAGES_MAX * self._server.limits.message_bytes_max
 
     # ---- asyncio.Protocol -------------------------------------------------------------------------------------------
 
@@ -126,24 +126,24 @@ class _Connection(asyncio.Protocol):
         if (certificate := transport.get_extra_info("peercert")) is not None:
             client = client_in(certificate)
             self.caller = UNAUTHENTICATED if not certificate else NODE if client is None else known_client(*client)
-            if client is not None and self._front.tls is not None:
-                self._front.tls.note_client(client[0], certificate["notAfter"])
+            if client is not None and self._server.tls is not None:
+                self._server.tls.note_client(client[0], certificate["notAfter"])
         if self.caller is UNAUTHENTICATED:
             self._decoder.message_bytes_max = LOG_IN_BYTES_MAX
-            self._front.meet(self)
+            self._server.await_log_in(self)
         else:
             self._enter()
 
     def _enter(self) -> None:
-        limit = self._front.limits.connections_max
-        if not self._front.admit(self):
+        limit = self._server.limits.connections_max
+        if not self._server.admit(self):
             self.hang_up(OVERLOADED, f"{limit} clients are connected already (connections_max); try another node")
 
     def identify(self, caller: Caller) -> None:
-        was_stranger, self.caller = self.caller is UNAUTHENTICATED, caller
-        if was_stranger:
-            self._decoder.message_bytes_max = self._front.limits.message_bytes_max
-            self._front.forget(self)
+        was_unauthenticated, self.caller = self.caller is UNAUTHENTICATED, caller
+        if was_unauthenticated:
+            self._decoder.message_bytes_max = self._server.limits.message_bytes_max
+            self._server.forget(self)
             self._enter()
 
     def data_received(self, data: bytes) -> None:
@@ -155,33 +155,33 @@ class _Connection(asyncio.Protocol):
             return
         self._unread += data
         if len(data) >= BULK_BYTES:
-            self._is_resting = True
-            self._front.rest(self)
-        self._work_off()
+            self._is_throttled = True
+            self._server.rest(self)
+        self._start_requests()
 
     def wake(self) -> None:
         """Let it send more."""
-        self._is_resting = False
+        self._is_throttled = False
         self._set_reading()
 
     def pause_writing(self) -> None:
         self._is_write_paused = True
-        self._front.slow_clients.stopped_reading(self, self._loop.time())
+        self._server.slow_clients.stopped_reading(self, self._loop.time())
         # Not from within a write of the transport that may be closed.
-        self._loop.call_soon(self._front.slow_clients.limit_replies)
+        self._loop.call_soon(self._server.slow_clients.limit_replies)
         self._set_reading()
 
     def resume_writing(self) -> None:
         self._is_write_paused = False
-        self._front.slow_clients.resumed_reading(self)
-        self._work_off()
+        self._server.slow_clients.resumed_reading(self)
+        self._start_requests()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_closing = True
         self._backlog.clear()
         self._drop_responses()
         self.last_write = None  # A cycle would keep the buffers until the next garbage collection.
-        self._front.forget(self)
+        self._server.forget(self)
         if not self.closed.done():
             self.closed.set_result(None)
 
@@ -194,16 +194,16 @@ class _Connection(asyncio.Protocol):
         queries leaves the others their turn.
         """
         return (
-            self.in_flight + len(self._responses) < self._front.limits.requests_in_flight_max
+            self.in_flight + len(self._responses) < self._server.limits.requests_in_flight_max
             and self._responses_bytes < WRITE_BUFFER_BYTES_MAX
             and not self._is_write_paused
         )
 
-    def _work_off(self) -> None:
+    def _start_requests(self) -> None:
         """Start the requests that there is room and time for, then continue reading if there is still some."""
-        turns, name, is_new = self._front.turns, self.caller.name, False
+        turns, name, is_new = self._server.turns, self.caller.name, False
         while not self._is_closing and (self._has_room() if self._backlog else self._unread):
-            if not turns.try_start(name, self._work_off):
+            if not turns.try_start(name, self._start_requests):
                 break
             begun_s = self._loop.time()
             if not self._backlog:
@@ -220,7 +220,7 @@ class _Connection(asyncio.Protocol):
             part_bytes += _size_of(self._backlog[0]) + _MESSAGE_BYTES * len(self._backlog)
         if (part_bytes or self._is_part_known) and not self._is_closing:
             self._is_part_known = part_bytes > 0
-            self._front.slow_clients.received(self, part_bytes, is_new=is_new, now_s=self._loop.time())
+            self._server.slow_clients.received(self, part_bytes, is_new=is_new, now_s=self._loop.time())
         self._set_reading()
 
     def _decode(self) -> bool:
@@ -239,8 +239,8 @@ class _Connection(asyncio.Protocol):
             return
         self.in_flight += 1
         self._is_beginning = True
-        call = RpcCall(self, message.message_id, len(message.params), self._front.refused)
-        begin_request(self._front.begin, call, message)
+        call = RpcCall(self, message.message_id, len(message.params), self._server.refused)
+        begin_request(self._server.begin, call, message)
         self._is_beginning = False
 
     def send(self, response: bytes) -> None:
@@ -263,9 +263,9 @@ class _Connection(asyncio.Protocol):
         if self._responses:
             self._transport.write(self._take_piece())
             if self._is_write_paused:
-                self._front.slow_clients.limit_replies()
+                self._server.slow_clients.limit_replies()
         if self._backlog:
-            self._work_off()
+            self._start_requests()
         else:
             self._set_reading()
 
@@ -284,7 +284,7 @@ class _Connection(asyncio.Protocol):
 
     def _set_reading(self) -> None:
         """Read exactly while there is room for another request."""
-        may_read = not (self._backlog or self._is_resting or len(self._unread) >= BULK_BYTES) and self._has_room()
+        may_read = not (self._backlog or self._is_throttled or len(self._unread) >= BULK_BYTES) and self._has_room()
         if may_read is self._is_reading or self._is_closing:
             return
         self._is_reading = may_read
@@ -295,7 +295,7 @@ class _Connection(asyncio.Protocol):
     def hang_up(self, code: str, message: str) -> None:
         """Say why, after pending responses, and close."""
         peer = self._transport.get_extra_info("peername")
-        self._front.note_hung_up(f"{peer[0]}:{peer[1]}" if peer else "unknown", code, message)
+        self._server.note_hung_up(f"{peer[0]}:{peer[1]}" if peer else "unknown", code, message)
         self._backlog.clear()
         self._responses.append(encode_error(0, code, message))
         self.close()
@@ -329,14 +329,14 @@ class RpcServer:
         self._connections: set[_Connection] = set()
         # Clients that have yet to log in, the oldest first, with the timers that end them. Not among the connections.
         self._unauthenticated: dict[_Connection, asyncio.TimerHandle] = {}
-        self._server: Listener | None = None
+        self._listener: Listener | None = None
         self.tls: NodeTls | None = None
         self._access: Callable[[], Mapping[str, Access]] = dict
         self.slow_clients, self.turns = SlowClientGuard(limits), LoopTimeBudget(self.loop)
         # Clients that have sent much, in the order of their next turns.
-        self._resting: deque[_Connection] = deque()
+        self._throttled: deque[_Connection] = deque()
         self._hang_ups = LogThrottle()
-        self._look_timer: asyncio.TimerHandle | None = None
+        self._check_timer: asyncio.TimerHandle | None = None
 
     async def start(
         self, address: str, tls: NodeTls | None = None, *, access: Callable[[], Mapping[str, Access]] = dict
@@ -347,19 +347,19 @@ class RpcServer:
         """
         self._access, self.tls = access, tls
         context = None if tls is None else lambda: tls.accepting_tokens if access() else tls.accepting_clients
-        self._server = await listen(self.connect, address, key="client", tls=context)
-        self._look()
+        self._listener = await listen(self.connect, address, key="client", tls=context)
+        self._check_clients()
 
-    def _look(self) -> None:
+    def _check_clients(self) -> None:
         """Check regularly who keeps the node waiting, and log whom it has disconnected."""
         now_s = self.loop.time()
         self.slow_clients.look(now_s)
-        self._dismiss()
+        self._disconnect_revoked()
         if untold := self._hang_ups.take_suppressed_count(now_s):
             log_line(logger, logging.WARNING, "more clients disconnected", count=untold)
-        self._look_timer = self.loop.call_later(CHECK_INTERVAL_S, self._look)
+        self._check_timer = self.loop.call_later(CHECK_INTERVAL_S, self._check_clients)
 
-    def _dismiss(self) -> None:
+    def _disconnect_revoked(self) -> None:
         """Hang up on clients whose access was taken back, once they have their answers: others need the place."""
         access = self._access()
         for connection in self.connections:
@@ -373,10 +373,10 @@ class RpcServer:
 
     def stop_listening(self) -> None:
         """Accept no more connections."""
-        if self._look_timer is not None:
-            self._look_timer.cancel()
-        if self._server is not None:
-            self._server.close()
+        if self._check_timer is not None:
+            self._check_timer.cancel()
+        if self._listener is not None:
+            self._listener.close()
 
     async def stop(self) -> None:
         """Close every connection after sending its last responses."""
@@ -410,13 +410,13 @@ class RpcServer:
         self._connections.add(connection)
         return True
 
-    def meet(self, stranger: _Connection) -> None:
+    def await_log_in(self, connection: _Connection) -> None:
         """Give somebody without a certificate a moment to log in."""
         if len(self._unauthenticated) >= unauthenticated_max(UNAUTHENTICATED_MAX):
             oldest = next(iter(self._unauthenticated))
             self.forget(oldest)
             oldest.abort()
-        self._unauthenticated[stranger] = self.loop.call_later(LOG_IN_TIMEOUT_S, stranger.abort)
+        self._unauthenticated[connection] = self.loop.call_later(LOG_IN_TIMEOUT_S, connection.abort)
 
     def forget(self, connection: _Connection) -> None:
         self._connections.discard(connection)
@@ -426,14 +426,14 @@ class RpcServer:
 
     def rest(self, connection: _Connection) -> None:
         """Let it send more when it is its turn again."""
-        if not self._resting:
+        if not self._throttled:
             self.loop.call_soon(self._wake_some)
-        self._resting.append(connection)
+        self._throttled.append(connection)
 
     def _wake_some(self) -> None:
-        for _ in range(min(BULK_PER_TURN, len(self._resting))):
-            self._resting.popleft().wake()
-        if self._resting:
+        for _ in range(min(BULK_PER_TURN, len(self._throttled))):
+            self._throttled.popleft().wake()
+        if self._throttled:
             self.loop.call_soon(self._wake_some)
 
     def note_hung_up(self, address: str, code: str, reason: str) -> None:

@@ -123,14 +123,16 @@ class Sampler:
         self._machine = host_stats.machine_id()
         self._epoch_s = time.time() - time.monotonic()
         self._totals = self._read_totals(service.reporter.status())
-        self._room = _ResourceUsage()
+        self._usage = _ResourceUsage()
         # When the running probe of the disk began.
         self._probing_s: float | None = None
         file = SampleFile(folder)
-        self._samples = _rising(file.found, self._epoch_s + time.monotonic())
+        self._samples = _with_rising_times(file.found, self._epoch_s + time.monotonic())
         # Each with whether to probe the disk. Bounded, because the disk may hang.
         self._unwritten: queue.Queue[tuple[Sample, bool] | None] = queue.Queue(SAMPLES_MAX)
-        self._thread = threading.Thread(target=self._keep, args=(file,), name="raftpay indicators", daemon=True)
+        self._thread = threading.Thread(
+            target=self._write_samples, args=(file,), name="raftpay indicators", daemon=True
+        )
         self._thread.start()
         raft.health.on_second.append(self._second_ended)
 
@@ -212,7 +214,7 @@ class Sampler:
             damaged=len(status.scrub.damaged),
             certificate_left_s=None if expires_s is None else expires_s - time.time(),
             peers=self._take_peers(status, old, new),
-            **self._room._asdict(),
+            **self._usage._asdict(),
         )
         self._totals = new
         declined.clear()
@@ -238,8 +240,8 @@ class Sampler:
 
     # ---- in the thread ----------------------------------------------------------------------------------------------
 
-    def _keep(self, file: SampleFile) -> None:
-        self._room = self._read_room()
+    def _write_samples(self, file: SampleFile) -> None:
+        self._usage = self._read_usage()
         while (job := self._unwritten.get()) is not None:
             sample, is_idle = job
             if file.try_write(sample) and is_idle and self._unwritten.empty():
@@ -248,10 +250,10 @@ class Sampler:
                 self._probing_s = None
                 with suppress(RuntimeError):  # Behind a disk that hangs, this thread may outlive the loop.
                     self._loop.call_soon_threadsafe(self._raft.health.fsyncs.add, time.monotonic() - began_s)
-            self._room = self._read_room()
+            self._usage = self._read_usage()
         file.close()
 
-    def _read_room(self) -> _ResourceUsage:
+    def _read_usage(self) -> _ResourceUsage:
         memory = host_stats.memory_bytes(), host_stats.memory_free_bytes()
         try:
             volume = os.statvfs(self._folder)
@@ -260,7 +262,7 @@ class Sampler:
         return _ResourceUsage(*memory, volume.f_blocks * volume.f_frsize, volume.f_bavail * volume.f_frsize)
 
 
-def _rising(found: Sequence[Sample], now_s: float) -> deque[Sample]:
+def _with_rising_times(found: Sequence[Sample], now_s: float) -> deque[Sample]:
     """The samples of earlier runs, moved back as far as the clock was set back after them."""
     samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)
     later_s, shift_s = now_s, 0.0

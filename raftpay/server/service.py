@@ -106,7 +106,7 @@ class Service:
         self._refusals = RefusalSender(name, self.reporter.client_address, lambda: raft.waits_for)
         self.group_commit = GroupCommit(config, replica, self._refusals, protection.fence)
         self.reads = LinearizableReads(raft, self._refusals, config.limits, replica.jobs.run, protection.lease_clock)
-        self.change_waiters = ChangeWaiters(replica, config.limits, partial(self._question, _changes))
+        self.change_waiters = ChangeWaiters(replica, config.limits, partial(self._submit_query, _changes))
         self.epochs = EpochOperations(
             config, replica, self.group_commit, self.reads, self._refusals, protection=protection
         )
@@ -134,7 +134,7 @@ class Service:
             if operation.kind is not RetryKind.QUESTION and entry.is_guarded:
                 self.group_commit.check_writable()
                 if call.connection.lineage not in (None, self._machine.epoch.lineage):
-                    call.refuse(RESTORED, self._loss(call.connection.lineage))
+                    call.refuse(RESTORED, self._loss_message(call.connection.lineage))
                     return
             if call.size_bytes > REQUEST_BYTES_MAX and not (
                 entry.check or entry.is_long or operation.request is LookupRequest
@@ -152,7 +152,7 @@ class Service:
         except (ProtocolError, NotLeaderError, LedgerClosedError, ClockError) as error:
             self._refusals.refuse(call, error)
 
-    def _loss(self, lineage: int) -> str:
+    def _loss_message(self, lineage: int) -> str:
         """lineage: of the books that the client knows."""
         since = self._machine.epoch.lost_since(lineage)
         if since is None:
@@ -172,8 +172,8 @@ class Service:
             status = replace(status, relays=relays, expiring_clients=[], pause=None, automatic=[])
         call.answer(status)
 
-    def _log_in(self, call: Call, asked: protocol.Token) -> None:
-        caller = caller_for_token(asked.token, self._ledger.access)
+    def _log_in(self, call: Call, request: protocol.Token) -> None:
+        caller = caller_for_token(request.token, self._ledger.access)
         if caller is not None:
             call.connection.identify(caller)
             call.answer(caller.name)
@@ -184,45 +184,47 @@ class Service:
                 UNAVAILABLE, "this node does not know the token, but only the live ledger's leader can judge it"
             )
 
-    def _update_account(self, call: Call, asked: protocol.AccountUpdate) -> None:
+    def _update_account(self, call: Call, request: protocol.AccountUpdate) -> None:
         entry = self._ledger.access.get(call.caller.name)
         if entry is not None and "metadata" in entry.withheld:
             call.refuse(FORBIDDEN, f"{entry.name} was granted access without the right to change an account's metadata")
             return
         if entry is not None and entry.accounts and self.writes.refuses_early(call, "metadata"):
             return
-        update = UpdateAccount(asked.account_id[: ID_LENGTH_MAX + 1], asked.metadata, call.caller.recorded_name)
+        update = UpdateAccount(request.account_id[: ID_LENGTH_MAX + 1], request.metadata, call.caller.recorded_name)
         self.group_commit.submit(call, requests.check_single_request(update, "metadata"), is_single=True)
 
     # ---- queries ----------------------------------------------------------------------------------------------------
 
-    def _question(self, answer: QueryFunction, call: Call, asked: Request, *, is_heavy: bool = True) -> None:
-        if self._is_old(call, asked):
+    def _submit_query(self, answer: QueryFunction, call: Call, request: Request, *, is_heavy: bool = True) -> None:
+        if self._refuse_if_stale(call, request):
             return
         steps, read = (
-            self._answer(call, answer, asked, with_current_rights(call.caller, self._ledger.access)),
-            _read_of(asked),
+            self._answer(call, answer, request, with_current_rights(call.caller, self._ledger.access)),
+            _read_of(request),
         )
         if read == "linearizable":
-            ahead = self._ledger.queries.read_ahead_for(asked.query) if isinstance(asked, TransfersRequest) else None
+            ahead = (
+                self._ledger.queries.read_ahead_for(request.query) if isinstance(request, TransfersRequest) else None
+            )
             self.reads.submit(call, steps, ahead, is_heavy=is_heavy)
         elif read == "local":
             self.reads.submit_local(call, steps, is_heavy=is_heavy)
         else:
             self.reads.submit_recent(call, steps, age_max_s=read, is_heavy=is_heavy)
 
-    def _is_old(self, call: Call, asked: Request, *, has_asked_leader: bool = False) -> bool:
+    def _refuse_if_stale(self, call: Call, request: Request, *, has_asked_leader: bool = False) -> bool:
         """Whether another cluster has newer books than the call may be answered from; it is refused then."""
         # An empty lookup only asks whether there is a leader.
-        if _read_of(asked) == "local" or asked == LookupRequest([]):
+        if _read_of(request) == "local" or request == LookupRequest([]):
             return False
         if why := self.reporter.authority.refusal(has_asked_leader=has_asked_leader):
             call.refuse(UNAVAILABLE, why)
         return bool(why)
 
-    def _answer(self, call: Call, answer: QueryFunction, asked: Request, admitted: Caller) -> Iterator[None]:
+    def _answer(self, call: Call, answer: QueryFunction, request: Request, admitted: Caller) -> Iterator[None]:
         # A node that was behind may have learned of another cluster only while the call waited.
-        if self._is_old(call, asked, has_asked_leader=True):
+        if self._refuse_if_stale(call, request, has_asked_leader=True):
             return
         caller = with_current_rights(call.caller, self._ledger.access)
         if not caller.operations:
@@ -236,7 +238,7 @@ class Service:
             call.refuse(OVERLOADED, "too many unread responses on this connection; read them, then try again")
             return
         lineage, size_bytes = self._machine.epoch.lineage, self._config.limits.message_bytes_max
-        setting = QueryContext(
+        context = QueryContext(
             self._raft.applied_index,
             self._machine.epoch,
             self._raft.bootstrap_id,
@@ -245,7 +247,7 @@ class Service:
             size_bytes,
         )
         try:
-            reply = answer(self._ledger, setting, strip_lineage(asked, lineage))
+            reply = answer(self._ledger, context, strip_lineage(request, lineage))
             if isinstance(reply, Generator):
                 reply = yield from reply
         except CursorLost as error:
@@ -274,26 +276,26 @@ class Service:
         else:
             call.refuse(f"{INVALID}/{error.code}", str(error))
 
-    def _clock(self, call: Call, asked: ReadRequest) -> None:
+    def _clock(self, call: Call, request: ReadRequest) -> None:
         def answer(ledger: Ledger, *_: object) -> LedgerClock:
             return LedgerClock(self.group_commit.now_ns(), query_replies.period_lock(ledger).offset_minutes)
 
-        self._question(answer, call, asked, is_heavy=False)
+        self._submit_query(answer, call, request, is_heavy=False)
 
-    def _state_digest(self, call: Call, asked: protocol.DigestAt) -> None:
+    def _state_digest(self, call: Call, request: protocol.DigestAt) -> None:
         applied = self._raft.applied_index
-        if asked.index is not None and applied < asked.index:
+        if request.index is not None and applied < request.index:
             call.refuse(UNAVAILABLE, f"this node has applied {applied}, not yet {asked.index}; ask again")
         else:
-            self._question(_digest, call, asked)
+            self._submit_query(_digest, call, request)
 
 
-def _read_of(asked: Request) -> Read:
-    return asked.read if isinstance(asked, ReadRequest) else "local"
+def _read_of(request: Request) -> Read:
+    return request.read if isinstance(request, ReadRequest) else "local"
 
 
-def _changes(ledger: Ledger, at: QueryContext, asked: protocol.ChangesRequest) -> Slices[ChangePage]:
-    page = yield from changes_after(ledger, asked, at.epoch, at.bootstrap_id, at.prefix)
+def _changes(ledger: Ledger, at: QueryContext, request: protocol.ChangesRequest) -> Slices[ChangePage]:
+    page = yield from changes_after(ledger, request, at.epoch, at.bootstrap_id, at.prefix)
     return (yield from pre_encode(page))
 
 
@@ -316,18 +318,18 @@ def _access_list(ledger: Ledger, at: QueryContext, _: object) -> list[protocol.A
 def _query(answer: QueryFunction, uses: AccountsUsed, rows: Callable[[Any], int] | None = None) -> OperationHandler:
     """rows: the most that a request holds between two slices, if that is known."""
 
-    def handle(service: Service, call: Call, asked: Request) -> None:
-        service._question(answer, call, asked, is_heavy=rows is None or rows(asked) > LIGHT_ROWS_MAX)
+    def handle(service: Service, call: Call, request: Request) -> None:
+        service._submit_query(answer, call, request, is_heavy=rows is None or rows(request) > LIGHT_ROWS_MAX)
 
     return OperationHandler(handle, uses, answer)
 
 
 def _lookup(find: Callable[[LookupReply], object]) -> QueryFunction:
-    return lambda ledger, at, asked: find(LookupReply(ledger, asked.ids, at.prefix, at.reply_bytes_max))
+    return lambda ledger, at, request: find(LookupReply(ledger, request.ids, at.prefix, at.reply_bytes_max))
 
 
 def _in(*fields: str) -> AccountsUsed:
-    return lambda asked: [attrgetter(field)(asked) for field in fields]
+    return lambda request: [attrgetter(field)(request) for field in fields]
 
 
 # _NONE also where the answer leaves out what is not the caller's.
@@ -339,7 +341,7 @@ HANDLERS: Final[dict[Operation[Any, Any], OperationHandler]] = {  # Any: each ro
     ),
     Operations.create_transfers: OperationHandler(
         lambda s, *a: s.writes.create_transfers(*a),
-        lambda asked: account_scope.used_by_transfers(asked.events),
+        lambda request: account_scope.used_by_transfers(request.events),
         check=requests.check_create_transfers,
     ),
     Operations.create_transactions: OperationHandler(
@@ -351,13 +353,13 @@ HANDLERS: Final[dict[Operation[Any, Any], OperationHandler]] = {  # Any: each ro
     Operations.operate: OperationHandler(lambda s, *a: s.admin.operate(*a), _NAMED),
     Operations.set_unit: OperationHandler(lambda s, *a: s.admin.set_unit(*a), _ALL),
     Operations.units: _query(lambda ledger, *_: units_in(ledger.settings), _NONE),
-    Operations.lookup_accounts: _query(_lookup(LookupReply.accounts), lambda asked: asked.ids, lambda _: 0),
-    Operations.lookup_transfers: _query(_lookup(LookupReply.transfers), _NONE, lambda asked: len(asked.ids)),
+    Operations.lookup_accounts: _query(_lookup(LookupReply.accounts), lambda request: request.ids, lambda _: 0),
+    Operations.lookup_transfers: _query(_lookup(LookupReply.transfers), _NONE, lambda request: len(request.ids)),
     Operations.lookup_transactions: _query(_lookup(LookupReply.transactions), _NONE),
     Operations.lookup_refusals: _query(
         lambda ledger, at, q: ledger.queries.lookup_refusals(q.ids, at.name if at.prefix else None),
         _NONE,
-        lambda asked: len(asked.ids),
+        lambda request: len(request.ids),
     ),
     Operations.account_transfers: _query(
         lambda ledger, _, q: ledger.queries.account_reply(q.query, with_balances=False), _QUERIED
@@ -379,7 +381,7 @@ HANDLERS: Final[dict[Operation[Any, Any], OperationHandler]] = {  # Any: each ro
     Operations.trial_balance: _query(_trial_balance, _ALL),
     Operations.balances: _query(
         lambda ledger, at, q: query_replies.sum_part(ledger, at.epoch.lineage, q),
-        lambda asked: [asked.query.account_id or asked.query.prefix],
+        lambda request: [request.query.account_id or request.query.prefix],
     ),
     Operations.value_transfers: _query(
         lambda ledger, at, q: query_replies.value_transfers(ledger, at.epoch.lineage, q.query), _QUERIED
@@ -393,7 +395,7 @@ HANDLERS: Final[dict[Operation[Any, Any], OperationHandler]] = {  # Any: each ro
     Operations.set_day_offset: OperationHandler(lambda s, *a: s.admin.set_day_offset(*a), _ALL),
     Operations.state_digest: OperationHandler(Service._state_digest, _NONE),
     Operations.status: OperationHandler(Service._status, _NONE),
-    Operations.indicators: OperationHandler(lambda s, call, asked: call.answer(s.samples(asked.after_s)), _NONE),
+    Operations.indicators: OperationHandler(lambda s, call, request: call.answer(s.samples(request.after_s)), _NONE),
     Operations.members: OperationHandler(lambda s, call, _: call.answer(s.reporter.members()), _NONE),
     Operations.found: OperationHandler(lambda s, *a: s.admin.found(*a), _ALL, is_guarded=False),
     Operations.opening: OperationHandler(lambda s, *a: s.epochs.opening(*a), _ALL),

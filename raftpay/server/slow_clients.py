@@ -43,40 +43,40 @@ class SlowClientGuard:
     def __init__(self, limits: LimitsConfig) -> None:
         self._limits = limits
         # Incomplete messages: since when, and how much memory; the one that has stalled longest is first.
-        self._parts: dict[WatchedConnection, tuple[float, int]] = {}
-        self._parts_bytes = 0
+        self._incomplete: dict[WatchedConnection, tuple[float, int]] = {}
+        self._incomplete_bytes = 0
         # Unread replies: since when the client has read nothing, and how much was left then; and their sum at the last
         # check.
-        self._untaken: dict[WatchedConnection, tuple[float, int]] = {}
-        self._untaken_bytes = 0
+        self._unread: dict[WatchedConnection, tuple[float, int]] = {}
+        self._unread_bytes = 0
 
     @property
     def is_exhausted(self) -> bool:
         """Whether queries of clients that do not read their replies should be refused."""
-        return self._untaken_bytes > self._limits.waiting_bytes_max
+        return self._unread_bytes > self._limits.waiting_bytes_max
 
     def received(self, client: WatchedConnection, part_bytes: int, *, is_new: bool, now_s: float) -> None:
         """part_bytes: the memory taken by an incomplete message. is_new: it is another message than before."""
-        since_s, before = self._parts.pop(client, (now_s, 0))
-        self._parts_bytes += part_bytes - before
+        since_s, before = self._incomplete.pop(client, (now_s, 0))
+        self._incomplete_bytes += part_bytes - before
         if part_bytes:
-            self._parts[client] = now_s if is_new else since_s, part_bytes
-            while self._parts_bytes > (limit := self._limits.waiting_bytes_max):
+            self._incomplete[client] = now_s if is_new else since_s, part_bytes
+            while self._incomplete_bytes > (limit := self._limits.waiting_bytes_max):
                 self._end_wait(
-                    _of_greediest({one: size for one, (_, size) in self._parts.items()})[0],
+                    _connections_of_top_caller({one: size for one, (_, size) in self._incomplete.items()})[0],
                     OVERLOADED,
                     f"incomplete messages take more than {limit} bytes here (waiting_bytes_max), and this one has "
                     "stalled longest; send it again",
                 )
 
     def stopped_reading(self, client: WatchedConnection, now_s: float) -> None:
-        self._untaken[client] = now_s, client.unsent_bytes
+        self._unread[client] = now_s, client.unsent_bytes
 
     def limit_replies(self) -> None:
         """Call it when unread replies have grown. No caller's may take more than half of the budget."""
-        sizes = {client: client.unsent_bytes for client in self._untaken}
+        sizes = {client: client.unsent_bytes for client in self._unread}
         while sum(sizes.values()) > self._limits.waiting_bytes_max // 2:
-            oldest, *others = _of_greediest(sizes)
+            oldest, *others = _connections_of_top_caller(sizes)
             if len(others) < _SLOW_READERS:
                 break
             del sizes[oldest]
@@ -84,29 +84,29 @@ class SlowClientGuard:
             oldest.abort()
 
     def resumed_reading(self, client: WatchedConnection) -> None:
-        self._untaken.pop(client, None)
+        self._unread.pop(client, None)
 
     def forget(self, client: WatchedConnection) -> None:
         """The connection has gone."""
-        self._parts_bytes -= self._parts.pop(client, (0.0, 0))[1]
-        self._untaken.pop(client, None)
+        self._incomplete_bytes -= self._incomplete.pop(client, (0.0, 0))[1]
+        self._unread.pop(client, None)
 
     def look(self, now_s: float) -> None:
         """Close connections that have kept the node waiting too long."""
         timeout_s = self._limits.message_timeout_s
-        for client, (since_s, part_bytes) in list(self._parts.items()):
+        for client, (since_s, part_bytes) in list(self._incomplete.items()):
             if client.is_held_back:
-                self._parts[client] = now_s, part_bytes
+                self._incomplete[client] = now_s, part_bytes
             elif now_s - since_s >= timeout_s:
                 self._end_wait(
                     client, PROTOCOL, f"a message was incomplete {timeout_s} s after its first byte (message_timeout_s)"
                 )
-        self._untaken_bytes = 0
-        for client, (since_s, before) in list(self._untaken.items()):
+        self._unread_bytes = 0
+        for client, (since_s, before) in list(self._unread.items()):
             unsent = client.unsent_bytes
-            self._untaken_bytes += unsent
+            self._unread_bytes += unsent
             if unsent < before:
-                self._untaken[client] = now_s, unsent
+                self._unread[client] = now_s, unsent
             elif now_s - since_s >= timeout_s:
                 self.forget(client)
                 client.abort()
@@ -116,7 +116,7 @@ class SlowClientGuard:
         client.hang_up(code, message)
 
 
-def _of_greediest(sizes: dict[WatchedConnection, int]) -> list[WatchedConnection]:
+def _connections_of_top_caller(sizes: dict[WatchedConnection, int]) -> list[WatchedConnection]:
     """The connections of the caller that holds most, in their order."""
     held = Counter[str]()
     for client, size in sizes.items():

@@ -45,8 +45,8 @@ class StatusReporter:
         self._started = time.monotonic()
         self.authority = Authority(replica, protection)
 
-    def greet(self, call: Call, asked: Greeting) -> None:
-        call.connection.lineage = asked.lineage
+    def greet(self, call: Call, request: Greeting) -> None:
+        call.connection.lineage = request.lineage
         epoch, standing = self._machine.epoch, self.authority.standing
         # A client keeps the lineage of the first open ledger that it meets.
         is_open = epoch.is_open and standing != "leaderless" and not self.authority.is_empty

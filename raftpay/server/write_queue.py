@@ -74,9 +74,9 @@ class WriteQueue:
         self._requests_max = requests_max
         self._size_bytes_max, self.small_events_max = size_bytes_max, small_events_max
         self._writes: deque[QueuedWrite] = deque()
-        self._lines: dict[CallerConnection, _ConnectionUsage] = {}
+        self._usage: dict[CallerConnection, _ConnectionUsage] = {}
         # How many of them each caller has.
-        self._line_counts: dict[str, int] = {}
+        self._connection_counts: dict[str, int] = {}
         self.held: set[QueuedWrite] = set()
         # The turn of the last request taken.
         self._turn = 0
@@ -90,27 +90,27 @@ class WriteQueue:
 
     def has_room(self, call: Call, request: CheckedRequest) -> bool:
         """Whether the connection may add this request. It may take at most half of the queue."""
-        line = self._lines.get(call.connection)
-        needed = request.size_bytes + (0 if line is None else line.size_bytes)
+        usage = self._usage.get(call.connection)
+        needed = request.size_bytes + (0 if usage is None else usage.size_bytes)
         if len(self._writes) < self._requests_max and needed <= self._size_bytes_max - self.size_bytes:
             return True
         counts, sizes, name = FairShare(), FairShare(), call.caller.name
-        for line in self._lines.values():
-            counts.add(line.name, line.count)
-            sizes.add(line.name, line.size_bytes)
+        for usage in self._usage.values():
+            counts.add(usage.name, usage.count)
+            sizes.add(usage.name, usage.size_bytes)
         return counts.has_room(name, 1, self._requests_max) and sizes.has_room(name, needed, self._size_bytes_max)
 
     def add(self, write: QueuedWrite) -> None:
         request, connection = write.request, write.call.connection
         write.before, connection.last_write = connection.last_write, write.call
-        line = self._lines.get(connection)
-        if line is None:
-            line = self._lines[connection] = _ConnectionUsage(write.call.caller.name)
-            self._line_counts[line.name] = self._line_counts.get(line.name, 0) + 1
-        cost = max(request.size_bytes, request.heavy_kib * KIB) * self._line_counts[line.name]
-        line.turn = write.turn = max(line.turn, self._turn) + cost
-        line.count += 1
-        line.size_bytes += request.size_bytes
+        usage = self._usage.get(connection)
+        if usage is None:
+            usage = self._usage[connection] = _ConnectionUsage(write.call.caller.name)
+            self._connection_counts[usage.name] = self._connection_counts.get(usage.name, 0) + 1
+        cost = max(request.size_bytes, request.heavy_kib * KIB) * self._connection_counts[usage.name]
+        usage.turn = write.turn = max(usage.turn, self._turn) + cost
+        usage.count += 1
+        usage.size_bytes += request.size_bytes
         self.size_bytes += request.size_bytes
         self.event_count += request.weight
         self._writes.append(write)
@@ -133,11 +133,11 @@ class WriteQueue:
             return self.take_all()
         due = (write for write in self._writes if write not in self.held)
         large = {write.call.connection for write in due if write.request.weight > self.small_events_max}
-        return self._take(events_max, size_bytes_max, large or set(self._lines), only_small=False)
+        return self._take(events_max, size_bytes_max, large or set(self._usage), only_small=False)
 
     def take_small(self, events_max: int, size_bytes_max: int) -> list[QueuedWrite]:
         """As many as fit of the small requests that are not behind a large one of their connection; perhaps none."""
-        return self._take(events_max, size_bytes_max, set(self._lines), only_small=True)
+        return self._take(events_max, size_bytes_max, set(self._usage), only_small=True)
 
     def _take(
         self, events: int, size_bytes: int, connections: set[CallerConnection], *, only_small: bool
@@ -158,7 +158,7 @@ class WriteQueue:
             events -= request.weight
             size_bytes -= request.size_bytes
             self._turn = max(self._turn, write.turn)
-            self._leave(write)
+            self._release(write)
         self._writes = left
         return batch
 
@@ -168,14 +168,14 @@ class WriteQueue:
         if due:
             self._writes = deque(write for write in self._writes if write.deadline > now_s)
             for write in due:
-                self._leave(write)
+                self._release(write)
         return due
 
     def take_all(self) -> list[QueuedWrite]:
         """Empty the queue."""
         writes, self._writes = list(self._writes), deque()
-        self._lines.clear()
-        self._line_counts.clear()
+        self._usage.clear()
+        self._connection_counts.clear()
         self.size_bytes = self.event_count = 0
         return writes
 
@@ -183,16 +183,16 @@ class WriteQueue:
     def next_deadline(self) -> float | None:
         return min((write.deadline for write in self._writes), default=None)
 
-    def _leave(self, write: QueuedWrite) -> None:
+    def _release(self, write: QueuedWrite) -> None:
         connection, request = write.call.connection, write.request
-        line = self._lines[connection]
-        line.count -= 1
-        line.size_bytes -= request.size_bytes
+        usage = self._usage[connection]
+        usage.count -= 1
+        usage.size_bytes -= request.size_bytes
         self.size_bytes -= request.size_bytes
         self.event_count -= request.weight
-        if not line.count:
-            del self._lines[connection]
-            self._line_counts[line.name] -= 1
+        if not usage.count:
+            del self._usage[connection]
+            self._connection_counts[usage.name] -= 1
 
 
 # A segment and a half.

@@ -149,13 +149,13 @@ class RecordReturningCall(CallProxy):
         self._request, self._prefix, self._ledger, self._reads = request, prefix, ledger, reads
         # Before the write, because the version may rise right after it.
         self._is_signed = ledger.version_min >= CALLERS_VERSION
-        self._currencies, self._echoed_bytes = set[str](), 0
+        self._currencies, self._records_bytes = set[str](), 0
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
         assert isinstance(reply, tuple), "a time, the results, and for transactions the receipts"
         self.is_open, request, numbers = False, self._request, reply[1]
         if isinstance(request, ClosePeriodRequest):
-            self._call.answer((*reply, self._echo([period_lock(self._ledger)])))
+            self._call.answer((*reply, self._returned_records([period_lock(self._ledger)])))
         elif not isinstance(request, CheckedRequest):
             self._look_up(reply, self._accounts([request.account_id if OperatorResult(numbers).is_ok else ""]), 1)
         elif request.event_count > ROWS_MAX or request.size_bytes > SIZE_BYTES_MAX:
@@ -169,7 +169,7 @@ class RecordReturningCall(CallProxy):
             events = (_transactions_in if len(reply) > 2 else _transfers_in)(request.encoded)[1]
             items: list[object] = list(map(self._try_currencies, events, numbers))
             if all(items):
-                self._call.answer((*reply, self._echo(items)))
+                self._call.answer((*reply, self._returned_records(items)))
             else:
                 self._look_up(reply, self._completed(items, events, numbers), request.event_count)
 
@@ -187,7 +187,7 @@ class RecordReturningCall(CallProxy):
     def _look_up(self, reply: tuple[object, ...], finding: Slices[list[object]], rows: int) -> None:
         def steps() -> Slices[None]:
             try:
-                applied.answer((*reply, self._echo((yield from finding))))
+                applied.answer((*reply, self._returned_records((yield from finding))))
             except TooLargeError:
                 applied.answer(reply)
 
@@ -224,8 +224,8 @@ class RecordReturningCall(CallProxy):
         return items
 
     def _keep(self, record: Record) -> Record:
-        self._echoed_bytes += len(_encode_record(record))
-        if self._echoed_bytes > SIZE_BYTES_MAX:
+        self._records_bytes += len(_encode_record(record))
+        if self._records_bytes > SIZE_BYTES_MAX:
             raise TooLargeError("the echo is too long")
         if isinstance(record, TransactionRecord):
             self._currencies.update(leg.currency for leg in record.legs)
@@ -233,7 +233,7 @@ class RecordReturningCall(CallProxy):
             self._currencies.add(record.currency)
         return record
 
-    def _echo(self, items: list[object]) -> ReturnedRecords[object]:
+    def _returned_records(self, items: list[object]) -> ReturnedRecords[object]:
         return ReturnedRecords(self.caller.recorded_name, units_in(self._ledger.settings, self._currencies), items)
 
 

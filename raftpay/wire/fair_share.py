@@ -38,7 +38,7 @@ class LoopTimeBudget:
         self._loop = loop
         # By caller: the time that it has used in this turn, and what continues each of its waiting connections.
         self._used_s: dict[str, float] = {}
-        self._lines: dict[str, dict[Callable[[], None], None]] = {}
+        self._waiting: dict[str, dict[Callable[[], None], None]] = {}
 
     def charge(self, name: str, begun_s: float) -> None:
         """The caller has had the loop since then."""
@@ -50,11 +50,11 @@ class LoopTimeBudget:
     def has_time(self, name: str) -> bool:
         return self._used_s.get(name, 0.0) < TURN_BUDGET_S
 
-    def try_start(self, name: str, go_on: Callable[[], None]) -> bool:
+    def try_start(self, name: str, resume: Callable[[], None]) -> bool:
         """Whether the caller has time left. If not, go_on is called when it has."""
         if self.has_time(name):
             return True
-        self._lines.setdefault(name, {})[go_on] = None
+        self._waiting.setdefault(name, {})[resume] = None
         return False
 
     def _next_turn(self) -> None:
@@ -62,9 +62,9 @@ class LoopTimeBudget:
         self._used_s = {name: used_s - TURN_BUDGET_S for name, used_s in self._used_s.items() if used_s > TURN_BUDGET_S}
         if self._used_s:
             self._loop.call_soon(self._next_turn)
-        for name, line in list(self._lines.items()):
-            while line and self.has_time(name):
-                del line[go_on := next(iter(line))]
-                go_on()
-            if not line:
-                del self._lines[name]
+        for name, waiting in list(self._waiting.items()):
+            while waiting and self.has_time(name):
+                del waiting[resume := next(iter(waiting))]
+                resume()
+            if not waiting:
+                del self._waiting[name]
