@@ -28,11 +28,11 @@ from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError, CorruptionError, DataDirectoryError, Rejected, StorageError
 from raftpay.failover.restore import RestoreSummary, restore_into
 from raftpay.ledger import QUERY_LIMIT_MAX, Ledger, TransferQuery, TransferRecord
+from raftpay.ledger.query.pagination import pages
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.money.units import units_in
 from raftpay.raft.configurations import Member, voters
 from raftpay.raft.log import RaftLog, align_journal, holds_entry
-from raftpay.reconcile.comparison import pages
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.failed_entries import LoggedEvent, events_in, try_read_failure
 from raftpay.replica.replay import apply_entry, entries_between

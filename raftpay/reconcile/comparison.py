@@ -10,7 +10,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from mmap import mmap
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from msgspec.structs import replace
 
@@ -31,6 +31,7 @@ from raftpay.ledger import (
     TransferQuery,
     TransferRecord,
 )
+from raftpay.ledger.query.pagination import pages
 from raftpay.ledger.row import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.rules.permissions import prefix_of
 from raftpay.ledger.slices import run_slices
@@ -68,9 +69,6 @@ _CLOSING: Final = int(TransferFlag.CLOSING_DEBIT | TransferFlag.CLOSING_CREDIT)
 _LINKED: Final = int(TransferFlag.LINKED)
 _IMPORTED: Final = int(TransferFlag.IMPORTED)
 _HOW_OPENED: Final = int(AccountFlag.LINKED | AccountFlag.IMPORTED)
-
-Query = TypeVar("Query", TransferQuery, AccountsQuery)
-Item = TypeVar("Item")
 
 
 class LedgerReader(Protocol):
@@ -164,15 +162,6 @@ def compare_transfers(old: Ledger, new: LedgerReader, *, certain_until: int, now
         yield from comparison.scan_new(records)
     for records in pages(old.query_transfers, since):
         yield from comparison.compare_old(records)
-
-
-def pages(ask: Callable[[Query], Page[Item]], query: Query) -> Iterator[list[Item]]:
-    """The items of all pages of an answer."""
-    cursor: str | None = ""
-    while cursor is not None:
-        page = ask(replace(query, cursor=cursor))
-        yield page.items
-        cursor = page.cursor or None
 
 
 def shared_until(old: Ledger, new: LedgerReader) -> int:
