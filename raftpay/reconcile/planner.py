@@ -11,15 +11,12 @@ It is made page by page: to show it, again to send it if the ledger has changed 
 6. A request that does not come back is listed with the reason, even if it would change nothing now.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import date
-from enum import Enum
 from functools import cached_property
 from itertools import islice
-from typing import Final, Protocol, TypeVar
+from typing import Final, TypeVar
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from raftpay.history.archive import Archive
@@ -48,6 +45,7 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.change_feed import Lineages, try_position
 from raftpay.ledger.days import DAY_MAX, PERIOD_SETTINGS, Calendar, close_period_setting, day_number, day_offset_setting
+from raftpay.ledger.query.pagination import pages
 from raftpay.ledger.results import Refusal
 from raftpay.ledger.row import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.rules.batches import LINKED
@@ -60,15 +58,13 @@ from raftpay.reconcile.comparison import (
     CAPTURED_SINCE,
     REPEATED_TOO_LATE,
     LedgerComparison,
-    LedgerReader,
     TransferFate,
     TransferFinding,
     as_sent,
     identity_of,
-    pages,
     shared_until,
 )
-from raftpay.reconcile.mistakes import MistakeFilter
+from raftpay.reconcile.plan import LiveLedger, PlanItem, PlanOptions, PlanVerdict
 
 # So many records fit into one reply, even if all have the most metadata.
 _ASKED_MAX: Final = 400
@@ -88,71 +84,6 @@ _SUSPECT: Final = f"The restore may have been meant to undo it. {_INCLUDE}"
 
 _Effect = Operate | UpdateAccount | Access | SetSetting
 T = TypeVar("T")
-
-
-class LiveLedger(LedgerReader, Protocol):
-    """The Client of the new cluster."""
-
-    def lookup_refusals(self, ids: Sequence[str], /) -> list[int]: ...
-
-    def changes(self, after: str, /, *, follow: bool) -> Iterator[Change]: ...
-
-    def replay(self, steps: Sequence[Step], /, *, planned_at: int) -> tuple[int, bytes]: ...
-
-
-class PlanVerdict(Enum):
-    BRING = "bring back"
-    LEFT = "left"
-    """A person must decide. The ledgers do not agree until then."""
-    OMITTED = "omitted"
-    """It is meant to stay out."""
-
-
-class PlanItem(Struct, frozen=True, array_like=True):
-    """Something that is missing: a chain, a transaction, a change, or a refused id.
-
-    kind: a row of the summary. ids: what --include and --skip match; a transaction's own comes first.
-    step: brings it back; None with any other verdict. why: the reason for that. what: a change or an act in words.
-    """
-
-    kind: str
-    ids: Sequence[str]
-    step: Step | None
-    verdict: PlanVerdict = PlanVerdict.BRING
-    why: str = ""
-    records: Sequence[TransferRecord] = ()
-    what: str = ""
-
-    def with_verdict(self, verdict: PlanVerdict, why: str) -> "PlanItem":
-        return replace(self, step=None, verdict=verdict, why=why)
-
-
-@dataclass(frozen=True, kw_only=True)
-class PlanOptions:
-    """What the operator has said. A name that ends with * stands for all ids that begin so.
-
-    certain_until, now_ns: as for `compare_transfers`. undoing: makes one for each plan, or None if all was lost by
-    accident. matched: the names that have matched something so far.
-    """
-
-    certain_until: int
-    now_ns: int
-    mistake_filter: Callable[[], MistakeFilter | None] = lambda: None
-    include: Collection[str] = ()
-    skip: Collection[str] = ()
-    matched: set[str] = field(default_factory=set)
-
-    @cached_property
-    def _lengths(self) -> set[int]:
-        return {len(name) - 1 for name in (*self.include, *self.skip) if name.endswith("*")}
-
-    def is_among(self, names: Collection[str], ids: Sequence[str]) -> bool:
-        if not names:
-            return False
-        patterns = (f"{id_[:length]}*" for id_ in ids for length in self._lengths)
-        found = {name for name in (*ids, *patterns) if name in names}
-        self.matched.update(found)
-        return bool(found)
 
 
 def all_missing(old: Ledger, archive: Archive | None, new: LiveLedger, choices: PlanOptions) -> Iterator[PlanItem]:

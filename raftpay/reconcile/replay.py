@@ -21,7 +21,8 @@ from raftpay.ledger.results import (
 from raftpay.ledger.rules.replays import AHEAD, MALFORMED, STALE
 from raftpay.ledger.types import Step
 from raftpay.reconcile.comparison import is_conclusion
-from raftpay.reconcile.planner import CLOSINGS, LiveLedger, PlanItem, PlanVerdict
+from raftpay.reconcile.plan import LiveLedger, PlanItem, PlanVerdict
+from raftpay.reconcile.planner import CLOSINGS
 from raftpay.reconcile.report import FindingTotals
 
 # Of one request, unless a single chain is larger. Nodes apply it without compiled code.
