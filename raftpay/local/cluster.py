@@ -10,7 +10,6 @@ import contextlib
 import datetime
 import fcntl
 import os
-import secrets
 import select
 import signal
 import subprocess
@@ -30,9 +29,10 @@ import msgspec
 from raftpay.admin.bootstrap import try_bootstrap
 from raftpay.admin.probe import is_serving, probe
 from raftpay.client import NodeStatus
-from raftpay.config import ClusterConfig, load, render_local
+from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError, LocalClusterError
-from raftpay.local.ports import LOOPBACK, fixed_ports, free_pairs, free_ports
+from raftpay.local.files import create_owned as create_owned
+from raftpay.local.files import load_matching_config, write_new_config
 from raftpay.local.sickness import HEALTHY, Sickness, symptoms_of
 from raftpay.protocol import Founded
 from raftpay.storage.directory import IDENTITY_NAME
@@ -416,33 +416,15 @@ class LocalCluster:
             time.sleep(_POLL_S)
 
     def _load_or_make(self) -> ClusterConfig:
+        nodes, spares, base_port = self._wanted_nodes, self._wanted_spares, self._wanted_base_port
         if not self.config_path.exists():
-            cluster_id, spares = f"local-{secrets.token_hex(4)}", self._wanted_spares or 0
-            nodes = (self._wanted_nodes or 3) + spares
-            ports = free_pairs(nodes) if self._wanted_base_port is None else fixed_ports(self._wanted_base_port, nodes)
-            # Not derived from the base port, where they might take the ports of the next cluster.
-            metrics_ports = [port for port in free_ports(3 * nodes) if all(port not in pair for pair in ports)]
-            text = render_local(cluster_id=cluster_id, ports=ports, metrics_ports=metrics_ports, spares=spares)
-            text += f"\n{self._settings}\n" if self._settings else ""
             draft = self.config_path.with_suffix(".new")
-            with open(draft, "w", opener=create_owned) as file:
-                file.write(text)
-            load(draft)
+            write_new_config(draft, nodes=nodes or 3, spares=spares or 0, base_port=base_port, settings=self._settings)
             os.close(create_owned(self._new_path, os.O_WRONLY))
             draft.replace(self.config_path)
         elif self._is_new:
             os.close(create_owned(self._new_path, os.O_WRONLY))
-        config = load(self.config_path)
-        sizes = {"nodes": len(config.nodes) - len(config.spares), "spares": len(config.spares)}
-        for what, wanted in (("nodes", self._wanted_nodes), ("spares", self._wanted_spares)):
-            if wanted not in (None, sizes[what]):
-                raise ConfigError(
-                    f"{self.config_path} has {sizes[what]} {what}, not {wanted}: "
-                    "a cluster keeps its size; choose another directory for a new one"
-                )
-        if self._wanted_base_port is not None:
-            self._check_base_port(config, self._wanted_base_port)
-        return config
+        return load_matching_config(self.config_path, nodes=nodes, spares=spares, base_port=base_port)
 
     @property
     def _new_path(self) -> Path:
@@ -464,15 +446,6 @@ class LocalCluster:
                 lambda: isinstance(try_bootstrap(self.config, settled_s=0.0), Founded) or None, timeout_s, complaint
             )
             self._new_path.unlink(missing_ok=True)
-
-    def _check_base_port(self, config: ClusterConfig, base_port: int) -> None:
-        expected = [f"{LOOPBACK}:{base_port + 101 + number}" for number in range(len(config.nodes))]
-        found = [node.client for node in config.nodes.values()]
-        if found != expected:
-            raise ConfigError(
-                f"{self.config_path} has the client addresses {', '.join(found)}, not those of base port {base_port}: "
-                "leave the base port out, edit the file while the cluster is down, or choose another directory"
-            )
 
     def _spawn(self, node: _Node, guarded: int) -> None:
         assert self._lock_file is not None
@@ -583,11 +556,6 @@ class LocalCluster:
             if self._lock_file is not None:
                 os.close(self._lock_file)
                 self._lock_file = None
-
-
-def create_owned(path: Path | str, flags: int) -> int:
-    """An opener for files beside the nodes' data, so that a run with sudo does not lock out the directory's owner."""
-    return open_or_create(Path(path), flags, 0o666)
 
 
 def _close_pipes(node: _Node) -> None:

@@ -10,7 +10,8 @@ from raftpay.errors import ConfigError
 from raftpay.gateway import server
 from raftpay.gateway.gateway import Gateway, GatewayOptions
 from raftpay.gateway.routes import Route
-from raftpay.local.cluster import GATEWAY_URL_NAME, LocalCluster, create_owned
+from raftpay.local.cluster import GATEWAY_URL_NAME, LocalCluster
+from raftpay.local.files import create_owned
 from raftpay.local.ports import LOOPBACK, free_ports
 
 # The nodes have stopped by then, so no request in progress will get its answer.

@@ -1,0 +1,48 @@
+"""Writes and checks the cluster.toml of a local cluster, and creates the other files in its directory."""
+
+import secrets
+from pathlib import Path
+
+from raftpay.config import ClusterConfig, load, render_local
+from raftpay.errors import ConfigError
+from raftpay.local.ports import LOOPBACK, fixed_ports, free_pairs, free_ports
+from raftpay.storage.ownership import open_or_create
+
+
+def create_owned(path: Path | str, flags: int) -> int:
+    """An opener for files beside the nodes' data, so that a run with sudo does not lock out the directory's owner."""
+    return open_or_create(Path(path), flags, 0o666)
+
+
+def write_new_config(path: Path, *, nodes: int, spares: int, base_port: int | None, settings: str) -> None:
+    """Write a cluster file with a new cluster id and free ports. Raises ConfigError if the result is invalid."""
+    cluster_id, count = f"local-{secrets.token_hex(4)}", nodes + spares
+    ports = free_pairs(count) if base_port is None else fixed_ports(base_port, count)
+    # Metrics ports are not derived from the base port, because they might then take the ports of the next cluster.
+    metrics_ports = [port for port in free_ports(3 * count) if all(port not in pair for pair in ports)]
+    text = render_local(cluster_id=cluster_id, ports=ports, metrics_ports=metrics_ports, spares=spares)
+    text += f"\n{settings}\n" if settings else ""
+    with open(path, "w", opener=create_owned) as file:
+        file.write(text)
+    load(path)
+
+
+def load_matching_config(path: Path, *, nodes: int | None, spares: int | None, base_port: int | None) -> ClusterConfig:
+    """Load a cluster file, and raise ConfigError if it differs from any of the arguments that is not None."""
+    config = load(path)
+    sizes = {"nodes": len(config.nodes) - len(config.spares), "spares": len(config.spares)}
+    for what, wanted in (("nodes", nodes), ("spares", spares)):
+        if wanted not in (None, sizes[what]):
+            raise ConfigError(
+                f"{path} has {sizes[what]} {what}, not {wanted}: "
+                "a cluster keeps its size; choose another directory for a new one"
+            )
+    if base_port is not None:
+        expected = [f"{LOOPBACK}:{base_port + 101 + number}" for number in range(len(config.nodes))]
+        found = [node.client for node in config.nodes.values()]
+        if found != expected:
+            raise ConfigError(
+                f"{path} has the client addresses {', '.join(found)}, not those of base port {base_port}: "
+                "leave the base port out, edit the file while the cluster is down, or choose another directory"
+            )
+    return config
