@@ -61,16 +61,20 @@ def try_bootstrap(config: ClusterConfig, *, settled_s: float) -> Founded | Unans
     for status in seen.values():
         if status is not None and status.members_index > 0:
             return Founded(is_new=False, members=sorted({status.name, *(peer.name for peer in status.peers)}))
-    founders = sorted(node.name for node in config.nodes.values() if not node.joins)
-    down = [name for name in founders if seen[name] is None]
+    initial_members = sorted(node.name for node in config.nodes.values() if not node.joins)
+    down = [name for name in initial_members if seen[name] is None]
     if down:
         return f"No answer from {', '.join(down)}; all initial members must be up"
     young = [status.name for status in seen.values() if status is not None and status.uptime_s < settled_s]
     if young:
         return f"{', '.join(young)} started less than {settled_s:g} s ago, and may not have met other nodes yet"
-    first = config.nodes[founders[0]].client
+    first = config.nodes[initial_members[0]].client
     answer = call(
-        first, Operations.found, BootstrapRequest(founders), timeout_s=ANSWER_TIMEOUT_S, certificate=config.certificate
+        first,
+        Operations.found,
+        BootstrapRequest(initial_members),
+        timeout_s=ANSWER_TIMEOUT_S,
+        certificate=config.certificate,
     )
     if answer is None:
         return Unanswered()

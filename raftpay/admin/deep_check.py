@@ -24,7 +24,7 @@ _SIZES: Final = WindowSizes()
 # If a node is writing to the directory, a new journal file may be seen before the end of the last one.
 _TRIES_MAX: Final = 5
 # Segments between two progress messages.
-_TOLD_SEGMENTS: Final = 10
+_PROGRESS_SEGMENTS: Final = 10
 
 
 @dataclass(slots=True)
@@ -156,7 +156,7 @@ def _check_sealed(archive: ArchiveCheck, store: TableStore, told: Callable[[str]
     try:
         for finding in check_archive(disk, archive.cluster_id, store, witness, unsealed):
             (archive.findings if finding.is_sealed else archive.unsealed).append(finding)
-            if finding.is_sealed and len(archive.findings) % _TOLD_SEGMENTS == 0:
+            if finding.is_sealed and len(archive.findings) % _PROGRESS_SEGMENTS == 0:
                 told(f"{archive.node}: reading sealed history from segment {len(archive.findings)} on")
     except StorageError as error:
         archive.problem = str(error)

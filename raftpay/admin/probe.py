@@ -197,7 +197,7 @@ def _response(
     return None
 
 
-def ask_all(addresses: Mapping[str, str], question: Callable[[str], T]) -> dict[str, T]:
+def ask_all(addresses: Mapping[str, str], query: Callable[[str], T]) -> dict[str, T]:
     """Ask all nodes at once. Addresses and answers are by name, in the same order."""
     with ThreadPoolExecutor(max_workers=max(1, len(addresses))) as threads:
-        return dict(zip(addresses, threads.map(question, addresses.values()), strict=True))
+        return dict(zip(addresses, threads.map(query, addresses.values()), strict=True))

@@ -43,13 +43,13 @@ class SiteRejoin:
     def rejoin(self, states: States, identity: bytes, say: Callable[[str], None]) -> States:
         """identity: the key file that reads the backup. Raises like `look`, and OutcomeUnknown: then run it again."""
         live, index = min((one.live, one.index) for one in states.values())
-        if not (bootstrap := self._begun(states)):
+        if not (new_id := self._begun(states)):
             say(f"Each node restores the ledger up to log entry {index:,}, beside its old data.")
             members = encode_members(first_members(self._config))
             self._ask_all(Rejoin("prepare", identity, live, index, members))
-            bootstrap = bootstrap_id(members)
+            new_id = bootstrap_id(members)
         try:
-            return self._ask_all(Rejoin("commit", identity, live, founding_id=bootstrap))
+            return self._ask_all(Rejoin("commit", identity, live, founding_id=new_id))
         except (NotCommitted, Rejected) as error:
             raise OutcomeUnknown(f"{error}. Other nodes may have rejoined: run this again") from error
 
@@ -66,8 +66,8 @@ class SiteRejoin:
         """The founding that a node runs with already, if most voters have its data; else 0."""
         running = {one.founding_id for one in states.values() if one.is_standby}
         voters = [states[name] for name, member in first_members(self._config).items() if member.is_voter]
-        have = Counter(bootstrap for one in voters for bootstrap in {one.founding_id, one.ready} & running)
-        return next((bootstrap for bootstrap, count in have.items() if 2 * count > len(voters)), 0)
+        have = Counter(new_id for one in voters for new_id in {one.founding_id, one.ready} & running)
+        return next((new_id for new_id, count in have.items() if 2 * count > len(voters)), 0)
 
     def _ask_all(self, asked: Rejoin) -> States:
         return ask_all({name: name for name in self._config.nodes}, lambda name: self._ask(name, asked))

@@ -68,15 +68,13 @@ class ExportSource:
     doubt: why acknowledged transfers may be missing; "" if nothing says so.
     """
 
-    def __init__(self, replica: Replica, cluster_id: str, bootstrap_config: int, doubt: str) -> None:
+    def __init__(self, replica: Replica, cluster_id: str, own_id: int, doubt: str) -> None:
         self.cluster_id, self.doubt, self._archive = cluster_id, doubt, replica.archive
         ledger, epoch = replica.ledger, replica.machine.epoch
-        self.lineage, self.first_bootstrap_id = epoch.lineage, bootstrap_config
+        self.lineage, self.first_bootstrap_id = epoch.lineage, own_id
         self.is_copy = epoch.is_copy
         # A restore that is not open yet may still be given up.
-        is_successor = not epoch.is_copy and (
-            epoch.is_open or epoch.successor != 0 or epoch.lineage != bootstrap_config
-        )
+        is_successor = not epoch.is_copy and (epoch.is_open or epoch.successor != 0 or epoch.lineage != own_id)
         self.lineages = [one.lineage for one in epoch.line] if is_successor else [epoch.lineage]
         while epoch.origin is not None:
             self.first_bootstrap_id, epoch = epoch.origin_id, epoch.origin

@@ -96,8 +96,8 @@ class LogShipper:
 
     is_confirmed: the target's log has been seen to be a part of this node's. fork: why it is not, or "".
     acknowledged_s: everything that the cluster had acknowledged by then (lease clock) has been seen in the target.
-    _reach: up to this entry the target has been seen to have the log without a gap, or a snapshot.
-    _marks: those beyond `_reach`. _complete_s: the time of the last one within it.
+    _covered: up to this entry the target has been seen to have the log without a gap, or a snapshot.
+    _marks: those beyond `_covered`. _complete_s: the time of the last one within it.
     _led_s: since then this node has known a leader.
     _head: the target's last block when this node first looked, until it has applied that far.
     _state_index: the entry of the target's newest state at that time; 0 for none.
@@ -109,7 +109,7 @@ class LogShipper:
         self._now_s = asyncio.get_running_loop().time
         self._lease_s = target.config.lease_s or math.inf
         self.is_confirmed, self.fork, self.acknowledged_s = False, "", -math.inf
-        self._reach, self._complete_s, self._has_caught_up = 0, self._now_s(), False
+        self._covered, self._complete_s, self._has_caught_up = 0, self._now_s(), False
         self._marks: list[_Mark] = []
         self._led_s = math.inf
         self._head: LogBlock | None = None
@@ -153,7 +153,7 @@ class LogShipper:
     @property
     def shipped_index(self) -> int:
         """Up to this entry this node knows that the ledger can be restored."""
-        return self._reach if self._snapshot_shipper.is_proven else 0
+        return self._covered if self._snapshot_shipper.is_proven else 0
 
     def _place(self) -> int:
         """0 for the node that is to ship: the first by name of the followers that are up. Then the leader, and the
@@ -198,7 +198,7 @@ class LogShipper:
             self._is_stale = True
             raise
         finally:
-            self._settle()
+            self._retire_marks()
 
     async def _do_part(self, applied: int) -> None:
         """Ship everything up to that entry if it is this node's turn; else look whether somebody does."""
@@ -206,17 +206,17 @@ class LogShipper:
         # One that cannot ship snapshots makes way for the others.
         if place == 0 and self._snapshot_shipper.is_failing:
             place = len(self._raft.members)
-        patience_s = 0.0 if self._has_no_lease() else place * min(_STUCK_S, self._lease_s / _LEASE_TAKEOVERS)
-        has_gap = self._reach < progress.next - 1
+        timeout_s = 0.0 if self._has_no_lease() else place * min(_STUCK_S, self._lease_s / _LEASE_TAKEOVERS)
+        has_gap = self._covered < progress.next - 1
         if place == 0:
             must_look, self._is_standing_in = self._is_stale or has_gap, False
         else:
             is_eager = self._is_standing_in or (self._raft.is_ready and self._lease_s < math.inf)
-            must_look = self._reach < applied and (is_eager or self._overdue_s(self._reach) > patience_s)
+            must_look = self._covered < applied and (is_eager or self._overdue_s(self._covered) > timeout_s)
         if must_look:
             if await self._look():
                 self._is_standing_in = False
-            if place and progress.next <= applied and self._overdue_s(progress.next - 1) >= patience_s:
+            if place and progress.next <= applied and self._overdue_s(progress.next - 1) >= timeout_s:
                 self._is_standing_in = True
         if place and not self._is_standing_in:
             self._is_stale, progress.since_s = True, None
@@ -230,8 +230,8 @@ class LogShipper:
         """For how long this node has had entries after that one."""
         return next((self._now_s() - mark.time_s for mark in self._marks if mark.index > index), 0.0)
 
-    def _settle(self) -> None:
-        while self._marks and self._marks[0].index <= self._reach:
+    def _retire_marks(self) -> None:
+        while self._marks and self._marks[0].index <= self._covered:
             mark = self._marks.pop(0)
             self._complete_s, self._has_caught_up = mark.time_s, self._has_caught_up or mark.is_current
             if mark.is_leader:
@@ -252,11 +252,11 @@ class LogShipper:
             if head.last > raft.applied_index or not links_agree(head.after, link_at(journal, head.last)):
                 self._head, self.fork = None, fork_message(head.last)
                 raise StorageError(self.fork)
-        self._reach = journal.first_index - 1 if head is None else head.last
-        self.is_confirmed, self.fork, self._progress.next = True, "", self._reach + 1
+        self._covered = journal.first_index - 1 if head is None else head.last
+        self.is_confirmed, self.fork, self._progress.next = True, "", self._covered + 1
         if self._lease_s < math.inf and self._state_index and head is not None and head.after != UNKNOWN_LINK:
             # A gap may lie before the last block, and a lease must not be renewed over it. The next look tells.
-            self._reach = min(self._reach, self._state_index)
+            self._covered = min(self._covered, self._state_index)
         return True
 
     def _find_head(self, last_index: int) -> tuple[LogBlock | None, int]:
@@ -268,15 +268,15 @@ class LogShipper:
     async def _look(self) -> bool:
         """Learn what others have shipped. Returns whether they have got further than this node knew."""
         progress = self._progress
-        found, start = await self._worker.run(partial(self._list, self._reach, progress.next))
+        found, start = await self._worker.run(partial(self._list, self._covered, progress.next))
         self._is_stale = False
         blocks = [block for block in found if block.last <= self._raft.applied_index]
         head = max(blocks, key=lambda block: block.last, default=None)
         if head is not None and not links_agree(head.after, link_at(self._target.replica.journal, head.last)):
             # They are another cluster's: snapshot_shipper.py reports that.
             return False
-        self._reach = max(self._reach, start)
-        self._reach = max([self._reach, *(block.last for block in contiguous_blocks(blocks, self._reach))])
+        self._covered = max(self._covered, start)
+        self._covered = max([self._covered, *(block.last for block in contiguous_blocks(blocks, self._covered))])
         if head is None or head.last < progress.next:
             return False
         progress.next, self._short = head.last + 1, []
@@ -306,14 +306,14 @@ class LogShipper:
                 continue
             entries = journal.entries(progress.next, last, bytes_max=READ_BYTES_MAX)
             block = await self._target.put(self._worker, entries)
-            if block.first <= self._reach + 1:
-                self._reach = max(self._reach, block.last)
-                self._settle()
+            if block.first <= self._covered + 1:
+                self._covered = max(self._covered, block.last)
+                self._retire_marks()
             progress.next = block.last + 1
             progress.log_bytes += _size(entries)
-            await self._put_long(entries)
+            await self._compact_blocks(entries)
 
-    async def _put_long(self, entries: Sequence[Entry]) -> None:
+    async def _compact_blocks(self, entries: Sequence[Entry]) -> None:
         """Write short blocks once more as one: a restore then has fewer to fetch, and `expire` removes the others."""
         self._short.append(entries)
         if len(self._short) < _SHORT_BLOCKS_MAX and sum(map(_size, self._short)) < _SHORT_BYTES_MAX:

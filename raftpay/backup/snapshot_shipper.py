@@ -66,20 +66,20 @@ class SnapshotShipper:
     def __init__(self, target: BackupTarget, name: str, progress: LogShipperProgress) -> None:
         self._target, self._name, self._progress, self._replica = target, name, progress, target.replica
         self._now_s = asyncio.get_running_loop().time
-        self._worker, self._expiry, self._rehearsal = (
+        self._worker, self._expiry, self._preflight = (
             StoreWorker(target.replica, target.environment.threads) for _ in range(3)
         )
         self.broken_s = self._failing_s = math.inf
         self._state: SavedState | None = None
         self._files: Mapping[str, StateFile] = {}
         self._state_due_s = self._check_due_s = self._expire_due_s = 0.0
-        self._checked = self._skipped = self._debt_bytes = 0
+        self._checked = self._skipped = self._read_excess_bytes = 0
         self._damaged: set[str] = set()
         self._read_back = self.damage = self._noted_cas = ""
 
     def start(self) -> None:
         self._worker.begin(self._worker.repeat("backup cannot be restored", self._round, self._wait))
-        self._rehearsal.begin(self._rehearsal.repeat("cannot back up", self._rehearse, partial(pause, _SETTLED_S)))
+        self._preflight.begin(self._preflight.repeat("cannot back up", self._run_preflight, partial(pause, _SETTLED_S)))
         if self._target.config.keep_days is not None:
             self._expiry.begin(self._expiry.repeat("old backups stay", self._expire, self._wait_to_expire))
 
@@ -93,11 +93,11 @@ class SnapshotShipper:
     async def stop(self) -> None:
         await self._worker.stop()
         await self._expiry.stop()
-        await self._rehearsal.stop()
+        await self._preflight.stop()
 
     @property
     def failure(self) -> str:
-        return self._worker.lasting_problem or self._rehearsal.lasting_problem
+        return self._worker.lasting_problem or self._preflight.lasting_problem
 
     @property
     def problem(self) -> str:
@@ -120,13 +120,13 @@ class SnapshotShipper:
     def _note_broken(self) -> None:
         self.broken_s = min(self.broken_s, self._now_s())
 
-    def _is_on_duty(self) -> bool:
+    def _is_active_shipper(self) -> bool:
         since_s = self._progress.since_s
         return since_s is not None and (not self._progress.is_standing_in or self._now_s() - since_s > _SETTLED_S)
 
     async def _round(self) -> None:
         # It goes on after a failure or a gap although another node ships by now: that one may not know of it.
-        if not self._target.is_used or not (self._is_on_duty() or self.broken_s < math.inf or self.damage):
+        if not self._target.is_used or not (self._is_active_shipper() or self.broken_s < math.inf or self.damage):
             self._check_due_s = 0.0
             return
         try:
@@ -211,7 +211,7 @@ class SnapshotShipper:
         pieces, missing = await self._worker.run(partial(self._look_for_files, state))
         blocks = None if missing else await self._repair_log(state.start)
         if blocks is None:
-            self._renew(missing[0] if missing else "a part of the log")
+            self._schedule_repair(missing[0] if missing else "a part of the log")
             return
         sizes = {state.name: 0, **pieces, **{block.name: block.size_bytes for block in blocks}}
         damaged = await self._worker.run(partial(self._read_some, sizes, pieces))
@@ -219,13 +219,13 @@ class SnapshotShipper:
             self.broken_s = math.inf if self._skipped <= state.start else self.broken_s
             self._check_due_s = self._now_s() + _CHECK_INTERVAL_S + len(sizes) / PAGE_NAMES
         elif damaged == state.name or damaged in pieces:
-            self._renew(damaged)
+            self._schedule_repair(damaged)
         else:
             # The next check ships its entries again.
             self._damaged.add(damaged)
             self._note_broken()
 
-    def _renew(self, what: str) -> None:
+    def _schedule_repair(self, what: str) -> None:
         log_line(logger, logging.WARNING, "the backup has lost an object, shipping a snapshot", object=what)
         self._state_due_s = 0.0
         self._note_broken()
@@ -239,9 +239,9 @@ class SnapshotShipper:
     def _read_some(self, sizes: Mapping[str, int], pieces: Mapping[str, int]) -> str:
         """The name of a damaged object among the next few, or "". A piece of a file is removed, to make room."""
         backups = self._target.open()
-        self._debt_bytes = max(0, self._debt_bytes - _READ_BACK_BYTES)
+        self._read_excess_bytes = max(0, self._read_excess_bytes - _READ_BACK_BYTES)
         for name in sorted(sizes, key=lambda name: (name <= self._read_back, name))[:_READ_BACK_OBJECTS]:
-            if self._debt_bytes >= _READ_BACK_BYTES:
+            if self._read_excess_bytes >= _READ_BACK_BYTES:
                 break
             try:
                 (backups.objects.piece if name in pieces else backups.objects.record)(name)
@@ -253,7 +253,7 @@ class SnapshotShipper:
                         self.damage = f"{damage}. Remove it, and this node ships it again: {error}"
                         raise StorageError(self.damage) from error
                 return name
-            self._read_back, self._debt_bytes, self.damage = name, self._debt_bytes + sizes[name], ""
+            self._read_back, self._read_excess_bytes, self.damage = name, self._read_excess_bytes + sizes[name], ""
         return ""
 
     async def _repair_log(self, start: int) -> list[LogBlock] | None:
@@ -267,7 +267,7 @@ class SnapshotShipper:
         self._damaged &= {block.name for block in found}
         blocks = sort_blocks(block for block in found if block.name not in self._damaged)
         if (fork := last_fork(block for block in blocks if block.last > start)) >= max(start, 1):
-            self._pass_fork(fork)
+            self._report_fork(fork)
         for index, end in gaps(blocks, begin, last):
             while (index := max(index, min(journal.first_index, start + 1))) <= min(end, last):
                 if index < journal.first_index:
@@ -279,7 +279,7 @@ class SnapshotShipper:
         self._checked = last
         return [block for block in blocks if block.last > start]
 
-    def _pass_fork(self, index: int) -> None:
+    def _report_fork(self, index: int) -> None:
         """Have a snapshot beyond another cluster's blocks, which cannot be removed. Raises StorageError."""
         snapshots = self._replica.raft.snapshots
         if snapshots is not None and snapshots.index <= index < self._replica.raft.applied_index:
@@ -290,17 +290,17 @@ class SnapshotShipper:
             "disks. Find it and stop it, and the backup repairs itself"
         )
 
-    async def _rehearse(self) -> None:
+    async def _run_preflight(self) -> None:
         """Find out before it matters whether this node could ship, and tell standbys which CAs they need."""
         target, tls = self._target, self._replica.raft.options.tls
         if not target.is_used:
             if target.config.key is not None and not self._replica.machine.epoch.is_copy:
-                await self._rehearsal.run(partial(BackupKeys.load, target.config.key))
+                await self._preflight.run(partial(BackupKeys.load, target.config.key))
         elif not self.is_proven:
             self._noted_cas = ""
-            await self._rehearsal.run(target.check_writable)
+            await self._preflight.run(target.check_writable)
         elif tls is not None and (cas := tls.cas_fingerprint) != self._noted_cas:
-            await self._rehearsal.run(lambda: target.trust().note(cas))
+            await self._preflight.run(lambda: target.trust().note(cas))
             self._noted_cas = cas
 
     async def _expire(self) -> None:

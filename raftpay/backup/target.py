@@ -73,11 +73,11 @@ class BackupTarget:
 
     async def put(self, worker: StoreWorker, entries: Sequence[Entry]) -> LogBlock:
         """Ship entries of the journal as one block. Raises StorageError."""
-        first, last, bootstrap = entries[0].index, entries[-1].index, self.replica.raft.bootstrap_id
+        first, last, bootstrap_id = entries[0].index, entries[-1].index, self.replica.raft.bootstrap_id
         samples = [sample for sample in self.replica.machine.samples if first <= sample[0] <= last]
         before = link_at(self.replica.journal, first - 1)
         return await worker.run(
-            lambda: self.open_to_write().put_entries(self.cluster_id, bootstrap, entries, samples, before)
+            lambda: self.open_to_write().put_entries(self.cluster_id, bootstrap_id, entries, samples, before)
         )
 
     def _accept(self, backups: BackupRepository, identity: str) -> None:

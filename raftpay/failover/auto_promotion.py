@@ -200,9 +200,9 @@ class AutoPromoter:
         self._writing, self._waits_for = SilenceTimer(self._now_s, environment.lease_clock().now_s), ""
         # The other cluster's last entry at the previous round, and when the count would have begun with a sound target.
         self._index, self._silent_since_s = 0, math.inf
-        self._probed_s = -math.inf
+        self._last_probe_s = -math.inf
         # Whether a large probe has succeeded during this silence, and why the last one failed if it did.
-        self._had_room, self._room_problem = False, ""
+        self._had_space, self._space_problem = False, ""
         self._worker = StoreWorker(replica, environment.threads)
 
     def start(self, open_ledger: Callable[[str, bool], None]) -> None:
@@ -219,14 +219,16 @@ class AutoPromoter:
         arming = self._arming
         if not self._raft.is_ready or not self._is_named(arming):
             return None
-        is_paused = not arming.evidence and not self._obstacle() and bool(self._pause())
+        is_paused = not arming.evidence and not self._blocker() and bool(self._pause())
         return ArmingInfo(
             state="promoting" if arming.evidence else "paused" if is_paused else "armed",
             by=arming.by,
             admits=arming.admits,
             silence_s=self._silence_s(),
             silent_s=round(self._silent_s(), 1),
-            held_back=self._waits_for if arming.evidence else self._obstacle() or self._pause() or self._blindness(),
+            held_back=self._waits_for
+            if arming.evidence
+            else self._blocker() or self._pause() or self._target_problem(),
         )
 
     # ---- arming
@@ -266,7 +268,7 @@ class AutoPromoter:
 
     # ---- the conditions
 
-    def _obstacle(self) -> str:
+    def _blocker(self) -> str:
         """What keeps it from deciding, and needs an operator; or ""."""
         checks = self._cancelled, self._problem, self._no_lease, self._no_account, self._other_cas, self._voter_down
         return next(filter(None, (check() for check in checks)), "")
@@ -307,11 +309,11 @@ class AutoPromoter:
                 return ""
         return f"it is paused for maintenance until {utc_text(until_ns)} UTC"
 
-    def _blindness(self) -> str:
+    def _target_problem(self) -> str:
         """Why the silence does not count, for the status."""
         is_slow = self._writing.is_too_slow or self._following.silence.is_too_slow
         if (
-            why := self._room_problem
+            why := self._space_problem
             or self._worker.problem
             or ("it is too slow, or does not answer" if is_slow else "")
         ):
@@ -352,18 +354,18 @@ class AutoPromoter:
             has_new_entries = index != self._index
             if not is_counting or number != self._number or has_new_entries:
                 self._writing.end()
-                self._silent_since_s, self._room_problem = math.inf, ""
+                self._silent_since_s, self._space_problem = math.inf, ""
             self._number, self._index = number, index
             if is_counting:
                 self._silent_since_s = min(self._silent_since_s, began_s)
-                if not has_new_entries or began_s >= self._probed_s + _BUSY_PROBE_INTERVAL_S:
+                if not has_new_entries or began_s >= self._last_probe_s + _BUSY_PROBE_INTERVAL_S:
                     await self._worker.run(partial(self._write, _SMALL_PROBE_BYTES))
-                    self._probed_s = began_s
+                    self._last_probe_s = began_s
                 self._writing.extend(began_s=began_s)
             is_proven = is_counting and await self._confirm_silence()
         except StorageError:
             self._writing.end()
-            self._probed_s = -math.inf
+            self._last_probe_s = -math.inf
             raise
         if is_proven:
             await self._decide(number, arming)
@@ -373,10 +375,10 @@ class AutoPromoter:
     async def _confirm_silence(self) -> bool:
         """Write a large probe if one is due, and return whether all conditions hold. Raises StorageError."""
         if self._silent_s() < _LARGE_PROBE_SHARE * self._silence_s():
-            self._had_room = False
-        elif not self._had_room:
+            self._had_space = False
+        elif not self._had_space:
             await self._check_room()
-            self._had_room = True
+            self._had_space = True
         elif self._may_decide():
             await self._check_room()
             # An entry may have arrived during the upload.
@@ -385,7 +387,7 @@ class AutoPromoter:
 
     def _may_decide(self) -> bool:
         is_silent = self._silent_s() >= self._silence_s() and self._index == self._replica.machine.epoch.index
-        return self._is_due() and is_silent and not self._obstacle()
+        return self._is_due() and is_silent and not self._blocker()
 
     async def _check_room(self) -> None:
         """Raise StorageError unless the target takes an object as large as any block that continues the log."""
@@ -394,14 +396,14 @@ class AutoPromoter:
             with self._writing.paused():
                 await self._worker.run(partial(self._write, size_bytes))
         except StorageError as error:
-            self._room_problem = (
+            self._space_problem = (
                 f"a write of {size_bytes / MIB:.0f} MiB failed, so the first cluster may be running but unable to back "
                 f"up its log. If the target is full, free some space: {error}"
             )
-            raise StorageError(self._room_problem) from error
-        if self._room_problem:
+            raise StorageError(self._space_problem) from error
+        if self._space_problem:
             # Space may have been freed only a moment ago, so the other cluster gets a whole silence to use it.
-            self._room_problem = ""
+            self._space_problem = ""
             self._writing.end()
 
     async def _decide(self, number: int, arming: ArmingState) -> None:

@@ -385,12 +385,12 @@ def execute_plan(plan: RecoveryPlan, config: ClusterConfig, now_ns: int, *, size
     """
     point = "" if plan.to_index is None else f"--to-index {plan.to_index}"
     return restore_into(
-        plan.found.cluster_id, _planned_books(plan, sizes), config, now_ns, point=point, is_recovered=True
+        plan.found.cluster_id, _planned_ledger(plan, sizes), config, now_ns, point=point, is_recovered=True
     )
 
 
 @contextmanager
-def _planned_books(plan: RecoveryPlan, sizes: WindowSizes) -> Iterator[RebuiltLedger]:
+def _planned_ledger(plan: RecoveryPlan, sizes: WindowSizes) -> Iterator[RebuiltLedger]:
     found = survey_disks([Path(survivor.path) for survivor in plan.found.survivors])
     if found != plan.found:
         raise _changed()

@@ -152,12 +152,12 @@ def fill_disks(
     if state.index <= BOOTSTRAP_INDEX:
         # A node that loses its disk begins there too: it would get the log after that, but not the epoch.
         raise Rejected("the backup has no log entries yet, so there is nothing to restore. Wait a few seconds")
-    bootstrap = bootstrap_id(encode_members(members))
+    new_id = bootstrap_id(encode_members(members))
     machine, end = state.replica.machine, state.replica.ledger.changes.end
     machine.epoch = machine.epoch.restored(
         state.bootstrap_id,
         # A standby follows the old books, and lacks nothing yet.
-        lineage=machine.epoch.lineage if is_standby and not is_copy else bootstrap,
+        lineage=machine.epoch.lineage if is_standby and not is_copy else new_id,
         index=state.index,
         time=state.complete_until,
         is_copy=is_copy,
@@ -165,7 +165,7 @@ def fill_disks(
     )
     snapshot = _write_snapshot(state, members)
     for name, disk in disks.items():
-        _fill(disk, members[name], bootstrap, state, snapshot)
+        _fill(disk, members[name], new_id, state, snapshot)
 
 
 def note_origin(disk: Disk, state: RebuiltLedger) -> None:
@@ -195,10 +195,10 @@ def _write_snapshot(state: RebuiltLedger, members: Mapping[str, Member]) -> Snap
     return SnapshotObject(index, state.term, written.info.digest.hex())
 
 
-def _fill(disk: Disk, member: Member, bootstrap: int, state: RebuiltLedger, snapshot: SnapshotObject) -> None:
+def _fill(disk: Disk, member: Member, new_id: int, state: RebuiltLedger, snapshot: SnapshotObject) -> None:
     hard_state = HardStateFile.open(disk, state.cluster_id, draw=lambda: member.incarnation)
     hard_state.save(snapshot.term, None)
-    hard_state.join(bootstrap)
+    hard_state.join(new_id)
     copy_state(state.replica.disk, disk, state.cluster_id, snapshot)
 
 

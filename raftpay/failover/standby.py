@@ -215,7 +215,9 @@ class StandbyFollower:
                 return
             raise OutcomeUnknown(f"the other cluster may have been told to close its ledger: {error}") from error
         if successor not in (0, own):
-            raise Rejected(f"{replaced_message(successor)}. If it never opened its ledger, {_by_restore(successor)}")
+            raise Rejected(
+                f"{replaced_message(successor)}. If it never opened its ledger, {_restore_advice(successor)}"
+            )
         if has_all:
             return
         if not successor:
@@ -255,8 +257,8 @@ class StandbyFollower:
         backups = self._open()
         if is_ready and self._claimed_s is None:
             SuccessorRecord(backups.store, self._cluster_id, bootstrap_id).claim(own)
-        _, *heirs = successor_chain(backups.store, self._cluster_id, bootstrap_id)
-        return heirs[-1] if heirs else 0, longest_lease_s(backups, self._cluster_id, bootstrap_id)
+        _, *successors = successor_chain(backups.store, self._cluster_id, bootstrap_id)
+        return successors[-1] if successors else 0, longest_lease_s(backups, self._cluster_id, bootstrap_id)
 
     async def _run(self) -> None:
         try:
@@ -359,7 +361,7 @@ class StandbyFollower:
             own = self._replica.raft.bootstrap_id
             is_successor = SuccessorRecord(backups.store, self._cluster_id, epoch.origin_id).successor() == own
             advice = (
-                f"this standby cannot open, and no other one can: {_by_restore(own)}"
+                f"this standby cannot open, and no other one can: {_restore_advice(own)}"
                 if is_successor
                 else "restore this standby anew"
             )
@@ -377,7 +379,7 @@ class StandbyFollower:
         raft, proposed = self._replica.raft, []
         try:
             for entry in entries:
-                self._check_fits(entry)
+                self._check_acceptable(entry)
                 proposed.append(raft.propose(encode_followed(entry.index, entry.payload)))
                 if len(proposed) % _TURN_ENTRIES == 0:
                     await asyncio.sleep(0)
@@ -386,7 +388,7 @@ class StandbyFollower:
         if lost := next((result for result in results if isinstance(result, Exception)), None):
             raise lost
 
-    def _check_fits(self, entry: Entry) -> None:
+    def _check_acceptable(self, entry: Entry) -> None:
         """Raise StorageError if the nodes of this cluster could not take the entry."""
         raft, what = self._replica.raft, f"log entry {entry.index:,} of the cluster that is followed"
         if entry.payload[:1] == REGULAR and not is_known(entry.payload[1:], raft.command_version):
@@ -396,7 +398,7 @@ class StandbyFollower:
             raise StorageError(f"{what} is too long: set message_bytes_max as in that cluster's file")
 
 
-def _by_restore(successor: int) -> str:
+def _restore_advice(successor: int) -> str:
     """How to go on if the successor that is named cannot."""
     return (
         "stop its nodes for good, restore without [standby] and with the first cluster's target in [backup], and run "

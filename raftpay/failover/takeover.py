@@ -21,7 +21,7 @@ from raftpay.storage.marker_files import read_origin_nodes
 
 # An idle cluster logs something every ten seconds.
 _SILENCE_S: Final = 30.0
-_A_TEST: Final = "If this is a test, stop these nodes and use `raftpay restore --copy`"
+_TEST_ADVICE: Final = "If this is a test, stop these nodes and use `raftpay restore --copy`"
 
 
 def longest_lease_s(backups: BackupRepository, cluster_id: str, bootstrap_id: int) -> float:
@@ -121,7 +121,7 @@ class Takeover:
         if silent_s < _SILENCE_S:
             raise NotCommitted(
                 f"opening this ledger would close {other} for good, and that backed up {silent_s:.0f} s ago. If it is "
-                f"stopped, run this again after {_SILENCE_S:.0f} s. {_A_TEST}"
+                f"stopped, run this again after {_SILENCE_S:.0f} s. {_TEST_ADVICE}"
             )
 
     def _knock(self, found: Predecessor, own: Collection[str]) -> str:
@@ -130,12 +130,12 @@ class Takeover:
         answers = parallel_map(lambda address: address not in own and knock(address), list(found.nodes.values()))
         places = [f"{name} at {address}" for name, address in found.nodes.items()]
         if running := [place for place, answer in zip(places, answers, strict=True) if answer]:
-            return f"it is running: {', '.join(running)}. {_A_TEST}. If it is not, stop those nodes first"
+            return f"it is running: {', '.join(running)}. {_TEST_ADVICE}. If it is not, stop those nodes first"
         silent = [place for place, answer in zip(places, answers, strict=True) if answer is None]
         if 2 * len(silent) > len(places) or (found.time and not places):
             why = f"no answer from {', '.join(silent)}" if places else "its addresses are not known"
             return (
-                f"it may still be running: {why}. {_A_TEST}. If that cluster is gone for good, run "
+                f"it may still be running: {why}. {_TEST_ADVICE}. If that cluster is gone for good, run "
                 f"`raftpay open --replace {found.founding_id:x}`"
             )
         return ""
@@ -145,7 +145,7 @@ class Takeover:
         backups, cluster_id = self._target.open(), self._target.cluster_id
         SuccessorRecord(backups.store, cluster_id, predecessor).claim(own)
         line = successor_chain(backups.store, cluster_id, self._machine.epoch.origin_id)
-        return line, max(longest_lease_s(backups, cluster_id, bootstrap) for bootstrap in line if bootstrap != own)
+        return line, max(longest_lease_s(backups, cluster_id, other) for other in line if other != own)
 
 
 def replaced_message(bootstrap_id: int) -> str:

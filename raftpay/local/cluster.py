@@ -166,7 +166,7 @@ class LocalCluster:
     def state(self, name: str) -> NodeState:
         """What the node's process is doing."""
         node = self._node(name)
-        self._look_at(node)
+        self._poll(node)
         return node.state
 
     def pid(self, name: str) -> int | None:
@@ -262,7 +262,7 @@ class LocalCluster:
     def __enter__(self) -> Self:
         try:
             self.start()
-            self._found_if_new(READY_TIMEOUT_S)
+            self._bootstrap_if_new(READY_TIMEOUT_S)
         except BaseException:
             self.kill_all()
             raise
@@ -293,7 +293,7 @@ class LocalCluster:
             finally:
                 os.close(guarded)
             node.state = NodeState.RUNNING
-            self._tell_symptoms(node)
+            self._send_symptoms(node)
 
     def stop_node(self, name: str, *, timeout_s: float = STOP_TIMEOUT_S) -> bool:
         """SIGTERM, then wait while it hands over leadership and closes its files. False if it had to be killed."""
@@ -323,18 +323,18 @@ class LocalCluster:
     def resume(self, name: str) -> None:
         """SIGCONT."""
         self._signal(name, signal.SIGCONT, NodeState.RUNNING)
-        self._tell_symptoms(self._node(name))
+        self._send_symptoms(self._node(name))
 
     def slow(self, name: str, sickness: Sickness) -> None:
         """Give a node this sickness in place of its present one, such as `Sickness(link_ms=25)`, until `cure`.
 
         It takes effect a moment later, without a restart. Raises ConfigError if it names a peer that is none.
         """
-        if strangers := set(sickness.peers) - (set(self.names) - {name}):
-            raise ConfigError(f"{name} has no link to {min(strangers)!r}: the nodes are {', '.join(self.names)}")
+        if unknown := set(sickness.peers) - (set(self.names) - {name}):
+            raise ConfigError(f"{name} has no link to {min(unknown)!r}: the nodes are {', '.join(self.names)}")
         self._node(name).sickness = sickness
         for node in self._nodes.values():
-            self._tell_symptoms(node)
+            self._send_symptoms(node)
 
     def cure(self, name: str) -> None:
         """End what `slow` did to a node."""
@@ -360,7 +360,7 @@ class LocalCluster:
 
     def wait_leader(self, *, timeout_s: float = READY_TIMEOUT_S) -> str:
         """Wait until a node leads and answers linearizable reads. Returns its name."""
-        self._found_if_new(timeout_s)
+        self._bootstrap_if_new(timeout_s)
         return self.wait(self._serving_leader, timeout_s, "no node leads")
 
     def wait_ready(self, *, timeout_s: float = READY_TIMEOUT_S) -> str:
@@ -368,7 +368,7 @@ class LocalCluster:
 
         Raises LocalClusterError if a node dies meanwhile, with the last lines of its log, or at the timeout.
         """
-        self._found_if_new(timeout_s)
+        self._bootstrap_if_new(timeout_s)
         return self.wait(self._known_leader, timeout_s, "the nodes do not agree on a leader")
 
     def wait_answer(self, name: str, *, timeout_s: float = READY_TIMEOUT_S) -> NodeStatus:
@@ -439,7 +439,7 @@ class LocalCluster:
                 "ledger, choose another directory, or run `raftpay up --found`"
             )
 
-    def _found_if_new(self, timeout_s: float) -> None:
+    def _bootstrap_if_new(self, timeout_s: float) -> None:
         if self._new_path.exists():
             complaint = "the nodes of the new cluster have not connected"
             self.wait(
@@ -468,7 +468,7 @@ class LocalCluster:
                 start_new_session=True,
             ).result()
 
-    def _tell_symptoms(self, node: _Node) -> None:
+    def _send_symptoms(self, node: _Node) -> None:
         with node.lock:
             # A paused process would let the pipe fill up.
             if node.state is NodeState.RUNNING and node.process is not None and node.process.stdin is not None:
@@ -491,7 +491,7 @@ class LocalCluster:
             raise LocalClusterError(f"{name} is not running ({node.state})")
         return node
 
-    def _look_at(self, node: _Node) -> None:
+    def _poll(self, node: _Node) -> None:
         """Notices whether a process has ended."""
         with node.lock:
             has_ended = node.process is not None and node.process.poll() is not None
@@ -508,7 +508,7 @@ class LocalCluster:
     def _ask_to_stop(self, node: _Node) -> bool:
         """SIGTERM; False if there is no process."""
         with node.lock:
-            self._look_at(node)
+            self._poll(node)
             if node.process is None or node.state not in (NodeState.RUNNING, NodeState.PAUSED):
                 return False
             # This cures it, so that it stops in time.

@@ -67,8 +67,8 @@ class ControlReply(Struct, frozen=True):
 
 
 _encoder: Final = msgspec.json.Encoder()
-_order_decoder: Final = msgspec.json.Decoder(ControlRequest)
-_answer_decoder: Final = msgspec.json.Decoder(ControlReply)
+_request_decoder: Final = msgspec.json.Decoder(ControlRequest)
+_reply_decoder: Final = msgspec.json.Decoder(ControlReply)
 
 
 def encode(message: ControlRequest | ControlReply) -> bytes:
@@ -78,7 +78,7 @@ def encode(message: ControlRequest | ControlReply) -> bytes:
 def decode_control_request(line: bytes) -> ControlRequest:
     """Raises LocalClusterError if the line is not an order."""
     try:
-        return _order_decoder.decode(line)
+        return _request_decoder.decode(line)
     except msgspec.MsgspecError as error:
         raise LocalClusterError(f"not a valid order: {error}") from error
 
@@ -117,7 +117,7 @@ def listen(directory: Path) -> socket.socket:
     return listener
 
 
-def send(directory: Path, order: ControlRequest, *, timeout_s: float = ANSWER_TIMEOUT_S) -> ControlReply:
+def send(directory: Path, request: ControlRequest, *, timeout_s: float = ANSWER_TIMEOUT_S) -> ControlReply:
     """Send an order to the supervisor of a directory and return its answer.
 
     Raises LocalClusterError if none runs there or it refuses, ConfigError if the order names no node.
@@ -126,7 +126,7 @@ def send(directory: Path, order: ControlRequest, *, timeout_s: float = ANSWER_TI
         with socket_path(directory) as path, socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
             connection.settimeout(timeout_s)
             connection.connect(path)
-            connection.sendall(encode(order))
+            connection.sendall(encode(request))
             with connection.makefile("rb") as stream:
                 line = stream.readline(LINE_BYTES_MAX)
     except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError) as error:
@@ -140,7 +140,7 @@ def send(directory: Path, order: ControlRequest, *, timeout_s: float = ANSWER_TI
         ) from error
     if not line:
         raise LocalClusterError(f"the supervisor in {directory} exited before it answered: see `raftpay status`")
-    answer = _answer_decoder.decode(line)
+    answer = _reply_decoder.decode(line)
     if answer.error is not None:
         raise ConfigError(answer.error) if answer.is_misuse else LocalClusterError(answer.error)
     return answer

@@ -42,10 +42,10 @@ def listen_for_faults(node: Node) -> None:
     """Suffer what stdin orders, if that is a pipe. Call this on the node's loop."""
     if stat.S_ISFIFO(os.fstat(_STDIN).st_mode):
         assert isinstance(node.raft.links, PeerTransport)
-        asyncio.get_running_loop().add_reader(_STDIN, _Patient(node.raft.links).read)
+        asyncio.get_running_loop().add_reader(_STDIN, _FaultInjector(node.raft.links).read)
 
 
-class _Patient:
+class _FaultInjector:
     """Reads the orders, and keeps the process as sick as the last one says."""
 
     def __init__(self, transport: PeerTransport) -> None:
@@ -54,7 +54,7 @@ class _Patient:
         self._symptoms = Symptoms()
         self._unread = b""
         # Ends the thread that starves the process.
-        self._fed = threading.Event()
+        self._stop_throttle = threading.Event()
         self._next_look: asyncio.TimerHandle | None = None
 
     def read(self) -> None:
@@ -62,19 +62,19 @@ class _Patient:
         *lines, self._unread = (self._unread + received).split(b"\n")
         if not received:
             self._loop.remove_reader(_STDIN)
-            self._suffer(Symptoms())
+            self._apply(Symptoms())
         elif lines:
-            self._suffer(msgspec.json.decode(lines[-1], type=Symptoms))
+            self._apply(msgspec.json.decode(lines[-1], type=Symptoms))
 
-    def _suffer(self, symptoms: Symptoms) -> None:
+    def _apply(self, symptoms: Symptoms) -> None:
         before, self._symptoms = self._symptoms, symptoms
         for name, sync in _SYNCS.items():
             setattr(_SYNCING, name, _slowed(sync, symptoms.disk_s) if symptoms.disk_s else sync)
         if symptoms.cpu_share != before.cpu_share:
-            self._fed.set()
-            self._fed = threading.Event()
+            self._stop_throttle.set()
+            self._stop_throttle = threading.Event()
             if symptoms.cpu_share < 1:
-                threading.Thread(target=_starve, args=(symptoms.cpu_share, self._fed), daemon=True).start()
+                threading.Thread(target=_throttle, args=(symptoms.cpu_share, self._stop_throttle), daemon=True).start()
         if self._next_look is None:
             self._look_at_links()
 
@@ -83,14 +83,14 @@ class _Patient:
         is_any_sick = bool(self._symptoms.links)
         for peer, connection in self._transport.outgoing().items():
             link, line = self._symptoms.links.get(peer), connection.transport
-            if isinstance(line, _SickLine):
+            if isinstance(line, _SlowTransport):
                 line.link = link or Link()
                 if link is None and not line.under_way:
                     connection.transport = line.below
                 else:
                     is_any_sick = True
             elif link is not None and line is not None:
-                connection.transport = cast(asyncio.Transport, _SickLine(line, link))
+                connection.transport = cast(asyncio.Transport, _SlowTransport(line, link))
         self._next_look = self._loop.call_later(_LOOK_S, self._look_at_links) if is_any_sick else None
 
 
@@ -102,15 +102,15 @@ def _slowed(sync: Callable[[int], None], delay_s: float) -> Callable[[int], None
     return slow_sync
 
 
-def _starve(share: float, fed: threading.Event) -> None:
+def _throttle(share: float, stop: threading.Event) -> None:
     """Stall all threads for the rest of each period, as an exhausted quota does. That costs the machine nothing."""
     # A function called through PyDLL keeps the interpreter's lock.
     sleep_us = ctypes.PyDLL(None).usleep
-    while not fed.wait(QUOTA_PERIOD_S * share):
+    while not stop.wait(QUOTA_PERIOD_S * share):
         sleep_us(round(QUOTA_PERIOD_S * (1 - share) * 1e6))
 
 
-class _SickLine:
+class _SlowTransport:
     """Stands in for a connection's transport, and passes on what is written late but in order.
 
     under_way: what has been written and not passed on, each piece with the time at which it is due.

@@ -18,7 +18,7 @@ from raftpay.wire.sockets import try_reserve_port
 
 _EPHEMERAL_RANGE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _LOWEST: Final = 10_000
-_ROOM_MIN: Final = 2_000
+_RANGE_MIN: Final = 2_000
 _TRIES: Final = 2_000
 _SHARES: Final = 16
 LOOPBACK: Final = "127.0.0.1"
@@ -31,7 +31,7 @@ def free_ports(count: int) -> list[int]:
     below = _ephemeral_low()
     # If the kernel assigns nearly all ports by itself, there is no better choice than its own.
     candidates = iter([0] * _TRIES)
-    if below - _LOWEST >= _ROOM_MIN:
+    if below - _LOWEST >= _RANGE_MIN:
         # A port is not held until its node starts, so processes that look at the same moment look at different ones.
         own_share = range(_LOWEST + os.getpid() % _SHARES, below, _SHARES)
         candidates = iter(sorted(random.SystemRandom().sample(own_share, len(own_share)), key={*_recent}.__contains__))

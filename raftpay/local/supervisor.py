@@ -60,7 +60,7 @@ class Supervisor:
         # A second signal has arrived: kill instead of stopping.
         self._is_killed = False
         # Orders are executed one after another.
-        self._order_lock = asyncio.Lock()
+        self._request_lock = asyncio.Lock()
         # Nodes whose death has been reported.
         self._reported: set[str] = set()
         self._ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
@@ -86,7 +86,7 @@ class Supervisor:
             await self._watch()
             return await self._stop()
         finally:
-            await self._leave()
+            await self._clean_up()
             for number in numbers:
                 loop.remove_signal_handler(number)
 
@@ -118,8 +118,8 @@ class Supervisor:
     async def _stop(self) -> SupervisorExit:
         if not self._is_killed:
             self._say("stopping the nodes (Ctrl-C again kills them)")
-        self._shut_door()
-        async with self._order_lock:
+        self._close_socket()
+        async with self._request_lock:
             killed = await asyncio.to_thread(self._cluster.stop)
         message = "all nodes have stopped"
         if killed or self._is_killed:
@@ -132,18 +132,18 @@ class Supervisor:
             return SupervisorExit.KILLED
         return SupervisorExit.STOPPED if self._ready.is_set() else SupervisorExit.EARLY
 
-    async def _leave(self) -> None:
+    async def _clean_up(self) -> None:
         """Whatever happened, leave nothing running and nobody waiting for an answer."""
         self._stop_asked.set()
-        self._shut_door()
-        async with self._order_lock:
+        self._close_socket()
+        async with self._request_lock:
             await asyncio.to_thread(self._cluster.kill_all)
         if not self._ended.done():
             self._ended.set_result("the nodes were killed")
         if self._answering:
             await asyncio.wait(self._answering, timeout=_LAST_ANSWERS_S)
 
-    def _shut_door(self) -> None:
+    def _close_socket(self) -> None:
         """Accept no more orders. Done while the directory is still ours; afterwards the socket may be our
         successor's.
         """
@@ -168,7 +168,7 @@ class Supervisor:
         try:
             line = await reader.readline()
             try:
-                answer = await self._obey(decode_control_request(line))
+                answer = await self._handle(decode_control_request(line))
             except RaftpayError as error:
                 answer = ControlReply(error=str(error), is_misuse=isinstance(error, ConfigError))
             writer.write(encode(answer))
@@ -180,19 +180,19 @@ class Supervisor:
             self._answering.discard(task)
             writer.close()
 
-    async def _obey(self, order: ControlRequest) -> ControlReply:
-        if order.action == "list":
+    async def _handle(self, request: ControlRequest) -> ControlReply:
+        if request.action == "list":
             return self._answer()
-        if order.action == "ready":
+        if request.action == "ready":
             return await self._answer_when_ready()
-        if order.action == "down":
+        if request.action == "down":
             self._say("asked to stop by `raftpay down`")
             self._stop_asked.set()
             return self._answer(message=await asyncio.shield(self._ended))
-        async with self._order_lock:
+        async with self._request_lock:
             if self._stop_asked.is_set():
                 raise LocalClusterError("the local cluster is stopping")
-            answer = await asyncio.to_thread(self._do, order)
+            answer = await asyncio.to_thread(self._do, request)
         self._say(answer.message)
         return answer
 
@@ -205,15 +205,15 @@ class Supervisor:
             raise LocalClusterError("the local cluster is stopping")
         return self._answer(leader=await asyncio.to_thread(self._cluster.leader))
 
-    def _do(self, order: ControlRequest) -> ControlReply:
+    def _do(self, request: ControlRequest) -> ControlReply:
         """Execute an order about one node. Runs in a thread."""
         cluster = self._cluster
         leader = cluster.leader()
-        if order.node == "leader" and leader is None:
+        if request.node == "leader" and leader is None:
             raise LocalClusterError("no node leads at the moment: name the node, or try again")
-        name = leader if order.node == "leader" and leader is not None else order.node
+        name = leader if request.node == "leader" and leader is not None else request.node
         was = ", the leader," if name == leader else ""
-        match order.action:
+        match request.action:
             case "kill":
                 cluster.kill(name)
                 message = f"{name}{was} was killed (SIGKILL); start it again with `raftpay local start {name}`"
@@ -231,10 +231,10 @@ class Supervisor:
                 cluster.resume(name)
                 message = f"{name} continues (SIGCONT)"
             case "slow":
-                if order.sickness is None or not str(order.sickness):
+                if request.sickness is None or not str(request.sickness):
                     raise ConfigError(f"that would not slow {name}. To end its sickness: `raftpay local cure {name}`")
-                cluster.slow(name, order.sickness)
-                message = f"{name}{was} is sick: {order.sickness}. End that with `raftpay local cure {name}`"
+                cluster.slow(name, request.sickness)
+                message = f"{name}{was} is sick: {request.sickness}. End that with `raftpay local cure {name}`"
                 if cluster.pid(name) is None:
                     message += f". It is not running ({cluster.state(name)}), so this begins when it is started"
             case "cure":

@@ -211,9 +211,9 @@ class LedgerComparison:
     def __init__(self, old: Ledger, new: LedgerReader, certain_until: int, now_ns: int) -> None:
         self._old, self._new = old, new
         self._certain_until, self._now_ns = certain_until, now_ns
-        self._payments_since = _Payments(lambda one: (one.debit_account, one.credit_account, one.amount))
+        self._payments_since = _PaymentFilter(lambda one: (one.debit_account, one.credit_account, one.amount))
         # The pairs of accounts that have a payment or a hold, in either direction, which the old ledger does not have.
-        self._pairs_since = _Payments(lambda one: tuple(sorted((one.debit_account, one.credit_account))))
+        self._pairs_since = _PaymentFilter(lambda one: tuple(sorted((one.debit_account, one.credit_account))))
         self._retried: dict[str, TransferRecord] = {}
         self._replaced = set[str]()
         self._holds: dict[str, TransferRecord] = {}
@@ -466,7 +466,7 @@ def revise_transaction(legs: Sequence[TransferFinding]) -> list[TransferFinding]
     ]
 
 
-class _Payments:
+class _PaymentFilter:
     """Remembers payments by a key, in the same memory however many they are.
 
     Of ten million payments that were never added, it takes some thousand for known: a person decides more than needed.

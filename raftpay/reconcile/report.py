@@ -127,7 +127,7 @@ def reconcile(
     undoing: None if everything was lost by accident. Other arguments as for `compare_transfers`.
     Raises ConfigError if a mistake was named that is not among the differences.
     """
-    summary, order = ReconcileSummary(), _Order(old)
+    summary, order = ReconcileSummary(), _DecisionOrder(old)
     if files is not None:
         files.units |= units_in(old.settings)
     for account in compare_accounts(old, new):
@@ -168,7 +168,7 @@ def _unit_of(found: TransferFinding) -> tuple[str, object]:
     return "", (found.record.id, found.then is None)
 
 
-class _Order:
+class _DecisionOrder:
     """The files are paid before the decisions. So a payment becomes a decision too, if an earlier one may be what it
     needs, or may need what it takes: a refusal would spend an id.
 
@@ -224,10 +224,10 @@ class ReportFiles:
         """Raises ConfigError if one of them exists: it may be from an earlier comparison, and partly paid."""
         # Those of the old ledger, once it is read.
         self.units: dict[str, int] = {}
-        self.payments = _Table(path, PAYMENT_COLUMNS, self.units)
-        self.accounts = _Table(path.with_suffix(f".accounts{path.suffix}"), ACCOUNT_COLUMNS, self.units)
-        self.decisions = _Table(path.with_suffix(f".decide{path.suffix}"), DECISION_COLUMNS)
-        self.rest = _Table(path.with_suffix(".jsonl" if path.suffix != ".jsonl" else ".rest.jsonl"), ())
+        self.payments = _OutputFile(path, PAYMENT_COLUMNS, self.units)
+        self.accounts = _OutputFile(path.with_suffix(f".accounts{path.suffix}"), ACCOUNT_COLUMNS, self.units)
+        self.decisions = _OutputFile(path.with_suffix(f".decide{path.suffix}"), DECISION_COLUMNS)
+        self.rest = _OutputFile(path.with_suffix(".jsonl" if path.suffix != ".jsonl" else ".rest.jsonl"), ())
         # The accounts that it uses. Their later payments go there too, so that each account sees the same order.
         self._in_rest: set[str] = set()
         # How many of the first decisions are about accounts; payments may depend on them.
@@ -264,8 +264,8 @@ class ReportFiles:
         if (then.status, status) == ("frozen", "open"):
             self._restrictions.append(("It was frozen", ["account", "freeze", then.id], then.id))
         elif now is not None and then.status != status:
-            act = ["account", "unfreeze", then.id] if (then.status, status) == ("open", "frozen") else []
-            self._decide(f"It was {then.status}, and is {status} now", act, then.id)
+            command = ["account", "unfreeze", then.id] if (then.status, status) == ("open", "frozen") else []
+            self._decide(f"It was {then.status}, and is {status} now", command, then.id)
         self.of_accounts = self.decisions.count
 
     def add_suspect_account(self, found: AccountFinding, *, may_open: bool) -> None:
@@ -338,7 +338,7 @@ class ReportFiles:
         self.decisions.add([why, shlex.join(["raftpay", *words]) if words else "", id_, *about], about[3])
 
 
-class _Table:
+class _OutputFile:
     """A CSV file, or without columns one of plain lines. It has another name until it is complete. count: of its lines.
 
     options: with these `raftpay` reads it: they confirm currencies unknown to ISO 4217.
@@ -354,7 +354,7 @@ class _Table:
         self._currencies: dict[str, None] = {}
 
     def add(self, line: Sequence[str], currency: str) -> None:
-        with self._told():
+        with self._as_storage_error():
             if self._file is None:
                 self._file = self._partial.open("w", encoding="utf-8", newline="")
                 if self._columns:
@@ -369,8 +369,8 @@ class _Table:
     @property
     def options(self) -> list[str]:
         unknown = (currency for currency in self._currencies if currency not in money.EXPONENTS)
-        told = {code: ("--exponent", f"{code}={decimals}") for code, decimals in self._units.items()}
-        return [word for code in unknown for word in told.get(code, ("--own-currency", code))]
+        declared = {code: ("--exponent", f"{code}={decimals}") for code, decimals in self._units.items()}
+        return [word for code in unknown for word in declared.get(code, ("--own-currency", code))]
 
     def close(self, *, is_complete: bool) -> None:
         if self._file is None:
@@ -380,12 +380,12 @@ class _Table:
                 self._file.close()
             self._partial.unlink()
             return
-        with self._told():
+        with self._as_storage_error():
             self._file.close()
             os.replace(self._partial, self.path)
 
     @contextmanager
-    def _told(self) -> Iterator[None]:
+    def _as_storage_error(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:

@@ -221,17 +221,17 @@ class EndpointFollower:
     async def _rewind(self) -> None:
         """Announces the losses that the endpoint has not been told of. Raises CursorLost if it cannot."""
         progress = self.position.progress
-        cursor, told = progress.cursor, progress.lineage
+        cursor, announced = progress.cursor, progress.lineage
         try:
             page = await self._source.page(cursor)
         except CursorLost as lost:
             if not lost.rewind_to:
                 raise
-            cursor, told = lost.rewind_to, told or lineage_of(cursor)
+            cursor, announced = lost.rewind_to, announced or lineage_of(cursor)
             page = await self._source.page(cursor)
-        cursor, told = page.cursor if cursor == "end" else cursor, told or _lineage_of(page)
+        cursor, announced = page.cursor if cursor == "end" else cursor, announced or _lineage_of(page)
         names = [loss.lineage for loss in page.losses]
-        for loss in page.losses[names.index(told) + 1 if told in names else 0 :]:
+        for loss in page.losses[names.index(announced) + 1 if announced in names else 0 :]:
             await self._announce(
                 RelayEvent.rewound(loss), loss.sequence, cursor := min(cursor, loss.rewind_to, key=order_of)
             )

@@ -69,7 +69,7 @@ def _credentials_in(path: Path) -> Options:
     return {"user_jwt_cb": found[1].encode, "signature_cb": lambda nonce: base64.b64encode(key.sign(nonce.encode()))}
 
 
-def _ways_to(server: str) -> list[Options]:
+def _connect_options(server: str) -> list[Options]:
     """Two if its password may or may not be percent-encoded."""
     found = _SERVER.fullmatch(server)
     if found is None:
@@ -87,7 +87,9 @@ class NatsConnection:
     """
 
     def __init__(self, endpoint: Nats, folder: Path, subjects: list[str], on_closed: Callable[[], None]) -> None:
-        self._ways = deque(way for one in endpoint.url.replace(",", " ").split() or [""] for way in _ways_to(one))
+        self._ways = deque(
+            way for one in endpoint.url.replace(",", " ").split() or [""] for way in _connect_options(one)
+        )
         self._options = _credentials_in(folder / endpoint.credentials_file) if endpoint.credentials_file else {}
         if endpoint.ca_file or endpoint.certificate_file or endpoint.key_file or "tls://" in endpoint.url:
             # With this, the library refuses a server without TLS before it sends anything.
@@ -253,7 +255,7 @@ class JetStreamSender:
             message = "stored out of order, because the stream has another publisher; set in_flight = 1"
             log_line(_log, logging.ERROR, message, stream=first.stream, event=events[count].cursor)
         if count < len(acks):
-            self._learn(events[count:], acks[count:], is_first=not count)
+            self._handle_refusals(events[count:], acks[count:], is_first=not count)
         return count
 
     async def send_test(self) -> None:
@@ -330,21 +332,21 @@ class JetStreamSender:
             self._missing -= 1
             self._answered.set()
 
-    def _learn(self, events: Sequence[RelayEvent], acks: Sequence[_Ack], *, is_first: bool) -> None:
+    def _handle_refusals(self, events: Sequence[RelayEvent], acks: Sequence[_Ack], *, is_first: bool) -> None:
         """From the replies after the last event that was stored. Raises DeliveryError if no retry at once can help."""
         problems = []
         for event, ack in zip(events, acks, strict=False):
             tried = self._attempts.setdefault(event.cursor, _Attempts())
             problem = ack.error or _Problem("an earlier attempt is still in process", 0 if ack.seq else _ID_IN_PROCESS)
-            is_mended = False
+            is_fixed = False
             if problem.err_code == _ID_IN_PROCESS:
                 self._doubted_at = min(self._doubted_at, time.monotonic())
-                is_mended = tried.is_refused or time.monotonic() > self._doubted_at + ANSWER_S_MAX
-                tried.spent_ids += is_mended
+                is_fixed = tried.is_refused or time.monotonic() > self._doubted_at + ANSWER_S_MAX
+                tried.spent_ids += is_fixed
             elif problem.err_code == _TOO_LARGE and len(event.body) > SHORT_BYTES_MAX:
-                is_mended, tried.is_too_large = not tried.is_too_large, True
+                is_fixed, tried.is_too_large = not tried.is_too_large, True
             tried.is_refused = problem.err_code in (_WRONG_SEQUENCE, _TOO_LARGE)
-            problems.append(None if is_mended else problem)
+            problems.append(None if is_fixed else problem)
         if is_first and problems[0]:
             if not problems[0].err_code:
                 # Another server may reach the stream, or it has to be created again.
