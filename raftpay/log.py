@@ -35,7 +35,7 @@ class LineFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         package = record.name.removeprefix("raftpay.")
-        line = f"{_time_of(record)} {record.levelname} {room} {record.getMessage()}"
+        line = f"{_time_of(record)} {record.levelname} {package} {record.getMessage()}"
         fields: dict[str, object] = getattr(record, _FIELDS, {})
         line += "".join(f" {key}={_shown(value)}" for key, value in fields.items())
         if record.exc_info:

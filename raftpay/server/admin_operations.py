@@ -82,7 +82,7 @@ class AdminOperations:
         act = AuditEvent(call.caller.name, description, change)
         # Full disks must not keep an admin from revoking a token, or from adding members with larger ones.
         request = replace(
-            check_single_request(act, f"`{what}`"), is_urgent=change is None or isinstance(change, Access)
+            check_single_request(act, f"`{description}`"), is_urgent=change is None or isinstance(change, Access)
         )
         self._group_commit.submit(call, request, is_single=True)
 
@@ -109,18 +109,18 @@ class AdminOperations:
             change = setting_of(request.code, request.decimals)
         except AmountError as error:
             raise ProtocolError(f"code: {error}") from error
-        act = AuditEvent(call.caller.recorded_name, f"set_unit {asked.code} {asked.decimals}", change)
+        act = AuditEvent(call.caller.recorded_name, f"set_unit {request.code} {request.decimals}", change)
         self._group_commit.submit(call, check_single_request(act, "recording a unit's decimals"), is_single=True)
 
     def close_period(self, call: Call, request: ClosePeriodRequest) -> None:
         act = AuditEvent(
-            call.caller.recorded_name, f"close_period {asked.through}", close_period_setting(request.through)
+            call.caller.recorded_name, f"close_period {request.through}", close_period_setting(request.through)
         )
         self._group_commit.submit(call, check_single_request(act, "closing a period"), is_single=True)
 
     def set_day_offset(self, call: Call, request: DayOffsetRequest) -> None:
         act = AuditEvent(
-            call.caller.recorded_name, f"set_day_offset {asked.minutes}", day_offset_setting(request.minutes)
+            call.caller.recorded_name, f"set_day_offset {request.minutes}", day_offset_setting(request.minutes)
         )
         self._group_commit.submit(call, check_single_request(act, "an offset of the ledger's days"), is_single=True)
 
@@ -131,7 +131,7 @@ class AdminOperations:
         if request.name == call.caller.name:
             # The access list also limits a certificate of the same name.
             call.refuse(
-                FORBIDDEN, f"{asked.name} is your own name: it would be limited to this role for good. Use another"
+                FORBIDDEN, f"{request.name} is your own name: it would be limited to this role for good. Use another"
             )
             return
         if not operations_of(request.role) <= with_current_rights(call.caller, self._ledger.access).operations:
@@ -152,19 +152,19 @@ class AdminOperations:
         if "force" in request.extra and (accounts or request.role is not Role.PAYER):
             raise ProtocolError("extra: only a payer for all accounts can get the right to force, which can make money")
         entry = Access(request.name, role, request.token, accounts).without(*request.without).with_extra(*request.extra)
-        description = " without ".join((f"add_access {asked.name} {role} {accounts}".rstrip(), *entry.withheld))
+        description = " without ".join((f"add_access {request.name} {role} {accounts}".rstrip(), *entry.withheld))
         self._change_access(call, " with ".join((description, *entry.extra)), entry)
 
     def remove_access(self, call: Call, request: AccessName) -> None:
         if request.name == call.caller.name:
             # So at least one admin is left, who can do this.
-            call.refuse(FORBIDDEN, f"{asked.name} would lock itself out for good: do this as another admin")
+            call.refuse(FORBIDDEN, f"{request.name} would lock itself out for good: do this as another admin")
             return
         if not self._awaits_opening():
             self._group_commit.check_writable()
         elif not self._raft.is_ready:
             raise NotLeaderError(self._raft.leader)
-        self._change_access(call, f"remove_access {asked.name}", Access(request.name, ""))
+        self._change_access(call, f"remove_access {request.name}", Access(request.name, ""))
 
     def _change_access(self, call: Call, description: str, entry: Access) -> None:
         if complaint := name_complaint(entry.name):
@@ -218,18 +218,18 @@ class AdminOperations:
                 raise ProtocolError(f"{field}: {complaint}")
         in_file = self._config.nodes.get(request.name)
         if request.replaces and in_file is not None and in_file.peer != request.peer:
-            raise ProtocolError(f"name: the leader's cluster file has {asked.name} at {in_file.peer}. Use a new name")
+            raise ProtocolError(f"name: the leader's cluster file has {request.name} at {in_file.peer}. Use a new name")
         new = new_member(
             request.peer, request.client, is_spare=request.is_spare, zone=request.zone, replaces=request.replaces
         )
-        role = f" in place of {asked.replaces}" if request.replaces else " as a spare" if request.is_spare else ""
-        description = f"add_member {asked.name} {asked.peer} {asked.client}{role}"
+        role = f" in place of {request.replaces}" if request.replaces else " as a spare" if request.is_spare else ""
+        description = f"add_member {request.name} {request.peer} {request.client}{role}"
         self._change(call, description, lambda: self._raft.add_member(request.name, new))
 
     def remove_member(self, call: Call, request: MemberName) -> None:
         if complaint := name_complaint(request.name):
             raise ProtocolError(f"name: {complaint}")
-        self._change(call, f"remove_member {asked.name}", lambda: self._raft.remove_member(request.name))
+        self._change(call, f"remove_member {request.name}", lambda: self._raft.remove_member(request.name))
 
     def hand_over(self, call: Call, request: MemberName) -> None:
         if complaint := name_complaint(request.name):
@@ -242,7 +242,7 @@ class AdminOperations:
         if request.name == self._raft.options.name:
             call.answer(self._raft.term)
         else:
-            self._change(call, f"hand_over {asked.name}", lambda: self._raft.hand_over_to(request.name))
+            self._change(call, f"hand_over {request.name}", lambda: self._raft.hand_over_to(request.name))
 
     def finish_upgrade(self, call: Call) -> None:
         async def finish() -> int:
@@ -319,7 +319,7 @@ class AutomationOperations:
 
     def pause(self, call: Call, request: Pause) -> None:
         if not request.reason.isprintable():
-            raise ProtocolError(f"reason: found {asked.reason!r}, expected one line of printable text")
+            raise ProtocolError(f"reason: found {request.reason!r}, expected one line of printable text")
         act = pause_event(self._replica, request.seconds, by=call.caller.recorded_name, reason=request.reason)
         self._group_commit.submit(call, check_single_request(act, "`raftpay maintenance`"), is_single=True)
 

@@ -51,7 +51,7 @@ def strip_lineage(request: Request, lineage: int) -> Request:
     found, _, cursor = request.query.cursor.rpartition(_LINEAGE_END)
     if found != _lineage_text(lineage):
         raise CursorLost(
-            f"query.cursor: {asked.query.cursor!r} belongs to another lineage: the ledger was restored, so rows may "
+            f"query.cursor: {request.query.cursor!r} belongs to another lineage: the ledger was restored, so rows may "
             f"be missing. {RESTART_ADVICE}"
         )
     return replace(request, query=replace(request.query, cursor=cursor))

@@ -177,16 +177,16 @@ class RelayOperations:
 
     def steer(self, call: Call, request: SteerRelayRequest) -> None:
         key, record = self._find_endpoint(request.endpoint)
-        what, now = f"relay_{asked.action} {_id(key)}", self._table.now()
+        what, now = f"relay_{request.action} {_id(key)}", self._table.now()
         orders = replace(record.orders, time=max(now, record.orders.time + 1))
         if request.action == "skip":
-            what, orders = f"{what} {asked.event}", replace(orders, skips=self._skips(record, request.event))
+            what, orders = f"{what} {request.event}", replace(orders, skips=self._skips(record, request.event))
         elif request.action == "replay":
             if request.time > now:
-                raise ProtocolError(f"time: found {timestamp_of(asked.time)}, expected a time in the past")
+                raise ProtocolError(f"time: found {timestamp_of(request.time)}, expected a time in the past")
             is_due = orders.replay_time > record.progress.replayed
             since = min(request.time, orders.replay_from) if is_due else request.time
-            what, orders = f"{what} {timestamp_of(asked.time)}", RelayOrders(orders.time, (), orders.time, since)
+            what, orders = f"{what} {timestamp_of(request.time)}", RelayOrders(orders.time, (), orders.time, since)
         elif request.action == "forget" and record.is_held:
             raise ProtocolError(
                 f"endpoint: a relay serves {record.name}. Remove it from the relay's file, and restart the relay first"

@@ -285,7 +285,7 @@ class Service:
     def _state_digest(self, call: Call, request: protocol.DigestAt) -> None:
         applied = self._raft.applied_index
         if request.index is not None and applied < request.index:
-            call.refuse(UNAVAILABLE, f"this node has applied {applied}, not yet {asked.index}; ask again")
+            call.refuse(UNAVAILABLE, f"this node has applied {applied}, not yet {request.index}; ask again")
         else:
             self._submit_query(_digest, call, request)
 
