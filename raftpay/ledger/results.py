@@ -343,6 +343,9 @@ class SettingResult(Result):
         "That would change a closed period, which is never reopened: close only later days, and keep the day offset.")
 
 
+# fmt: on
+
+
 class MovedLeg(Struct, frozen=True, array_like=True, gc=False):
     """What one leg did. amount: what it moved, reserved or released, in minor units."""
 

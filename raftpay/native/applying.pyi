@@ -70,7 +70,7 @@ class TransferCommand:
     def __len__(self) -> int: ...
     @classmethod
     def read(
-        cls, payload: bytes, decode: Callable[[bytes], list[Any]], decode_whole: Callable[[bytes], Any]
+        cls, payload: bytes, decode: Callable[[bytes], list[Any]], decode_transaction: Callable[[bytes], Any]
     ) -> Self | None: ...
 
 class Engine:
@@ -79,8 +79,8 @@ class Engine:
         self,
         tables: Any,
         ask: Callable[..., list[int]],
-        ask_whole: Callable[..., tuple[int, bytes]],
-        is_recorded: tuple[bool, ...],
+        ask_transaction: Callable[..., tuple[int, bytes]],
+        spends_id: tuple[bool, ...],
     ) -> None: ...
     def ids_to_prefetch(self, command: TransferCommand) -> tuple[Texts, list[str]]: ...
     def release_due(self, time: int, count_max: int) -> None: ...

@@ -48,7 +48,7 @@ cdef inline int _check_open(Balances *of, Row *row) noexcept:
     return CREATED
 
 
-cdef inline int _check_room(Balances *of, Row *row, int64 amount) noexcept:
+cdef inline int _check_limits(Balances *of, Row *row, int64 amount) noexcept:
     cdef int32_t dr = row.debit, cr = row.credit
     cdef wide debits = <wide>of.debits_pending[dr] + of.debits_posted[dr] + amount
     cdef wide credits = <wide>of.credits_pending[cr] + of.credits_posted[cr] + amount
@@ -78,7 +78,7 @@ cdef int _check_post(Balances *of, Row *row, Row *hold) noexcept:
     if hold.flags & CLOSING and row.flags & FORCED:
         return ASK
     cdef int result = _check_open(of, row)
-    return result if result or row.amount <= hold.amount else _check_room(of, row, row.amount - hold.amount)
+    return result if result or row.amount <= hold.amount else _check_limits(of, row, row.amount - hold.amount)
 
 
 cdef int _check_adjustment(Balances *of, Row *row, Row *hold, int64 total) noexcept:
@@ -88,5 +88,5 @@ cdef int _check_adjustment(Balances *of, Row *row, Row *hold, int64 total) noexc
         return ASK
     row.flags, row.amount, row.hold_total = row.flags | VOID, hold.amount, captured + rest
     if rest > hold.amount:
-        return _check_open(of, row) or _check_room(of, row, rest - hold.amount)
+        return _check_open(of, row) or _check_limits(of, row, rest - hold.amount)
     return _check_open(of, row) if 0 < _expiry_of(hold) < _expiry_of(row) else CREATED

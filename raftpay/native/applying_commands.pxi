@@ -1,9 +1,9 @@
 # A log entry of transfers and transactions, read without an object for each. Part of applying.pyx.
 
-cdef struct Whole:
+cdef struct Transaction:
     # A Transaction of ledger/types.py. Its legs are the events [first, end). Unless it is_usual, Python decides.
     # conditions: a msgpack array, empty for none. reference: of its note.
-    Text id, metadata, conditions, reference, whole
+    Text id, metadata, conditions, reference, encoded
     Py_ssize_t first, end
     uint64 fingerprint
     bint is_usual
@@ -43,7 +43,7 @@ cdef Text _read_conditions(Log *log, bint *are_valid) noexcept:
     for _ in range(count):
         _read_condition(log, &condition)
         are_valid[0] &= condition.is_valid
-        if log.is_odd:
+        if log.is_unsupported:
             break
     return Text(start, log.at - start if count else 0)
 
@@ -93,17 +93,17 @@ cdef tuple _count_legs(Log log):
     cdef int flags = 0
     for _ in range(_read_array(&log)):
         _read_leg_head(&log, &fields, &legs)
-        for _ in range(0 if log.is_odd else legs):
+        for _ in range(0 if log.is_unsupported else legs):
             _read_event(&log, &event)
             _expect(&log, event.is_clean)
             flags |= _scanned_flags(&event)
         _expect(&log, fields < 3 or not _read_array(&log))
         metadata = _read_metadata(&log) if fields > 3 else Text(0, 0)
         _expect(&log, fields < 5 or not _read_text(&log).size)
-        if log.is_odd or (metadata.size and not _is_metadata(log.payload, metadata)):
+        if log.is_unsupported or (metadata.size and not _is_metadata(log.payload, metadata)):
             return 0, 0
         count += legs
-    return count if log.at == log.end and not log.is_odd else 0, flags
+    return count if log.at == log.end and not log.is_unsupported else 0, flags
 
 
 def pack_transactions(bytes transactions not None):
@@ -118,13 +118,13 @@ def pack_transactions(bytes transactions not None):
         _read_leg_head(&log, &fields, &legs)
         memcpy(to + size, log.payload + done, log.at - done)
         size += log.at - done
-        for _ in range(0 if log.is_odd else legs):
+        for _ in range(0 if log.is_unsupported else legs):
             size += _pack_event(&log, &event, to + size)
         done = log.at
         _read_conditions(&log, &are_valid)
         _read_metadata(&log)
         _read_text(&log)
-        if log.is_odd or fields != 5:
+        if log.is_unsupported or fields != 5:
             return None
     memcpy(to + size, log.payload + done, log.end - done)
     return made[: size + log.end - done]
@@ -149,20 +149,20 @@ cdef class TransferCommand:
     cdef list _callers
     cdef Text _last_caller
     cdef bytes _payload
-    cdef object _decode, _decode_whole
-    cdef bytearray _memory, _whole_memory, _made
+    cdef object _decode, _decode_transaction
+    cdef bytearray _memory, _transaction_memory, _made
     cdef Event *_events
-    cdef Whole *_wholes
-    cdef Py_ssize_t _size, _count, _whole_count, _made_size, _id_bytes, _reference_bytes, _target_bytes, _successors
+    cdef Transaction *_transactions
+    cdef Py_ssize_t _size, _count, _transaction_count, _made_size, _id_bytes, _reference_bytes, _target_bytes, _successors
 
     def __len__(self):
         return self._size
 
     @classmethod
-    def read(cls, bytes payload not None, decode, decode_whole):
+    def read(cls, bytes payload not None, decode, decode_transaction):
         """The command in a log entry (a version byte, then a Command); None if it is anything else, or corrupt."""
         cdef TransferCommand command = TransferCommand.__new__(TransferCommand)
-        command._payload, command._decode, command._decode_whole = payload, decode, decode_whole
+        command._payload, command._decode, command._decode_transaction = payload, decode, decode_transaction
         command.sizes, command.are_transactions, command._callers, command._memory = [], [], [], bytearray()
         try:
             return command if command._read() else None
@@ -174,7 +174,7 @@ cdef class TransferCommand:
         cdef Log log = Log(self._payload, 1, <uint32_t>size, not 0 < size <= PAYLOAD_BYTES_MAX)
         cdef int64 tag
         cdef uint32_t fields
-        if log.is_odd or _read_array(&log) != 2:
+        if log.is_unsupported or _read_array(&log) != 2:
             return False
         self.time = _read_number(&log)
         # No transfer's time overflows: there are fewer of them than bytes.
@@ -184,7 +184,7 @@ cdef class TransferCommand:
             tag = _read_number(&log)
             size = _read_array(&log)
             # A transfer has at least 5 bytes, so a false size cannot ask for much memory.
-            if log.is_odd or not 2 <= fields <= 3 or size > (log.end - log.at) // 5:
+            if log.is_unsupported or not 2 <= fields <= 3 or size > (log.end - log.at) // 5:
                 return False
             if tag == CREATE_TRANSFERS:
                 self._read_transfers(&log, size)
@@ -196,7 +196,7 @@ cdef class TransferCommand:
             self.sizes.append(size)
             self.are_transactions.append(tag == CREATE_TRANSACTIONS)
             self._read_caller(&log, fields > 2)
-        if not self._count or log.at != log.end or log.is_odd:
+        if not self._count or log.at != log.end or log.is_unsupported:
             return False
         if self._made_size:
             self._payload += memoryview(self._made)[: self._made_size]
@@ -220,7 +220,7 @@ cdef class TransferCommand:
         self._events = <Event *>PyByteArray_AS_STRING(self._memory)
         for place in range(self._count, self._count + size):
             _read_event(log, &self._events[place])
-            if log.is_odd:
+            if log.is_unsupported:
                 return 0
             if not self._events[place].is_clean:
                 self.decoded(place, place + 1)  # raises now, not when half of the command is applied
@@ -236,58 +236,58 @@ cdef class TransferCommand:
         return 0
 
     cdef int _read_transactions(self, Log *log, Py_ssize_t size) except -1:
-        cdef Whole *whole
+        cdef Transaction *txn
         cdef uint32_t fields, legs
         cdef Py_ssize_t made
         cdef bint is_clean
-        if self._whole_memory is None:
-            self._whole_memory = bytearray()
-        _make_room(self._whole_memory, (self._whole_count + size) * sizeof(Whole))
-        self._wholes = <Whole *>PyByteArray_AS_STRING(self._whole_memory)
+        if self._transaction_memory is None:
+            self._transaction_memory = bytearray()
+        _make_room(self._transaction_memory, (self._transaction_count + size) * sizeof(Transaction))
+        self._transactions = <Transaction *>PyByteArray_AS_STRING(self._transaction_memory)
         for _ in range(size):
-            whole = &self._wholes[self._whole_count]
-            whole.whole.start, whole.first = log.at, self._count
-            whole.id = _read_leg_head(log, &fields, &legs)
-            self._read_events(log, 0 if log.is_odd else legs)
-            is_clean, whole.reference = True, Text(0, 0)
-            whole.conditions = _read_conditions(log, &is_clean) if fields > 2 else Text(0, 0)
-            whole.metadata = _read_metadata(log) if fields > 3 else Text(0, 0)
+            txn = &self._transactions[self._transaction_count]
+            txn.encoded.start, txn.first = log.at, self._count
+            txn.id = _read_leg_head(log, &fields, &legs)
+            self._read_events(log, 0 if log.is_unsupported else legs)
+            is_clean, txn.reference = True, Text(0, 0)
+            txn.conditions = _read_conditions(log, &is_clean) if fields > 2 else Text(0, 0)
+            txn.metadata = _read_metadata(log) if fields > 3 else Text(0, 0)
             # A reversal needs rows that only Python can load.
             _expect(log, fields < 5 or not _read_text(log).size)
-            if log.is_odd:
+            if log.is_unsupported:
                 return 0
-            whole.end, whole.whole.size = self._count, log.at - whole.whole.start
-            is_clean = is_clean and (not whole.metadata.size or _is_metadata(log.payload, whole.metadata))
+            txn.end, txn.encoded.size = self._count, log.at - txn.encoded.start
+            is_clean = is_clean and (not txn.metadata.size or _is_metadata(log.payload, txn.metadata))
             if not is_clean:
-                self.decoded_whole(whole)  # raises now
-            whole.is_usual = is_clean and whole.id.size != 0
-            if whole.is_usual and whole.conditions.size:
-                made = _put_conditions(self._room(DETAILS_BYTES_MAX), log.payload, whole.conditions)
-                whole.reference = self._keep(log, made)
-            self._complete_legs(log, whole)
-            self._whole_count += 1
+                self.decoded_transaction(txn)  # raises now
+            txn.is_usual = is_clean and txn.id.size != 0
+            if txn.is_usual and txn.conditions.size:
+                made = _put_conditions(self._room(DETAILS_BYTES_MAX), log.payload, txn.conditions)
+                txn.reference = self._keep(log, made)
+            self._complete_legs(log, txn)
+            self._transaction_count += 1
         return 0
 
-    cdef int _complete_legs(self, Log *log, Whole *whole) except -1:
+    cdef int _complete_legs(self, Log *log, Transaction *txn) except -1:
         """As create_transactions.completed."""
         cdef Event *leg
         cdef Py_ssize_t place
-        cdef Text shared = whole.metadata
-        if whole.is_usual and shared.size:
-            whole.metadata = self._made_metadata(log, shared, Text(0, 0))
-            whole.is_usual = whole.metadata.size != 0
-        for place in range(whole.first, whole.end):
+        cdef Text shared = txn.metadata
+        if txn.is_usual and shared.size:
+            txn.metadata = self._made_metadata(log, shared, Text(0, 0))
+            txn.is_usual = txn.metadata.size != 0
+        for place in range(txn.first, txn.end):
             leg = &self._events[place]
             if not leg.id.size:
-                leg.id = self._made_id(log, whole.id, place - whole.first)
-            whole.is_usual &= leg.value_date == self._events[whole.first].value_date
-            if not whole.is_usual or leg.flags & LINKED or leg.id.size > ID_LENGTH_MAX:
+                leg.id = self._made_id(log, txn.id, place - txn.first)
+            txn.is_usual &= leg.value_date == self._events[txn.first].value_date
+            if not txn.is_usual or leg.flags & LINKED or leg.id.size > ID_LENGTH_MAX:
                 leg.is_usual = False
             elif leg.metadata.size:
                 self._store_metadata(log, leg, shared)
             else:
-                leg.metadata = whole.metadata
-            leg.flags |= LINKED if place + 1 < whole.end else 0
+                leg.metadata = txn.metadata
+            leg.flags |= LINKED if place + 1 < txn.end else 0
         return 0
 
     # Texts that are made while the entry is read.
@@ -340,9 +340,9 @@ cdef class TransferCommand:
             self._reference_bytes += event.reference.size
             self._target_bytes += event.target_id.size
             self._successors += event.flags & (KEEP_REST | ADJUST) != 0
-        for place in range(self._whole_count):
-            self._wholes[place].fingerprint = _fingerprint(self.span(self._wholes[place].id))
-            self._id_bytes += self._wholes[place].id.size
+        for place in range(self._transaction_count):
+            self._transactions[place].fingerprint = _fingerprint(self.span(self._transactions[place].id))
+            self._id_bytes += self._transactions[place].id.size
         return 0
 
     cdef inline Span span(self, Text text) noexcept:
@@ -353,12 +353,12 @@ cdef class TransferCommand:
 
     cdef list decoded(self, Py_ssize_t first, Py_ssize_t end):
         """The transfers [first, end) of one request."""
-        cdef Text last = self._events[end - 1].whole
+        cdef Text last = self._events[end - 1].encoded
         head = b"\xdd" + int(end - first).to_bytes(4, "big")
-        return self._decode(head + self._payload[self._events[first].whole.start : last.start + last.size])
+        return self._decode(head + self._payload[self._events[first].encoded.start : last.start + last.size])
 
-    cdef object decoded_whole(self, Whole *whole):
-        return self._decode_whole(self._payload[whole.whole.start : whole.whole.start + whole.whole.size])
+    cdef object decoded_transaction(self, Transaction *txn):
+        return self._decode_transaction(self._payload[txn.encoded.start : txn.encoded.start + txn.encoded.size])
 
 
 cdef inline int _make_room(bytearray memory, Py_ssize_t size) except -1:

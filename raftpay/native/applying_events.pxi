@@ -13,7 +13,7 @@ cdef struct Event:
     # is_clean: every field is within its limits, so the full decoder accepts it, too.
     # is_usual: moreover, it passes all checks of form and is no import.
     uint8_t is_clean, is_usual
-    Text whole
+    Text encoded
     uint64 fingerprint, debit_fingerprint, credit_fingerprint, target_fingerprint
     int32_t debit, credit  # account rows, UNKNOWN or UNNAMED
     int32_t likely_debit, likely_credit  # the same, or those of its target; only for loading memory ahead
@@ -22,7 +22,7 @@ cdef struct Event:
 cdef struct Log:
     const uint8_t *payload
     uint32_t at, end
-    bint is_odd  # Something was found that only the full decoder understands.
+    bint is_unsupported  # Something was found that only the full decoder understands.
 
 
 cdef inline Span _span(const uint8_t *payload, Text text) noexcept:
@@ -31,13 +31,13 @@ cdef inline Span _span(const uint8_t *payload, Text text) noexcept:
 
 cdef inline void _expect(Log *log, bint is_understood) noexcept:
     if not is_understood:
-        log.is_odd = True
+        log.is_unsupported = True
 
 
 cdef inline uint64 _read_big_endian(Log *log, uint32_t size) noexcept:
     cdef uint64 number = 0
     if log.end - log.at < size:
-        log.is_odd = True
+        log.is_unsupported = True
         return 0
     for _ in range(size):
         number = number << 8 | log.payload[log.at]
@@ -55,7 +55,7 @@ cdef inline int64 _read_number(Log *log) noexcept:
     if 0xD0 <= head <= 0xD3:
         sign = 1ULL << ((8 << (head - 0xD0)) - 1)
         return <int64>((_read_big_endian(log, 1 << (head - 0xD0)) ^ sign) - sign)
-    log.is_odd = True
+    log.is_unsupported = True
     return 0
 
 
@@ -66,7 +66,7 @@ cdef inline uint32_t _read_array(Log *log) noexcept:
         return head & 0x0F
     if head == 0xDC or head == 0xDD:
         return <uint32_t>_read_big_endian(log, 2 if head == 0xDC else 4)
-    log.is_odd = True
+    log.is_unsupported = True
     return 0
 
 
@@ -77,9 +77,9 @@ cdef inline Text _read_text(Log *log) noexcept:
     elif 0xD9 <= size <= 0xDB:
         size = _read_big_endian(log, 1 << (size - 0xD9))
     else:
-        log.is_odd = True
-    if log.is_odd or log.end - log.at < size:
-        log.is_odd = True
+        log.is_unsupported = True
+    if log.is_unsupported or log.end - log.at < size:
+        log.is_unsupported = True
         return Text(0, 0)
     log.at += <uint32_t>size
     return Text(log.at - <uint32_t>size, <uint32_t>size)
@@ -131,7 +131,7 @@ cdef inline Text _read_metadata(Log *log) noexcept:
     for _ in range(pairs):
         _read_text(log)
         _read_text(log)
-        if log.is_odd:
+        if log.is_unsupported:
             return Text(0, 0)
     return Text(start, log.at - start if pairs else 0)
 
@@ -182,7 +182,7 @@ cdef inline bint _skip_none(Log *log) noexcept:
 
 cdef inline int _read_event(Log *log, Event *event) except -1:
     """The fields are those of ledger/types.py, in their order; the last ones may be missing."""
-    event.whole.start = log.at
+    event.encoded.start = log.at
     cdef uint32_t fields = _read_array(log)
     _expect(log, 4 <= fields <= 13)
     event.id = _read_text(log)
@@ -200,7 +200,7 @@ cdef inline int _read_event(Log *log, Event *event) except -1:
     event.metadata = _read_metadata(log) if fields > 11 else Text(0, 0)
     cdef int day = _read_date(log) if fields > 12 and not _skip_none(log) else 0
     event.value_date = <uint16_t>day
-    event.code, event.flags, event.whole.size = <uint16_t>code, <uint16_t>flags, log.at - event.whole.start
+    event.code, event.flags, event.encoded.size = <uint16_t>code, <uint16_t>flags, log.at - event.encoded.start
     event.is_clean = (
         (is_none or event.amount >= 0)
         and code == event.code
@@ -266,7 +266,7 @@ cdef tuple _scan(Log log):
     cdef int flags = 0, last_flags = 0
     for _ in range(count):
         _read_event(&log, &event)
-        if log.is_odd or not event.is_clean:
+        if log.is_unsupported or not event.is_clean:
             return 0, 0, 0
         flags, last_flags = flags | _scanned_flags(&event), event.flags
     return count if log.at == log.end else 0, flags, last_flags
@@ -275,14 +275,14 @@ cdef tuple _scan(Log log):
 cdef inline uint32_t _pack_event(Log *log, Event *event, char *to) except? 0:
     """Copies the next one as logged.encode_events does. Returns its size."""
     _read_event(log, event)
-    _expect(log, not log.is_odd and event.is_clean and log.payload[event.whole.start] == 0x9D)
-    if log.is_odd:
+    _expect(log, not log.is_unsupported and event.is_clean and log.payload[event.encoded.start] == 0x9D)
+    if log.is_unsupported:
         return 0
     # None and {} take one byte.
     cdef uint32_t empty = 0 if event.value_date else 1 if event.metadata.size else 2
-    memcpy(to, log.payload + event.whole.start, event.whole.size - empty)
+    memcpy(to, log.payload + event.encoded.start, event.encoded.size - empty)
     to[0] = <char>(0x9D - empty)
-    return event.whole.size - empty
+    return event.encoded.size - empty
 
 
 def pack_transfers(bytes transfers not None):
@@ -295,7 +295,7 @@ def pack_transfers(bytes transfers not None):
     cdef Event event
     for _ in range(count):
         size += _pack_event(&log, &event, to + size)
-        if log.is_odd:
+        if log.is_unsupported:
             return None
         flags, last_flags = flags | event.flags, event.flags
-    return (made[:size], flags, last_flags) if log.at == log.end and not log.is_odd else None
+    return (made[:size], flags, last_flags) if log.at == log.end and not log.is_unsupported else None

@@ -116,7 +116,7 @@ cdef class View:
 
     cdef int reserve(self, TransferCommand command) except -1:
         # Without the spare cells, the columns of a full batch lie 64 KiB apart, and evict each other from the cache.
-        cdef Py_ssize_t count = command._count + command._whole_count + command._successors + SPARE_CELLS
+        cdef Py_ssize_t count = command._count + command._transaction_count + command._successors + SPARE_CELLS
         for column in self.numbers:
             _reserve(<array>column, count)
         self.ids.reserve(command._id_bytes)
@@ -455,16 +455,16 @@ cdef class Tables:
         row.flags, row.value_date = SUCCESSOR | row.flags & MAKER_ONLY | ending.flags & LINKED, 0
         return self._enter(&row, NULL, _fingerprint(row.id))
 
-    cdef int _note_transaction(self, TransferCommand command, Whole *whole, Span caller, int64 first) except -1:
+    cdef int _note_transaction(self, TransferCommand command, Transaction *txn, Span caller, int64 first) except -1:
         """Books.note for a transaction. first: the place of its first leg in the open block."""
         cdef Row row
-        row.id, row.metadata, row.caller = command.span(whole.id), command.span(whole.metadata), caller
-        row.reference = command.span(whole.reference)
+        row.id, row.metadata, row.caller = command.span(txn.id), command.span(txn.metadata), caller
+        row.reference = command.span(txn.reference)
         row.target_id = row.transaction_id = Span(NULL, 0)
         row.debit = row.credit = self._open.debits.data.as_ints[first]
         row.amount = row.target_amount = row.timeout_s = row.value_date = row.hold_total = row.expires_at = 0
         row.timestamp, row.code, row.flags, row.link = self._last_timestamp, TRANSACTION, NOTE, self._open.first + first
-        self._rows.put(whole.fingerprint, self._open.first + self._open.count())
+        self._rows.put(txn.fingerprint, self._open.first + self._open.count())
         self._noted += 1
         return self._open.append(&row)
 

@@ -14,8 +14,8 @@ cdef class Engine(Tables):
     _offset_minutes, _closed: the Calendar, once an event of the command _uses_cards.
     """
 
-    cdef object _ask, _ask_whole, _accounts
-    cdef tuple _is_recorded
+    cdef object _ask, _ask_transaction, _accounts
+    cdef tuple _spends_id
     cdef list _currencies, _names, _results, _receipts
     cdef bytearray _receipt
     cdef dict _failed_ids, _prefetched, _prefetched_newest
@@ -28,9 +28,9 @@ cdef class Engine(Tables):
     cdef bytes _caller
     cdef readonly int64 answered
 
-    def __init__(self, tables, ask, ask_whole, tuple is_recorded not None):
+    def __init__(self, tables, ask, ask_transaction, tuple spends_id not None):
         Tables.__init__(self, tables)
-        self._ask, self._ask_whole, self._is_recorded = ask, ask_whole, is_recorded
+        self._ask, self._ask_transaction, self._spends_id = ask, ask_transaction, spends_id
         self._names, self._receipt = tables.accounts.ids, bytearray(RECEIPT_BYTES_MAX)
         self._accounts, self._currencies = tables.accounts, tables.accounts.currencies
         self._failed_ids, self._prefetched = tables.failed_ids, tables.transfers.prefetched
@@ -54,9 +54,9 @@ cdef class Engine(Tables):
         for place in range(command._count):
             if command._events[place].id.size:
                 ids.add(command.span(command._events[place].id))
-        for place in range(command._whole_count):
-            if command._wholes[place].id.size:
-                ids.add(command.span(command._wholes[place].id))
+        for place in range(command._transaction_count):
+            if command._transactions[place].id.size:
+                ids.add(command.span(command._transactions[place].id))
         if not command._target_bytes:
             return ids, refunded_ids
         self._begin()
@@ -104,7 +104,7 @@ cdef class Engine(Tables):
     def create(self, TransferCommand command not None, int version):
         """Tries all events of the command. Returns a result number for each, and a receipt for each transaction."""
         cdef Py_ssize_t first = 0, done = 0, number, place, size
-        cdef Whole *whole = command._wholes
+        cdef Transaction *txn = command._transactions
         cdef list results = [CREATED] * command._size, receipts = []
         self._receipts = receipts
         self._command, self._version, self._results, self._next_prefetch = command, version, results, 0
@@ -112,16 +112,16 @@ cdef class Engine(Tables):
         self._find_accounts()
         self._begin()
         self._open.reserve(command)
-        self._rows.reserve(command._count + command._whole_count + command._successors)
+        self._rows.reserve(command._count + command._transaction_count + command._successors)
         self._name, self._uses_cards = None, False
         for number in range(len(command.sizes)):
             size = command.sizes[number]
             self._begin_request(command._callers[number])
             if command.are_transactions[number]:
                 for place in range(done, done + size):
-                    self._create_whole(whole, place)
-                    first = whole.end
-                    whole += 1
+                    self._create_transaction(txn, place)
+                    first = txn.end
+                    txn += 1
             else:
                 self._shift = done - first
                 self._create_request(first, first + size)
@@ -241,7 +241,7 @@ cdef class Engine(Tables):
             return self._try_repeated(first, end)
         for place in range(first, end):
             self._results[place + self._shift] = result if place == failed else LINKED_EVENT_FAILED
-        if self._is_recorded[result]:
+        if self._spends_id[result]:
             self._tables.record_failure(self._command.text(events[failed].id), result)
         return True
 
@@ -252,7 +252,7 @@ cdef class Engine(Tables):
         cdef Row found
         for place in range(first + 1, end):
             event = &self._command._events[place]
-            if not self._is_ours(event) or not self._find(event.fingerprint, self._command.span(event.id), &found):
+            if not self._is_supported(event) or not self._find(event.fingerprint, self._command.span(event.id), &found):
                 return False
             if not self._repeats(event, &found):
                 return False
@@ -262,83 +262,83 @@ cdef class Engine(Tables):
 
     # Transactions.
 
-    cdef int _create_whole(self, Whole *whole, Py_ssize_t place) except -1:
+    cdef int _create_transaction(self, Transaction *txn, Py_ssize_t place) except -1:
         """place: that of its result."""
-        cdef int result = self._try_whole(whole, self._command.time + place) if whole.is_usual else ASK
+        cdef int result = self._try_transaction(txn, self._command.time + place) if txn.is_usual else ASK
         if result != ASK:
             self._results[place] = result
-            self.answered += whole.end - whole.first
+            self.answered += txn.end - txn.first
             return 0
         self._end()
-        self._results[place], receipt = self._ask_whole(self._command.decoded_whole(whole), self._command.time + place)
+        self._results[place], receipt = self._ask_transaction(self._command.decoded_transaction(txn), self._command.time + place)
         self._receipts.append(receipt)
         return self._begin()
 
-    cdef int _try_whole(self, Whole *whole, int64 time) except -1:
+    cdef int _try_transaction(self, Transaction *txn, int64 time) except -1:
         """Adds its receipt and returns its result, or returns ASK with nothing done."""
         cdef Event *events = self._command._events
-        cdef Span id_ = self._command.span(whole.id)
+        cdef Span id_ = self._command.span(txn.id)
         cdef int64 last_timestamp = self._last_timestamp
-        cdef Py_ssize_t place, index = 0, done = whole.first, first = self._open.count()
+        cdef Py_ssize_t place, index = 0, done = txn.first, first = self._open.count()
         cdef char *room = PyByteArray_AS_STRING(self._receipt)
-        cdef int result = self._check_whole(whole)
+        cdef int result = self._check_transaction(txn)
         if result != CREATED:
             if result != ASK:
                 self._receipts.append(b"")
             return result
-        while done < whole.end and result == CREATED:
+        while done < txn.end and result == CREATED:
             if done >= self._next_prefetch:
                 self._prefetch(done)
             result = self._create(&events[done], time, id_)
             done += result == CREATED
-        index = done - whole.first
-        if result == CREATED and whole.conditions.size:
-            result = self._check_conditions(whole.conditions, &index)
+        index = done - txn.first
+        if result == CREATED and txn.conditions.size:
+            result = self._check_conditions(txn.conditions, &index)
         if result == CREATED:
             self._receipts.append(_receipt(room, self._open, first, self._names, &self._of))
-            self._note_transaction(self._command, whole, self._caller_span(), first)
+            self._note_transaction(self._command, txn, self._caller_span(), first)
             return CREATED
-        for place in range(done - 1, whole.first - 1, -1):
+        for place in range(done - 1, txn.first - 1, -1):
             self._roll_back(&events[place])
         self._last_timestamp = last_timestamp
         if result == ASK or result == EXISTS or result == ID_ALREADY_FAILED or self._is_limited:
             return ASK
-        self._tables.record_failure(self._command.text(whole.id), result, index + 1)
-        self._receipts.append(_refusal(room, result, index, done == whole.end))
+        self._tables.record_failure(self._command.text(txn.id), result, index + 1)
+        self._receipts.append(_refusal(room, result, index, done == txn.end))
         return result
 
-    cdef int _check_whole(self, Whole *whole) except -1:
+    cdef int _check_transaction(self, Transaction *txn) except -1:
         """CREATED if its id is new and its legs may be tried."""
         cdef Event *leg
         cdef Py_ssize_t place
         cdef Row note
-        for place in range(whole.first, whole.end):
+        for place in range(txn.first, txn.end):
             leg = &self._command._events[place]
-            if not self._is_ours(leg) or leg.fingerprint == whole.fingerprint:
+            if not self._is_supported(leg) or leg.fingerprint == txn.fingerprint:
                 return ASK
-        if self._find(whole.fingerprint, self._command.span(whole.id), &note):
-            return EXISTS if not self._is_limited and self._repeats_whole(whole, &note) else ASK
+        if self._find(txn.fingerprint, self._command.span(txn.id), &note):
+            return EXISTS if not self._is_limited and self._repeats_transaction(txn, &note) else ASK
         if self._failed_ids or self._prefetched:
-            id_ = self._command.text(whole.id)
+            id_ = self._command.text(txn.id)
             return ASK if id_ in self._prefetched else ID_ALREADY_FAILED if id_ in self._failed_ids else CREATED
         return CREATED
 
-    cdef bint _repeats_whole(self, Whole *whole, Row *note) except -1:
+    cdef bint _repeats_transaction(self, Transaction *txn, Row *note) except -1:
         """Whether TransactionCreator._compare is known to say EXISTS."""
         cdef Event *leg
         cdef Py_ssize_t index
         cdef Row found
-        if note.flags != NOTE or note.row - note.link != whole.end - whole.first:
+        if note.flags != NOTE or note.row - note.link != txn.end - txn.first:
             return False
-        for index in range(whole.end - whole.first):
-            leg = &self._command._events[whole.first + index]
+        for index in range(txn.end - txn.first):
+            leg = &self._command._events[txn.first + index]
             if not self._find(leg.fingerprint, self._command.span(leg.id), &found) or found.row != note.link + index:
                 return False
             found.transaction_id.size = 0
             if not self._repeats(leg, &found):
                 return False
-        return _is_same(note.reference, self._command.span(whole.reference)) and _is_same(
-            note.metadata, self._command.span(whole.metadata)
+        return _is_same(note.reference, self._command.span(txn.reference)) and _is_same(
+            note.metadata, self._command.span(txn.metadata)
         )
 
     cdef int _check_conditions(self, Text conditions, Py_ssize_t *index) except -1:
@@ -370,7 +370,7 @@ cdef class Engine(Tables):
 
     # One transfer. The checks are in the order of the results.
 
-    cdef inline bint _is_ours(self, Event *event) noexcept:
+    cdef inline bint _is_supported(self, Event *event) noexcept:
         """Version 1 has other rules for targets, and for overflows, which Python handles anyway."""
         if self._version < 5 and (event.flags & CARD_FLAGS or event.value_date):
             return False
@@ -382,7 +382,7 @@ cdef class Engine(Tables):
         """Enters the transfer or leg, or returns why not, or ASK."""
         cdef Row row, target
         cdef int result
-        if not self._is_ours(event):
+        if not self._is_supported(event):
             return ASK
         if self._find(event.fingerprint, self._command.span(event.id), &row):
             return EXISTS if self._repeats(event, &row) else ASK
@@ -476,7 +476,7 @@ cdef class Engine(Tables):
             return ASK
         if row.flags & BALANCING:
             _balance(&self._of, row)
-        return _check_open(&self._of, row) or _check_room(&self._of, row, row.amount)
+        return _check_open(&self._of, row) or _check_limits(&self._of, row, row.amount)
 
     cdef int _check_targeted(self, Event *event, Row *row, Row *target) except -1:
         """A post, void, adjustment or reversal. Fills in the row what the event leaves to its target."""
@@ -501,7 +501,7 @@ cdef class Engine(Tables):
             return ASK
         if row.amount and row.amount > target.amount - <int64>self._reversed.of(target.row):
             return EXCEEDS_REVERSIBLE_AMOUNT
-        return _check_open(&self._of, row) or _check_room(&self._of, row, row.amount)
+        return _check_open(&self._of, row) or _check_limits(&self._of, row, row.amount)
 
     cdef inline int _check_settlement(self, Event *event, Row *row, Row *target) except -1:
         row.debit, row.credit = target.debit, target.credit

@@ -22,11 +22,11 @@ trial_number: Annotated[int, Column("trial_numbers", INT64, since={COMMAND_VERSI
 
 
 def copy_with_new_fields(folder: Path) -> None:
-    """The package, with two more fields in Movement and no other change."""
+    """The package, with two more fields in LedgerRow and no other change."""
     shutil.copytree(Path(raftpay.__file__).parent, folder / "raftpay")
     row = folder / "raftpay" / "ledger" / "ledger/row.py"
     tree = ast.parse(row.read_text())
-    (movement,) = (node for node in tree.body if isinstance(node, ast.ClassDef) and node.name == "Movement")
+    (movement,) = (node for node in tree.body if isinstance(node, ast.ClassDef) and node.name == "LedgerRow")
     movement.body += ast.parse(NEW_FIELDS).body
     row.write_text(ast.unparse(tree))
     shutil.copy(next_release.__file__, folder)

@@ -11,9 +11,9 @@ from raftpay.ledger.types import TIME_MAX
 
 # What a rolled back chain may leave behind, for it changes no answer: the order in the heap of deadlines,
 # the string objects of currencies, and whether a search has to look twice.
-WITHOUT_MEANING = {"pendings.deadlines", "accounts.shared_currencies", "transfers.is_overtaken"}
+WITHOUT_MEANING = {"pendings.deadlines", "accounts.shared_currencies", "transfers.is_out_of_order"}
 # "names" has what "rows" has, and the endings of a block follow from its rows.
-ELSEWHERE = {"_accounts", "_transfers", "blocks", "names", "open", "remains", "_endings", "endings_known"}
+ELSEWHERE = {"_accounts", "_transfers", "blocks", "names", "open", "retained", "_endings", "endings_known"}
 ELSEWHERE |= {"_reversals", "reversals_known", "empty_holds"}
 
 
@@ -29,7 +29,7 @@ def contents(state: LedgerTables) -> dict[str, Any]:
     cells["due"] = state.pendings.deadlines.due(TIME_MAX)
     cells["empty_holds"] = dict(state.pendings.empty_holds)
     reversed_refunds, first = state.transfers.reversed_amounts.reversed_refunds, state.transfers.firsts[0]
-    cells["taken_back"] = {row: amount for row, amount in reversed_refunds.items() if amount and row >= first}
+    cells["reversed_refunds"] = {row: amount for row, amount in reversed_refunds.items() if amount and row >= first}
     for name, table in tables.items():
         for column in (slot for kind in type(table).__mro__[:-1] for slot in kind.__slots__):
             if f"{name}.{column}" not in WITHOUT_MEANING and column not in ELSEWHERE:

@@ -50,166 +50,166 @@ def dated(id_, day):
 
 
 def at_midnight():
-    state = SealingLedger(5)
-    state.apply(Command(MIDNIGHT, []))
-    return state
+    bank = SealingLedger(5)
+    bank.apply(Command(MIDNIGHT, []))
+    return bank
 
 
-def acts(state, *changes):
-    return state.send(*(AuditEvent("eve", "period change", change) for change in changes))
+def acts(bank, *changes):
+    return bank.send(*(AuditEvent("eve", "period change", change) for change in changes))
 
 
-def replayed(state, *events):
+def replayed(bank, *events):
     steps = [Step(CreateTransfers([event], "till")) for event in events]
-    return state.ledger.apply(Command(state.time + 1, [ReplaySteps(steps, TIME_MAX, "eve")]), version=state.version)[
+    return bank.ledger.apply(Command(bank.time + 1, [ReplaySteps(steps, TIME_MAX, "eve")]), version=bank.version)[
         0
     ].results
 
 
 def test_a_closed_period_takes_nothing_but_retries():
-    state = at_midnight()
+    bank = at_midnight()
     imported = Transfer("i", "bank", "shop", 1, flags=F.IMPORTED, timestamp=MIDNIGHT - 1)
     account = Account("old", "EUR", flags=AccountFlag.IMPORTED, timestamp=MIDNIGHT - 1)
     early = replace(imported, id="early", timestamp=MIDNIGHT - 9, value_date=NOV_30)
-    assert state.pay(early) == ["created"]
+    assert bank.pay(early) == ["created"]
 
     closings = map(days.close_period_setting, (DEC_1, NOV_30, NOV_30, date(2026, 11, 29)))
-    assert acts(state, *closings) == ["day_not_over", "done", "done", "period_closed"]
-    state.restore(state.snapshot())
+    assert acts(bank, *closings) == ["day_not_over", "done", "done", "period_closed"]
+    bank.restore(bank.snapshot())
 
     regress = "imported_event_timestamp_must_not_regress"
-    assert state.pay(early, imported, replace(imported, value_date=NOV_30)) == ["exists", regress, "period_closed"]
-    assert state.send(CreateAccounts([account])) == [regress]
-    assert replayed(state, imported, dated("lost", NOV_30)) == [0, 0]
-    assert state.pay(dated("t", NOV_30), on("early", "r", F.REVERSAL)) == ["period_closed", "created"]
-    later = state.ledger.lookup_transfers(["i", "lost", "r"])
+    assert bank.pay(early, imported, replace(imported, value_date=NOV_30)) == ["exists", regress, "period_closed"]
+    assert bank.send(CreateAccounts([account])) == [regress]
+    assert replayed(bank, imported, dated("lost", NOV_30)) == [0, 0]
+    assert bank.pay(dated("t", NOV_30), on("early", "r", F.REVERSAL)) == ["period_closed", "created"]
+    later = bank.ledger.lookup_transfers(["i", "lost", "r"])
     assert [(one.value_date, one.timestamp > MIDNIGHT) for one in later] == [(None, True)] * 3
 
 
 def test_the_value_date_is_checked_after_the_form_and_before_the_funds():
-    state, late = at_midnight(), Transfer("late", "ann", "shop", 500, value_date=NOV_30)
-    acts(state, days.close_period_setting(NOV_30))
+    bank, late = at_midnight(), Transfer("late", "ann", "shop", 500, value_date=NOV_30)
+    acts(bank, days.close_period_setting(NOV_30))
 
-    results = state.pay(replace(late, code=-1), late, replace(late, value_date=None), late)
+    results = bank.pay(replace(late, code=-1), late, replace(late, value_date=None), late)
 
     assert results == ["code_invalid", "period_closed", "exceeds_credits", "id_already_failed"]
 
 
 def test_days_begin_at_the_offset_which_the_first_close_fixes():
-    state = at_midnight()
+    bank = at_midnight()
 
-    assert acts(state, days.day_offset_setting(-300), days.close_period_setting(NOV_30)) == ["done", "day_not_over"]
-    assert state.pay(dated("t", DEC_1)) == ["value_date_out_of_range"]
-    assert acts(state, days.close_period_setting(date(2026, 11, 29)), days.day_offset_setting(0)) == [
+    assert acts(bank, days.day_offset_setting(-300), days.close_period_setting(NOV_30)) == ["done", "day_not_over"]
+    assert bank.pay(dated("t", DEC_1)) == ["value_date_out_of_range"]
+    assert acts(bank, days.close_period_setting(date(2026, 11, 29)), days.day_offset_setting(0)) == [
         "done",
         "period_closed",
     ]
-    state.apply(Command(MIDNIGHT + DAY, []))
-    assert state.pay(dated("t", DEC_1), dated("u", DEC_1)) == ["id_already_failed", "created"]
+    bank.apply(Command(MIDNIGHT + DAY, []))
+    assert bank.pay(dated("t", DEC_1), dated("u", DEC_1)) == ["id_already_failed", "created"]
 
 
 def test_a_value_date_is_compared_shared_by_legs_and_told_but_funds_are_judged_now():
-    state = at_midnight()
+    bank = at_midnight()
     spend = Transfer("t", "ann", "shop", 600, value_date=NOV_30)
-    assert state.pay(Transfer("top", "bank", "ann", 500), spend) == ["created"] * 2
+    assert bank.pay(Transfer("top", "bank", "ann", 500), spend) == ["created"] * 2
 
-    again = state.pay(spend, replace(spend, value_date=None), replace(spend, value_date=NOV_30 - timedelta(1)))
+    again = bank.pay(spend, replace(spend, value_date=None), replace(spend, value_date=NOV_30 - timedelta(1)))
 
     assert again == ["exists", "exists", "exists_with_different_value_date"]
-    assert state.transact(Transaction("x", [dated("", NOV_30), dated("", None)]))[0] == "legs_invalid"
-    assert read(state.ledger)[-1].transfer.value_date == NOV_30
+    assert bank.transact(Transaction("x", [dated("", NOV_30), dated("", None)]))[0] == "legs_invalid"
+    assert read(bank.ledger)[-1].transfer.value_date == NOV_30
 
 
 def test_an_ordinary_record_has_no_new_field_in_a_page_and_equals_its_lookup():
-    state = SealingLedger(5)
-    state.pay(dated("t", None))
+    bank = SealingLedger(5)
+    bank.pay(dated("t", None))
 
-    (listed,) = state.ledger.account_transfers(AccountQuery("shop")).items
+    (listed,) = bank.ledger.account_transfers(AccountQuery("shop")).items
 
     assert list(msgspec.to_builtins(listed))[-3:] == ["metadata", "by", "transaction_id"]
-    assert [listed] == state.ledger.lookup_transfers(["t"])
+    assert [listed] == bank.ledger.lookup_transfers(["t"])
 
 
 def test_new_flags_need_version_5_and_bar_the_way_back():
-    state, raised = SealingLedger(4), on("h", "a", F.ADJUST, 60)
-    assert state.pay(HOLD, raised) == ["created", "reserved_flag"]
-    state.version = 5
-    assert (state.pay(dated("t", None)), state.ledger.version_min) == (["created"], 4)
+    bank, raised = SealingLedger(4), on("h", "a", F.ADJUST, 60)
+    assert bank.pay(HOLD, raised) == ["created", "reserved_flag"]
+    bank.version = 5
+    assert (bank.pay(dated("t", None)), bank.ledger.version_min) == (["created"], 4)
 
-    assert (state.pay(raised), state.ledger.version_min) == (["created"], 5)
+    assert (bank.pay(raised), bank.ledger.version_min) == (["created"], 5)
 
 
 def test_successors_keep_their_maker_and_only_the_payer_makes_a_hold_grow():
-    state = SealingLedger(5)
-    state.send(AuditEvent("eve", "grant shop", Access("shop", "payer", b"t", "shop")))
-    state.pay(HOLD, replace(HOLD, id="own", flags=F.PENDING | F.MAKER_ONLY), on("own", "p", PART, 1))
+    bank = SealingLedger(5)
+    bank.send(AuditEvent("eve", "grant shop", Access("shop", "payer", b"t", "shop")))
+    bank.pay(HOLD, replace(HOLD, id="own", flags=F.PENDING | F.MAKER_ONLY), on("own", "p", PART, 1))
     steps = [on("h", "1", PART, 5), on("h", "2", F.ADJUST, 40, timeout_s=500)]
     beyond = [on("h", "3", F.ADJUST, 41), on("h", "4", F.ADJUST, timeout_s=600), on("own", "5", PART, 1)]
 
-    assert state.send(CreateTransfers(steps + beyond, "shop")) == ["created"] * 2 + ["target_not_permitted"] * 3
-    assert [one.by for one in state.ledger.lookup_transfers(["2", "h 2"])] == ["shop", "till"]
+    assert bank.send(CreateTransfers(steps + beyond, "shop")) == ["created"] * 2 + ["target_not_permitted"] * 3
+    assert [one.by for one in bank.ledger.lookup_transfers(["2", "h 2"])] == ["shop", "till"]
 
 
 def test_reversing_a_capture_keeps_the_rest_and_a_captured_hold_is_not_undone():
-    state, capture = SealingLedger(5), Transaction("c", [on("x/0", "", PART, 20), Transfer("", "shop", "bank", 1)])
-    state.transact(Transaction("x", [replace(HOLD, id="")]))
-    _, receipt = state.transact(capture)
+    bank, capture = SealingLedger(5), Transaction("c", [on("x/0", "", PART, 20), Transfer("", "shop", "bank", 1)])
+    bank.transact(Transaction("x", [replace(HOLD, id="")]))
+    _, receipt = bank.transact(capture)
 
-    assert state.transact(capture) == ("exists", receipt)
+    assert bank.transact(capture) == ("exists", receipt)
     assert [leg.id for leg in receipt.legs] == ["c/0", "c/1"]
-    assert state.transact(Transaction("r1", reverses="c"))[0] == "created"
-    assert state.transact(Transaction("r2", reverses="x"))[0] == "pending_transfer_already_posted"
-    assert state.ledger.lookup_transactions(["x"])[0].legs[0].remaining == 30
+    assert bank.transact(Transaction("r1", reverses="c"))[0] == "created"
+    assert bank.transact(Transaction("r2", reverses="x"))[0] == "pending_transfer_already_posted"
+    assert bank.ledger.lookup_transactions(["x"])[0].legs[0].remaining == 30
 
 
 @pytest.mark.parametrize("parts", [1, 2, 11])
 def test_a_hold_with_the_longest_id_goes_on_and_stays_ended_in_sealed_files(parts, monkeypatch):
     monkeypatch.setattr("tests.ledger.test_transactions.SealedInMemory", OnDisk)
-    state, id_ = SealingLedger(5), "h" * 64
+    bank, id_ = SealingLedger(5), "h" * 64
     # The others keep its first row in memory for longer than its last.
-    state.pay(*(replace(HOLD, id=name, amount=20) for name in (id_, "other", "third")))
-    state.send()
+    bank.pay(*(replace(HOLD, id=name, amount=20) for name in (id_, "other", "third")))
+    bank.send()
     for number in range(parts):
-        assert state.pay(on(id_, f"p{number}", PART, 1)) == ["created"]
-    assert state.ledger.open_holds(HoldsQuery("ann")).items[-1].remaining == 20 - parts
-    state.pay(on(id_, "v", F.VOID_PENDING))
+        assert bank.pay(on(id_, f"p{number}", PART, 1)) == ["created"]
+    assert bank.ledger.open_holds(HoldsQuery("ann")).items[-1].remaining == 20 - parts
+    bank.pay(on(id_, "v", F.VOID_PENDING))
 
     for _ in range(2):
         for _ in range(3):
-            state.send()
-        again = Command(state.time + 1, [CreateTransfers([on(id_, "p0", PART, 1), on(id_, "late", PART, 1)])])
-        (answer,) = state.ledger.apply(read_command(b"\5" + msgspec.msgpack.encode(again)))
+            bank.send()
+        again = Command(bank.time + 1, [CreateTransfers([on(id_, "p0", PART, 1), on(id_, "late", PART, 1)])])
+        (answer,) = bank.ledger.apply(read_command(b"\5" + msgspec.msgpack.encode(again)))
         assert answer.results == [R.EXISTS, R.PENDING_TRANSFER_ALREADY_VOIDED]
-        hold = state.state.lookup_transfer(id_)
+        hold = bank.state.lookup_transfer(id_)
         assert (hold.pending_status, hold.captured, hold.remaining) == ("voided", parts, 0)
-        assert state.state.account_transfers(AccountQuery("ann"))[-1].target_id == f"{id_} {parts}"
-        state.restore(state.snapshot())
+        assert bank.state.account_transfers(AccountQuery("ann"))[-1].target_id == f"{id_} {parts}"
+        bank.restore(bank.snapshot())
 
 
 def test_a_capture_and_a_listing_read_no_more_after_many_captures(monkeypatch):
-    state, asked, counts = SealingLedger(5), [], []
-    state.pay(HOLD)
-    find = state.sealed.find
-    monkeypatch.setattr(state.sealed, "find", lambda ids: asked.extend(ids) or find(ids))
+    bank, asked, counts = SealingLedger(5), [], []
+    bank.pay(HOLD)
+    find = bank.sealed.find
+    monkeypatch.setattr(bank.sealed, "find", lambda ids: asked.extend(ids) or find(ids))
 
     for number in range(40):
-        state.pay(on("h", f"p{number}", PART, 1))
-        assert state.ledger.open_holds(HoldsQuery()).items[0].captured == number + 1
+        bank.pay(on("h", f"p{number}", PART, 1))
+        assert bank.ledger.open_holds(HoldsQuery()).items[0].captured == number + 1
         counts.append(len([id_ for id_ in asked if id_.startswith("h")]))
         asked.clear()
 
     assert max(counts) == 2
-    assert len(state.ledger._tables.transfers.rows) < 10
+    assert len(bank.ledger._tables.transfers.rows) < 10
 
 
 def test_a_lost_capture_comes_back_although_its_hold_expired_before_the_raise():
-    state = SealingLedger(5)
-    state.pay(replace(HOLD, timeout_s=1))
-    state.send()
+    bank = SealingLedger(5)
+    bank.pay(replace(HOLD, timeout_s=1))
+    bank.send()
     capture = Transfer("p", "ann", "shop", 70, flags=PART, target_id="h")
 
-    assert replayed(state, on("h", "a", F.ADJUST, 90, timeout_s=60), capture) == [0, 0]
-    assert state.state.lookup_account("ann").available == 30
+    assert replayed(bank, on("h", "a", F.ADJUST, 90, timeout_s=60), capture) == [0, 0]
+    assert bank.state.lookup_account("ann").available == 30
 
 
 @pytest.mark.parametrize("seed", range(2))

@@ -25,94 +25,94 @@ WON = on("dispute", "won", F.REVERSAL)
 REST = on("order", "rest", F.REVERSAL | F.TAKE_REST)
 
 
-def refunded(state, id_="order"):
-    return state.state.lookup_transfer(id_).refunded
+def refunded(bank, id_="order"):
+    return bank.state.lookup_transfer(id_).refunded
 
 
-def restart(state):
+def restart(bank):
     """Let all rows leave memory, and go on from a snapshot."""
     for _ in range(3):
-        state.send()
-    state.restore(state.snapshot())
+        bank.send()
+    bank.restore(bank.snapshot())
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize(("before", "after", "rest"), [(3, 6, 100), (5, 6, 100), (6, 6, 100), (5, 5, 60)])
 def test_a_refund_that_was_reversed_under_any_version_can_be_made_again(before, after, rest, is_restarted):
-    state = SealingLedger(before)
-    assert state.pay(ORDER, DISPUTE, WON) == ["created"] * 3
+    bank = SealingLedger(before)
+    assert bank.pay(ORDER, DISPUTE, WON) == ["created"] * 3
     if is_restarted:
-        restart(state)
-    state.version = after
+        restart(bank)
+    bank.version = after
 
-    assert state.pay(REST) == ["created"]
+    assert bank.pay(REST) == ["created"]
 
-    assert state.state.lookup_transfer("rest").amount == refunded(state) == rest
-    assert state.ledger.version_min == after
-    assert state.pay(on("rest", "again", F.REVERSAL), REST) == ["created", "exists"]
+    assert bank.state.lookup_transfer("rest").amount == refunded(bank) == rest
+    assert bank.ledger.version_min == after
+    assert bank.pay(on("rest", "again", F.REVERSAL), REST) == ["created", "exists"]
 
 
 @pytest.mark.parametrize("is_sealed", [False, True])
 def test_a_partial_refund_after_a_reversed_one_does_not_pass_for_the_rest(is_sealed):
-    state = SealingLedger(6)
-    state.sealed = OnDisk()
-    state.restore(state.snapshot())
-    state.pay(ORDER, replace(DISPUTE, amount=100), WON, part := on("order", "part", F.REVERSAL, 10))
+    bank = SealingLedger(6)
+    bank.sealed = OnDisk()
+    bank.restore(bank.snapshot())
+    bank.pay(ORDER, replace(DISPUTE, amount=100), WON, part := on("order", "part", F.REVERSAL, 10))
     if is_sealed:
-        restart(state)
+        restart(bank)
 
-    assert state.pay(replace(REST, id="part"), part, REST) == ["exists_with_different_amount", "exists", "created"]
-    assert state.pay(on("part", "back", F.REVERSAL), REST) == ["created", "exists"]
+    assert bank.pay(replace(REST, id="part"), part, REST) == ["exists_with_different_amount", "exists", "created"]
+    assert bank.pay(on("part", "back", F.REVERSAL), REST) == ["created", "exists"]
 
 
 def test_reversing_a_transaction_cannot_refund_a_payment_twice():
-    state = SealingLedger(6)
-    state.pay(ORDER, DISPUTE)
-    state.transact(Transaction("x", [WON]))
-    state.pay(REST)
-    restart(state)
+    bank = SealingLedger(6)
+    bank.pay(ORDER, DISPUTE)
+    bank.transact(Transaction("x", [WON]))
+    bank.pay(REST)
+    restart(bank)
 
-    assert state.transact(Transaction("y", reverses="x"))[0] == "exceeds_reversible_amount"
+    assert bank.transact(Transaction("y", reverses="x"))[0] == "exceeds_reversible_amount"
 
 
 def test_all_refunds_of_a_payment_are_read_from_sealed_files():
-    state = SealingLedger(6)
-    state.sealed = OnDisk()
-    state.restore(state.snapshot())
+    bank = SealingLedger(6)
+    bank.sealed = OnDisk()
+    bank.restore(bank.snapshot())
     parts = [on("order", f"part{number}", F.REVERSAL, 1) for number in range(600)]
-    state.pay(replace(ORDER, amount=600), *parts)
-    state.pay(*(on(part.id, f"won-{part.id}", F.REVERSAL) for part in parts[1::2]))
-    restart(state)
-    assert refunded(state) == 300
-    restart(state)
+    bank.pay(replace(ORDER, amount=600), *parts)
+    bank.pay(*(on(part.id, f"won-{part.id}", F.REVERSAL) for part in parts[1::2]))
+    restart(bank)
+    assert refunded(bank) == 300
+    restart(bank)
 
-    assert state.pay(REST, on("won-part599", "lost", F.REVERSAL)) == ["created", "exceeds_reversible_amount"]
-    assert refunded(state) == 600
+    assert bank.pay(REST, on("won-part599", "lost", F.REVERSAL)) == ["created", "exceeds_reversible_amount"]
+    assert refunded(bank) == 600
 
 
 def test_a_lookup_that_a_reversal_overtakes_leaves_no_stale_figure():
-    state = SealingLedger(6)
-    state.pay(ORDER, DISPUTE)
-    restart(state)
-    slices = len(list(state.ledger.queries.lookup_transfers(["order"])))
-    restart(state)
-    lookup = state.ledger.queries.lookup_transfers(["order"])
+    bank = SealingLedger(6)
+    bank.pay(ORDER, DISPUTE)
+    restart(bank)
+    slices = len(list(bank.ledger.queries.lookup_transfers(["order"])))
+    restart(bank)
+    lookup = bank.ledger.queries.lookup_transfers(["order"])
     for _ in range(slices):
         next(lookup)
 
-    state.pay(WON)
+    bank.pay(WON)
 
-    assert (run_slices(lookup)[0].refunded, refunded(state)) == (40, 0)
+    assert (run_slices(lookup)[0].refunded, refunded(bank)) == (40, 0)
 
 
 def test_levels_beyond_the_limit_are_accepted_and_can_only_overstate_a_refund():
-    state, target = SealingLedger(6), "order"
-    state.pay(ORDER)
+    bank, target = SealingLedger(6), "order"
+    bank.pay(ORDER)
     for level in range(1, LEVELS_MAX + 4):
-        assert state.pay(on(target, f"r{level}", F.REVERSAL)) == ["created"]
-        target, before = f"r{level}", refunded(state)
-        restart(state)
-        assert before == refunded(state) == (100 if level % 2 or level > LEVELS_MAX else 0)
+        assert bank.pay(on(target, f"r{level}", F.REVERSAL)) == ["created"]
+        target, before = f"r{level}", refunded(bank)
+        restart(bank)
+        assert before == refunded(bank) == (100 if level % 2 or level > LEVELS_MAX else 0)
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -145,33 +145,33 @@ def test_net_refunds_do_not_depend_on_what_is_in_memory(seed, monkeypatch):
 
 @pytest.mark.parametrize(("version", "early"), [(5, "created"), (6, "value_date_out_of_range")])
 def test_a_reversal_does_not_count_before_its_target(version, early):
-    state = at_midnight()
-    state.version = version
-    state.pay(dated("today", None), dated("earlier", NOV_30))
+    bank = at_midnight()
+    bank.version = version
+    bank.pay(dated("today", None), dated("earlier", NOV_30))
 
     def refund(target, day):
-        return state.pay(on(target, f"{target}-{day}", F.REVERSAL, 1, value_date=day))[0]
+        return bank.pay(on(target, f"{target}-{day}", F.REVERSAL, 1, value_date=day))[0]
 
     assert [refund("today", NOV_30), refund("earlier", NOV_30.replace(day=29))] == [early] * 2
     assert [refund("today", DEC_1), refund("earlier", NOV_30)] == ["created"] * 2
-    assert replayed(state, on("today", "lost", F.REVERSAL, 1, value_date=NOV_30)) == [0]
-    assert state.state.lookup_transfer("lost").value_date == (NOV_30 if version == 5 else None)
-    assert acts(state, days.day_offset_setting(-60)) == ["done"]
-    assert state.pay(on("today", "west", F.REVERSAL, 1, value_date=NOV_30)) == ["created"]
+    assert replayed(bank, on("today", "lost", F.REVERSAL, 1, value_date=NOV_30)) == [0]
+    assert bank.state.lookup_transfer("lost").value_date == (NOV_30 if version == 5 else None)
+    assert acts(bank, days.day_offset_setting(-60)) == ["done"]
+    assert bank.pay(on("today", "west", F.REVERSAL, 1, value_date=NOV_30)) == ["created"]
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize("account", ["ann", "shop"])
 def test_an_open_hold_that_reserves_nothing_keeps_both_its_accounts_from_closing(account, is_restarted):
-    state = SealingLedger(5)
-    state.pay(Transfer("top", "bank", "ann", 90), HOLD, on("h", "night", PART, 20), on("h", "bill", F.ADJUST, 20))
+    bank = SealingLedger(5)
+    bank.pay(Transfer("top", "bank", "ann", 90), HOLD, on("h", "night", PART, 20), on("h", "bill", F.ADJUST, 20))
     if is_restarted:
-        restart(state)
-    state.version = 6
+        restart(bank)
+    bank.version = 6
 
     def close(id_):
-        return state.transact(Transaction(id_, closing_legs(id_, account_id=account, credit_account="bank")))[0]
+        return bank.transact(Transaction(id_, closing_legs(id_, account_id=account, credit_account="bank")))[0]
 
     assert close("first") == "account_not_empty"
-    assert state.pay(on("h", "void", F.VOID_PENDING)) == ["created"]
+    assert bank.pay(on("h", "void", F.VOID_PENDING)) == ["created"]
     assert close("second") == "created"

@@ -112,7 +112,7 @@ def test_balances_that_do_not_follow_from_the_transfers_are_refused() -> None:
         (lambda snapshot: with_head(snapshot, fold=HasherState(folded=ACCOUNTS + 1)), "its digest covers"),
         (lambda snapshot: with_head(snapshot, pendings=7), "its head says"),
         (lambda snapshot: with_head(snapshot, accounts=ACCOUNTS + 1), f"its head says {ACCOUNTS + 1}"),
-        (lambda snapshot: with_head(snapshot, boundaries=[]), "first cut"),
+        (lambda snapshot: with_head(snapshot, boundaries=[]), "first segment"),
         (
             lambda snapshot: with_head(snapshot, boundaries=[structs.replace(snapshot._head.boundaries[0], row=1)]),
             "at row 1, is not at the start",

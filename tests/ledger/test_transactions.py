@@ -66,12 +66,12 @@ def of(id_: str, target: str, flags: int, amount: int | None = None) -> Transfer
 
 
 def test_a_retry_gets_the_first_receipt_whatever_has_happened_since() -> None:
-    state = SealingLedger()
-    name, first = state.transact(EXCHANGE)
-    state.pay(Transfer("later", "bank", "ann", 7))
-    state.restore(state.snapshot())
+    bank = SealingLedger()
+    name, first = bank.transact(EXCHANGE)
+    bank.pay(Transfer("later", "bank", "ann", 7))
+    bank.restore(bank.snapshot())
 
-    assert (name, state.transact(EXCHANGE)) == ("created", ("exists", first))
+    assert (name, bank.transact(EXCHANGE)) == ("created", ("exists", first))
     assert [(leg.id, leg.amount) for leg in first.legs] == [("x/0", 100), ("x/1", 108)]
     assert [(one.account_id, one.balance) for one in first.balances] == [
         ("ann", -100),
@@ -97,99 +97,99 @@ def test_a_retry_gets_the_first_receipt_whatever_has_happened_since() -> None:
     ],
 )
 def test_a_refused_transaction_moves_nothing_and_keeps_its_reason(changes: dict, reason: str, place: dict) -> None:
-    state = SealingLedger()
-    state.pay(Transfer("paid", "bank", "shop", 1))
-    before, receipt = state.state.trial_balance(), Receipt(reason=CreateTransferResult[reason.upper()], **place)
+    bank = SealingLedger()
+    bank.pay(Transfer("paid", "bank", "shop", 1))
+    before, receipt = bank.state.trial_balance(), Receipt(reason=CreateTransferResult[reason.upper()], **place)
 
-    assert state.transact(replace(EXCHANGE, **changes)) == (reason, receipt)
+    assert bank.transact(replace(EXCHANGE, **changes)) == (reason, receipt)
 
     # Not even a sound one succeeds under that id.
-    assert state.transact(EXCHANGE) == ("id_already_failed", receipt)
-    assert state.state.trial_balance() == before
+    assert bank.transact(EXCHANGE) == ("id_already_failed", receipt)
+    assert bank.state.trial_balance() == before
 
 
 def test_no_id_of_a_transfer_leg_or_transaction_is_taken_for_another() -> None:
-    state, leg = SealingLedger(), Transfer("", "bank", "shop", 5)
-    state.pay(replace(leg, id="paid"))
-    state.transact(Transaction("t", [leg]))
+    bank, leg = SealingLedger(), Transfer("", "bank", "shop", 5)
+    bank.pay(replace(leg, id="paid"))
+    bank.transact(Transaction("t", [leg]))
 
-    assert state.pay(replace(leg, id="t"), replace(leg, id="t/0")) == ["exists_with_different_flags"] * 2
-    assert state.pay(of("back", "t", F.REVERSAL)) == ["reversed_transfer_not_found"]
-    assert [state.transact(Transaction(id_, [leg]))[0] for id_ in ("paid", "t/0")] == ["id_belongs_to_a_transfer"] * 2
+    assert bank.pay(replace(leg, id="t"), replace(leg, id="t/0")) == ["exists_with_different_flags"] * 2
+    assert bank.pay(of("back", "t", F.REVERSAL)) == ["reversed_transfer_not_found"]
+    assert [bank.transact(Transaction(id_, [leg]))[0] for id_ in ("paid", "t/0")] == ["id_belongs_to_a_transfer"] * 2
     for other in ([leg, leg], [replace(leg, amount=6)], [replace(leg, id="paid")]):
-        assert state.transact(Transaction("t", other))[0] == "exists_with_different_legs"
-    assert state.transact(Transaction("t", [leg], [Condition("shop", 0)]))[0] == "exists_with_different_conditions"
-    assert state.state.lookup_account("shop").balance == 10
+        assert bank.transact(Transaction("t", other))[0] == "exists_with_different_legs"
+    assert bank.transact(Transaction("t", [leg], [Condition("shop", 0)]))[0] == "exists_with_different_conditions"
+    assert bank.state.lookup_account("shop").balance == 10
 
 
 def test_a_reversal_undoes_what_is_left_of_the_legs_once() -> None:
-    state = SealingLedger()
-    state.pay(Transfer("card", "bank", "shop", 40, flags=F.PENDING))
+    bank = SealingLedger()
+    bank.pay(Transfer("card", "bank", "shop", 40, flags=F.PENDING))
     holds = [
         Transfer(id_, "bank", "shop", 9, flags=F.PENDING, timeout_s=s) for id_, s in (("a", 0), ("b", 1), ("c", 0))
     ]
     legs = [of("", "card", F.VOID_PENDING), *holds, of("", "c", F.POST_PENDING, 4), Transfer("", "shop", "ann", 3)]
-    state.transact(Transaction("t", legs))
-    state.send()
+    bank.transact(Transaction("t", legs))
+    bank.send()
 
-    name, receipt = state.transact(Transaction("back", reverses="t"))
+    name, receipt = bank.transact(Transaction("back", reverses="t"))
 
     moved = [(leg.debit_account, leg.amount) for leg in receipt.legs]
     assert (name, moved) == ("created", [("ann", 3), ("shop", 4), ("bank", 9)])
     assert {(one.balance, one.debits_pending) for one in receipt.balances} == {(0, 0)}
-    assert state.transact(Transaction("back", reverses="t")) == ("exists", receipt)
-    assert state.transact(Transaction("again", reverses="t"))[0] == "exceeds_reversible_amount"
+    assert bank.transact(Transaction("back", reverses="t")) == ("exists", receipt)
+    assert bank.transact(Transaction("again", reverses="t"))[0] == "exceeds_reversible_amount"
 
 
 def test_the_switch_notes_what_is_in_force_and_only_then_changes_the_snapshot() -> None:
-    state = SealingLedger(version=3)
-    state.send(Operate(OperatorAction.FREEZE, "fx"), Operate(OperatorAction.SET_OVERDRAFT_LIMIT, "ann", 7))
-    assert state.pay(Transfer("early", "bank", "shop", 1, flags=F.PENDING | F.MAKER_ONLY)) == ["reserved_flag"]
-    assert (read_ledger_snapshot([state.snapshot()])[0].version, state.ledger.version_min) == (3, 1)
+    bank = SealingLedger(version=3)
+    bank.send(Operate(OperatorAction.FREEZE, "fx"), Operate(OperatorAction.SET_OVERDRAFT_LIMIT, "ann", 7))
+    assert bank.pay(Transfer("early", "bank", "shop", 1, flags=F.PENDING | F.MAKER_ONLY)) == ["reserved_flag"]
+    assert (read_ledger_snapshot([bank.snapshot()])[0].version, bank.ledger.version_min) == (3, 1)
 
-    state.version = 4
-    state.send()
-    state.restore(state.snapshot())
+    bank.version = 4
+    bank.send()
+    bank.restore(bank.snapshot())
 
-    notes = [(row.code, ACCOUNTS[row.debit].id, note_details(row).overdraft_limit) for row in state.sealed.movements]
+    notes = [(row.code, ACCOUNTS[row.debit].id, note_details(row).overdraft_limit) for row in bank.sealed.movements]
     assert notes == [(NoteKind.FREEZE, "fx", 0), (NoteKind.OVERDRAFT_LIMIT, "ann", 7)]
-    assert (read_ledger_snapshot([state.snapshot()])[0].version, state.ledger.version_min) == (5, 4)
+    assert (read_ledger_snapshot([bank.snapshot()])[0].version, bank.ledger.version_min) == (5, 4)
 
 
 def test_outcomes_of_holds_and_reversed_amounts_leave_memory_and_still_count() -> None:
     def trade(n: int) -> None:
         holds = (Transfer(f"{id_}{n}", "bank", "shop", 10, flags=F.PENDING, timeout_s=s) for id_, s in kinds.items())
-        assert set(state.pay(*holds)) == {"created"}
-        assert set(state.pay(of(f"post{n}", f"p{n}", F.POST_PENDING), of(f"void{n}", f"v{n}", F.VOID_PENDING))) == {
+        assert set(bank.pay(*holds)) == {"created"}
+        assert set(bank.pay(of(f"post{n}", f"p{n}", F.POST_PENDING), of(f"void{n}", f"v{n}", F.VOID_PENDING))) == {
             "created"
         }
-        assert state.pay(of(f"back{n}", f"post{n}", F.REVERSAL, 6)) == ["created"]
+        assert bank.pay(of(f"back{n}", f"post{n}", F.REVERSAL, 6)) == ["created"]
 
-    state, kinds = SealingLedger(version=3), {"p": 0, "v": 0, "e": 2}
-    state.pay(Transfer("open", "bank", "shop", 1, flags=F.PENDING))
+    bank, kinds = SealingLedger(version=3), {"p": 0, "v": 0, "e": 2}
+    bank.pay(Transfer("open", "bank", "shop", 1, flags=F.PENDING))
     sizes = []
     for n in range(60):
-        state.version = 3 if n < 10 else 4
+        bank.version = 3 if n < 10 else 4
         trade(n)
-        tables = state.ledger._tables
+        tables = bank.ledger._tables
         sizes.append(
-            len(tables.pendings.statuses) + len(list(tables.transfers.reversed_amounts)) + len(state.snapshot())
+            len(tables.pendings.statuses) + len(list(tables.transfers.reversed_amounts)) + len(bank.snapshot())
         )
-    state.restore(state.snapshot())
+    bank.restore(bank.snapshot())
 
     # Only numbers get longer.
     assert sizes[-1] - sizes[20] < 40 < sizes[9] - sizes[0]
     for n in (0, 9, 30, 59):
-        found = state.ledger.lookup_transfers([f"{id_}{n}" for id_ in kinds])
+        found = bank.ledger.lookup_transfers([f"{id_}{n}" for id_ in kinds])
         assert [hold.pending_status for hold in found] == ["posted", "voided", "expired"]
-        assert state.pay(*(of(f"late-{id_}{n}", f"{id_}{n}", F.POST_PENDING) for id_ in kinds)) == [
+        assert bank.pay(*(of(f"late-{id_}{n}", f"{id_}{n}", F.POST_PENDING) for id_ in kinds)) == [
             "pending_transfer_already_posted",
             "pending_transfer_already_voided",
             "pending_transfer_expired",
         ]
         rest = (of(f"rest{n}-{amount}", f"post{n}", F.REVERSAL, amount) for amount in (5, 4, 1))
-        assert state.pay(*rest) == ["exceeds_reversible_amount", "created", "exceeds_reversible_amount"]
-    assert state.pay(of("at-last", "open", F.POST_PENDING)) == ["created"]
+        assert bank.pay(*rest) == ["exceeds_reversible_amount", "created", "exceeds_reversible_amount"]
+    assert bank.pay(of("at-last", "open", F.POST_PENDING)) == ["created"]
 
 
 def test_a_segment_with_much_metadata_ends_early() -> None:
@@ -204,11 +204,11 @@ def test_a_segment_with_much_metadata_ends_early() -> None:
 
 
 def test_a_limited_caller_cannot_confirm_a_reversal_between_other_accounts() -> None:
-    state = SealingLedger()
-    state.send(AuditEvent("admin", "add_access", Access("other", "payer", b"hash", "other:")))
+    bank = SealingLedger()
+    bank.send(AuditEvent("admin", "add_access", Access("other", "payer", b"hash", "other:")))
     refund = Transaction("refund", metadata={"why": "fraud"}, reverses="x")
-    assert [state.transact(event)[0] for event in (EXCHANGE, refund, refund)] == ["created", "created", "exists"]
+    assert [bank.transact(event)[0] for event in (EXCHANGE, refund, refund)] == ["created", "created", "exists"]
 
     guesses = [refund, replace(refund, metadata={"why": "late"}), replace(refund, reverses="y")]
 
-    assert state.send(CreateTransactions(guesses, "other")) == ["exists_with_different_legs"] * 3
+    assert bank.send(CreateTransactions(guesses, "other")) == ["exists_with_different_legs"] * 3

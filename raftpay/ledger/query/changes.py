@@ -182,16 +182,16 @@ class ChangeFeed:
         while page.count < limit and sum(page.at) < last and page.size < METADATA_PER_PAGE_MAX:
             if self.is_end(page.at) or page.at == end:
                 break
-            room = min(limit - page.count, last - sum(page.at))
+            capacity = min(limit - page.count, last - sum(page.at))
             if chains is None and page.at.row < self.extent.row:
                 # Rows with much metadata fill a page soon, and the rest would be read in vain.
                 count = _HEAVY_ROWS if page.at == at or page.size > METADATA_PER_PAGE_MAX // 4 else EVENTS_PER_SLICE
-                chains = yield from self._chains(page, count if prefix or since else min(count, room), prefix)
+                chains = yield from self._chains(page, count if prefix or since else min(count, capacity), prefix)
             elif chains is None or self._is_account_next(page.at, chains):
                 yield from page.add_accounts()
             else:
                 stop = min(self._next_account_row(page.at), (end or self.extent).row)
-                stop = min(stop, page.reach(chains, room, since)) if stop > page.at.row + 1 else stop
+                stop = min(stop, page.reach(chains, capacity, since)) if stop > page.at.row + 1 else stop
                 yield from page.add_rows(chains, chains.end_of(max(page.at.row, stop - 1)), packs=not (prefix or since))
                 chains = chains if page.at.row < chains.ends[-1] else None
             if since and page.items and page.items[-1].time >= since:
@@ -251,8 +251,8 @@ class ChangeFeed:
         for row in chains.between(at.row, chains.end_of(at.row)).rows() if chains else ():
             named, time = max(row.movement.debit, row.movement.credit), row.movement.timestamp
             if accounts.ids[row.movement.debit] == AUDIT_ACCOUNT:
-                act = AuditRecord.of(row.movement.id, row.movement.reference)
-                named, time = max(named, accounts.rows.get(act.account_id, 0)), act.time
+                audit = AuditRecord.of(row.movement.id, row.movement.reference)
+                named, time = max(named, accounts.rows.get(audit.account_id, 0)), audit.time
             if account <= named or (is_dated and accounts.created_at[account] < time):
                 return True
         return False
@@ -307,25 +307,25 @@ class _Page:
                 yield
         self._end_chain()
 
-    def reach(self, chains: _Chains, room: int, since: int) -> int:
+    def reach(self, chains: _Chains, capacity: int, since: int) -> int:
         """The row before which to stop, with room for so many more events."""
         start, columns = self.at.row - chains.first, chains.columns
         if since:
             # Whole chains that are too early, or else one. Notes and acts may be younger than their rows say.
-            acts, early = self._accounts.rows.get(AUDIT_ACCOUNT), start
+            audit_row, early = self._accounts.rows.get(AUDIT_ACCOUNT), start
             times, flags, debits = columns["timestamp"], columns["flags"], columns["debit"]
-            while early < len(times) and times[early] < since and flags[early] != NOTE and debits[early] != acts:
+            while early < len(times) and times[early] < since and flags[early] != NOTE and debits[early] != audit_row:
                 early += 1
             whole = bisect_right(chains.ends, chains.first + early)
             return chains.ends[whole - 1] if whole else self.at.row
         if self._prefix:
             # Only the rows that it may see take room.
             shown = compress(range(1, len(columns) + 1), chains.are_shown[start:])
-            room = next(islice(shown, room - 1, None), len(columns))
-        sizes = [*accumulate(map(len, columns["metadata"][start : start + room]))]
-        if EXPIRY in columns["flags"][start : start + room]:
-            room = min(room, _HEAVY_ROWS)  # They bring the metadata of their holds.
-        return self.at.row + min(room, bisect_left(sizes, METADATA_PER_PAGE_MAX - self.size) + 1)
+            capacity = next(islice(shown, capacity - 1, None), len(columns))
+        sizes = [*accumulate(map(len, columns["metadata"][start : start + capacity]))]
+        if EXPIRY in columns["flags"][start : start + capacity]:
+            capacity = min(capacity, _HEAVY_ROWS)  # They bring the metadata of their holds.
+        return self.at.row + min(capacity, bisect_left(sizes, METADATA_PER_PAGE_MAX - self.size) + 1)
 
     def add_rows(self, chains: _Chains, last: int, *, packs: bool) -> Slices[None]:
         """Adds those before this row, which ends a chain. packs: they may go into `columns`."""
@@ -357,7 +357,7 @@ class _Page:
         ]
 
     def _events(self, columns: BalancedColumns) -> Slices[list[Change]]:
-        moves, acts = self._moves(columns).changes(), self._accounts.rows.get(AUDIT_ACCOUNT)
+        moves, audit_row = self._moves(columns).changes(), self._accounts.rows.get(AUDIT_ACCOUNT)
         for move in moves if self._prefix else ():
             for hidden in [name for name in move.balances if not is_shown(name, self._prefix)]:
                 del move.balances[hidden]
@@ -371,9 +371,9 @@ class _Page:
                 events.append(replace(move, transfer=self._queries.record_of(holds[row.link], "expired")))
                 self.size += len(holds[row.link].metadata)
             elif row.flags != NOTE:
-                events.append(self._act(row, move) if row.debit == acts else move)
+                events.append(self._audit_change(row, move) if row.debit == audit_row else move)
             elif not row.id:
-                events.append(self._alteration(row, move))
+                events.append(self._account_change(row, move))
             elif row.link < self.at.row:  # It began in another slice, or the reader has resumed between two legs.
                 legs = yield from self._history.balanced_rows(row.link, row.row)
                 records = [self._queries.record_of(leg.movement, _KINDS[leg.movement.flags & KINDS][1]) for leg in legs]
@@ -447,7 +447,7 @@ class _Page:
             transaction=whole,
         )
 
-    def _alteration(self, note: LedgerRow, move: Change) -> Change | None:
+    def _account_change(self, note: LedgerRow, move: Change) -> Change | None:
         account_id, found = self._accounts.ids[note.debit], note_details(note)
         if not is_shown(account_id, self._prefix):
             return None
@@ -463,14 +463,14 @@ class _Page:
             metadata=decode_metadata(note.metadata) if note.code == NoteKind.METADATA else None,
         )
 
-    def _act(self, row: LedgerRow, move: Change) -> Change | None:
-        act = AuditRecord.of(row.id, row.reference)
-        change = Change(move.sequence, move.cursor, "admin.acted", act.time, act.by, act=act.what)
+    def _audit_change(self, row: LedgerRow, move: Change) -> Change | None:
+        audit = AuditRecord.of(row.id, row.reference)
+        change = Change(move.sequence, move.cursor, "admin.acted", audit.time, audit.by, act=audit.what)
         # Since the switch, a note has said the same.
         v4_start = self._changes._v4_start
-        if not act.account_id or (v4_start is not None and row.row >= v4_start.row):
+        if not audit.account_id or (v4_start is not None and row.row >= v4_start.row):
             return None if self._prefix else change
-        verb, account_id, *limit = act.what.split(" ")
+        verb, account_id, *limit = audit.what.split(" ")
         if not is_shown(account_id, self._prefix):
             return None
         currency, value = self._accounts.currencies[self._accounts.rows[account_id]], int(limit[0]) if limit else None

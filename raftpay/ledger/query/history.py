@@ -21,7 +21,7 @@ from raftpay.errors import StorageError
 from raftpay.ledger.query.recent_history import RecentHistory, search
 from raftpay.ledger.results import Refusal
 from raftpay.ledger.row import NOTE, PENDING, REVERSAL, VOID, LedgerRow
-from raftpay.ledger.rules import transactions
+from raftpay.ledger.rules.transactions import ids_named_by as ids_named_by_transaction
 from raftpay.ledger.sealed_history import (
     AccountRow,
     AccountRows,
@@ -157,8 +157,8 @@ class RowHistory:
         if self._prefetched or transfers.prefetched or transfers.prefetched_newest:
             self._clear_prefetched()
         transfers.reversed_amounts.trim_reversed_refunds(transfers.firsts[0])
-        if suspects := (yield from self._sealed.may_contain(ids, segments=transfers.base_segment)):
-            yield from self._prefetch_named(suspects, reversed_ids)
+        if candidates := (yield from self._sealed.may_contain(ids, segments=transfers.base_segment)):
+            yield from self._prefetch_named(candidates, reversed_ids)
         refunded = (
             (yield from self._prefetch_ancestors(refunded_ids, reversed_ids)) if refunded_ids or reversed_ids else []
         )
@@ -169,9 +169,9 @@ class RowHistory:
             if row not in amounts.reversed_refunds and amounts.of(row):
                 amounts.reversed_refunds[row] = yield from RefundReader(tables, self._sealed).reversed_refunds(row)
 
-    def _prefetch_named(self, suspects: list[str], reversed_ids: Sequence[str]) -> Slices[None]:
+    def _prefetch_named(self, candidates: list[str], reversed_ids: Sequence[str]) -> Slices[None]:
         tables, transfers = self._tables, self._tables.transfers
-        self._prefetched = yield from self._find_suspects(suspects)
+        self._prefetched = yield from self._find_candidates(candidates)
         for id_, found in self._prefetched.items():
             if isinstance(found, LedgerRow):
                 transfers.prefetched[id_] = found
@@ -183,7 +183,7 @@ class RowHistory:
                 transfers.prefetched_legs[note.id] = legs
                 transfers.prefetched.update((leg.id, leg) for leg in legs if leg.id not in transfers.rows)
         if tables.uses_cards:
-            named = chain(filter(None, map(transfers.find, suspects)), *transfers.prefetched_legs.values())
+            named = chain(filter(None, map(transfers.find, candidates)), *transfers.prefetched_legs.values())
             transfers.prefetched_newest.update((yield from self.last_successors(named)))
 
     def _prefetch_ancestors(self, refunded_ids: Sequence[str], reversed_ids: Sequence[str]) -> Slices[list[int]]:
@@ -281,7 +281,7 @@ class RowHistory:
         while losses < transfers.dropped_blocks + transfers.retained.shrinks:
             # Rows that leave memory during a read are searched in the next round.
             losses = transfers.dropped_blocks + transfers.retained.shrinks
-            older |= yield from self._find_forgotten([id_ for id_ in ids if id_ and id_ not in older])
+            older |= yield from self._find_dropped([id_ for id_ in ids if id_ and id_ not in older])
         sealed = {id_: movement for id_, movement in older.items() if isinstance(movement, LedgerRow)}
         return [transfers.find(id_) or sealed.get(id_) for id_ in ids]
 
@@ -307,22 +307,22 @@ class RowHistory:
             # Blocks dropped during a read are searched in the next round.
             dropped = tables.transfers.dropped_blocks
             found.update((id_, tables.failed_ids[id_]) for id_ in ids if id_ in tables.failed_ids)
-            older = yield from self._find_forgotten([id_ for id_ in ids if id_ and id_ not in found])
+            older = yield from self._find_dropped([id_ for id_ in ids if id_ and id_ not in found])
             found.update((id_, row.refusal) for id_, row in older.items() if isinstance(row, FailedId))
         return list(map(found.get, ids))
 
-    def _find_forgotten(self, ids: Sequence[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
+    def _find_dropped(self, ids: Sequence[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
         """What the sealed history has for these ids in dropped blocks."""
-        suspects = yield from self._sealed.may_contain(ids, segments=self._tables.transfers.base_segment)
-        return (yield from self._find_suspects(suspects)) if suspects else {}
+        candidates = yield from self._sealed.may_contain(ids, segments=self._tables.transfers.base_segment)
+        return (yield from self._find_candidates(candidates)) if candidates else {}
 
-    def _find_suspects(self, suspects: list[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
+    def _find_candidates(self, candidates: list[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
         tables, transfers = self._tables, self._tables.transfers
         # Recalled ids do not count as known: the next command may forget them during this read.
         known = (transfers.rows, tables.failed_ids)
         unknown = [
             id_
-            for id_ in dict.fromkeys(suspects)
+            for id_ in dict.fromkeys(candidates)
             if id_ in self._prefetched or not any(id_ in table for table in known)
         ]
         first = transfers.blocks[0]
@@ -442,8 +442,8 @@ def ids_named_by(command: Command) -> Sequence[str]:
     others += [f"act {step.time}" for step in steps if isinstance(step.request, AuditEvent)]
     batches = [request.events for request in requests if isinstance(request, CreateTransfers)]
     events = list(chain.from_iterable(batches))
-    wholes = (request.events for request in requests if isinstance(request, CreateTransactions))
-    of_transactions = chain.from_iterable(map(transactions.ids_named_by, chain.from_iterable(wholes)))
+    transactions = (request.events for request in requests if isinstance(request, CreateTransactions))
+    of_transactions = chain.from_iterable(map(ids_named_by_transaction, chain.from_iterable(transactions)))
     return list(filter(None, chain(map(_id_of, events), map(_target_id_of, events), of_transactions, others)))
 
 
@@ -456,6 +456,6 @@ def ids_reversed_by(command: Command) -> tuple[list[str], list[str]]:
         if isinstance(request, CreateTransfers):
             events += request.events
         elif isinstance(request, CreateTransactions):
-            events += [leg for whole in request.events for leg in whole.legs]
-            transactions += [whole.reverses for whole in request.events if whole.reverses]
+            events += [leg for transaction in request.events for leg in transaction.legs]
+            transactions += [transaction.reverses for transaction in request.events if transaction.reverses]
     return [event.target_id for event in events if event.flags & REVERSAL], transactions

@@ -148,9 +148,9 @@ class Queries:
 
     def __init__(self, tables: LedgerTables, history: RowHistory) -> None:
         self._tables = tables
-        self._all = history
+        self._history = history
         self._index = AccountIndex(tables.accounts)
-        self._progress = TransferStatusReader(tables, history)
+        self._status = TransferStatusReader(tables, history)
 
     def lookup_accounts(self, ids: Sequence[str]) -> list[AccountRecord | None]:
         accounts = self._tables.accounts
@@ -175,12 +175,12 @@ class Queries:
         def take(row: LedgerRow) -> None:
             bare = replace(row, metadata="") if row.metadata else row
             # A transaction's id finds its note.
-            if row.flags != NOTE and (record := keep(self._looked_up(row if with_metadata else bare))):
+            if row.flags != NOTE and (record := keep(self._lookup_record(row if with_metadata else bare))):
                 found[row.id] = record
                 rows.append(bare)
 
-        yield from self._all.visit(ids, take)
-        yield from self._progress.complete(rows, found)
+        yield from self._history.visit(ids, take)
+        yield from self._status.complete(rows, found)
         return list(map(found.get, ids))
 
     def open_holds(self, query: HoldsQuery, prefix: str = "") -> Slices[Page[TransferRecord]]:
@@ -198,8 +198,8 @@ class Queries:
             states[hold_id(row.id)], size = HoldState.of(row), size + len(row.metadata)
             return True
 
-        rest = yield from self._progress.open_holds(first, account, lambda at: is_shown(accounts.ids[at], prefix), take)
-        holds = filter(None, (yield from self._all.lookup(list(states))))
+        rest = yield from self._status.open_holds(first, account, lambda at: is_shown(accounts.ids[at], prefix), take)
+        holds = filter(None, (yield from self._history.lookup(list(states))))
         records = [states[hold.id].applied_to(self.record_of(hold, "")) for hold in holds]
         return Page(records, write_cursor(_HOLDS, rest, newest_first=False))
 
@@ -212,13 +212,15 @@ class Queries:
     ) -> Slices[list[Answer | None]]:
         """The same, with only one of them in hand at a time. keep: what to return of each; it may raise."""
         found, spans = dict[str, Answer](), list[tuple[int, int]]()
-        yield from self._all.visit(ids, lambda row: spans.append((row.link, row.row)) if row.flags == NOTE else None)
+        yield from self._history.visit(
+            ids, lambda row: spans.append((row.link, row.row)) if row.flags == NOTE else None
+        )
         for first, last in spans:
             yield
-            *legs, note = yield from self._all.balanced_rows(first, last + 1)
-            records = {leg.movement.id: self._looked_up(leg.movement) for leg in legs}
+            *legs, note = yield from self._history.balanced_rows(first, last + 1)
+            records = {leg.movement.id: self._lookup_record(leg.movement) for leg in legs}
             sent = [leg.movement for leg in legs if not is_successor(leg.movement.flags)]
-            yield from self._progress.complete(sent, records)
+            yield from self._status.complete(sent, records)
             if record := transaction_of(note.movement, legs, [*records.values()], prefix):
                 found[record.id] = keep(replace(record, legs=[leg for leg in record.legs if not leg.is_successor]))
         return list(map(found.get, ids))
@@ -234,12 +236,12 @@ class Queries:
         for first in range(0, len(ids), ROWS_PER_SLICE):
             if first:
                 yield
-            found += yield from self._all.refusals(ids[first : first + ROWS_PER_SLICE])
+            found += yield from self._history.refusals(ids[first : first + ROWS_PER_SLICE])
         return [one if one and prefix in ("", prefix_of(one.caller, access)) else None for one in found]
 
     def failed_among(self, ids: Sequence[str]) -> Slices[set[str]]:
         """Those of the ids that a refused transfer has spent."""
-        refusals = yield from self._all.refusals(ids)
+        refusals = yield from self._history.refusals(ids)
         return {id_ for id_, refusal in zip(ids, refusals, strict=True) if refusal is not None}
 
     def account_transfers(self, query: AccountQuery) -> Slices[Page[TransferRecord]]:
@@ -266,7 +268,7 @@ class Queries:
         account = self._tables.accounts.rows.get(account_id)
         if account is None or time < self._tables.accounts.created_at[account]:
             return None
-        row = yield from self._all.last_account_row(account, time)
+        row = yield from self._history.last_account_row(account, time)
         return BalanceRecord(self._tables.accounts.created_at[account], 0, 0, 0, 0) if row is None else _balance(row)
 
     def query_transfers(self, query: TransferQuery, prefix: str = "") -> Slices[Page[TransferRecord]]:
@@ -274,25 +276,27 @@ class Queries:
         check_limit(query.limit)
         newest_first, limit = query.newest_first, min(query.limit, TRANSFERS_PER_PAGE_MAX)
         cursor = read_cursor(query.cursor, _TRANSFERS, newest_first=newest_first)
-        span = yield from self._all.rows_between(query.time_from, query.time_to)
+        span = yield from self._history.rows_between(query.time_from, query.time_to)
         span = _resumed(span, cursor, newest_first=newest_first)
-        asked, rest = _row_query(query, span, TRANSFERS_PER_PAGE_MAX if prefix or _has_second_key(query) else limit)
-        found, last = yield from self._search(asked, query, prefix)
+        row_query, rest = _row_query(query, span, TRANSFERS_PER_PAGE_MAX if prefix or _has_second_key(query) else limit)
+        found, last = yield from self._search(row_query, query, prefix)
         if last is not None:
             next_row = last + (-1 if newest_first else 1)
             rest = next_row if span[0] <= next_row < span[1] else None
         return Page((yield from self._records(found)), write_cursor(_TRANSFERS, rest, newest_first=newest_first))
 
-    def _search(self, asked: RowQuery, query: TransferQuery, prefix: str) -> Slices[tuple[list[LedgerRow], int | None]]:
+    def _search(
+        self, row_query: RowQuery, query: TransferQuery, prefix: str
+    ) -> Slices[tuple[list[LedgerRow], int | None]]:
         """The matches of a page, and the last row that it has looked at if there may be more.
 
         Rows that the caller may not see are counted apart, so that a cursor does not betray a few of them.
         """
         found, ids = list[LedgerRow](), self._tables.accounts.ids
         looked_at = hidden = size = last = 0
-        part = replace(asked, limit=min(asked.limit, ROWS_PER_SLICE))
+        part = replace(row_query, limit=min(row_query.limit, ROWS_PER_SLICE))
         while True:
-            rows = yield from self._all.rows(part)
+            rows = yield from self._history.rows(part)
             for row in rows:
                 if prefix and not (is_shown(ids[row.debit], prefix) or is_shown(ids[row.credit], prefix)):
                     hidden += 1
@@ -303,7 +307,7 @@ class Queries:
                     if self._matches(row, query):
                         found.append(row)
                         size += len(row.metadata)
-                if asked.limit in (looked_at, hidden):
+                if row_query.limit in (looked_at, hidden):
                     return found, row.row
             if len(rows) < part.limit:
                 return found, None
@@ -314,7 +318,7 @@ class Queries:
         """Reads what `query_transfers` is about to need of the sealed history, which never changes. None if nothing."""
         if not (query.reference or query.metadata) or not self._tables.transfers.base_segment:
             return None
-        return self._all.read_ahead(_row_query(query, (0, self._tables.transfers.base), 0)[0])
+        return self._history.read_ahead(_row_query(query, (0, self._tables.transfers.base), 0)[0])
 
     def _matches(self, row: LedgerRow, query: TransferQuery) -> bool:
         accounts = self._tables.accounts
@@ -363,25 +367,25 @@ class Queries:
                 size += len(accounts.metadata_of(row))
                 if len(found) == query.limit or size > METADATA_PER_PAGE_MAX:
                     break
-        cursor_behind = write_cursor(_ACCOUNTS, rows[place] if place < len(rows) else None, newest_first=False)
-        return Page([accounts.record(row) for row in found], cursor_behind)
+        next_cursor = write_cursor(_ACCOUNTS, rows[place] if place < len(rows) else None, newest_first=False)
+        return Page([accounts.record(row) for row in found], next_cursor)
 
     def related_transfers(self, transfer_id: str, prefix: str = "") -> Slices[list[TransferRecord]]:
         """prefix: of the accounts that the caller may see. All steps of a payment have the same two."""
-        (row,), ids = (yield from self._all.lookup([transfer_id])), self._tables.accounts.ids
+        (row,), ids = (yield from self._history.lookup([transfer_id])), self._tables.accounts.ids
         if row is None or not (is_shown(ids[row.debit], prefix) or is_shown(ids[row.credit], prefix)):
             return []
-        related = yield from related_ids(self._all, row, len(self._tables.transfers))
+        related = yield from related_ids(self._history, row, len(self._tables.transfers))
         return [one for one in (yield from self.lookup_transfers(related)) if one]
 
     def value_transfers(self, query: ValueQuery, end: int) -> Slices[Page[TransferRecord]]:
         """end: the row from which nothing counts."""
         check_limit(query.limit)
-        rows, cursor = yield from value_page(self._tables, self._all, query, end)
+        rows, cursor = yield from value_page(self._tables, self._history, query, end)
         return Page([self.record_of(row, "") for row in rows if row.amount], cursor)
 
     def partial_sum(self, query: BalancesQuery, end: LedgerPosition, names: tuple[str, str]) -> PartialSum:
-        return PartialSum(self._tables, self._all, query, end, names)
+        return PartialSum(self._tables, self._history, query, end, names)
 
     def trial_balance(self) -> Slices[list[CurrencyTotals]]:
         return trial_balance(self._tables.accounts, self._tables.transfers)
@@ -398,10 +402,10 @@ class Queries:
         account = self._tables.accounts.rows.get(query.account_id)
         if account is None:
             return AccountRows((), 0, None), ""
-        first = yield from self._behind(account, query.time_from - 1)
-        last = yield from self._behind(account, query.time_to)
+        first = yield from self._row_after(account, query.time_from - 1)
+        last = yield from self._row_after(account, query.time_to)
         first, last = _resumed((first, last), cursor, newest_first=newest_first)
-        answer = yield from self._all.account_rows(
+        answer = yield from self._history.account_rows(
             account,
             RowQuery(
                 first,
@@ -419,23 +423,23 @@ class Queries:
         )
         return answer, write_cursor(_HISTORY, answer.next_row, newest_first=newest_first)
 
-    def _behind(self, account: int, time: int) -> Slices[int]:
+    def _row_after(self, account: int, time: int) -> Slices[int]:
         """The row after the account's last one at or before `time`."""
         transfers = self._tables.transfers
         if time < 0:
             return transfers.first_number
         if time >= TIME_MAX:
             return len(transfers)
-        row = yield from self._all.last_account_row(account, time)
+        row = yield from self._history.last_account_row(account, time)
         return transfers.first_number if row is None else row.movement.row + 1
 
     def _records(self, rows: Sequence[LedgerRow]) -> Slices[list[TransferRecord]]:
         """With the present status of holds."""
         holds = [row for row in rows if row.flags & PENDING]
-        statuses = iter((yield from self._all.statuses(holds)) if holds else ())
+        statuses = iter((yield from self._history.statuses(holds)) if holds else ())
         return [self.record_of(row, STATUS_NAMES[next(statuses)] if row.flags & PENDING else "") for row in rows]
 
-    def _looked_up(self, row: LedgerRow) -> TransferRecord:
+    def _lookup_record(self, row: LedgerRow) -> TransferRecord:
         """For Progress.complete. Most transfers are never refunded, and their records are then final."""
         return self.record_of(row, "", None if row.flags & (PENDING | VOID) else 0)
 

@@ -48,7 +48,7 @@ class TransferStatusReader:
     """Holds no state of the ledger."""
 
     def __init__(self, tables: LedgerTables, history: RowHistory) -> None:
-        self._tables, self._all = tables, history
+        self._tables, self._history = tables, history
 
     def complete(self, rows: Sequence[LedgerRow], records: dict[str, TransferRecord]) -> Slices[None]:
         """Adds to the records of these rows, which are by id, what has become of each as of the first slice."""
@@ -64,13 +64,13 @@ class TransferStatusReader:
                     old[row.row] = row.id
         # Commands may be applied from the next slice on, so whatever they can change is read now.
         unknown = [row for row in old if row not in amounts.reversed_refunds]
-        reader = RefundReader(self._tables, self._all.sealed) if unknown else None
+        reader = RefundReader(self._tables, self._history.sealed) if unknown else None
         changes, evicts_outcomes = amounts.reversed_refund_changes, self._tables.evicts_outcomes
         if holds:
             for id_, state in (yield from self._states(holds)).items():
                 records[id_] = state.applied_to(records[id_])
         if old and evicts_outcomes:
-            for number, reversals in (yield from self._all.targeting(list(old), end=end)).items():
+            for number, reversals in (yield from self._history.targeting(list(old), end=end)).items():
                 record = records[old[number]]
                 records[record.id] = replace(record, refunded=(record.refunded or 0) + reversals.amount)
         for number in unknown:
@@ -85,8 +85,8 @@ class TransferStatusReader:
         transfers, status_of = self._tables.transfers, self._tables.pendings.try_status
         newest = {hold.id: replace(transfers.newest_successor(hold.id) or hold, metadata="") for hold in holds}
         statuses = {row.row: status_of(row.link) for row in newest.values()}
-        newest |= yield from self._all.last_successors(holds)
-        endings = yield from self._all.endings(
+        newest |= yield from self._history.last_successors(holds)
+        endings = yield from self._history.endings(
             {row.row for row in newest.values() if statuses.get(row.row) in (None, POSTED)}
         )
         states = {}

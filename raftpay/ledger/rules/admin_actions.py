@@ -35,26 +35,26 @@ from raftpay.ledger.types import (
 )
 
 
-def operate(tables: LedgerTables, act: Operate, time: int) -> OperatorResult:
+def operate(tables: LedgerTables, request: Operate, time: int) -> OperatorResult:
     """Executes the action, or returns why not. Freezing a frozen account succeeds."""
     accounts, limit = tables.accounts, 0
-    row = accounts.rows.get(act.account_id)
+    row = accounts.rows.get(request.account_id)
     if row is None:
         return OperatorResult.ACCOUNT_NOT_FOUND
-    is_forced = act.action == OperatorAction.FORCE_OVERDRAFT_LIMIT
-    if is_forced or act.action == OperatorAction.SET_OVERDRAFT_LIMIT:
-        limit = act.overdraft_limit
+    is_forced = request.action == OperatorAction.FORCE_OVERDRAFT_LIMIT
+    if is_forced or request.action == OperatorAction.SET_OVERDRAFT_LIMIT:
+        limit = request.overdraft_limit
         if result := _set_overdraft_limit(accounts, row, limit, is_forced=is_forced):
             return result
         if is_forced:
             tables.use_cards()
-    elif act.action == OperatorAction.FREEZE:
+    elif request.action == OperatorAction.FREEZE:
         accounts.guards[row] |= FROZEN
     else:
-        assert act.action == OperatorAction.UNFREEZE
+        assert request.action == OperatorAction.UNFREEZE
         accounts.guards[row] &= ~FROZEN
     if tables.v4_start is not None:
-        tables.note(NoteKind.OVERDRAFT_LIMIT if is_forced else NoteKind(act.action), row, NoteDetails(time, limit))
+        tables.note(NoteKind.OVERDRAFT_LIMIT if is_forced else NoteKind(request.action), row, NoteDetails(time, limit))
     return OperatorResult.DONE
 
 
@@ -98,11 +98,11 @@ def note_freezes_and_limits(tables: LedgerTables, time: int) -> None:
 _OTHER_SIDE: Final = "raftpay people"
 
 
-def apply_audit_event(tables: LedgerTables, act: AuditEvent, time: int) -> Result:
+def apply_audit_event(tables: LedgerTables, request: AuditEvent, time: int) -> Result:
     """Makes the change and records the act, or returns why not. time: the act's, nanoseconds."""
-    if isinstance(act.change, Access):
-        known = tables.access.get(act.change.name)
-        entry = act.change
+    if isinstance(request.change, Access):
+        known = tables.access.get(request.change.name)
+        entry = request.change
         if known is not None and not entry.role and tables.v4_start is not None:
             entry = replace(entry, accounts=known.accounts)
         if known == entry:
@@ -110,16 +110,16 @@ def apply_audit_event(tables: LedgerTables, act: AuditEvent, time: int) -> Resul
         if known is not None and entry.role:
             return AccessResult.NAME_TAKEN
         _set_access(tables, entry)
-    elif isinstance(act.change, SetSetting):
-        if tables.settings.values.get(act.change.key, b"") == act.change.value:
+    elif isinstance(request.change, SetSetting):
+        if tables.settings.values.get(request.change.key, b"") == request.change.value:
             return SettingResult.DONE  # sent again
-        if act.change.key.startswith(PERIOD_SETTINGS) and (refusal := tables.calendar.judge(act.change, time)):
+        if request.change.key.startswith(PERIOD_SETTINGS) and (refusal := tables.calendar.judge(request.change, time)):
             return refusal
-        if refusal := tables.settings.change(act.change):
+        if refusal := tables.settings.change(request.change):
             return refusal
-    elif isinstance(act.change, Operate) and (result := operate(tables, act.change, time)):
+    elif isinstance(request.change, Operate) and (result := operate(tables, request.change, time)):
         return result
-    _record(tables, act, time)
+    _record(tables, request, time)
     return OperatorResult.DONE
 
 
@@ -141,7 +141,7 @@ def _set_access(tables: LedgerTables, entry: Access) -> None:
         tables.settings.put("access/withholds", b"yes")
 
 
-def _record(tables: LedgerTables, act: AuditEvent, time: int) -> None:
+def _record(tables: LedgerTables, request: AuditEvent, time: int) -> None:
     """Enters the act, with its time in the id.
 
     The entry itself is dated like the last one in the books. With a later date, the older accounts and transfers of
@@ -152,7 +152,7 @@ def _record(tables: LedgerTables, act: AuditEvent, time: int) -> None:
     for account_id in (AUDIT_ACCOUNT, _OTHER_SIDE):
         if account_id not in accounts.rows:
             tables.open_account(Account(account_id, NO_CURRENCY, flags=AccountFlag.CLOSED), opened_at)
-    entry = Transfer(f"act {time}", AUDIT_ACCOUNT, _OTHER_SIDE, 0, reference=f"{act.by} {act.what}")
+    entry = Transfer(f"act {time}", AUDIT_ACCOUNT, _OTHER_SIDE, 0, reference=f"{request.by} {request.what}")
     tables.enter(
         entry,
         debit=accounts.rows[AUDIT_ACCOUNT],

@@ -60,49 +60,55 @@ AHEAD: Final = 253
 
 _R: Final = CreateTransferResult
 _LAST_REPLAY: Final = "recovery/replayed"
-_ACT_LENGTH_MAX: Final = 1024
+_AUDIT_TEXT_LENGTH_MAX: Final = 1024
 
 
-def replay(tables: LedgerTables, asked: ReplaySteps, time: int, version: int) -> list[int]:
+def replay(tables: LedgerTables, request: ReplaySteps, time: int, version: int) -> list[int]:
     """Returns a result for each timestamp that it uses. All are 0 but the first of the step at which it stopped."""
-    results = [0] * asked.weight
-    if int(tables.settings.values.get(_LAST_REPLAY, b"0")) > asked.planned_at:
+    results = [0] * request.weight
+    if int(tables.settings.values.get(_LAST_REPLAY, b"0")) > request.planned_at:
         return [STALE] * len(results)
     replayer, used = _Replayer(tables, version), 0
-    for step in asked.steps:
+    for step in request.steps:
         if result := replayer.take(step, time + used):
             results[used] = int(result)
             break
         used += step.weight
     if used:
         tables.settings.put(_LAST_REPLAY, b"%d" % time)
-        tables.begin_request(asked.by)
-        _record(tables, AuditEvent(asked.by, f"reconcile {used} events"), time)
+        tables.begin_request(request.by)
+        _record_audit_event(tables, AuditEvent(request.by, f"reconcile {used} events"), time)
     return results
 
 
-def _record(tables: LedgerTables, act: AuditEvent, time: int) -> None:
+def _record_audit_event(tables: LedgerTables, event: AuditEvent, time: int) -> None:
     if tables.transfers.find(f"act {time}") is None:
-        apply_audit_event(tables, replace(act, change=None), time)
+        apply_audit_event(tables, replace(event, change=None), time)
 
 
 def _is_well_formed(step: Step) -> bool:
     """What the service or a batch checks of other requests, and the rules for one event do not."""
-    asked = step.request
-    if len(asked.by) > ID_LENGTH_MAX or not (asked.by.isascii() and asked.by.isprintable()):
+    request = step.request
+    if len(request.by) > ID_LENGTH_MAX or not (request.by.isascii() and request.by.isprintable()):
         return False
-    if isinstance(asked, CreateAccounts | CreateTransfers):
-        return [bool(event.flags & LINKED) for event in asked.events] == [True] * (len(asked.events) - 1) + [False]
-    if isinstance(asked, CreateTransactions):
-        return len(asked.events) == 1 and all(is_id(one.id) and is_id(one.reverses or one.id) for one in asked.events)
-    if isinstance(asked, SpendId):
-        return is_id(asked.id) and asked.result < len(_R) and asked.place <= LEGS_MAX
-    if isinstance(asked, AuditEvent) and isinstance(asked.change, SetSetting) and not _comes_back(asked.change):
+    if isinstance(request, CreateAccounts | CreateTransfers):
+        return [bool(event.flags & LINKED) for event in request.events] == [True] * (len(request.events) - 1) + [False]
+    if isinstance(request, CreateTransactions):
+        return len(request.events) == 1 and all(
+            is_id(one.id) and is_id(one.reverses or one.id) for one in request.events
+        )
+    if isinstance(request, SpendId):
+        return is_id(request.id) and request.result < len(_R) and request.place <= LEGS_MAX
+    if (
+        isinstance(request, AuditEvent)
+        and isinstance(request.change, SetSetting)
+        and not _is_replayable(request.change)
+    ):
         return False
-    return not isinstance(asked, AuditEvent) or (" " in asked.what and len(asked.what) <= _ACT_LENGTH_MAX)
+    return not isinstance(request, AuditEvent) or (" " in request.what and len(request.what) <= _AUDIT_TEXT_LENGTH_MAX)
 
 
-def _comes_back(change: SetSetting) -> bool:
+def _is_replayable(change: SetSetting) -> bool:
     """Only those of periods and units do. The others describe the old cluster."""
     if change.key.startswith(PERIOD_SETTINGS):
         return True
@@ -153,30 +159,30 @@ class _Replayer:
         )
 
     def _make(self, step: Step, time: int) -> int:
-        tables, asked = self._tables, step.request
-        match asked:
+        tables, request = self._tables, step.request
+        match request:
             case CreateAccounts():
-                return _chain(self._accounts, asked.events, time)
+                return _chain(self._accounts, request.events, time)
             case CreateTransfers():
-                return _chain(self._transfers, asked.events, time)
+                return _chain(self._transfers, request.events, time)
             case CreateTransactions():
-                (event,) = asked.events
+                (event,) = request.events
                 if any(self._transfers.is_reversal_moved(leg, time) for leg in event.legs):
                     self._transfers.first_day = 0
                     event = replace(event, legs=[replace(leg, value_date=None) for leg in event.legs])
                 return self._transactions.create_again(event, time)
             case Operate():
-                return operate(tables, asked, step.time)
+                return operate(tables, request, step.time)
             case UpdateAccount():
-                row = tables.accounts.rows.get(asked.account_id)
+                row = tables.accounts.rows.get(request.account_id)
                 removed = dict.fromkeys(() if row is None else decode_metadata(tables.accounts.metadata_of(row)))
-                return update_account(tables, replace(asked, metadata=removed | asked.metadata), step.time)
-            case SpendId() if tables.transfers.find(asked.id) is None:
-                tables.record_failure(asked.id, asked.result, asked.place)
+                return update_account(tables, replace(request, metadata=removed | request.metadata), step.time)
+            case SpendId() if tables.transfers.find(request.id) is None:
+                tables.record_failure(request.id, request.result, request.place)
             case AuditEvent() if tables.transfers.find(f"act {step.time}") is None:
-                if result := apply_audit_event(tables, asked, step.time):
+                if result := apply_audit_event(tables, request, step.time):
                     return result
-                _record(tables, asked, step.time)  # Also if it changes nothing now.
+                _record_audit_event(tables, request, step.time)  # Also if it changes nothing now.
         return CREATED
 
 
@@ -237,7 +243,7 @@ class _Transfers(TransferCreator):
         """One that is dated now may share its time with an expiry."""
         return False
 
-    def _discreet(self, event: Transfer, result: CreateTransferResult) -> CreateTransferResult:
+    def _mask_result(self, event: Transfer, result: CreateTransferResult) -> CreateTransferResult:
         """It is the operator who is told, not the maker."""
         return result
 

@@ -145,7 +145,7 @@ class TransferCreator:
             result = self._settle(event, time)
         else:
             result = self._reverse(event, time) if flags & REVERSAL else self._transfer(event, time)
-        return self._discreet(event, result) if self._tables.prefix and result in MASKED_RESULTS else result
+        return self._mask_result(event, result) if self._tables.prefix and result in MASKED_RESULTS else result
 
     def _check_value_date(self, event: Transfer, time: int) -> CreateTransferResult:
         if event.value_date is None:
@@ -160,7 +160,7 @@ class TransferCreator:
             return CreateTransferResult.VALUE_DATE_OUT_OF_RANGE
         return CREATED
 
-    def _discreet(self, event: Transfer, result: CreateTransferResult) -> CreateTransferResult:
+    def _mask_result(self, event: Transfer, result: CreateTransferResult) -> CreateTransferResult:
         """The result as a limited caller may know it."""
         credited, target = event.credit_account, self._transfers.target(event.target_id)
         if target is not None:
@@ -200,9 +200,9 @@ class TransferCreator:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_TARGET_ID
         if event.timeout_s != found.timeout_s:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_TIMEOUT
-        if not self._names(event.debit_account, account_ids[found.debit], event.flags):
+        if not self._matches_account(event.debit_account, account_ids[found.debit], event.flags):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_DEBIT_ACCOUNT
-        if not self._names(event.credit_account, account_ids[found.credit], event.flags):
+        if not self._matches_account(event.credit_account, account_ids[found.credit], event.flags):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_CREDIT_ACCOUNT
         if not self._has_amount(event, found):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_AMOUNT
@@ -211,7 +211,7 @@ class TransferCreator:
         if event.target_id:
             target = self._transfers.target(event.target_id)
             assert target is not None, "the command names it, so it is in memory or recalled"
-            reference, code = self._filled_in(event, target)
+            reference, code = self._reference_and_code(event, target)
             references.append(reference)
             codes.append(code)
         if found.reference not in references:
@@ -232,7 +232,7 @@ class TransferCreator:
         return CreateTransferResult.EXISTS
 
     @staticmethod
-    def _names(named: str, account_id: str, flags: int) -> bool:
+    def _matches_account(named: str, account_id: str, flags: int) -> bool:
         return named == account_id or (not named and bool(flags & HAS_TARGET))
 
     def _has_amount(self, event: Transfer, found: LedgerRow) -> bool:
@@ -251,7 +251,7 @@ class TransferCreator:
             return bool(event.flags & HAS_TARGET) and found.amount == found.target_amount
         return found.amount <= event.amount if event.flags & BALANCING else found.amount == event.amount
 
-    def _filled_in(self, event: Transfer, target: LedgerRow) -> tuple[str, int]:
+    def _reference_and_code(self, event: Transfer, target: LedgerRow) -> tuple[str, int]:
         """Reference and code of a post, void or reversal: its own, or else its target's."""
         if self.version == 1:
             return event.reference, event.code or (0 if event.flags & REVERSAL else target.code)
@@ -284,7 +284,7 @@ class TransferCreator:
             amount = max(0, own - accounts.debits_pending[debit])
         elif flags & BALANCING:
             amount = self._balance(amount, flags, debit, credit)
-        result = self._check_room(debit, credit, amount, flags, time + event.timeout_s * NANOSECONDS)
+        result = self._check_limits(debit, credit, amount, flags, time + event.timeout_s * NANOSECONDS)
         if result:
             return result
         # After this point the transfer must succeed.
@@ -363,7 +363,7 @@ class TransferCreator:
             result = self._check_open(hold.debit, hold.credit, flags)
         if result or amount <= hold.amount:
             return result
-        return self._check_room(hold.debit, hold.credit, amount - hold.amount, flags, 0)
+        return self._check_limits(hold.debit, hold.credit, amount - hold.amount, flags, 0)
 
     def _check_final(self, hold: LedgerRow, amount: int) -> CreateTransferResult:
         """For the post of a closing hold. Nothing can reopen its accounts then, so no money may be left in them."""
@@ -397,7 +397,9 @@ class TransferCreator:
             return result
         if expires_at > TIME_MAX:
             return CreateTransferResult.OVERFLOWS_TIMEOUT
-        if rest > hold.amount and (result := self._check_room(hold.debit, hold.credit, rest - hold.amount, PENDING, 0)):
+        if rest > hold.amount and (
+            result := self._check_limits(hold.debit, hold.credit, rest - hold.amount, PENDING, 0)
+        ):
             return result
         ending = structs.replace(event, flags=event.flags | VOID)
         self._enter(ending, time, hold, amount=hold.amount, hold_total=captured + rest)
@@ -452,7 +454,7 @@ class TransferCreator:
         result = self._check_open(debit, credit, event.flags)
         if result:
             return result
-        result = self._check_room(debit, credit, amount, event.flags, 0)
+        result = self._check_limits(debit, credit, amount, event.flags, 0)
         if result:
             return result
         # The compiled path leaves every refund that follows a reversed one to this code.
@@ -492,7 +494,7 @@ class TransferCreator:
             return CreateTransferResult.DEBIT_ACCOUNT_ALREADY_CLOSED
         return CreateTransferResult.CREDIT_ACCOUNT_ALREADY_CLOSED
 
-    def _check_room(self, debit: int, credit: int, amount: int, flags: int, expires_at: int) -> CreateTransferResult:
+    def _check_limits(self, debit: int, credit: int, amount: int, flags: int, expires_at: int) -> CreateTransferResult:
         """Whether the sums neither overflow nor exceed the accounts' limits."""
         accounts = self._accounts
         debits = accounts.debits_pending[debit] + accounts.debits_posted[debit] + amount
@@ -537,7 +539,7 @@ class TransferCreator:
         is_marked: bool = False,
     ) -> None:
         """Enters a settlement or reversal that has passed all checks. Must succeed."""
-        reference, code = self._filled_in(event, target)
+        reference, code = self._reference_and_code(event, target)
         if reference != event.reference:
             event = structs.replace(event, reference=reference)
         timestamp = event.timestamp if event.flags & IMPORTED else time

@@ -9,9 +9,7 @@ from array import array
 from collections.abc import Iterable, Iterator, MutableSequence, Sequence
 from itertools import chain, compress, pairwise, repeat
 from operator import lt
-from typing import Final
-
-from msgspec import Struct
+from typing import Final, NamedTuple
 
 from raftpay import native
 from raftpay.ledger.results import NO_REFUSAL
@@ -45,9 +43,8 @@ from raftpay.ledger.snapshot.messages import (
 )
 from raftpay.ledger.snapshot.window import SegmentBoundary, WindowSizes
 from raftpay.ledger.system_rows import hold_id, is_successor
-from raftpay.ledger.tables import holds
 from raftpay.ledger.tables.accounts import Accounts
-from raftpay.ledger.tables.holds import EXPIRED, NANOSECONDS, PENDING_OPEN
+from raftpay.ledger.tables.holds import EXPIRED, NANOSECONDS, PENDING_OPEN, RetainedPart
 from raftpay.ledger.tables.ledger_tables import LedgerTables, Version4Start
 from raftpay.ledger.tables.row_store import remember
 from raftpay.ledger.tables.totals import trial_balance
@@ -56,12 +53,12 @@ from raftpay.ledger.tables.totals import trial_balance
 _IS_PENDING: Final = bytes(byte & PENDING for byte in range(256))
 
 
-class LoadedTables(Struct, frozen=True):
+class LoadedTables(NamedTuple):
     """The content of an image. cuts: empty for new books."""
 
-    books: LedgerTables
+    tables: LedgerTables
     fold: HasherState
-    cuts: list[SegmentBoundary]
+    boundaries: list[SegmentBoundary]
     time: int
 
 
@@ -74,11 +71,11 @@ def load(chunks: Iterable[bytes], sizes: WindowSizes) -> LoadedTables:
     found = WindowSizes(*head.sizes)
     if found != sizes:
         raise ValueError(f"the ledger snapshot was made with {found}, expected {sizes}")
-    loading = _SnapshotLoader(head)
+    loader = _SnapshotLoader(head)
     for part in parts:
-        loading.add(part)
+        loader.add(part)
     try:
-        return loading.finish()
+        return loader.finish()
     except IndexError as error:
         raise ValueError("the ledger snapshot is corrupt: a link points to a row that is not in it") from error
     except OverflowError as error:
@@ -92,7 +89,7 @@ class _SnapshotLoader:
         self._head = head
         self._tables = LedgerTables(WindowSizes(*head.sizes).first_number)
         self._blocks: list[RowBlock] = []
-        self._retained: list[holds.RetainedPart] = []
+        self._retained: list[RetainedPart] = []
         # Of the last RunsPart, for the RowsPart that follows.
         self._later_texts: list[list[str]] = []
         self._open_count = 0
@@ -125,7 +122,7 @@ class _SnapshotLoader:
             for key, value in part.pairs:
                 tables.settings.put(key, value)
         elif isinstance(part, RetainedHoldsPart):
-            self._retained += [_kept(part.movements)] if part.movements else []
+            self._retained += [_retained_part(part.movements)] if part.movements else []
         elif isinstance(part, BlockHead):
             self._blocks.append(RowBlock(part.first, part.first_slot, part.first_failed))
         else:
@@ -168,7 +165,7 @@ class _SnapshotLoader:
             self._number_successors()
         self._count_empty_holds()
         self._count_reversed_refunds()
-        self._check_cuts()
+        self._check_boundaries()
         boundaries = self._replay()
         for line in run_slices(trial_balance(tables.accounts, tables.transfers)):
             if not line.is_balanced:
@@ -308,19 +305,21 @@ class _SnapshotLoader:
                 if timeout_s:
                     yield slot, expires_at or timestamp + timeout_s * NANOSECONDS
 
-    def _check_cuts(self) -> None:
+    def _check_boundaries(self) -> None:
         head = self._head
-        for number, cut in enumerate(head.boundaries, start=head.boundaries[0].number if head.boundaries else 0):
-            place = cut.block - head.dropped_blocks
+        for number, boundary in enumerate(head.boundaries, start=head.boundaries[0].number if head.boundaries else 0):
+            place = boundary.block - head.dropped_blocks
             block = self._blocks[place] if 0 <= place < len(self._blocks) else None
             if (
                 block is None
-                or (cut.number, cut.row, cut.failed) != (number, block.first, block.first_failed)
-                or cut.accounts > head.accounts
+                or (boundary.number, boundary.row, boundary.failed) != (number, block.first, block.first_failed)
+                or boundary.accounts > head.accounts
             ):
-                raise ValueError(f"a cut of the ledger snapshot, at row {cut.row}, is not at the start of a block")
+                raise ValueError(
+                    f"a segment boundary of the ledger snapshot, at row {boundary.row}, is not at the start of a block"
+                )
         if not head.boundaries or len(self._opening[0]) != head.boundaries[0].accounts:
-            raise ValueError("the opening balances of the ledger snapshot are not those of its first cut")
+            raise ValueError("the opening balances of the ledger snapshot are not those of its first segment")
 
     def _replay(self) -> list[SegmentBoundary]:
         """Replays all rows from the opening balances; the result must equal the balances in the image.
@@ -363,11 +362,11 @@ def _are_pending(cells: RowColumns) -> bytes:
     return pack_numbers(cells.flags)[::2].translate(_IS_PENDING)
 
 
-def _kept(pendings: Sequence[LedgerRow]) -> holds.RetainedPart:
+def _retained_part(pendings: Sequence[LedgerRow]) -> RetainedPart:
     cells = RowColumns()
     try:
         cells.extend(pendings)
-        return holds.RetainedPart(array("q", [pending.row for pending in pendings]), cells)
+        return RetainedPart(array("q", [pending.row for pending in pendings]), cells)
     except OverflowError as error:
         raise ValueError("the ledger snapshot is corrupt: a number of a pending transfer is too large") from error
 

@@ -126,14 +126,14 @@ class RowWindow:
         self.sizes = sizes
         # Preallocated columns for the balances of the next cut. Allocating takes far longer than copying: with a
         # million accounts, too long for one command. So the columns are allocated ahead, one at a time.
-        self._room: list[array[int]] = []
+        self._spare_columns: list[array[int]] = []
         # The columns of the last cut that was dropped, to be used again.
         self._dropped: list[array[int]] = []
         self.boundaries = list(boundaries)
         if not boundaries:
-            self.boundaries.append(self._cut(number=0, time=0))
+            self.boundaries.append(self._new_boundary(number=0, time=0))
 
-    def _cut(self, *, number: int, time: int) -> SegmentBoundary:
+    def _new_boundary(self, *, number: int, time: int) -> SegmentBoundary:
         accounts, transfers = self._tables.accounts, self._tables.transfers
         debits_posted, credits_posted = self._copied(accounts.debits_posted), self._copied(accounts.credits_posted)
         if self.boundaries and self._has_only_posted():
@@ -157,7 +157,7 @@ class RowWindow:
         return last.accounts == len(self._tables.accounts) and all(block.is_plain for block in blocks)
 
     def _copied(self, column: "array[int]") -> "array[int]":
-        copy = self._room.pop() if self._room else array("q")
+        copy = self._spare_columns.pop() if self._spare_columns else array("q")
         del copy[len(column) :]
         rows = len(copy)
         with memoryview(copy) as to, memoryview(column) as source:
@@ -174,7 +174,7 @@ class RowWindow:
         """Called after each command. time: the ledger's. entered: how many events the command had."""
         tables, block = self._tables, self._tables.transfers.open
         if tables.v4_start is not None and not tables.evicts_outcomes:
-            self._begin_to_forget()
+            self._start_evicting_outcomes()
         if len(block.ids) + len(block.failed) >= self.sizes.block_entries:
             self._close_block(time)
         if tables.transfers.dropped_blocks < self.boundaries[0].block:
@@ -184,7 +184,7 @@ class RowWindow:
         if tables.histories.untrimmed:
             tables.histories.trim(_TRIMMED_PER_COMMAND + entered // _ROWS_PER_TRIMMED)
 
-    def _begin_to_forget(self) -> None:
+    def _start_evicting_outcomes(self) -> None:
         tables, transfers, kept = self._tables, self._tables.transfers, array("q")
         for part in transfers.retained.parts():
             kept += part.cells.links
@@ -201,9 +201,9 @@ class RowWindow:
         closed = transfers.blocks[last.block - transfers.dropped_blocks : -1]
         entries = max(entries, sum(block.metadata_bytes for block in closed) // _METADATA_BYTES_PER_ENTRY)
         if entries >= self.sizes.segment_entries:
-            self.boundaries.append(self._cut(number=last.number + 1, time=time))
-        elif entries >= self.sizes.segment_entries // 2 and len(self._room) < len(last.balances):
-            self._room.append(self._free_column())
+            self.boundaries.append(self._new_boundary(number=last.number + 1, time=time))
+        elif entries >= self.sizes.segment_entries // 2 and len(self._spare_columns) < len(last.balances):
+            self._spare_columns.append(self._free_column())
 
     def _free_column(self) -> "array[int]":
         """A cell for each account, with any content."""
@@ -229,7 +229,7 @@ class RowWindow:
         """The rows since the last cut, as if a segment ended here. Nothing may be applied while it is in use."""
         transfers, begin = self._tables.transfers, self.boundaries[-1]
         blocks = transfers.blocks[begin.block - transfers.dropped_blocks :]
-        return Segment(begin, self._cut(number=begin.number + 1, time=time), blocks, self._tables.accounts)
+        return Segment(begin, self._new_boundary(number=begin.number + 1, time=time), blocks, self._tables.accounts)
 
     def _blocks_between(self, begin: SegmentBoundary, end: SegmentBoundary) -> list[RowBlock]:
         transfers = self._tables.transfers

@@ -174,11 +174,11 @@ class LedgerSnapshot:
         for entries in in_parts(self._access):
             yield AccessPart(entries)
         yield from map(SettingsPart, in_parts(self._settings.items()))
-        yield from self._open_remains(row_version)
+        yield from self._retained_holds(row_version)
         for block in self._blocks:
             yield from self._block(block, row_version)
 
-    def _open_remains(self, row_version: int) -> Iterator[RetainedHoldsPart]:
+    def _retained_holds(self, row_version: int) -> Iterator[RetainedHoldsPart]:
         """There may be a million of them in every image, so they are encoded straight from their columns."""
         pendings = PendingTable(0)
         pendings.statuses, pendings.slots = self._statuses, self._slots
@@ -191,10 +191,10 @@ class LedgerSnapshot:
                 pieces.append(_packed_rows(columns, some))
                 count += len(some)
                 if count == PART_ROWS:
-                    yield _remains_part(pieces, count)
+                    yield _retained_holds_part(pieces, count)
                     pieces, count = [], 0
         if count:
-            yield _remains_part(pieces, count)
+            yield _retained_holds_part(pieces, count)
 
     def _block(self, block: RowBlock, row_version: int) -> Iterator[Struct]:
         """The part of the block that existed then: the open block goes on growing."""
@@ -235,7 +235,7 @@ def _packed_rows(columns: tuple["array[int] | list[str]", ...], places: "array[i
     return b"".join(map(msgpack.encode, zip(*(map(cells.__getitem__, places) for cells in columns), strict=True)))
 
 
-def _remains_part(pieces: list[bytes], count: int) -> RetainedHoldsPart:
+def _retained_holds_part(pieces: list[bytes], count: int) -> RetainedHoldsPart:
     array_head = bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
     return RetainedHoldsPart(cast(list[LedgerRow], Raw(b"".join((array_head, *pieces)))))
 
