@@ -1,9 +1,10 @@
-"""What callers may do whose role is limited to the accounts of a prefix.
+"""The rules for limited callers, whose token is restricted to the accounts whose ids start with a given prefix.
 
-Every account that is read, opened, debited, frozen, limited or closed must be theirs. They may credit any. And they
-open only accounts that cannot be overdrawn: else they could make money, and give it to anybody. They
-end only their own holds and those in their favour, and reverse only what they were paid (ledger/rules/permissions.py). Of
-another account a result tells them only whether it took a payment.
+1. A limited caller may read, open, debit, freeze, limit or close only its own accounts. It may credit any account.
+2. It may open only accounts that cannot be overdrawn. Otherwise it could create money and give it to anybody.
+3. It may settle only its own holds and holds in its favour, and reverse only payments that it received
+   (ledger/rules/permissions.py).
+4. About another caller's account, a result reveals only whether that account accepted a payment.
 """
 
 import re
@@ -36,12 +37,13 @@ from raftpay.protocol import Operation, Operations
 from raftpay.server.requests import CheckedRequest
 from raftpay.wire.rpc import array_length
 
-# The accounts that a request uses; None if it concerns all. Any: the request type of its row.
+# A function that returns the ids of the accounts that a request uses. None means that the operation concerns all
+# accounts. The argument is Any because each operation has its own request type.
 AccountsUsed = Callable[[Any], Iterable[str]] | None
 
 
 class _Outline(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A transaction whose conditions and metadata stay encoded, because they can take most of the time to decode."""
+    """A partly decoded transaction. Its conditions and metadata stay encoded, because they are slow to decode."""
 
     id: str
     legs: list[Transfer] = []
@@ -60,10 +62,12 @@ class _Outlines(msgspec.Struct, frozen=True, array_like=True, tag=CreateTransact
 
 _batch_of: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers | _Outlines).decode
 _conditions_in: Final = msgspec.msgpack.Decoder(list[Condition]).decode
-# The ids that `raftpay pay` makes (payments/register.py, ids.py). They are predictable, and taking one blocks a file.
+# This matches the transfer ids that `raftpay pay` generates (payments/register.py, payments/ids.py). They are
+# predictable, so a limited caller could block somebody else's payment file by using one first.
 _OF_PAY: Final = re.compile(r"(file|name|run|through|done|ids|again|like:\d+):[0-9a-f]{24}|[0-9a-f]{32}:\d+:\d+$")
-# The ids of an ISO 20022 message name the account whose owner alone may use them (payments/iso20022/submission.py). That
-# owner may also record the message in the register of `raftpay pay`, by transfers that move nothing.
+# This matches the transfer ids of an ISO 20022 message (payments/iso20022/submission.py). Each id contains an account,
+# and only that account's owner may use it. The owner may also record the message in the register of `raftpay pay`, with
+# transfers that move no money.
 _OF_MESSAGE: Final = re.compile(r"iso:(.*):[0-9a-f]{16}(:[0-9]{1,8}|:done)?")
 _REGISTER: Final = (Account(FILES_ACCOUNT, NO_CURRENCY), Account(RUNS_ACCOUNT, NO_CURRENCY))
 _SETTLING: Final = int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING | TransferFlag.ADJUST)
@@ -71,12 +75,13 @@ _TARGETED: Final = _SETTLING | int(TransferFlag.REVERSAL)
 _LINKED: Final = int(TransferFlag.LINKED)
 _USES_CREDIT: Final = int(TransferFlag.CLOSING_CREDIT | TransferFlag.BALANCING_CREDIT | TransferFlag.IMPORTED)
 _IMPORTED_HOLD: Final = int(TransferFlag.IMPORTED | TransferFlag.PENDING)
-# What such a transfer moves can be taken back at no cost.
+# A transfer with one of these flags can be undone at no cost, so a caller could use it to probe a balance.
 _TRIAL: Final = int(TransferFlag.LINKED | TransferFlag.PENDING)
 
 _R: Final = CreateTransferResult
-# The results that a caller sees instead of those that would describe what is not theirs. Each replaces one refusal by
-# another, and in each case the event will never take effect as it was sent. Since command version 4 the ledger does so.
+# These tables replace results that would reveal something about another caller's transfer. Each replaces one refusal by
+# another, and in both cases the event can never take effect as sent. From command version 4 on, the ledger makes these
+# replacements itself.
 _OF_FOREIGN_ID: Final[dict[int, int]] = dict.fromkeys(
     (_R.EXISTS_WITH_DIFFERENT_FLAGS, _R.EXISTS_WITH_DIFFERENT_TARGET_ID, _R.EXISTS_WITH_DIFFERENT_TIMEOUT),
     _R.EXISTS_WITH_DIFFERENT_DEBIT_ACCOUNT,
@@ -91,12 +96,12 @@ def scope_refusal(name: str, prefix: str, complaint: str) -> str:
 
 
 def transfers_in(request: CheckedRequest) -> list[Transfer]:
-    """The transfers of a request, or the legs of its transactions as they would be entered."""
+    """Return the transfers of a request, or the legs of its transactions as the ledger would record them."""
     batch = _batch_of(request.encoded)
     assert not isinstance(batch, CreateAccounts)
     if isinstance(batch, CreateTransfers):
         return batch.events
-    # A condition can break the chain after its last leg.
+    # All legs of a conditional transaction count as linked, because a failed condition also undoes the last leg.
     return [
         replace(leg, flags=leg.flags | _LINKED) if event.has_conditions else leg
         for event in batch.events
@@ -105,8 +110,8 @@ def transfers_in(request: CheckedRequest) -> list[Transfer]:
 
 
 def reversed_on_conditions(request: CheckedRequest) -> list[tuple[str, str]]:
-    """The ids of its transactions that undo another one if conditions are met, each with the id of that."""
-    # Each of them weighs as much as the most legs.
+    """Return (transaction id, id of the reversed transaction) for each conditional reversal in the request."""
+    # A reversal counts as LEGS_MAX events, so a smaller request cannot contain one.
     if request.event_count < LEGS_MAX or not request.is_transactions:
         return []
     events = _batch_of(request.encoded).events
@@ -114,7 +119,10 @@ def reversed_on_conditions(request: CheckedRequest) -> list[tuple[str, str]]:
 
 
 def used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
-    """The accounts of a post, void or reversal are those of its target: see ledger/rules/permissions.py."""
+    """Yield the accounts that a limited caller must own to send these transfers.
+
+    A post, void or reversal uses the accounts of its target, which ledger/rules/permissions.py checks.
+    """
     for event in events:
         if message := _OF_MESSAGE.fullmatch(event.id):
             yield message[1]
@@ -127,7 +135,8 @@ def used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
                 continue
         if not event.flags & _TARGETED:
             yield event.debit_account
-        # The amount of a balancing transfer tells the balance, the result of an import when the account was opened.
+        # The caller must own the credit account too. A balancing transfer reveals that account's balance, and the
+        # result of an import reveals when it was opened.
         if event.flags & _USES_CREDIT:
             yield event.credit_account
 
@@ -145,7 +154,7 @@ def used_by_accounts(request: CreateAccounts) -> Iterator[str]:
 
 
 def filter_own_accounts(reply: object, prefix: str) -> object:
-    """The reply without accounts that have the prefix, but belong to the ledger itself."""
+    """Remove from a page of accounts the ledger's internal accounts, even if their ids start with the prefix."""
     if not isinstance(reply, Page):
         return reply
     items = [one for one in reply.items if not isinstance(one, AccountRecord) or is_in_prefix(one.id, prefix)]
@@ -160,8 +169,8 @@ def is_visible_to(transfer: TransferRecord, prefix: str) -> bool:
 
 def scope_violation(
     operation: Operation[Any, Any], uses: AccountsUsed, request: Any, prefix: str
-) -> str:  # Any: by row
-    """Why a caller limited to that prefix may not do this; "" if it may."""
+) -> str:  # Any: each operation has its own request type.
+    """Return why a caller limited to `prefix` may not send this request, or "" if it may."""
     if operation is Operations.query_transfers and not (request.query.reference or request.query.metadata):
         return "query_transfers concerns all accounts, unless it searches by reference or metadata"
     if uses is None:
@@ -177,7 +186,7 @@ def scope_violation(
     if operation is Operations.create_transfers:
         return next(filter(None, map(_transfer_violation, request.events)), "")
     if operation is Operations.create_transactions:
-        # The id of a transaction is checked like that of a transfer.
+        # A transaction's id is wrapped in a dummy transfer, so that the checks for transfer ids apply to it.
         events = (one for event in request.events for one in (Transfer(event.id, "", "", None), *event.legs))
         return next(filter(None, map(_transfer_violation, events)), "")
     return ""
@@ -204,18 +213,21 @@ def _overdraft_violation(accounts: Iterable[Account]) -> str:
 
 
 class TransferVisibility:
-    """What the transfers of one request touch, and what of it their caller may learn.
+    """Works out what the transfers of one request affect, and which results a limited caller may see.
 
-    known: the transfers that exist under the ids and target ids of the events.
+    `known` holds the existing transfers whose ids occur in the request, either as an id or as a target id.
     """
 
     def __init__(self, prefix: str, events: Sequence[Transfer], known: Mapping[str, TransferRecord]) -> None:
         self._prefix, self._events, self._known = prefix, events, known
-        # An event whose id exists changes nothing, and its sender must be able to learn that.
+        # Events whose id already exists are not checked: they change nothing, and a retry must get its result.
         self._new = [event for event in events if event.id not in known]
 
     def targets(self) -> list[tuple[Transfer, TransferRecord]]:
-        """The events that would change an open hold or reverse a payment that the caller can see, each with that."""
+        """Return (event, target) for each new event that settles an open hold or reverses a payment.
+
+        Only targets that the caller may see are included.
+        """
         named = ((event, self._known[event.target_id]) for event in self._new if self._is_visible(event.target_id))
         return [
             (event, target)
@@ -224,10 +236,10 @@ class TransferVisibility:
         ]
 
     def credited_in_trial(self) -> list[str]:
-        """The accounts of others that are credited by a hold, or in a chain that a later event can break."""
+        """Return other callers' accounts that get a credit which can still be undone: by a hold or in a chain."""
         trials = (event for event in self._new if event.flags & _TRIAL and not event.flags & _TARGETED)
         credited = [event.credit_account for event in trials]
-        # A reversal credits the account that its target has debited.
+        # A reversal credits the account that the original transfer debited.
         credited += [
             target.debit_account for event, target in self.targets() if event.flags & (_LINKED | _SETTLING) == _LINKED
         ]
@@ -235,14 +247,17 @@ class TransferVisibility:
 
     @staticmethod
     def complaint_about_credits(accounts: Iterable[AccountRecord | None]) -> str:
-        """accounts: those credited in trial. If one takes only what it owes, trials would measure that for free."""
+        """Return why the accounts from `credited_in_trial` may not be credited that way, or "" if they may.
+
+        If an account's credits must not exceed its debits, trial payments would reveal its balance at no cost.
+        """
         for account in accounts:
             if account is not None and account.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
                 return f"pay {account.id!r} without PENDING, and not in a chain or as the last transfer of one"
         return ""
 
     def shown(self, results: bytes) -> bytes:
-        """The results as the caller may see them."""
+        """Return the result codes with those replaced that would reveal something about other callers' accounts."""
         if not any(results):
             return results
         return bytes(self._shown(event, result) for event, result in zip(self._events, results, strict=True))

@@ -1,12 +1,12 @@
-"""What controllers and admins do: freeze and limit accounts, grant and revoke access, change members.
+"""Handlers for the operations of controllers and admins: account limits, access, cluster members and maintenance.
 
-Each act of a caller with a name goes into the ledger with that name (ledger/rules/admin_actions.py). On a cluster without TLS nobody
-has one, and only changes to accounts leave a row (ledger/system_rows.py).
+Each action of an authenticated caller is written to the ledger as an audit event with the caller's name
+(ledger/rules/admin_actions.py). On a cluster without TLS callers have no names, and only changes to accounts are
+recorded (ledger/system_rows.py).
 
-Connects the spares (raft/spares.py) with what only the ledger and the backup know, and logs what they did.
-
-A replacement's evidence is in the log entry that changes the members. So whichever node next leads an open ledger can
-log the acts, even after a crash, an outage of the backup target, or the promotion of a standby.
+When a spare replaces a voter automatically (raft/spares.py), the reason is stored in the log entry that changes the
+members. So whichever node next leads an open ledger can write the audit events, even after a crash, an outage of the
+backup target, or the promotion of a standby.
 """
 
 import asyncio
@@ -56,12 +56,12 @@ from raftpay.server.limited_writes import token_mark
 from raftpay.server.protection import FencePort
 from raftpay.server.requests import check_single_request
 
-# The first version of commands with acts.
+# Audit events need at least this command version.
 _AUDIT_VERSION: Final = 3
 
 
 class AdminOperations:
-    """Each public method carries out the operation of its name."""
+    """Handles requests of controllers and admins. Each public method implements the operation of the same name."""
 
     def __init__(
         self, config: ClusterConfig, replica: Replica, group_commit: GroupCommit, refusals: RefusalSender
@@ -69,18 +69,20 @@ class AdminOperations:
         self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
         self._machine = replica.machine
         self._group_commit, self._refusals = group_commit, refusals
-        # Membership changes in progress; a task without a reference may be garbage collected.
+        # This keeps the tasks of running membership changes alive: asyncio holds only weak references to tasks.
         self._changes: set[asyncio.Task[None]] = set()
 
     def _is_audited(self, call: Call) -> bool:
-        """Not while the cluster has nodes of an older release: they could not apply it. Nor in closed books, whose
-        members may have to change too.
+        """Return whether this call is recorded as an audit event.
+
+        Nodes of an older release could not apply the event. A closed ledger accepts no events, but its cluster must
+        still be able to change members.
         """
         return call.caller is not LOCAL and self._raft.command_version >= _AUDIT_VERSION and self._machine.epoch.is_open
 
     def _submit(self, call: Call, description: str, change: Operate | Access | None) -> None:
         act = AuditEvent(call.caller.name, description, change)
-        # Full disks must not keep an admin from revoking a token, or from adding members with larger ones.
+        # Full disks must not keep an admin from revoking a token, or from adding members with larger disks.
         request = replace(
             check_single_request(act, f"`{description}`"), is_urgent=change is None or isinstance(change, Access)
         )
@@ -89,7 +91,7 @@ class AdminOperations:
     # ---- accounts ---------------------------------------------------------------------------------------------------
 
     def operate(self, call: Call, params: OperateRequest) -> None:
-        # Enough is left of an overlong id to be just as invalid.
+        # An overlong id is cut to one character over the limit, which keeps it invalid and the log entry small.
         change = Operate(params.action, params.account_id[: ID_LENGTH_MAX + 1], params.overdraft_limit)
         if self._is_audited(call):
             limit = (
@@ -129,7 +131,7 @@ class AdminOperations:
     def add_access(self, call: Call, request: NarrowAccess) -> None:
         role, accounts = request.role.value, request.accounts
         if request.name == call.caller.name:
-            # The access list also limits a certificate of the same name.
+            # An entry in the access list would also restrict the caller's own certificate, which has the same name.
             call.refuse(
                 FORBIDDEN, f"{request.name} is your own name: it would be limited to this role for good. Use another"
             )
@@ -150,14 +152,16 @@ class AdminOperations:
         if "relay" in request.extra and request.role is not Role.READER:
             raise ProtocolError("extra: only a reader can get the right to store a relay's positions")
         if "force" in request.extra and (accounts or request.role is not Role.PAYER):
-            raise ProtocolError("extra: only a payer for all accounts can get the right to force, which can make money")
+            raise ProtocolError(
+                "extra: only a payer for all accounts can get the right to force, which can create money"
+            )
         entry = Access(request.name, role, request.token, accounts).without(*request.without).with_extra(*request.extra)
         description = " without ".join((f"add_access {request.name} {role} {accounts}".rstrip(), *entry.withheld))
         self._change_access(call, " with ".join((description, *entry.extra)), entry)
 
     def remove_access(self, call: Call, request: AccessName) -> None:
         if request.name == call.caller.name:
-            # So at least one admin is left, who can do this.
+            # Admins cannot revoke their own access, which guarantees that at least one admin remains.
             call.refuse(FORBIDDEN, f"{request.name} would lock itself out for good: do this as another admin")
             return
         if not self._awaits_opening():
@@ -183,8 +187,9 @@ class AdminOperations:
             self._submit(call, description, entry)
 
     def _awaits_opening(self) -> bool:
-        """Whether the books were restored and are still closed. They may have brought back access that had been taken
-        back, which must end before they are opened.
+        """Return whether the ledger was restored from a backup and has not been opened yet.
+
+        A restore can bring back access that was revoked, so admins must be able to revoke it before opening.
         """
         epoch = self._machine.epoch
         return not epoch.is_open and not epoch.successor and self._config.standby is None
@@ -192,7 +197,7 @@ class AdminOperations:
     # ---- members ----------------------------------------------------------------------------------------------------
 
     def found(self, call: Call, request: BootstrapRequest) -> None:
-        """Start a new ledger, as requested by an operator."""
+        """Bootstrap the cluster with a new, empty ledger."""
         if self._config.standby is not None and not self._raft.members:
             raise ProtocolError(
                 "a standby starts from a backup, not empty: fill its data directories with `raftpay restore`"
@@ -252,14 +257,14 @@ class AdminOperations:
         self._change(call, "finish_upgrade", finish)
 
     def _change(self, call: Call, description: str, change: Callable[[], Coroutine[None, None, int | None]]) -> None:
-        """Change the members or the leader, once that has been recorded. change: may return a reply of its own."""
+        """Write the audit event for a change of members or leader, then start `change`, which may return the reply."""
 
         def begin() -> None:
             task = asyncio.get_running_loop().create_task(self._run(call, change()))
             self._changes.add(task)
             task.add_done_callback(self._changes.discard)
 
-        # A leader that is to be removed only hands over: the next one records it.
+        # A leader that is asked to remove itself only hands over. The next leader writes the audit event.
         if self._is_audited(call) and description != f"remove_member {self._raft.options.name}":
             self._submit(_AuditedCall(call, begin), description, None)
         else:
@@ -280,7 +285,7 @@ class AdminOperations:
 
 
 class _AuditedCall(CallProxy):
-    """Replaces the call of an act while that is being recorded. begin: carries out the act."""
+    """Wraps a call while its audit event is written, and then calls `begin` to carry out the action."""
 
     def __init__(self, call: Call, begin: Callable[[], None]) -> None:
         super().__init__(call)
@@ -291,12 +296,12 @@ class _AuditedCall(CallProxy):
         self._begin()
 
     def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
-        # It may have been recorded, but not carried out.
+        # The audit event may have been committed, but the action has not started, so the client can safely retry.
         super().refuse(UNAVAILABLE if code == UNKNOWN else code, message, leader=leader)
 
 
 def unlogged_steps(replica: Replica) -> list[AutomaticStep]:
-    """The committed replacements that are no acts yet, the oldest first."""
+    """Return the automatic replacements of voters that have no audit event in the ledger yet, oldest first."""
     steps = []
     for members in replica.raft.configurations[:1]:
         for name, member in members.items():
@@ -308,6 +313,8 @@ def unlogged_steps(replica: Replica) -> list[AutomaticStep]:
 
 
 class AutomationOperations:
+    """Implements maintenance pauses, and writes the audit events for automatic replacements of voters."""
+
     def __init__(self, replica: Replica, group_commit: GroupCommit, fence: FencePort | None) -> None:
         self._replica, self._group_commit = replica, group_commit
         spares, health = replica.raft.spares, replica.raft.health

@@ -1,7 +1,7 @@
-"""Who calls, and what they may do. Each row of the table of operations names the role that it requires.
+"""Identifies callers and decides which operations they may call. Each operation in raftpay.protocol requires a role.
 
-A connection knows its caller by a certificate or a token. What the caller may do is looked up for each request in the
-access list, which is part of the replicated state, so access that is taken back ends at once on every node.
+A connection identifies its caller by a certificate or a token. The caller's rights are looked up for each request in
+the access list, which is part of the replicated state. So revoking access takes effect at once on every node.
 """
 
 import hashlib
@@ -14,7 +14,7 @@ from typing import Any, Final
 from raftpay.ledger import LOCAL_CALLER, Access
 from raftpay.protocol import OPERATIONS, Operation, Operations, Role
 
-# The other roles whose operations a role includes. Only payers move money.
+# Each role also gets the operations of the roles listed for it here. Only payers can move money.
 _INCLUDED_ROLES: Final[dict[Role, set[Role]]] = {
     Role.MONITOR: set(),
     Role.READER: {Role.MONITOR},
@@ -29,37 +29,36 @@ ACCESS_REVOKED: Final = "has no access any more: an admin has revoked it"
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """name: for messages and the record of acts. operations: those that it may call.
+    """The sender of a request, with the operations that it may call."""
 
-    accounts: the prefix of the accounts that it is limited to (account_scope.py); "" for all.
-    """
-
+    # The name appears in error messages and audit events.
     name: str
-    operations: frozenset[Operation[Any, Any]]  # Any: each has types of its own
+    operations: frozenset[Operation[Any, Any]]  # Any: each operation has its own request and reply types.
+    # The caller is limited to accounts whose ids start with this prefix (account_scope.py). "" means all accounts.
     accounts: str = ""
 
     @property
     def recorded_name(self) -> str:
-        """As the rows of the ledger have it."""
+        """Return the name under which the ledger records this caller's writes."""
         return LOCAL_CALLER if self is LOCAL else self.name
 
 
 def operations_of(role: Role | None) -> frozenset[Operation[Any, Any]]:
-    """role: None for everything."""
+    """Return the operations that a role may call. A role of None may call all of them."""
     roles = set(Role) if role is None else {role} | _INCLUDED_ROLES[role]
     return frozenset(operation for operation in OPERATIONS.values() if operation.role in roles)
 
 
 LOCAL: Final = Caller("a program on this machine", operations_of(None))
-# It has the books on its own disk anyway.
+# Another node of the cluster gets read access, because it has the whole ledger on its own disk anyway.
 NODE: Final = Caller("a node", operations_of(Role.READER))
 UNAUTHENTICATED: Final = Caller("a program without certificate or token", frozenset({Operations.log_in}))
 
 
 def known_client(name: str, role: str) -> Caller:
-    """A client as described by its certificate or the access list.
+    """Return the Caller for a name and role taken from a certificate or the access list.
 
-    role: "" for everything. With a role that this release does not know it may only monitor.
+    An empty role allows everything. A role that this release does not know allows only monitoring.
     """
     if not role:
         return Caller(name, operations_of(None))
@@ -67,7 +66,7 @@ def known_client(name: str, role: str) -> Caller:
 
 
 def with_current_rights(caller: Caller, access: Mapping[str, Access]) -> Caller:
-    """The same caller with what it may do now. The access list can only narrow a certificate of the same name."""
+    """Return the caller with the rights that the access list gives it now. The list can only reduce its rights."""
     entry = access.get(caller.name)
     if entry is None:
         return caller
@@ -84,25 +83,31 @@ def _caller_of_entry(entry: Access) -> Caller:
 
 
 def may_force(caller: Caller, access: Mapping[str, Access]) -> bool:
-    """A certificate of all roles may, because it can lift any limit and freeze anyway. Others only by a grant."""
+    """Return whether the caller may send FORCED transfers, which takes a grant or a certificate with all roles.
+
+    The holder of such a certificate could lift any limit or freeze anyway.
+    """
     entry = access.get(caller.name)
     return caller.operations == LOCAL.operations if entry is None else "force" in entry.extra
 
 
 def may_backdate(caller: Caller, access: Mapping[str, Access]) -> bool:
-    """Whether it may send value dates and imports. Every payer may, unless its grant withholds that."""
+    """Return whether the caller may send value dates and imports. Every payer may, unless its grant forbids it."""
     entry = access.get(caller.name)
     return entry is None or "backdate" not in entry.withheld
 
 
 def may_relay(caller: Caller, access: Mapping[str, Access]) -> bool:
-    """Whether it may store a relay's positions. That writes to the log and raises alerts, which no reader may."""
+    """Return whether the caller may store a relay's positions.
+
+    This needs a right of its own, because it writes to the log and can raise alerts, which a plain reader cannot.
+    """
     entry = access.get(caller.name)
     return caller.operations == LOCAL.operations if entry is None else "relay" in entry.extra
 
 
 def caller_for_token(token: str, access: Mapping[str, Access]) -> Caller | None:
-    """Whose token it is; None if it is nobody's, or was taken back."""
+    """Return the caller that owns this token, or None if the token is unknown or revoked."""
     entry = access.get(token.partition(".")[0])
     if entry is None or not compare_digest(entry.token, token_hash(token)):
         return None
@@ -110,5 +115,5 @@ def caller_for_token(token: str, access: Mapping[str, Access]) -> Caller | None:
 
 
 def token_hash(token: str) -> bytes:
-    """What the access list has of a token. A token is random, so a plain hash gives nothing away."""
+    """Return the hash that the access list stores for a token. Tokens are random, so an unsalted hash is safe."""
     return hashlib.sha256(token.encode()).digest()

@@ -1,8 +1,8 @@
-"""One client request on its way through the node, and the ways it can end. Shared by service and fronts.
+"""The Call interface, which represents one client request inside the node, and the error codes that can end a call.
 
-A call is answered or refused exactly once. The code of a refusal tells the client first whether this request happened:
+A call is answered or refused exactly once. The error code tells the client first whether the request took effect:
 `unknown` means that it may have, or still may; every other code means that it did not and will not. Only the client
-knows about earlier requests with the same ids, and it decides what to do next.
+knows about earlier requests with the same ids, so the client decides what to do next.
 """
 
 from collections.abc import Callable
@@ -20,7 +20,7 @@ from raftpay.errors import (
 )
 from raftpay.server.callers import Caller
 
-# Nothing happened: send it to the named leader, later, or not at all.
+# With these codes the request had no effect. The client may send it to the leader, retry later, or give up.
 NOT_LEADER: Final = "not_leader"
 UNAVAILABLE: Final = "unavailable"
 OVERLOADED: Final = "overloaded"
@@ -31,45 +31,45 @@ FORBIDDEN: Final = "forbidden"
 RESTORED: Final = "restored"
 METHOD_NOT_FOUND: Final = "method_not_found"
 PROTOCOL: Final = "protocol"
-# The same, with a reason of their own (wire/rpc.py, encode_error).
+# These codes also mean no effect, and add a specific reason after the slash (see encode_error in wire/rpc.py).
 BAD_TOKEN: Final = f"{FORBIDDEN}/token"
 UNSUPPORTED: Final = f"{INVALID}/unsupported"
-# It may have happened, or still may.
+# With this code the request may have taken effect, or still may.
 UNKNOWN: Final = "unknown"
 
 
 class CallerConnection(Protocol):
-    """A client's connection."""
+    """A client's connection, as the request handlers see it."""
 
     @property
     def caller(self) -> Caller:
-        """Who is at the other end."""
+        """Return the caller that is authenticated on this connection."""
         ...
 
     def identify(self, caller: Caller) -> None:
-        """The other end has shown this caller's token."""
+        """Record that the client has logged in with the token of `caller`."""
         ...
 
     in_flight: int
-    """How many of its requests have been started and not answered."""
+    """This many of the client's requests have been started and not answered."""
 
     sent_several: bool
-    """Whether its latest request arrived together with others."""
+    """True if the client's latest request arrived together with others."""
 
     lineage: int | None
-    """Of the books that the other end knows; None if it did not say."""
+    """This is the lineage of the ledger that the client knows, or None if the client has not said."""
 
     last_write: "Call | None"
-    """The last of its calls that was queued for the log."""
+    """This is the client's most recent write that was queued for the log."""
 
     @property
     def is_full(self) -> bool:
-        """Whether so many replies are waiting there that a query should be refused rather than answered."""
+        """Return whether this client has so many unread replies that its queries should be refused."""
         ...
 
 
 class Call(Protocol):
-    """A request waiting for its only answer; each front has its own kind."""
+    """A client request that is waiting for its one reply. RpcCall is the real implementation."""
 
     @property
     def connection(self) -> CallerConnection: ...
@@ -79,17 +79,17 @@ class Call(Protocol):
 
     @property
     def message_id(self) -> int:
-        """The client's number for it."""
+        """Return the id that the client gave this request."""
         ...
 
     @property
     def size_bytes(self) -> int:
-        """Of its request."""
+        """Return the size of the encoded request."""
         ...
 
     @property
     def is_open(self) -> bool:
-        """Whether it is still waiting for its answer."""
+        """Return whether the call has not been answered or refused yet."""
         ...
 
     @property
@@ -100,12 +100,12 @@ class Call(Protocol):
         ...
 
     def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
-        """Send an error. leader: with NOT_LEADER, the client address of the node that leads."""
+        """Send an error. With the code NOT_LEADER, `leader` is the address at which clients reach the leader."""
         ...
 
 
 class CallProxy:
-    """Takes the place of a call, for a subclass to step in when it ends."""
+    """Wraps a call and forwards its reply or error. Subclasses override `answer` or `refuse` to intercept them."""
 
     def __init__(self, call: Call) -> None:
         self._call = call
@@ -122,10 +122,10 @@ class CallProxy:
 
 
 class RefusalSender:
-    """Turns errors of other packages into refusals.
+    """Turns exceptions from other packages into error replies to the client.
 
-    name: this node's. client_address: a node's client address by its name, to redirect clients.
-    waits_for: what keeps this node from taking part, "" if nothing does.
+    `name` is this node's name. `client_address` maps a node's name to its address, for redirecting clients. `waits_for`
+    returns what keeps this node from taking part in the cluster, or "".
     """
 
     def __init__(self, name: str, client_address: Callable[[str], str | None], waits_for: Callable[[], str]) -> None:
@@ -134,7 +134,7 @@ class RefusalSender:
         self.waits_for = waits_for
 
     def refuse(self, call: Call, error: Exception) -> None:
-        """Refuse the call for this reason. Re-raises an error that no client can cause."""
+        """Refuse the call with the code that matches `error`. An error that no client can cause is raised again."""
         match error:
             case NotLeaderError(leader=leader):
                 self.refuse_not_leader(call, leader)
@@ -156,7 +156,7 @@ class RefusalSender:
                 raise error
 
     def refuse_not_leader(self, call: Call, leader: str | None) -> None:
-        """Redirect the client to the leader, or tell it that none is known."""
+        """Redirect the client to the leader, or tell the client that no leader is known."""
         if leader is None or leader == self.name:
             why = self.waits_for() or "an election may be under way, try again"
             call.refuse(UNAVAILABLE, f"{self.name} knows no leader that is ready; {why}")

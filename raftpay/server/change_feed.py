@@ -1,7 +1,7 @@
-"""Readers of the ledger's events: their cursors, and their waits at the end.
+"""Serves the change feed: checks a reader's cursor, returns the events after it, and waits if there are none yet.
 
-A node keeps nothing for a reader between two requests, and only a timer for one that waits. ledger/change_feed.py says
-which cursors are valid.
+A node keeps no state for a reader between two requests, and only a timer for a reader that is waiting.
+ledger/change_feed.py defines which cursors are valid.
 """
 
 import asyncio
@@ -23,14 +23,14 @@ from raftpay.server.calls import OVERLOADED, UNAVAILABLE, Call
 from raftpay.wire.fair_share import FairShare
 from raftpay.wire.rpc import encode_in_slices
 
-# Only a long chain makes a page so large that encoding it would hold up heartbeats.
+# Longer lists are encoded in slices, so that heartbeats are not delayed. Only a long linked chain makes one.
 _ITEMS_AT_ONCE: Final = 1000
 _SINCE: Final = re.compile(r"@([0-9]{1,19})\Z")
 _UNOPENED: Final = "this ledger was restored, and nobody has opened it yet"
 
 
 def _valid_lineages(lineages: Lineages, request: ChangesRequest) -> Lineages:
-    """Those whose cursors this reader may use."""
+    """Return the lineages (versions of history between data losses) whose cursors this request may use."""
     return lineages if isinstance(request, PackedChangesRequest) and request.rewinds else lineages.newest
 
 
@@ -47,7 +47,7 @@ def _cursor_lost(after: str, loss: Loss, valid: Lineages, since: int) -> CursorL
 
 
 def _position(ledger: Ledger, after: str, lineages: Lineages) -> LedgerPosition | None:
-    """None if this ledger does not have it, or not yet."""
+    """Return the position that the cursor `after` points to, or None if this node's ledger does not contain it."""
     if after in ("start", "end"):
         return ledger.changes.start if after == "start" else ledger.changes.end
     position = try_position(after)
@@ -59,11 +59,14 @@ def _position(ledger: Ledger, after: str, lineages: Lineages) -> LedgerPosition 
 def changes_after(
     ledger: Ledger, request: ChangesRequest, epoch: Epoch, bootstrap_id: int, prefix: str = ""
 ) -> Slices[ChangePage]:
-    """The answer. prefix: of the caller's accounts. Raises Rejected, or NotCommitted if another node may know."""
+    """Return the page of events after the request's cursor, limited to accounts that start with `prefix`.
+
+    Raises Rejected for a bad cursor, or NotCommitted if another node may be able to answer.
+    """
     after, timed = request.after[:80], _SINCE.search(request.after)
     since = min(int(timed[1]), TIME_MAX) if timed else 0
     lineages = epoch.lineages(bootstrap_id, ledger.changes.start.row)
-    # A restore that nobody has opened may still be given up: no reader should undo anything for it.
+    # A restore that has not been opened may still be abandoned, so readers are not yet told about its data loss.
     losses = [
         loss for loss in lineages.losses if epoch.is_open or epoch.successor or loss.lineage != f"{bootstrap_id:x}"
     ]
@@ -76,7 +79,7 @@ def changes_after(
         make = ledger.changes.packed_page if isinstance(request, PackedChangesRequest) else ledger.changes.page
         page = yield from make(position, limit=request.limit, lineages=valid, prefix=prefix, since=since)
         if any(lineage_of(page.cursor) == loss.lineage for loss in valid.losses if loss not in losses):
-            # With that cursor, the reader would count as told of the loss.
+            # A reader that received this cursor would be treated as already informed of the data loss.
             raise NotCommitted(_UNOPENED)
         return replace(page, losses=losses, is_copy=epoch.is_copy)
     if after == "end":
@@ -100,7 +103,7 @@ def changes_after(
 
 
 def pre_encode(page: ChangePage) -> Slices[ChangePage]:
-    """The same page for the wire, with its long lists already encoded."""
+    """Return the page with its long lists encoded in advance, in slices, so that sending it does not block."""
     if len(page.items) > _ITEMS_AT_ONCE:
         page = replace(page, items=(yield from encode_in_slices(page.items, 64)))
     if isinstance(page, PackedPage) and sum(len(part.id) for part in page.columns) > _ITEMS_AT_ONCE:
@@ -109,7 +112,10 @@ def pre_encode(page: ChangePage) -> Slices[ChangePage]:
 
 
 class ChangeWaiters:
-    """Holds back the calls that have nothing to read yet. answer: treats a call as any other query."""
+    """Implements long polling: holds change feed requests until a new event arrives or their wait time ends.
+
+    `answer` then handles the request like any other query.
+    """
 
     def __init__(self, replica: Replica, limits: LimitsConfig, answer: Callable[[Call, ChangesRequest], None]) -> None:
         self._replica, self._answer = replica, answer
@@ -117,7 +123,7 @@ class ChangeWaiters:
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[Call, tuple[ChangesRequest, asyncio.TimerHandle]] = {}
         self._shares = FairShare()
-        # Where they wait.
+        # This is the end of the change feed at the time when the waiting readers were parked.
         self._end = replica.ledger.changes.extent
         replica.machine.on_applied.append(self._wake_if_changed)
 
@@ -126,7 +132,7 @@ class ChangeWaiters:
         valid = _valid_lineages(replica.machine.epoch.lineages(replica.raft.bootstrap_id), request)
         position = _position(replica.ledger, request.after, valid)
         if position is None:
-            # This node may only be behind: it must be up to date before it calls a cursor lost.
+            # This node may just be behind, so it catches up with the leader before it reports the cursor as lost.
             self._answer(call, request if request.read == "local" else replace(request, read="linearizable"))
         elif not request.wait_s or request.after == "end" or not replica.ledger.changes.is_end(position):
             self._answer(call, request)
@@ -139,7 +145,7 @@ class ChangeWaiters:
             self._waiting[call] = request, self._loop.call_later(request.wait_s, self._wake, call)
 
     def close(self) -> None:
-        """Refuse the calls that wait."""
+        """Refuse all waiting calls, because the node is stopping."""
         while self._waiting:
             call, (_, timer) = self._waiting.popitem()
             timer.cancel()

@@ -1,8 +1,8 @@
-"""The time that a leader gives to a command: the cluster's, and always later than every time before it.
+"""Chooses the timestamp that the leader gives to each command, for group_commit.py.
 
-The ledger may be ahead of the cluster's time: slightly if another node led before, far if a majority's clocks were
-wrong. It cannot go back. So it runs a tenth slower than real time until that has caught up: holds continue to expire,
-but last a ninth longer meanwhile. Called by group_commit.py.
+The timestamp is the cluster's time, but always later than every earlier timestamp. The ledger's time may be ahead of
+the cluster's: slightly after a change of leader, or far if most clocks were wrong. Because it cannot go back, it then
+runs 10% slower than real time until the clocks have caught up. Holds still expire meanwhile, but last a ninth longer.
 """
 
 from collections.abc import Callable
@@ -12,37 +12,43 @@ from raftpay.errors import ClockError
 from raftpay.ledger import TIME_MAX, Ledger
 
 _PACE: Final = 0.9
-# When to check again whether the time is known.
+# While the cluster's time is unknown, callers check again after this many seconds.
 _UNKNOWN_S: Final = 1.0
 
 
 class CommandTime:
-    """One node's. cluster_ns: the cluster's time; raises ClockError. steady_s: a clock that is never set."""
+    """Hands out strictly increasing timestamps for the commands that this node proposes.
+
+    `cluster_ns` returns the cluster's time or raises ClockError. `steady_s` is a monotonic clock.
+    """
 
     def __init__(self, ledger: Ledger, cluster_ns: Callable[[], int], steady_s: Callable[[], float]) -> None:
         self._ledger, self._cluster_ns, self._steady_s = ledger, cluster_ns, steady_s
-        # The latest time given here or found in the ledger, and when.
+        # These are the latest timestamp handed out or seen in the ledger, and the monotonic time at which that was.
         self._last, self._last_s = 0, steady_s()
 
     def now(self) -> int:
-        """The time that a command would get now. Raises ClockError."""
+        """Return the timestamp that a command would get now. Raises ClockError."""
         if self._ledger.time > self._last:
-            # Another node has led since.
+            # The ledger has a later timestamp, so another node has been the leader in the meantime.
             self._last, self._last_s = self._ledger.time, self._steady_s()
         passed_ns = int((self._steady_s() - self._last_s) * _PACE * 1e9)
         return max(self._cluster_ns(), self._last + 1 + passed_ns)
 
     def wait_s(self, until: int) -> float:
-        """How long, at least, until a command can have that time; a moment while no time is known."""
+        """Return the least number of seconds until a command can get the timestamp `until`.
+
+        While the cluster's time is unknown, return a short interval after which to ask again.
+        """
         try:
             return (until - self.now()) / 1e9
         except ClockError:
             return _UNKNOWN_S
 
     def take(self, events: int, *, is_still: bool = False) -> int:
-        """The time of a command with `events` events, each of which takes a nanosecond. Raises ClockError.
+        """Reserve timestamps for a command, one nanosecond per event, and return the first. Raises ClockError.
 
-        is_still: no time has passed since the last one.
+        With `is_still`, the command directly follows the previous one, as if no time had passed.
         """
         time = self.now()
         if is_still:

@@ -1,9 +1,9 @@
-"""Watches the data directory of a running node, four times a second and off the path of payments.
+"""Checks four times a second that nobody has deleted or replaced files in a running node's data directory.
 
 | deleted or replaced | what the node does |
 | --- | --- |
 | the directory, the journal, the hard state | it stops (storage/directory_watch.py) |
-| a snapshot | it takes another one of the state in memory |
+| a snapshot | it takes a new snapshot of the state in memory |
 | a sealed file | it fetches a peer's copy |
 
 A node that lacks a snapshot or a sealed file cannot start, so stopping it could destroy the last copy of the ledger.
@@ -24,30 +24,33 @@ from raftpay.storage.snapshots import FOLDER as SNAPSHOTS_FOLDER
 from raftpay.storage.snapshots import StateFile
 
 CHECK_INTERVAL_S: Final = 0.25
-# History only grows, so each look takes the next few segments: its cost stays the same.
+# Each check covers only this many sealed segments, so that its cost stays the same as history grows.
 _SEGMENTS_PER_CHECK: Final = 8
 _RETRY_S: Final = 5.0
 
 
 class DataWatch:
-    """Create it on the node's event loop, once the replica has joined. A fatal finding fails the replica's engine."""
+    """Checks periodically that the node's files still exist, and repairs them or stops the node if they do not.
+
+    Create it on the node's event loop, after the replica has joined its cluster.
+    """
 
     def __init__(self, replica: Replica) -> None:
-        """Raises StorageError."""
+        """Start watching. Raises StorageError if the files cannot be examined."""
         assert isinstance(replica.disk, RealDisk)
         self._path, self._path_of, self._replica = replica.disk.root, replica.disk.path_of, replica
         self._files = DirectoryWatch(replica.disk, replica.journal, replica.hard_state)
         self._loop = asyncio.get_running_loop()
         self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._on_timer)
         self._next_segment = 0
-        # Sealed files waiting to be fetched, by name, and those of them that no peer has supplied.
+        # `_lost` has the missing sealed files by name, and `_unavailable` those of them that no peer could supply.
         self._lost: dict[str, StateFile] = {}
         self._unavailable: dict[str, StateFile] = {}
         self._fetching: asyncio.Task[None] | None = None
         self._has_lost_snapshot = False
 
     def refusal(self) -> str:
-        """Why this node must take no writes as leader; "" if it may."""
+        """Return why this node must refuse writes while it leads, or "" if it may accept them."""
         if self._unavailable:
             return (
                 f"{self._path / next(iter(self._unavailable))} was deleted or replaced, and no other node has supplied "
@@ -62,14 +65,14 @@ class DataWatch:
         return ""
 
     def look(self) -> StorageError | None:
-        """Check now. Returns why the node must stop, or None."""
+        """Check the files now. Return the error that must stop the node, or None."""
         try:
             self._files.check()
             if not self._replica.raft.failure.done():
                 self._check_snapshots()
                 self._check_sealed()
         except StorageError as error:
-            # A moment without a free descriptor says nothing about the files.
+            # Running out of file descriptors for a moment does not mean that any file is damaged.
             if getattr(error.__cause__, "errno", None) not in (errno.EMFILE, errno.ENFILE):
                 return error
         return None
@@ -118,11 +121,11 @@ class DataWatch:
                 if not self._is_here(name, file.size_bytes):
                     self._replica.disk.make_folder(ARCHIVE_FOLDER)
                     await self._replica.scrubber.check_now(name)
-                # A peer of another release may have packed the same rows into another size.
+                # A copy from a peer of another release may have a different size, and then replaces `file`.
                 if not self._replica.archive.has(file) or self._is_here(name, file.size_bytes):
                     self._forget(name)
                     continue
-                self._forget(name)  # It goes to the end of the queue.
+                self._forget(name)  # Adding it again puts it at the end of the queue.
                 self._lost[name] = self._unavailable[name] = file
                 await asyncio.sleep(_RETRY_S)
         except Exception as error:  # noqa: BLE001  the task's outermost frame
@@ -133,7 +136,7 @@ class DataWatch:
         self._unavailable.pop(name, None)
 
     def _is_here(self, name: str, size_bytes: int) -> bool:
-        """Only the size is compared; the scrub reads the content."""
+        """Return whether the file exists with the expected size. The scrubber checks its content."""
         try:
             return os.stat(self._path_of(name)).st_size == size_bytes
         except (FileNotFoundError, NotADirectoryError):

@@ -1,4 +1,7 @@
-"""What Linux tells about this process and its machine, for the sampler. Each answer is None where it does not."""
+"""Reads CPU and memory statistics of this process and its machine from Linux's /proc and cgroup files.
+
+Each measurement is None if the system does not provide it.
+"""
 
 import hashlib
 import os
@@ -8,27 +11,28 @@ from pathlib import Path
 from typing import Final
 
 _CGROUPS: Final = Path("/sys/fs/cgroup")
-# By version of cgroups: the files with the limits and the use, and the lines of memory.stat with the page cache and
-# with its part in tmpfs, which the kernel cannot drop. Beyond memory.high a process is throttled to a crawl.
+# For each cgroup version, these name the files with the memory limits, the file with the usage, and two lines of
+# memory.stat: the page cache, and its tmpfs part, which the kernel cannot drop. memory.high counts as a limit because
+# the kernel throttles a process severely beyond it.
 _MEMORY_V2: Final = (("memory.max", "memory.high"), "memory.current", (b"file", b"shmem"))
 _MEMORY_V1: Final = (("memory.limit_in_bytes",), "memory.usage_in_bytes", (b"total_cache", b"total_shmem"))
 _NO_LIMIT: Final = 1 << 60
 
 
 def machine_id() -> str:
-    """Equal for all processes on one kernel, also in containers; "" if unknown."""
+    """Return an id shared by all processes on the same kernel, even in containers, or "" if it is unknown."""
     boot = _read("/proc/sys/kernel/random/boot_id")
     return hashlib.sha256(boot).hexdigest()[:12] if boot else ""
 
 
 def cpu_wait_s(thread_id: int) -> float | None:
-    """For how long this thread has been ready to run without getting a core."""
+    """Return the total time that this thread has been runnable but waiting for a CPU core."""
     words = _read(f"/proc/self/task/{thread_id}/schedstat").split()
     return int(words[1]) / 1e9 if len(words) > 1 else None
 
 
 def cpu_pressure_s() -> float | None:
-    """For how long some process of the machine has waited for a core."""
+    """Return the total time during which at least one process on the machine was waiting for a CPU core."""
     total = _read("/proc/pressure/cpu").partition(b"total=")[2].split()
     return int(total[0]) / 1e6 if total else None
 
@@ -39,7 +43,7 @@ def memory_bytes() -> int | None:
 
 
 def memory_free_bytes() -> int | None:
-    """What the process can still get: from the machine, and under the limits of its cgroup and those above it."""
+    """Return how much more memory this process can get, given free memory, its rlimit and all enclosing cgroups."""
     available_kb = _number_after(b"MemAvailable:", _read("/proc/meminfo"))
     if available_kb is None:
         return None

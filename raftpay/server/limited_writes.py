@@ -1,23 +1,20 @@
-"""Who placed a hold before command version 4, so that a limited caller can settle its own holds and no others.
+"""Handles the three create operations: checks the writes of limited callers, then passes them to group commit.
 
-Such a row has no caller. So until every member has version 4, the leader puts a *mark* in front of the request for each
-such hold: an event that always fails, and whose id the ledger therefore keeps among the failed ids. Every release
-applies it alike, and it is sealed and backed up with the hold.
+A limited caller is restricted to the accounts of one prefix. account_scope.py has the rules that need no ledger state,
+and this module those that do. From command version 4 on, the ledger itself decides who may post, void or reverse a
+transfer (ledger/rules/permissions.py). This module asks beforehand only to refuse with a clear message.
 
-1. A mark's id is a hash of the author's prefix, the hold's id, and the timestamp that the hold gets if this very
-   request creates it. Sending the id of somebody else's hold again therefore claims nothing.
-2. A hold has the prefix "" if a caller without a limit placed it on an account that a limited payer may debit.
-3. A token is marked when it is granted. One without a mark is from a release that marked no holds, so it may also
-   settle holds without any mark, as it always could. It may not undo such a closing.
+Holds from before version 4 do not record who placed them. So until every member has version 4, the leader puts an
+*ownership mark* in front of the request for each hold. A mark is a transfer that always fails, so that the ledger keeps
+its id among the failed ids. Every release applies it alike, and it is sealed and backed up with the hold.
+
+1. A mark's id is a hash of the caller's prefix, the hold's id, and the timestamp that the hold gets if this very
+   request creates it. So resending the id of somebody else's hold does not claim that hold.
+2. A hold has the prefix "" if an unlimited caller placed it on an account that a limited payer may debit.
+3. A token is marked when it is granted. An unmarked token comes from a release that marked no holds, so it may also
+   settle unmarked holds, as it always could, except for holds that close an account or were imported.
 4. Between the check of a hold and the moment at which its post or void is applied, nobody else may place a hold with
-   that id: see `HoldClaims`.
-
-Takes accounts, transfers and transactions to group commit, with the checks for limited callers that need the
-ledger's state. Requests that concern no limited caller pass unchanged.
-
-account_scope.py has the rules that need no rows. Since command version 4 the ledger itself decides who may post, void or
-reverse what (ledger/rules/permissions.py); it is asked here beforehand only to refuse the request with a clear message.
-Before that version, and for the holds of that time, limited_writes.py knows whose a hold is.
+   that id. `HoldClaims` ensures this.
 """
 
 import hashlib
@@ -50,12 +47,12 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def _mark_id(*about: str | int | bytes) -> str:
-    """Stored ledgers have these ids: the way in which they are made must never change."""
+    """Return the id of an ownership mark. Existing ledgers contain these ids, so the formula must never change."""
     return MARK_PREFIX + hashlib.sha256(_encode(about)).hexdigest()[:32]
 
 
 def _mark(mark_id: str) -> Transfer:
-    """Voids a transfer that does not exist, which spends its id and changes nothing else."""
+    """Return an ownership mark: a void of a nonexistent hold, which fails and so only uses up `mark_id`."""
     return Transfer(mark_id, "", "", None, flags=int(TransferFlag.VOID_PENDING), target_id=mark_id[:-1])
 
 
@@ -64,15 +61,16 @@ def _request(events: Sequence[Transfer]) -> bytes:
 
 
 def token_mark(token_hash: bytes) -> CheckedRequest:
-    """The request that marks a new token."""
+    """Return the request that writes the ownership mark for a newly granted token."""
     encoded = _request([_mark(_mark_id(token_hash))])
     return CheckedRequest(msgspec.Raw(encoded), len(encoded), 1)
 
 
 def with_marks(events: Sequence[Transfer], holds: Sequence[int], prefix: str, time: int) -> bytes:
-    """The encoded request: a mark for each hold, then the events. Its length does not depend on the time.
+    """Encode a request with one ownership mark for each hold, followed by the events.
 
-    holds: their places among the events. time: that of the first mark.
+    `holds` are indexes into `events`, and `time` is the first mark's timestamp. The length of the result does not
+    depend on `time`.
     """
     first = time + len(holds)
     marks = [_mark(_mark_id(prefix, events[place].id, first + place)) for place in holds]
@@ -80,7 +78,7 @@ def with_marks(events: Sequence[Transfer], holds: Sequence[int], prefix: str, ti
 
 
 def foreign_hold(ledger: Ledger, holds: Sequence[TransferRecord], prefix: str, token_hash: bytes) -> Slices[str]:
-    """The id of one of the holds that the bearer of that token, limited to that prefix, may not settle; "" if none."""
+    """Return the id of a hold that the caller with this prefix and token may not settle, or "" if there is none."""
     own = {_mark_id(prefix, hold.id, hold.timestamp): hold for hold in holds}
     token = _mark_id(token_hash)
     found = yield from ledger.queries.failed_among([token, *own])
@@ -96,16 +94,16 @@ def foreign_hold(ledger: Ledger, holds: Sequence[TransferRecord], prefix: str, t
 
 
 class HoldClaims:
-    """The ids of holds that requests under way place or settle, by the prefix of their callers."""
+    """Locks the ids of holds that requests in progress place or settle, so that callers cannot race for an id."""
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
         self._ids: defaultdict[str, Counter[str]] = defaultdict(Counter)
-        # Of requests whose calls have ended while they were in the log: their time, prefix and ids.
+        # These are (timestamp, prefix, ids) of requests whose call has ended but whose log entry may still commit.
         self._undecided: list[tuple[int, str, Collection[str]]] = []
 
     def try_claim(self, prefix: str, ids: Collection[str]) -> bool:
-        """Claims all or, if callers with another prefix have claimed one of them, none."""
+        """Claim all the ids and return True, or claim none if a caller with another prefix has claimed any."""
         undecided, self._undecided = self._undecided, []
         for time, owner, claimed in undecided:
             self.release(owner, claimed, at=time)
@@ -115,7 +113,10 @@ class HoldClaims:
         return True
 
     def release(self, prefix: str, ids: Collection[str], *, at: int) -> None:
-        """at: the request's time in the log, 0 for none. Once the ledger is past it, its fate is decided."""
+        """Release the claims on `ids` once the ledger's time has reached `at`, when the request's outcome is certain.
+
+        `at` is the request's timestamp in the log, or 0 to release at once.
+        """
         if at > self._ledger.time:
             self._undecided.append((at, prefix, ids))
             return
@@ -131,12 +132,12 @@ class HoldClaims:
 _PENDING: Final = int(TransferFlag.PENDING)
 _VOID: Final = int(TransferFlag.VOID_PENDING)
 _IMPORTED: Final = int(TransferFlag.IMPORTED)
-# What precedes the events in an encoded request.
+# An encoded request starts with an array header and a tag, which take this many bytes before the events.
 _HEAD_BYTES: Final = 2
 
 
 class LimitedWrites:
-    """The handlers of create_accounts, create_transfers and create_transactions."""
+    """Implements the operations create_accounts, create_transfers and create_transactions."""
 
     def __init__(
         self, config: ClusterConfig, replica: Replica, group_commit: GroupCommit, reads: LinearizableReads
@@ -148,7 +149,7 @@ class LimitedWrites:
 
     @property
     def _knows_callers(self) -> bool:
-        """Whether every hold from now on has its caller in its row, and all others can be looked up."""
+        """Return whether the ledger has reached the version in which each new hold records who placed it."""
         return self._ledger.version_min >= CALLERS_VERSION
 
     def create_accounts(self, call: Call, request: CheckedRequest) -> None:
@@ -159,7 +160,7 @@ class LimitedWrites:
         if request.is_dated and self._refuses_dates(call):
             return
         if with_current_rights(call.caller, self._ledger.access).accounts:
-            # It must not overtake transfers of its connection that are being checked.
+            # The request queues like a query, so it cannot overtake earlier transfers that are still being checked.
             self._reads.submit_local(call, in_turn())
         else:
             self._group_commit.submit(call, request)
@@ -184,7 +185,10 @@ class LimitedWrites:
         return not call.is_open
 
     def _refuses_dates(self, call: Call) -> bool:
-        """Refuse today's date too. Otherwise a request could take effect, and its retry be forbidden after midnight."""
+        """Refuse the call if its caller may not send value dates, and return whether it was refused.
+
+        Even today's date is refused. Otherwise a request could succeed, and its retry be forbidden after midnight.
+        """
         if not may_backdate(call.caller, self._ledger.access):
             call.refuse(
                 FORBIDDEN,
@@ -194,8 +198,10 @@ class LimitedWrites:
         return not call.is_open
 
     def refuses_early(self, call: Call, feature: str) -> bool:
-        """Refuses the call unless the ledger knows callers. That is not left to group commit: if the version rose while
-        a request waits there, it would be logged unchecked.
+        """Refuse the call if the ledger does not record callers yet, and return whether it was refused.
+
+        Group commit cannot do this check: if the version rose while the request waited there, it would be logged
+        unchecked.
         """
         if (version := self._group_commit.version) < CALLERS_VERSION:
             call.refuse(UNSUPPORTED, TOO_EARLY.format(feature, CALLERS_VERSION, version))
@@ -234,7 +240,7 @@ class LimitedWrites:
             self._reads.submit_local(write, self._check(write, request, prefix))
 
     def _check(self, call: Call, request: CheckedRequest, prefix: str) -> Slices[None]:
-        """In slices, because old holds and ids are looked up on disk."""
+        """Check a limited caller's request, then submit or refuse it. This runs in slices, as it may read the disk."""
         term, was_ready, ledger = self._raft.term, self._raft.is_ready, self._ledger
         pause = [None] if request.size_bytes > 64 * KIB else []
         events = transfers_in(request)
@@ -261,7 +267,7 @@ class LimitedWrites:
             self._group_commit.submit(call, request)
 
     def _refunded_in_trial(self, request: CheckedRequest, prefix: str) -> Slices[list[str]]:
-        """The accounts of others that new transactions credit by undoing another one, if their conditions are met."""
+        """Return other callers' accounts that the request's conditional reversals would credit."""
 
         def payers(record: TransactionRecord) -> list[str]:
             return [leg.debit_account for leg in record.legs if not leg.flags & (_PENDING | _VOID)]
@@ -297,7 +303,7 @@ class LimitedWrites:
     # ---- before command version 4 -----------------------------------------------------------------------------------
 
     def _prefixes_at_stake(self, request: CheckedRequest) -> tuple[str, ...]:
-        """Those of all limited payers; none if the request is known to have no holds."""
+        """Return the account prefixes of all limited payers, or none if the request certainly contains no holds."""
         count, all_flags, _ = scan_transfers(memoryview(request.encoded)[_HEAD_BYTES:])
         if count and not all_flags & _PENDING:
             return ()
@@ -305,19 +311,19 @@ class LimitedWrites:
         return tuple(entry.accounts for entry in entries if entry.accounts and entry.role == Role.PAYER.value)
 
     def _claim(self, call: Call, events: list[Transfer], holds: list[int], prefix: str) -> "_MarkedWrite | None":
-        """None if the call had to be refused."""
+        """Claim the ids of the request's holds and return the wrapped call, or refuse the call and return None."""
         ids = {events[place].id for place in holds}
         if prefix:
             ids.update(event.target_id for event in events if event.target_id)
         if not self._claims.try_claim(prefix, ids):
             call.refuse(UNAVAILABLE, "another caller is using the id of one of these holds right now; try again")
             return None
-        # An imported hold keeps its own timestamp, and a batch is imported as a whole: it cannot be marked.
+        # Imported holds keep their own timestamps, so they cannot be marked. A batch is either all imported or not.
         marked = [] if events[0].flags & _IMPORTED else holds
         return _MarkedWrite(call, events, marked, prefix, lambda time: self._claims.release(prefix, ids, at=time))
 
     def _submit(self, write: "_MarkedWrite", request: CheckedRequest) -> None:
-        # Also without marks, because claims last until the request's time in the log has passed.
+        # Even a request without marks needs `encoded_at`, because its claims last until its timestamp has passed.
         if any(event.target_id or event.flags & _PENDING for event in write.events):
             size_bytes, count = len(write.encoded_at(0)), len(write.holds) + request.event_count
             if size_bytes > self._size_bytes_max:
@@ -328,17 +334,17 @@ class LimitedWrites:
 
 
 def _holds(events: Sequence[Transfer], prefixes: tuple[str, ...]) -> list[int]:
-    """The places of the holds on accounts with one of these prefixes."""
+    """Return the indexes of the events that place a hold on an account with one of these prefixes."""
     return [
         place for place, one in enumerate(events) if one.flags & _PENDING and one.debit_account.startswith(prefixes)
     ]
 
 
 class _MarkedWrite(CallProxy):
-    """Stands for a call of create_transfers on its way through the log.
+    """Wraps a create_transfers call that gets ownership marks, and removes the marks' results from the reply.
 
-    holds: the places of the events that get a mark. release: ends its claims; takes its time in the log, or 0.
-    shown: turns the ledger's results into those that the caller may see.
+    `holds` are the indexes of the events that get a mark. `release` ends the claims on the hold ids, given the
+    request's timestamp or 0. `shown` turns the ledger's results into those that the caller may see.
     """
 
     def __init__(

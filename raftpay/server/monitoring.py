@@ -1,12 +1,12 @@
-"""A node's Prometheus metrics. They follow from the tables in raftpay/indicators.py and health/conditions.py.
+"""A node's HTTP monitoring port: Prometheus metrics at /metrics, and the health checks /alive and /ready.
 
-An indicator that counts becomes a counter, any other a gauge; the timings of raft/node_health.py become histograms. Labels
-name peers, results and error codes, never accounts. `add` is the only part that runs on the event loop.
+The metrics follow from the tables in raftpay/indicators.py and health/conditions.py. An indicator that counts events
+becomes a counter, any other a gauge, and the timings of raft/node_health.py become histograms. Labels name peers,
+results and error codes, never accounts.
 
-A node's HTTP port: /metrics, /alive and /ready.
-
-Threads answer from what the event loop publishes each second, and never call or wait for the loop. So a caller cannot
-hold up consensus, and a loop that hangs shows as such. Anybody may call, so connections and their rate are limited.
+Threads answer from what the event loop publishes each second, and never call or wait for the loop. So an HTTP client
+cannot delay consensus, and a hung loop is reported as hung. The port needs no authentication, so the number and rate of
+connections are limited.
 """
 
 import asyncio
@@ -50,9 +50,9 @@ HISTOGRAMS: Final = {
     "peer_round_trip": "Pings and heartbeats, with the time in both processes",
 }
 
-# A metric's name without the prefix, and its one label; "" for none.
+# A series is identified by the metric's name without prefix and the value of its one label ("" for none).
 Series = tuple[str, str]
-# These begin at zero, because rate() misses the step with which a series appears.
+# These counters are exported as 0 from the start, because Prometheus's rate() misses a new series' first increase.
 _EXPECTED: Final = (
     *(("declined", result.wire_name) for result in CreateTransferResult if not result.is_ok),
     *(("refused", code) for name, code in vars(calls).items() if name.isupper() and isinstance(code, str)),
@@ -61,15 +61,15 @@ _EXPECTED: Final = (
 
 
 class Metrics(Collector):
-    """info: the labels of raftpay_info."""
+    """Accumulates a node's samples and exports them to Prometheus. `info` has the labels of `raftpay_info`."""
 
     def __init__(self, info: Mapping[str, str]) -> None:
         self._info = info
         self._added: deque[tuple[Sample, dict[Series, list[float]]]] = deque(maxlen=SAMPLES_MAX)
         self._added_s = time.monotonic()
-        # The node's latest status, and whether it is ready.
+        # This holds the node's latest status, and whether the node is ready.
         self.state: tuple[NodeStatus, bool] | None = None
-        # Guards all that follows.
+        # The lock protects all attributes defined below.
         self._lock = threading.Lock()
         self._latest = Sample(time_s=0.0)
         self._totals: Counter[Series] = Counter(dict.fromkeys(_EXPECTED, 0))
@@ -80,14 +80,14 @@ class Metrics(Collector):
         self._registry.register(self)
 
     def add(self, sample: Sample, health: HealthMonitor) -> None:
-        """A second has ended."""
+        """Queue the sample and timings of the last second. This is the only method that runs on the event loop."""
         timings = {("fsync", ""): health.fsyncs, ("commit", ""): health.commits, ("loop_delay", ""): health.loop_delays}
         timings |= {("peer_round_trip", peer): health.round_trips[peer] for peer in sample.peers}
         self._added.append((sample, {series: each.last for series, each in timings.items()}))
         self._added_s = time.monotonic()
 
     def add_up(self) -> None:
-        """Count the seconds that were added. Call it regularly, also if nobody scrapes."""
+        """Add the queued samples to the totals. Call this regularly, even if Prometheus is not scraping."""
         with self._lock:
             while self._added:
                 self._latest, timings = self._added.popleft()
@@ -105,7 +105,7 @@ class Metrics(Collector):
             self._led_term = sample.term
 
     def render(self) -> bytes:
-        """The text that Prometheus scrapes."""
+        """Return all metrics in Prometheus's text format."""
         self.add_up()
         with self._lock:
             return generate_latest(self._registry)
@@ -169,11 +169,11 @@ def status_metrics(status: NodeStatus, *, is_ready: bool) -> Iterator[Metric]:
 
 
 def _values(sample: Sample) -> Iterator[tuple[str, IndicatorInfo, list[str], dict[str, float]]]:
-    """Each indicator with its label's name, if it has one, and its measured values by that label."""
+    """Yield each indicator's name, description, label names (at most one) and measured values by label."""
     for name, about in INDICATORS.items():
         value = getattr(sample, name)
         if isinstance(value, dict):
-            # Its meaning ends with what it is divided by, such as "by result".
+            # The label's name is the last word of the description, as in "declined, by result".
             yield name, about, about.meaning.split()[-1:], value
         else:
             yield name, about, [], {} if value is None else {"": value}
@@ -185,22 +185,25 @@ def _values(sample: Sample) -> Iterator[tuple[str, IndicatorInfo, list[str], dic
 logger = logging.getLogger("raftpay.node")
 
 REFRESH_INTERVAL_S: Final = 1.0
-# A node whose loop has not turned for so long is not ready, or not alive.
+# A node whose event loop has hung for this many seconds fails /ready. After DEAD_AFTER_S it fails /alive too.
 UNREADY_AFTER_S: Final = 5.0
 DEAD_AFTER_S: Final = 30.0
-# A further connection replaces the oldest, so that idle ones cannot lock out a probe.
+# Beyond this limit a new connection replaces the oldest, so that idle connections cannot lock out a health check.
 CONNECTIONS_MAX: Final = 8
 CONNECTION_TIMEOUT_S: Final = 5.0
-# After each connection: the threads share the interpreter with the event loop.
+# The server sleeps this long after each connection, because its threads compete with the event loop for the GIL.
 PAUSE_S: Final = 0.02
-# The text format of Prometheus, which is plain text for people too.
+# This is the content type of Prometheus's text format. The health checks use it too, since it is plain text.
 _CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 _PathHandler = Callable[[str], tuple[HTTPStatus, bytes]]
 
 
 class HealthPort:
-    """Create it on the loop of a started node. If the port cannot be had, that is logged and the node goes on."""
+    """Serves /metrics, /alive and /ready from a thread. Create it on the event loop of a started node.
+
+    If the port cannot be opened, the error is logged and the node keeps running.
+    """
 
     def __init__(self, node: Node, address: str) -> None:
         assert node.sampler is not None
@@ -209,7 +212,7 @@ class HealthPort:
             {"cluster_id": node.config.cluster_id, "name": node.name, "version": raftpay.__version__}
         )
         node.sampler.on_sample.append(lambda sample: self._metrics.add(sample, node.raft.health))
-        # What the leader had committed at the last look.
+        # This is the leader's commit index at the previous refresh. A ready follower must have applied up to it.
         self._due_index: int | None = None
         self._refresh()
         self._is_closed = False
@@ -217,7 +220,7 @@ class HealthPort:
         self.thread.start()
 
     def close(self) -> None:
-        """The port closes a moment later, when `thread` ends."""
+        """Tell the server thread to stop. The port closes a moment later, when `thread` ends."""
         self._timer.cancel()
         self._is_closed = True
 
@@ -228,7 +231,7 @@ class HealthPort:
         raft, service = self._node.raft, self._node.service
         status = service.reporter.status(service.group_commit.refusal)
         leader = raft.health.peers.get(raft.leader or "")
-        # Under load a follower is always a little behind.
+        # Under load a follower is always slightly behind, so compare with the commit index of a second ago.
         has_all_due = self._due_index is not None and raft.applied_index >= self._due_index
         unready = why_not_ready(
             status,
@@ -292,7 +295,7 @@ class _Server(socketserver.ThreadingTCPServer):
         return connection, caller
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """The default writes to stderr, which may block. A caller that hangs up is no error."""
+        """Log a failed request, unless the client just disconnected. The default writes to stderr, which may block."""
         if not isinstance(sys.exception(), OSError):
             logger.exception("a request to the metrics port failed")
 
@@ -310,8 +313,8 @@ class _Handler(BaseHTTPRequestHandler):
         if self.command != "HEAD":
             self.wfile.write(body)
 
-    # HAProxy probes with OPTIONS.
+    # HAProxy sends its health checks as OPTIONS requests.
     do_HEAD = do_OPTIONS = do_GET
 
     def log_message(self, *_: object) -> None:
-        """Requests are not logged."""
+        """Do nothing, so that HTTP requests are not logged."""

@@ -1,7 +1,7 @@
-"""A node: connects its parts, starts them in order and stops them in order.
+"""The Node class, which assembles the parts of one cluster member, and starts and stops them in the right order.
 
-It owns the data directory, journal, ledger, Raft member and client front of one member of the cluster. `run` handles
-signals, exit codes and logging; several nodes can share a process and a loop, as in the tests.
+A node owns the data directory, journal, ledger, Raft member and RPC server. process.py handles signals, exit codes and
+logging, so several nodes can share one process and event loop, as they do in tests.
 """
 
 import asyncio
@@ -34,7 +34,7 @@ from raftpay.storage.marker_files import is_standby_of, may_be_standby, record_l
 from raftpay.wire.limits import spare_files
 from raftpay.wire.tls import NodeTls
 
-# Imported only where they are configured: their libraries take time and memory.
+# The backup and failover modules are imported only if configured, because their libraries cost time and memory.
 if TYPE_CHECKING:
     from raftpay.backup.log_shipper import LogShipper
     from raftpay.backup.worker import StoreWorker
@@ -47,31 +47,28 @@ logger = logging.getLogger("raftpay.node")
 
 _SIZES: Final = WindowSizes()
 DAY_S: Final = 86_400
-# Not a key of the cluster file, or a flag: the old release would refuse to start with those.
+# This is an environment variable, because the older release would refuse to start with an unknown key or flag.
 HOLD_VARIABLE: Final = "RAFTPAY_HOLD_UPGRADE"
-# The releases that nodes can go back to, and their command versions.
+# This maps each release that a node can be downgraded to, to that release's command version.
 _HELD_VERSIONS: Final = {"0.3.0": 4, "0.4.0": 5}
 
 
 @dataclass(frozen=True, slots=True)
 class NodeParts:
-    """What the simulator replaces, besides the parts of the replica. watched: wraps the start of each request."""
+    """The dependencies of a node that the simulator replaces. `watched` wraps the function that starts requests."""
 
     environment: BackupEnvironment = REAL_ENVIRONMENT
     watched: Callable[[BeginRequest], BeginRequest] = lambda begin: begin
 
 
 class Node:
-    """One member of the cluster: `await Node.start(config, name)`, and later `await node.stop()`.
-
-    clock_ns: nanoseconds since the epoch, from the machine's clock or a test's. sizes: of the parts of history; the
-        same on all nodes for ever, smaller only in tests.
-    """
+    """One member of the cluster. Use `await Node.start(config, name)`, and later `await node.stop()`."""
 
     def __init__(self, config: ClusterConfig, name: str, replica: Replica, parts: NodeParts, opened: ExitStack) -> None:
-        """Connect the parts; nothing runs before `take_part`. Called by `start` and by the simulator.
+        """Connect the parts; nothing runs before `take_part`. `start` and the simulator call this.
 
-        replica: it has joined its cluster. opened: everything that `close` must close; ownership moves here at the end.
+        `replica` must have joined its cluster. `opened` holds the resources that `close` must release, and the node
+        takes them over once construction has succeeded.
         """
         self.config, self.name = config, name
         self.node_config = config.node(name)
@@ -82,7 +79,7 @@ class Node:
         self.following: StandbyFollower | None = None
         self.promoting: AutoPromoter | None = None
         self._leaving: list[StoreWorker] = []
-        # Only a real node has one.
+        # The sampler stays None in simulated nodes.
         self.sampler: Sampler | None = None
         if config.backup is not None:
             from raftpay.backup import log_shipper, target  # noqa: PLC0415 - slow to load
@@ -112,7 +109,10 @@ class Node:
         clock_ns: Callable[[], int] = time.time_ns,
         sizes: WindowSizes = _SIZES,
     ) -> "Node":
-        """Open the data directory, listen to peers and clients, and take part.
+        """Open the data directory, listen to peers and clients, and take part in the cluster.
+
+        `clock_ns` returns nanoseconds since the epoch. `sizes` sets the sizes of history segments, and must always be
+        the same on all nodes; only tests change it.
 
         Raises ConfigError (a port is taken) and StorageError (the data directory belongs to another node, is in use or
         is corrupt), after closing everything that was opened.
@@ -146,7 +146,7 @@ class Node:
         return node
 
     async def take_part(self) -> None:
-        """Listen to peers and clients, then ship, fence and follow. Raises ConfigError if a port is taken."""
+        """Listen to peers and clients, then start the backup and standby tasks. Raises ConfigError for a busy port."""
         await self.replica.start()
         address = self.node_config.client_listen or self.node_config.client
         await self.rpc_server.start(address, self.tls, access=lambda: self.replica.ledger.access)
@@ -168,7 +168,7 @@ class Node:
 
     def _log_start(self) -> None:
         journal = self.replica.journal
-        fields: dict[str, Any] = {  # Any: log lines take any value
+        fields: dict[str, Any] = {  # Any: log fields can have any type.
             "node": self.name,
             "cluster": self.config.cluster_id,
             "peer": self.node_config.peer,
@@ -184,7 +184,7 @@ class Node:
         log_line(logger, logging.INFO, "started", **fields)
 
     def renew_certificates(self) -> None:
-        """Use the certificates now on disk; if they are invalid, keep using the old ones. See NodeTls.reload."""
+        """Reload the TLS certificates from disk. If the new ones are invalid, keep using the old ones."""
         if self.tls is None:
             return
         try:
@@ -196,7 +196,7 @@ class Node:
             log_line(logger, logging.INFO, "certificates read", days_left=days_left, connections_closed=closed)
 
     async def stop(self) -> None:
-        """Stop gracefully: no new writes, finish those accepted, hand over leadership, take a snapshot, close."""
+        """Stop gracefully: refuse new writes, finish accepted ones, hand over leadership, take a snapshot and close."""
         limits = self.config.limits
         self.rpc_server.stop_listening()
         self.service.group_commit.close()
@@ -210,7 +210,7 @@ class Node:
         log_line(logger, logging.INFO, "stopped", node=self.name)
 
     async def close(self) -> None:
-        """Close at once: requests in flight are answered as unknown. The journal keeps everything acknowledged."""
+        """Close at once. Writes in flight end with an unknown outcome; acknowledged ones are safe in the journal."""
         self.service.change_waiters.close()
         await self.service.reads.close()
         self.service.group_commit.abandon()
@@ -224,8 +224,8 @@ class Node:
         self._opened.close()
 
     async def wait_failed(self) -> Exception:
-        """Wait until the engine has stopped itself, and return why. Never returns on a healthy node."""
-        # Cancelling this wait must not cancel `failure`: the engine would take itself for stopped.
+        """Wait until the Raft engine stops after a fatal error, and return it. On a healthy node this never returns."""
+        # Cancelling this wait must not cancel `failure`, or the engine would believe that it has stopped.
         return await asyncio.shield(self.raft.failure)
 
 
@@ -237,7 +237,7 @@ def _replica_options(config: ClusterConfig, sizes: WindowSizes) -> ReplicaOption
             first_segment_bytes=min(journal.segment_bytes, 4 * MIB),
             cache_bytes=journal.cache_bytes,
             reserve_bytes=journal.reserve_bytes,
-            # The engine adds a byte of its own to a payload.
+            # The Raft engine adds a byte to each payload, so the journal's limit needs some slack.
             payload_bytes_max=config.entry_bytes_max + KIB,
             cluster_id=config.cluster_id,
         ),
@@ -257,7 +257,8 @@ def _replica_options(config: ClusterConfig, sizes: WindowSizes) -> ReplicaOption
 
 def _held_version() -> int:
     found = os.environ.get(HOLD_VARIABLE, "")
-    # Its own name holds nothing. It is set before the next upgrade, and is still there after going back.
+    # The running release's own version is allowed and has no effect. Operators set it before the next upgrade, and it
+    # is still set after a downgrade.
     if found not in ("", __version__, *_HELD_VERSIONS):
         raise ConfigError(
             f"{HOLD_VARIABLE}: found {found!r}, expected {' or '.join(_HELD_VERSIONS)}, the releases that a node can "

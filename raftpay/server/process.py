@@ -1,11 +1,7 @@
-"""Tells systemd that the node has started, and from then on that its event loop turns: see sd_notify(3).
+"""Runs a node as a process for `raftpay node run`: sets up logging, signals, the event loop and systemd notifications.
 
-Does nothing if the process was started otherwise.
-
-Runs a node as a process: logging, signals, the event loop, and how it ends. Called by `raftpay node run`.
-
-The first SIGTERM or SIGINT stops the node gracefully, the second at once. SIGHUP makes it read new certificates;
-SIGUSR1, SIGUSR2 and SIGPIPE do nothing. Fatal errors are raised to the caller, who prints the message and chooses the
+The first SIGTERM or SIGINT stops the node gracefully, and the second stops it at once. SIGHUP reloads the certificates.
+SIGUSR1, SIGUSR2 and SIGPIPE do nothing. Fatal errors are raised to the caller, which prints the message and chooses the
 exit code.
 """
 
@@ -36,10 +32,13 @@ logger = logging.getLogger("raftpay.node")
 
 
 def notify_systemd_started(loop: asyncio.AbstractEventLoop) -> None:
-    """Call this once the node listens. If the unit has a WatchdogSec, systemd restarts a node whose loop hangs."""
+    """Tell systemd that the node is ready, and keep feeding its watchdog from the event loop (see sd_notify(3)).
+
+    If the unit has WatchdogSec, systemd then restarts a node whose loop hangs. Without systemd this does nothing.
+    """
     if path := os.environ.get("NOTIFY_SOCKET"):
         _notify_systemd(path, "READY=1")
-        # systemd recommends to report twice as often as it expects.
+        # systemd recommends sending keep-alives at half the watchdog's timeout.
         if interval_s := int(os.environ.get("WATCHDOG_USEC", "0")) / 2e6:
             _feed_watchdog(loop, path, interval_s)
 
@@ -50,9 +49,9 @@ def _feed_watchdog(loop: asyncio.AbstractEventLoop, path: str, interval_s: float
 
 
 def _notify_systemd(path: str, message: str) -> None:
-    """A path that begins with @ is in the abstract namespace."""
+    """Send a message to systemd's socket. A path that begins with @ is in Linux's abstract socket namespace."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as out:
-        # The node never waits for systemd.
+        # The socket is non-blocking, so that a stuck systemd cannot stall the node.
         out.setblocking(False)
         try:
             out.connect(path.replace("@", "\0", 1) if path.startswith("@") else path)
@@ -62,35 +61,36 @@ def _notify_systemd(path: str, message: str) -> None:
 
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
-# By default they end a process, and log rotation sends them. Python ignores SIGPIPE and SIGXFSZ by itself.
+# These signals would end the process by default, and log rotation tools send them. Python itself already ignores
+# SIGPIPE and SIGXFSZ.
 _HARMLESS_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 _STDERR: Final = 2
-# A stop that was asked for twice hardly waits for the log.
+# When the process must end at once, it waits only this long for its last log line to be written.
 _LAST_LINE_S: Final = 0.2
-# A shell reports a process ended by a signal as 128 plus its number; so does our exit after a second signal.
+# After a second stop signal the exit code is 128 plus the signal's number, as shells report a killed process.
 _SIGNALLED: Final = 128
-# mallopt(3): blocks from this size on are allocated by mmap, and up to so much free memory is kept for smaller ones.
-# Setting them stops glibc from raising them by itself.
+# These are parameters for mallopt(3). Blocks of _LARGE_BYTES or more are allocated by mmap, and up to _KEPT_BYTES of
+# free memory is kept for smaller ones. Setting them stops glibc from adjusting them by itself.
 _M_MMAP_THRESHOLD: Final = -3
 _LARGE_BYTES: Final = 12 << 20
 _M_TRIM_THRESHOLD: Final = -1
 _KEPT_BYTES: Final = 64 << 20
-# One heap for all threads, so that each can use what another has freed.
+# This parameter limits malloc to one arena, so that each thread can reuse memory that another has freed.
 _M_ARENA_MAX: Final = -8
 
-# Called on the loop once the node takes part in its cluster.
+# This callback runs on the event loop once the node has started.
 OnStart = Callable[[Node], None] | None
 
 
 async def run_node(
     config: ClusterConfig, name: str, *, on_start: OnStart = None, metrics: str = "", logs_json: bool = False
 ) -> None:
-    """Run a node until it is told to stop. Returns after a graceful stop.
+    """Run a node until it is told to stop, and return after a graceful stop.
 
-    metrics: replaces that address of the cluster file.
+    `metrics` overrides the address of the metrics port in the cluster file.
 
     Raises ConfigError (configuration, ports, python -O), StorageError (the data directory or the disk) and
-    EngineStoppedError (the node must not go on); by then everything is closed.
+    EngineStoppedError (the node must not go on). Everything is closed before the error is raised.
     """
     if not __debug__:
         raise ConfigError(
@@ -104,7 +104,7 @@ async def run_node(
         config = dataclasses.replace(config, nodes={**config.nodes, name: dataclasses.replace(own, metrics=metrics)})
     handler = BackgroundHandler(_STDERR)
     log_through(handler, is_json=logs_json)
-    # What asyncio and other libraries log would otherwise be written to stderr by the event loop.
+    # Log lines of asyncio and other libraries also go through the handler, so that stderr cannot block the loop.
     logging.getLogger().addHandler(handler)
     try:
         await _run(config, name, handler, on_start)
@@ -124,14 +124,14 @@ def run_node_process(
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
             runner.run(run_node(config, name, on_start=on_start, metrics=metrics, logs_json=logs_json))
     finally:
-        # Closing the loop has restored their default action.
+        # Closing the event loop has restored the default action of these signals, so ignore them again.
         for number in _HARMLESS_SIGNALS:
             signal.signal(number, signal.SIG_IGN)
         _give_up_blocked_stderr()
 
 
 def _give_up_blocked_stderr() -> None:
-    """The caller's last message must not keep the process from ending, and so from being restarted."""
+    """Redirect stderr to /dev/null if it is blocked, so that a final message cannot keep the process from exiting."""
     with contextlib.suppress(OSError):
         if not select.select([], [_STDERR], [], _LAST_LINE_S)[1]:
             os.dup2(os.open(os.devnull, os.O_WRONLY), _STDERR)
@@ -153,8 +153,8 @@ async def _run(config: ClusterConfig, name: str, log: BackgroundHandler, on_star
     # A SIGHUP during the start is kept for later: the certificates may have been read already.
     hung_up = asyncio.Event()
     loop.add_signal_handler(signal.SIGHUP, hung_up.set)
-    # Most objects from here on are ledger data without cycles. Scanning all of them every few thousand new objects
-    # would block the loop for longer the more there are.
+    # From here on most new objects are ledger data without cycles. Collect garbage rarely, because each full scan
+    # blocks the event loop for longer as the ledger grows.
     gc.freeze()
     gc.set_threshold(50_000, 50, 1_000)
     tune_allocator()
@@ -162,7 +162,7 @@ async def _run(config: ClusterConfig, name: str, log: BackgroundHandler, on_star
     while not stop.done():
         await _run_once(config, name, on_start, hung_up, stop=stop, broken=broken)
         if not stop.done():
-            gc.collect()  # Cycles hold the old ledger.
+            gc.collect()  # Reference cycles keep the previous run's ledger in memory.
 
 
 async def _run_once(
@@ -174,14 +174,14 @@ async def _run_once(
     stop: "asyncio.Future[None]",
     broken: "asyncio.Future[Exception]",
 ) -> None:
-    """Returns after a graceful stop: for good, or to go on with the data that `raftpay standby rejoin` has made."""
+    """Start a node and run it until it stops gracefully, on a signal or to restart after `raftpay standby rejoin`."""
     loop = asyncio.get_running_loop()
     DirectorySwap(config.node(name).data).finish()
     check_files_are_back(config.node(name).data)
     if may_rejoin := config.backup is not None or config.standby is not None:
         from raftpay.failover.rejoin import NodeRejoin  # noqa: PLC0415 - slow to load
     if metrics := config.node(name).metrics:
-        # Only where it is configured, and before the node takes part: the import would hold up its loop.
+        # Import this before the node starts, because the slow import would otherwise stall its event loop.
         from raftpay.server.monitoring import HealthPort  # noqa: PLC0415
     node = await Node.start(config, name)
     if on_start is not None:
@@ -204,7 +204,7 @@ async def _run_once(
             await asyncio.to_thread(port.thread.join)
         return
     log_line(logger, logging.CRITICAL, "the node stops after a fatal error", node=name, error=str(error))
-    # Cleaning up fails where files are gone, and must not hide the reason.
+    # Closing can fail if files were deleted, and that must not hide the original error.
     with contextlib.suppress(StorageError):
         await node.close()
     if isinstance(error, RaftpayError):
@@ -215,7 +215,10 @@ async def _run_once(
 async def _serve(
     node: Node, stops: "list[asyncio.Future[None]]", broken: "asyncio.Future[Exception]"
 ) -> Exception | None:
-    """Returns None after a graceful stop; or a fatal error, with the node still to be closed."""
+    """Wait for a stop request or a failure. Return None after a graceful stop, or else the fatal error.
+
+    After an error the caller must still close the node.
+    """
     try:
         watch = DataWatch(node.replica)
     except StorageError as error:
@@ -225,10 +228,11 @@ async def _serve(
         node.service.group_commit.pacing.memory_free_bytes = memory_free_bytes
         notify_systemd_started(asyncio.get_running_loop())
         failure, failed = node.raft.failure, asyncio.create_task(node.wait_failed(), name="wait for a failure")
-        ends: list[asyncio.Future[Any]] = [*stops, broken, failed]  # Any: their results differ in type
+        ends: list[asyncio.Future[Any]] = [*stops, broken, failed]  # Any: the results differ in type.
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         failed.cancel()
-        # Lost files may have shown as another error first; the watch knows the cause, and guards the next start.
+        # Deleted files may first show up as some other error. The data watch finds the real cause, and also keeps the
+        # node from restarting without the files.
         if (lost := watch.look()) is not None:
             if not failure.done():
                 node.raft.fail(lost)
@@ -247,7 +251,7 @@ def _reload(node: Node) -> None:
 
 
 def _within_file_limit(config: ClusterConfig) -> ClusterConfig:
-    """The configuration, with no more clients than the limit of open files leaves room for. Raises ConfigError."""
+    """Return the configuration with `connections_max` lowered to fit the open file limit. Raises ConfigError."""
     files_max = raise_file_limit()
     room = clients_max(files_max, has_tls=config.tls is not None)
     if room >= config.limits.connections_max:
@@ -258,10 +262,11 @@ def _within_file_limit(config: ClusterConfig) -> ClusterConfig:
 
 
 def tune_allocator() -> None:
-    """Keep freed blocks of the size of a log entry, or of a segment that is sealed: they are needed again soon, and
-    fresh pages from the system cost more than what is done with them. Larger ones are returned.
+    """Tell glibc's malloc to keep freed blocks up to the size of a log entry or a history segment.
+
+    Such blocks are soon needed again, and getting fresh pages from the kernel costs more than the work done on them.
     """
-    # Missing with other C libraries; that only costs memory.
+    # Other C libraries have no mallopt. The node then works all the same, and only uses more memory.
     with contextlib.suppress(OSError, AttributeError):
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(_M_MMAP_THRESHOLD, _LARGE_BYTES)
@@ -270,7 +275,7 @@ def tune_allocator() -> None:
 
 
 def _listen_to_signals(loop: asyncio.AbstractEventLoop, log: BackgroundHandler) -> "asyncio.Future[None]":
-    """A future that completes at the first signal; the second ends the process at once, which a node survives."""
+    """Return a future that completes at the first stop signal. A second signal exits at once, which loses no data."""
     stop: asyncio.Future[None] = loop.create_future()
 
     def received(number: signal.Signals) -> None:
@@ -288,12 +293,12 @@ def _listen_to_signals(loop: asyncio.AbstractEventLoop, log: BackgroundHandler) 
     return stop
 
 
-# Any: asyncio's own description of the error.
+# The values are Any because `context` is asyncio's own description of the error.
 def _note_bug(broken: "asyncio.Future[Exception]", context: dict[str, Any]) -> None:
-    """An unhandled exception is a bug of ours: the node stops rather than continue with it.
+    """Handle an exception that reached the event loop: treat it as a bug, and stop the node by completing `broken`.
 
-    Errors of single connections are not; asyncio reports some of them here. An exception from one of our own callbacks
-    comes with its handle, and is a bug whatever its type.
+    An OSError of a single connection is only logged. An exception from one of our own callbacks comes with its handle,
+    and counts as a bug whatever its type.
     """
     error = context.get("exception")
     if isinstance(error, OSError) and "handle" not in context:

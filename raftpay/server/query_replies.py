@@ -1,12 +1,12 @@
-"""Cursors of recovered books name their lineage. A row number from before a loss means another row now, or none: a
-reader who continued there would miss what has been entered since.
+"""Builds the replies to lookups, sums and statements, and keeps their cursors safe across a restore.
 
-Lookups by id. A short request can name a long reply, so each record is counted as it is found, and the work ends as
-soon as the reply is known to be too long. Pure, like every answer of service.py.
+Everything here is a pure function of the ledger, so the simulator can repeat it.
 
-Answers sums and statements by value date, each from a position: `LINEAGE-ROW-ACCOUNT-TIME`, the ledger's end once.
+After a recovery that lost data, the ledger has a new lineage, and an old row number means another row or none. So
+cursors carry the lineage, and an old cursor is refused rather than skipping rows.
 
-Rows never change, so a position means the same on every node that has reached it, until a recovery loses some.
+Sums and statements by value date are computed as of a position, `LINEAGE-ROW-ACCOUNT-TIME`, which was the end of the
+ledger at some moment. Rows never change, so a position means the same on every node that has reached it.
 """
 
 import re
@@ -42,7 +42,7 @@ _LINEAGE_END = "."
 
 
 def strip_lineage(request: Request, lineage: int) -> Request:
-    """The request with the ledger's own cursor. Raises CursorLost for a cursor from before the books lost rows."""
+    """Return the request with the lineage removed from its cursor. Raises CursorLost if it predates a data loss."""
     if (
         not isinstance(request, HistoryRequest | AccountsRequest | HoldsRequest | TransfersRequest | ValueDatesRequest)
         or not request.query.cursor
@@ -58,7 +58,7 @@ def strip_lineage(request: Request, lineage: int) -> Request:
 
 
 def with_lineage(reply: object, lineage: int) -> object:
-    """The reply with a cursor that names the lineage, if it has one."""
+    """Return the reply with the ledger's lineage prepended to its cursor, so that a later restore can be detected."""
     if lineage and isinstance(reply, Page) and reply.cursor:
         return replace(reply, cursor=f"{_lineage_text(lineage)}{_LINEAGE_END}{reply.cursor}")
     return reply
@@ -72,14 +72,17 @@ _encode: Final = msgpack.Encoder().encode
 
 
 class LookupReply:
-    """Each public method returns the reply for these ids, or raises TooLargeError. prefix: of the caller's accounts."""
+    """Looks up records by id for a caller limited to `prefix`, and raises TooLargeError if the reply gets too long.
+
+    A short request can ask for a huge reply, so each record is counted as it is found, and the work stops early.
+    """
 
     def __init__(self, ledger: Ledger, ids: Sequence[str], prefix: str, size_bytes_max: int) -> None:
         self._queries, self._ids, self._prefix = ledger.queries, ids, prefix
         self._size_bytes, self._size_bytes_max = 0, size_bytes_max
 
     def accounts(self) -> list[AccountRecord | None]:
-        """In one slice, because all balances must be of one moment."""
+        """Look up the accounts without yielding to the event loop, so that all balances are from the same moment."""
         found = part = self._queries.lookup_accounts(self._ids[:ROWS_PER_SLICE])
         while len(found) < len(self._ids):
             self._count(len(_encode([one.metadata for one in part if one and one.metadata])))
@@ -88,7 +91,7 @@ class LookupReply:
 
     def transfers(self) -> Slices[list[TransferRecord | None]]:
         def keep(record: TransferRecord) -> TransferRecord | None:
-            # To a limited caller, transfers between other accounts do not exist.
+            # A limited caller gets "not found" for transfers between other callers' accounts.
             if self._prefix and not is_visible_to(record, self._prefix):
                 return None
             if record.metadata:
@@ -122,7 +125,7 @@ _POSITION: Final = re.compile(r"([0-9a-f]{1,16})-([0-9]{1,18})-([0-9]{1,18})-([0
 
 
 def sum_part(ledger: Ledger, lineage: int, request: BalancesRequest) -> Slices[dict[str, object]]:
-    """A SumPart. Its sums are decimal text, because a msgpack integer ends at 2^64-1."""
+    """Compute one part of a balances query, in the form of a SumPart. Sums are strings, as they may exceed 64 bits."""
     end, time = _position(ledger, lineage, request.query.position)
     if request.progress:
         _check_reached(ledger, LedgerPosition(request.progress.row, 0))

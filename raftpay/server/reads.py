@@ -1,15 +1,14 @@
-"""Queries take turns: each is answered in slices, and no caller waits for more than one slice of each of the others.
+"""Runs queries: LinearizableReads decides when a query may be answered, and QueryScheduler shares the time fairly.
 
-Between two slices the event loop handles messages, heartbeats and payments. An exception in a query ends only that
-query: its client is told, and the others are answered.
+A linearizable read waits for a read barrier, which confirms that this node has applied every acknowledged write. All
+waiting reads share one barrier, called a round. A round covers only reads that arrived before it began, so later reads
+wait for the next one. Each read therefore waits for at most two rounds, however many readers there are.
 
-Linearizable reads on any node: waiting reads share one read barrier of the engine. reads.py then answers them.
+A read that accepts slightly old data is answered at once if the last round began recently enough. This node's lease
+clock measures that age, so time spent suspended counts too.
 
-A read that arrives during a round waits for the next one, because a round covers only reads that arrived before it
-began. So any number of readers causes at most two rounds in flight, and each reader waits for at most two.
-
-A read that may be a little old is answered at once, as long as the last round began recently enough. Only this node's
-lease clock measures that, so the time of a suspend counts.
+Queries run in short slices, and callers take turns. Between slices the event loop handles messages, heartbeats and
+payments. An exception in a query fails only that query.
 """
 
 import asyncio
@@ -30,32 +29,32 @@ from raftpay.wire.fair_share import FairShare
 
 logger = logging.getLogger("raftpay.node")
 
-# A call, the steps that answer it, and whether they are heavy: they may hold more than LIGHT_ROWS_MAX rows.
+# A query is its call, the steps that answer it, and whether it is heavy (may hold more than LIGHT_ROWS_MAX rows).
 PendingQuery = tuple[Call, Iterator[DiskJob | None], bool]
 
-# How long queries may block the event loop in one go, not counting the current step.
+# Queries yield the event loop after this many seconds, once the current step has finished.
 SLICE_S: Final = 0.002
 _PAUSE_S_MAX: Final = 0.005
 LIGHT_ROWS_MAX: Final = 32
-# So many heavy queries of one caller are under way at once.
+# At most this many heavy queries of one caller run at the same time.
 HEAVY_MAX: Final = 4
 _DONE: Final = object()
 
 
 class QueryScheduler:
-    """Queries that may be answered now. name: this node's.
+    """Runs queries step by step, taking turns among callers. `name` is this node's name, for error messages.
 
-    counts, sizes: of those that are not answered yet, and of those that somebody has announced with `update_counts`.
+    `counts` and `sizes` track each caller's unanswered queries, including those announced with `update_counts`.
     """
 
     def __init__(self, name: str, run_job: RunJob) -> None:
         self._name, self._run_job = name, run_job
         self._loop = asyncio.get_running_loop()
-        # Per connection, in order of arrival.
+        # This holds the queries of each connection, in order of arrival.
         self._queues: dict[CallerConnection, deque[PendingQuery]] = {}
-        # By caller, the connections whose first query can go on. The first one of the first caller is next.
+        # This lists each caller's connections whose first query can run. The first caller's first one goes next.
         self._ready: dict[str, deque[CallerConnection]] = {}
-        # By caller, the connections whose first query is heavy. The first HEAVY_MAX are under way.
+        # This lists each caller's connections whose first query is heavy. Only the first HEAVY_MAX are running.
         self._heavy: defaultdict[str, deque[CallerConnection]] = defaultdict(deque)
         self._is_due = False
         self.counts, self.sizes = FairShare(), FairShare()
@@ -65,12 +64,12 @@ class QueryScheduler:
         return self.counts.total
 
     def update_counts(self, call: Call, step: int) -> None:
-        """step: 1 or -1."""
+        """Add the call to its caller's totals of unanswered queries (`step` 1), or remove it (`step` -1)."""
         self.counts.add(call.caller.name, step)
         self.sizes.add(call.caller.name, step * call.size_bytes)
 
     def add(self, call: Call, steps: Iterator[DiskJob | None], *, is_heavy: bool = False) -> None:
-        """Answer the call with these steps when it is its connection's turn."""
+        """Queue a query. Its `steps` run when it is the turn of the call's connection."""
         queue = self._queues.setdefault(call.connection, deque())
         queue.append((call, steps, is_heavy))
         self.update_counts(call, 1)
@@ -92,7 +91,7 @@ class QueryScheduler:
                 self._loop.call_soon(self._answer_some)
 
     def close(self) -> None:
-        """Refuse what waits."""
+        """Refuse all queued queries, because the node is stopping."""
         for queue in self._queues.values():
             for call, _, _ in queue:
                 self.update_counts(call, -1)
@@ -119,7 +118,7 @@ class QueryScheduler:
                 break
         self._is_due = bool(self._ready)
         if self._is_due:
-            # A slice that could not be short is followed by a pause, in which payments have the loop.
+            # After a slice that overran its time, pause briefly so that payments get the event loop.
             if (over_s := self._loop.time() - end) > SLICE_S:
                 self._loop.call_later(min(over_s, _PAUSE_S_MAX), self._answer_some)
             else:
@@ -138,10 +137,10 @@ class QueryScheduler:
             del self._queues[call.connection]
 
     def _run_step(self, call: Call, steps: Iterator[DiskJob | None]) -> object:
-        """Do the next step. Returns what it yields, or _DONE if it was the last one."""
+        """Run the next step of a query. Return what the step yields, or _DONE if the query has finished or failed."""
         try:
             return next(steps, _DONE)
-        except Exception as error:  # noqa: BLE001  a question's outermost frame, where it ends
+        except Exception as error:  # noqa: BLE001  an error must fail only this query
             self._fail_query(call, error)
             return _DONE
 
@@ -154,13 +153,17 @@ class QueryScheduler:
             call.refuse(UNAVAILABLE, f"{self._name} could not answer this query, ask another node: {error}")
 
 
-# Waiting requests may be as long together as so many of the longest. Short ones are limited by their number alone.
+# Waiting reads may together be as large as this many maximum-size messages. Reads up to _SHORT_BYTES_MAX are limited
+# only by their number.
 _LONGEST_MAX: Final = 4
 _SHORT_BYTES_MAX: Final = 1024
 
 
 class LinearizableReads:
-    """Reads waiting for a barrier. A round has a time limit, because without a majority it would never end."""
+    """Holds reads until a read barrier confirms that this node's state is current, then passes them on to run.
+
+    Each barrier has a timeout, because without a majority it would never complete.
+    """
 
     def __init__(
         self, raft: RaftNode, refusals: RefusalSender, limits: LimitsConfig, run_job: RunJob, clock: LeaseClock
@@ -170,18 +173,18 @@ class LinearizableReads:
         self._waiting_max = limits.queue_requests_max
         self._size_bytes_max = _LONGEST_MAX * limits.message_bytes_max
         self._timeout_s = limits.request_timeout_s
-        # In order of arrival; the current round covers none of them.
+        # These reads arrived after the current barrier began, so they wait for the next one.
         self._waiting: list[PendingQuery] = []
-        # The current round, and the reads that it covers.
+        # `_round` is the read barrier in progress, and `_served` has the reads that wait for it.
         self._round: asyncio.Task[None] | None = None
         self._served: list[PendingQuery] = []
         self._now_s = clock.now_s
-        # When the current round began, and the last one that was confirmed: the state is as new as any answer given
-        # before that.
+        # These are the start times of the current read barrier and of the last confirmed one. The state includes every
+        # write acknowledged before `_confirmed_s`.
         self._begun_s = self._confirmed_s = float("-inf")
-        # Reads whose round is confirmed. Entries applied meanwhile only make their answers newer.
+        # The scheduler runs reads whose barrier is confirmed. Entries applied meanwhile only make answers newer.
         self._due = QueryScheduler(refusals.name, run_job)
-        # Rounds since the start; compared with the number of reads it shows how well they share.
+        # This counts read barriers. Compared with the number of reads, it shows how well reads share them.
         self.round_count = 0
 
     def submit(
@@ -192,10 +195,10 @@ class LinearizableReads:
         *,
         is_heavy: bool = False,
     ) -> None:
-        """Answer the call with these steps once the state is known to be as new as any answer given before.
+        """Run `steps` to answer the call, once this node has applied every write acknowledged before the call.
 
-        ahead: steps that make those quicker and raise nothing. If no other read is there, they run during the round.
-        is_heavy: as in reads.py.
+        `ahead` prefetches data for `steps` and must not raise. It runs during the barrier if no other read is active.
+        `is_heavy` says that the query may hold more than LIGHT_ROWS_MAX rows.
         """
         if self._has_room(call):
             self._waiting.append((call, steps, is_heavy))
@@ -206,26 +209,26 @@ class LinearizableReads:
                     self._due.add(call, ahead)
 
     def submit_local(self, call: Call, steps: Iterator[DiskJob | None], *, is_heavy: bool = False) -> None:
-        """Answer the call with these steps from this node's current state."""
+        """Run `steps` to answer the call from this node's current state, which may be stale."""
         if self._has_room(call):
             self._due.add(call, steps, is_heavy=is_heavy)
 
     def submit_recent(
         self, call: Call, steps: Iterator[DiskJob | None], *, age_max_s: float, is_heavy: bool = False
     ) -> None:
-        """Answer the call at once if this node's state is known to be at most so old, else as `submit` does."""
+        """Answer at once if this node's state is at most `age_max_s` old. Otherwise wait for a read barrier."""
         age_s = self._now_s() - self._confirmed_s
         if age_s > age_max_s:
             self.submit(call, steps, is_heavy=is_heavy)
             return
         self.submit_local(call, steps, is_heavy=is_heavy)
-        # In time for the next reads, so that a steady stream of them never waits.
+        # Start the next barrier early, so that a steady stream of such reads never has to wait.
         if age_s > age_max_s / 2 and self._round is None:
             self._start_round()
 
     def _has_room(self, call: Call) -> bool:
         name, counts, sizes = call.caller.name, self._due.counts, self._due.sizes
-        # There are as many places again for connections that ask nothing else, which a flood must not keep out.
+        # A connection with no other request in flight gets twice the limit, so that a flood cannot lock it out.
         if not counts.has_room(name, 1, self._waiting_max * (1 if call.connection.in_flight > 1 else 2)):
             call.refuse(OVERLOADED, f"{counts.total} reads are waiting already (queue_requests_max); try again later")
         elif call.size_bytes > _SHORT_BYTES_MAX and not sizes.has_room(name, call.size_bytes, self._size_bytes_max):
@@ -233,7 +236,7 @@ class LinearizableReads:
         return call.is_open
 
     async def close(self) -> None:
-        """End the current round and refuse the waiting reads."""
+        """Cancel the current read barrier and refuse the waiting reads."""
         if self._round is not None:
             self._round.cancel()
             await asyncio.gather(self._round, return_exceptions=True)
@@ -256,7 +259,7 @@ class LinearizableReads:
             await self._raft.read_barrier()
 
     def _confirmed(self, task: "asyncio.Task[None]") -> None:
-        """Serve the reads of the round, or refuse them; then start the next round."""
+        """Run or refuse the reads of the finished read barrier, then start the next barrier if reads are waiting."""
         served, self._served, self._round = self._served, [], None
         error = asyncio.CancelledError() if task.cancelled() else task.exception()
         match error:
@@ -265,7 +268,7 @@ class LinearizableReads:
                 for call, steps, is_heavy in served:
                     self._due.add(call, steps, is_heavy=is_heavy)
             case RaftError():
-                # A read changes nothing, so a lost one has no unknown outcome: the client just asks another node.
+                # A read changes nothing, so its outcome is never unknown: the client simply asks another node.
                 for call, _, _ in served:
                     self._refusals.refuse_not_leader(call, self._raft.leader)
             case TimeoutError():

@@ -1,9 +1,10 @@
-"""What an operator does once a ledger that may lack payments is open: bring them back, then admit writes.
+"""Handlers for disaster recovery: opening a restored ledger, failing over to a standby, and catching up after a loss.
 
-An admission names its lineage, so the next loss ends it, and a switch without loss keeps it. Gateways read it from the
-status (gateway/clients.py). Nodes still refuse a client that states an earlier lineage.
+An epoch is the life of a ledger between two recoveries. A recovery that may have lost payments also starts a new
+lineage. The operator then replays the lost payments and admits writes again.
 
-Epochs for clients and admins: which one this is, opening restored books, and taking over from another cluster.
+An admission is stored with its lineage, so the next loss ends it, while a lossless switchover keeps it. Gateways read
+it from the status (gateway/clients.py). Nodes still refuse a client that states an earlier lineage.
 """
 
 import asyncio
@@ -42,10 +43,13 @@ _ADMITTED: Final = "recovery/admitted"
 
 
 def is_admitted(epoch: Epoch, ledger: Ledger, command_version: int) -> bool | None:
-    """As in EpochInfo."""
+    """Return whether gateways may write: no data was ever lost, or an operator has admitted writes since the loss.
+
+    Return None if an older release, which has no admissions, is a member or made the recovery.
+    """
     if not epoch.lineage or ledger.settings.get(_ADMITTED) == b"%d" % epoch.lineage:
         return True
-    # An older release recorded no fork, and had no admission: its gateways were given the lineage instead.
+    # A loss without a recorded fork comes from an older release, whose gateways were configured with the lineage.
     loss = next(one for one in epoch.line if one.lineage == epoch.lineage)
     return False if command_version >= SETTINGS_VERSION and (loss.fork is not None or loss.is_copy) else None
 
@@ -55,7 +59,7 @@ def admission_event(by: str, lineage: int) -> AuditEvent:
 
 
 class LossOperations:
-    """Each public method carries out the operation of its name."""
+    """Implements `replay` and `admit_writes`, which an operator calls after a recovery that may have lost payments."""
 
     def __init__(self, replica: Replica, group_commit: GroupCommit) -> None:
         self._ledger, self._machine, self._group_commit = replica.ledger, replica.machine, group_commit
@@ -65,7 +69,7 @@ class LossOperations:
         self._group_commit.submit(call, check_single_request(act, "`raftpay admit`"), is_single=True)
 
     def replay(self, call: Call, params: ReplayRequest) -> None:
-        # It pays, freezes and grants in the names of others. No token has more than one role.
+        # A replay pays, freezes and grants on behalf of other callers, so it needs all roles, which no token has.
         if with_current_rights(call.caller, self._ledger.access).operations != LOCAL.operations:
             call.refuse(FORBIDDEN, f"{call.caller.name} may not call replay: that requires a certificate of all roles")
             return
@@ -102,7 +106,7 @@ def describe_epoch(epoch: Epoch, *, is_admitted: bool | None = None) -> EpochInf
 
 
 class EpochOperations:
-    """Each public method carries out the operation of its name."""
+    """Opens a restored ledger, and lets a standby take over from its primary or a former primary rejoin."""
 
     def __init__(
         self,
@@ -119,17 +123,17 @@ class EpochOperations:
         self._group_commit, self._reads, self._refusals = group_commit, reads, refusals
         self._inheriting, self._following = protection.inheriting, protection.following
         self._promoting = protection.promoting
-        # Set by the process of a node, which must start it again.
+        # The node's process sets this, because rejoining ends with a restart of the node.
         self.rejoining: RejoinPort | None = None
-        # Set by the node: its file has [standby], which a recovery has made void.
+        # The node sets this if its cluster file has a [standby] section that no longer applies after a recovery.
         self.was_standby = False
-        # A task without a reference may be garbage collected.
+        # This keeps running tasks alive: asyncio holds only weak references to tasks.
         self._tasks: set[asyncio.Task[None]] = set()
 
     def opening(self, call: Call, _: Request) -> None:
         if not self._raft.is_ready:
             raise NotLeaderError(self._raft.leader)
-        # A leader that was replaced may not know that the books are open.
+        # Use a linearizable read, because a deposed leader may not know that the ledger has been opened.
         self._reads.submit(call, self._describe(call))
 
     def _describe(self, call: Call) -> Iterator[None]:
@@ -159,11 +163,11 @@ class EpochOperations:
             self._start_task(call, inheriting.inherit(request.replaces), lambda _: self._open(call))
 
     def _pending_takeover(self) -> TakeoverPort | None:
-        """None if opening ends no other cluster."""
+        """Return the object that fences the previous cluster, or None if opening this ledger replaces no cluster."""
         return None if self._machine.epoch.is_open or self._machine.epoch.is_copy else self._inheriting
 
     def _check_may_open(self) -> None:
-        """Raise NotLeaderError, or ProtocolError if another cluster may go on with these books."""
+        """Raise NotLeaderError on a follower, or ProtocolError if another cluster may be running this ledger."""
         if not self._raft.is_ready:
             raise NotLeaderError(self._raft.leader)
         epoch = self._machine.epoch
@@ -173,9 +177,9 @@ class EpochOperations:
             raise ProtocolError("this is a standby: use `raftpay standby switch` or `raftpay standby promote`")
 
     def _restore_time(self) -> int:
-        """When closed books end: later payments may be missing."""
+        """Return the time up to which this closed ledger is complete. Later payments may be missing."""
         epoch = self._machine.epoch
-        # Books that were restored to follow others keep the lineage of those, and have had payments since.
+        # A standby keeps its primary's lineage, and has applied more payments since it was restored.
         return epoch.time if epoch.lineage == self._raft.bootstrap_id else self._ledger.time
 
     def _open(self, call: Call) -> None:
@@ -186,24 +190,24 @@ class EpochOperations:
         if epoch.successor:
             call.refuse(INVALID, _ENDED)
             return
-        # Recorded also on clusters without TLS, where it is the only act: it decides what everybody owns.
+        # Opening is audited even on a cluster without TLS, because it decides which balances are the real ones.
         act = AuditEvent(call.caller.name, f"open epoch {epoch.number}")
         self._group_commit.turn(call, check_single_request(act), self._opened_epoch())
 
     def open_automatically(self, evidence: str, admits: bool) -> None:
-        """For a standby that has promoted itself."""
+        """Open the ledger of a standby that has promoted itself, and record `evidence` as the reason."""
         epoch, after = self._machine.epoch, self._opened_epoch()
         if epoch.is_open or epoch.successor:
             return
         acts = [audit_event_of(self._ledger, AutomaticStep(time_of(self._replica), "take_over", evidence))]
-        # An earlier loss that still waits for an operator is not for this standby to wave through.
+        # Admit writes automatically only if no earlier loss is still waiting for an operator's admission.
         if admits and after.lineage != epoch.lineage and is_admitted(epoch, self._ledger, self._raft.command_version):
             acts.append(admission_event(BY, after.lineage))
         self._group_commit.turn_automatically(acts, after)
 
     def _opened_epoch(self) -> Epoch:
         epoch, own = self._machine.epoch, self._raft.bootstrap_id
-        # With the other cluster's last entry nothing is missing.
+        # If the old cluster's final entry names this cluster as successor, nothing was lost and the lineage stays.
         lineage = epoch.origin.lineage if epoch.origin is not None and epoch.origin.successor == own else own
         return replace(epoch, is_open=True, lineage=lineage, time=self._restore_time())
 
@@ -238,7 +242,7 @@ class EpochOperations:
         self._start_task(call, self.rejoining.rejoin(request), call.answer)
 
     def _start_task(self, call: Call, work: Awaitable[T], then: Callable[[T], None]) -> None:
-        """work: waits for the backup target."""
+        """Await `work`, which talks to the backup target, in a task. Pass its result to `then`, or refuse the call."""
         task = asyncio.get_running_loop().create_task(self._finish(call, work, then))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -1,9 +1,13 @@
-"""Keeps a setting for each endpoint of a relay: its position, the relay that serves it, and what operators ask of it.
+"""Stores the state of each relay endpoint in the ledger's settings: its position, its relay and operators' orders.
 
-1. Storing takes a right of its own. The key has the caller's name, so none can move the position of another.
-2. A report is also a lease. Another relay gets it once it has ended, and only if that relay has seen the last position.
-3. Reports leave no event. What an admin orders is a logged act.
-4. A position that may not be stored stays in the leader's memory, for a relay that comes back without its folder.
+A relay delivers the ledger's events to endpoints such as webhooks, and reports its progress to the cluster.
+
+1. Storing a position takes a right of its own. The key contains the caller's name, so no caller can move another's
+   position.
+2. A report also renews the relay's lease on the endpoint. Another relay can take over once the lease has ended, and
+   only if it has seen the last position.
+3. Reports create no ledger event. An admin's order is recorded as an audit event.
+4. A position that may not be stored is kept in the leader's memory, for a relay that restarts without its folder.
 """
 
 import time
@@ -49,7 +53,7 @@ def _id(key: str) -> str:
 
 
 class RelayTable:
-    """Reads the records, on any node."""
+    """Reads the stored state of relay endpoints. It works on any node."""
 
     def __init__(self, replica: Replica) -> None:
         self._raft, self._ledger = replica.raft, replica.ledger
@@ -64,7 +68,7 @@ class RelayTable:
         if not (value := self._ledger.settings.get(key)):
             return None
         record = _decoded(value)
-        # Also if the clocks were set back, because a lease must not outlast its relay.
+        # `abs` also ends the lease if the clocks were set back, so that a lease cannot outlast its relay.
         return replace(record, is_held=False) if abs(self.now() - record.time) > LEASE_S * 1e9 else record
 
     def records(self) -> dict[str, RelayRecord]:
@@ -72,7 +76,7 @@ class RelayTable:
         return {key: record for key in keys if (record := self.get(key))}
 
     def endpoints(self) -> list[EndpointInfo]:
-        """Without those that went on under a new token, once the old one is revoked."""
+        """Return the state of all endpoints, except records of a revoked token that a new token has taken over."""
         records, access = self.records(), self._ledger.access
         revoked = {one.owner for one in records.values() if one.owner in access and not access[one.owner].role}
         served = {(one.name, one.target) for one in records.values() if one.owner not in revoked}
@@ -104,16 +108,16 @@ class RelayTable:
 
 
 class RelayOperations:
-    """Changes the records, on the leader."""
+    """Handles relays' reports and operators' orders by changing the stored endpoint state. It runs on the leader."""
 
     def __init__(self, replica: Replica, group_commit: GroupCommit, fence: FencePort | None) -> None:
         self._replica, self._ledger, self._group_commit = replica, replica.ledger, group_commit
         self._table, self._fence = RelayTable(replica), fence
-        # By owner, then by key.
+        # These are the positions that may not be stored in the ledger, by owner and then by setting key.
         self._unstored: dict[str, dict[str, RelayRecord]] = {}
 
     def report(self, call: Call, request: RelayReport) -> None:
-        # Not guarded like a payment: a relay must go on after a loss, to tell its receivers.
+        # Unlike a payment, a report skips the lineage check: a relay must go on after a loss, to tell its receivers.
         self._group_commit.check_writable()
         owner = call.caller.recorded_name
         key, former_key = (_key(owner, request.name, target) for target in (request.target, request.replaces))
@@ -224,7 +228,10 @@ class RelayOperations:
     def _write(
         self, call: Call, key: str, record: RelayRecord | None, finish: Callable[[int], None], what: str = ""
     ) -> None:
-        """finish: ends the call, given the result. what: logs it as an act."""
+        """Store the record, or delete it if it is None, then call `finish` with the result code.
+
+        If `what` is given, the change is also recorded as an audit event with that text.
+        """
         change = SetSetting(key, msgpack.encode(record) if record else b"", self._ledger.settings.get(key, b""))
         request = check_single_request(AuditEvent(call.caller.name, what, change) if what else change, _FEATURE)
         self._group_commit.submit(_SettingCall(call, finish), request, is_single=True)

@@ -1,12 +1,11 @@
-"""What a batch will cost, read from the headers in its bytes before its events become objects. Called by requests.py.
-
-For bytes that are no array of arrays, each function raises as msgspec does.
-
-Checks requests once, when they arrive, and splices them into commands for the log.
+"""Validates write requests once, on arrival, and joins them into commands for the Raft log.
 
 A log entry is one version byte and a msgpack `Command`. The leader checks the events of a request (`check_…`), keeps
 their bytes as received, and splices them into a command (`build_command`) without encoding them again. Committed
 commands are decoded and applied in replica/state_machine.py.
+
+The functions at the top estimate the cost of a batch from its msgpack headers, before the events are decoded. They
+raise msgspec's errors if the bytes are not an array of arrays.
 """
 
 import re
@@ -47,9 +46,9 @@ from raftpay.ledger.types import (
     TransferFlag,
 )
 
-# Pairs of metadata and conditions in one request. No valid one has more.
+# No valid request has more metadata pairs and conditions than this in total.
 ITEMS_MAX: Final = BATCH_EVENTS_MAX * (2 * METADATA_PAIRS_MAX + CONDITIONS_MAX)
-# An event without metadata is shorter.
+# An event without metadata is always shorter than this.
 _USUAL_EVENT_BYTES: Final = 512
 _metadata_of: Final = attrgetter("metadata")
 
@@ -57,12 +56,15 @@ _Encoded = bytes | memoryview | Raw
 
 
 def heavy_kib(stored_bytes: int, event_count: int) -> int:
-    """As in CheckedRequest."""
+    """Return `stored_bytes` in KiB if that is unusually large for this number of events, and 0 otherwise."""
     return stored_bytes // KIB if stored_bytes > event_count * _USUAL_EVENT_BYTES else 0
 
 
 def copied_bytes(transactions: _Encoded) -> int:
-    """The metadata that their legs inherit, unless it is little. A reversal may have any number of legs."""
+    """Estimate how many bytes of metadata the transactions copy to their legs, or return 0 if that is little.
+
+    A reversal lists no legs, so it is assumed to have the maximum.
+    """
     outlines = _outlines(transactions, Transaction) if len(transactions) > _USUAL_EVENT_BYTES else []
     if max(map(len, map(_metadata_of, outlines)), default=0) <= _USUAL_EVENT_BYTES // 2:
         return 0
@@ -70,13 +72,13 @@ def copied_bytes(transactions: _Encoded) -> int:
 
 
 def check_pairs(events: _Encoded, kind: type[Struct]) -> None:
-    """Raises TooLargeError for accounts or transfers that would take too long to decode."""
+    """Raise TooLargeError if a batch of accounts or transfers has too many metadata pairs to decode quickly."""
     if len(events) > 2 * ITEMS_MAX:
         _check_items(_pairs_in(events, kind))
 
 
 def check_legs(transactions: _Encoded) -> None:
-    """The same for transactions."""
+    """Raise TooLargeError if a batch of transactions has too many legs, conditions or metadata pairs."""
     if len(transactions) > 2 * ITEMS_MAX:
         outlines = _outlines(transactions, Transaction)
         if (legs := sum(_length(one.legs) for one in outlines)) > BATCH_EVENTS_MAX:
@@ -86,8 +88,10 @@ def check_legs(transactions: _Encoded) -> None:
 
 
 def check_rows(event_count: int, successors: int) -> None:
-    """Raises TooLargeError if a request may enter more rows than a batch has events. Each row can inherit the most
-    metadata: more rows would outgrow a node's memory, and as one chain the page of events that a client takes.
+    """Raise TooLargeError if a request could create more than BATCH_EVENTS_MAX rows.
+
+    Each row can inherit metadata of the maximum size. More rows could exhaust a node's memory, and as one chain they
+    would exceed the page size that clients accept.
     """
     if event_count + successors > BATCH_EVENTS_MAX:
         twice = f". The {successors} with ADJUST or KEEP_REST count twice" if successors else ""
@@ -107,7 +111,7 @@ def _pairs_in(events: _Encoded, kind: type[Struct]) -> int:
     return sum(_length(one.metadata) for one in _outlines(events, kind))
 
 
-def _outlines(events: _Encoded, kind: type[Struct]) -> list[Any]:  # Any: the fields of the kind, each still encoded
+def _outlines(events: _Encoded, kind: type[Struct]) -> list[Any]:  # Any: the struct type is made at run time.
     return _outline_decoder(kind)(events)
 
 
@@ -119,14 +123,14 @@ def _outline_decoder(kind: type[Struct]) -> Callable[[_Encoded], list[Any]]:
 
 
 def _length(value: Raw) -> int:
-    """Of a msgpack array or map; 0 for anything else."""
+    """Return the number of items in an encoded msgpack array or map, or 0 for any other value."""
     data = memoryview(value)
     if 0xDC <= data[0] <= 0xDF:
         return int.from_bytes(data[1 : 5 if data[0] % 2 else 3])
     return data[0] & 0x0F if 0x80 <= data[0] <= 0x9F else 0
 
 
-# Events that are no longer than this on average are not examined further: their texts can do no harm.
+# A batch whose events are this short on average cannot bloat the log, so it is not searched for overlong texts.
 _SHORT_EVENT_BYTES: Final = 256
 _TEXT_LENGTHS: Final = {
     "id": ID_LENGTH_MAX,
@@ -139,9 +143,9 @@ _TEXT_LENGTHS: Final = {
 
 _IMPORTED: Final = int(TransferFlag.IMPORTED)
 _IMPORTED_ACCOUNT: Final = int(AccountFlag.IMPORTED)
-# The flags that need a later command version or a right.
+# A transfer with one of these flags needs a later command version or a special right.
 _CHECKED_FLAGS: Final = int(TransferFlag.MAKER_ONLY) | CARD_FLAGS | _IMPORTED
-# What needs a later version of commands, the latest first: its scanned flag, its name and that version.
+# Each row has a feature's flag bit, its name for messages, and the command version it needs. The newest come first.
 _FEATURES: Final = (
     *((int(flag), f"the flag {flag.name}", CARDS_VERSION) for flag in TransferFlag(CARD_FLAGS)),
     (HAS_VALUE_DATE, "a value date", CARDS_VERSION),
@@ -149,33 +153,33 @@ _FEATURES: Final = (
     (int(TransferFlag.MAKER_ONLY), "the flag MAKER_ONLY", CALLERS_VERSION),
 )
 
-# The first byte of a batch as it is checked: an array of its tag and its events. Acts have more fields.
+# An encoded batch starts with this byte, a msgpack array of two items (tag and events). Other requests are longer.
 _BATCH_HEAD: Final = 0x92
 
 Buffer = bytes | memoryview
 
 
 class _StrictAccount(Account, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """An account as accepted from clients: an unknown field is an error.
+    """An Account that rejects unknown fields, for decoding what clients send.
 
-    If it got into the log, today's nodes would ignore the field, and a later release that knows it would replay another
-    history than the one that clients were told.
+    If an unknown field got into the log, today's nodes would ignore it. A later release that knows the field would then
+    replay a different history than the one that clients were told.
     """
 
 
 class _StrictTransfer(Transfer, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A transfer as accepted from clients, for the same reason."""
+    """A Transfer that rejects unknown fields, so that none get into the log."""
 
 
 class _StrictCondition(Condition, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """The same for a condition."""
+    """A Condition that rejects unknown fields, so that none get into the log."""
 
 
 class _StrictTransaction(Transaction, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The same for a transaction."""
+    """A Transaction that rejects unknown fields, so that none get into the log."""
 
-    legs: list[_StrictTransfer] = msgspec.field(default_factory=list)  # type: ignore[assignment]  # only read
-    conditions: list[_StrictCondition] = msgspec.field(default_factory=list)  # type: ignore[assignment]  # likewise
+    legs: list[_StrictTransfer] = msgspec.field(default_factory=list)  # type: ignore[assignment]  # never mutated
+    conditions: list[_StrictCondition] = msgspec.field(default_factory=list)  # type: ignore[assignment]  # never mutated
 
 
 _transactions_decoder: Final = msgspec.msgpack.Decoder(list[_StrictTransaction])
@@ -185,54 +189,52 @@ _raw_list_decoder: Final = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _string_decoder: Final = msgspec.msgpack.Decoder(str)
 _encoder: Final = msgspec.msgpack.Encoder()
 
-# msgspec's errors look like this: "Expected `int | null`, got `float` - at `$[0][3]`".
+# This parses msgspec's error messages, which look like "Expected `int | null`, got `float` - at `$[0][3]`".
 _COMPLAINT: Final = re.compile(r"(?P<what>.*?)(?: - at `\$(?P<path>[^`]*)`)?", re.DOTALL)
 _PATH: Final = re.compile(r"\[(\d+)\]")
-# The fields of a transaction that have events of their own.
+# These fields of a transaction are lists of structs, so an error's path can continue inside them.
 _NESTED: Final[dict[str, type[msgspec.Struct]]] = {"legs": Transfer, "conditions": Condition}
 
 
 class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
-    """A request in the form that applying relies on.
+    """A validated and encoded write request, with the facts that group commit needs to schedule it."""
 
-    encoded: the msgpack of a `Request`, size_bytes long, ready to be spliced into a command.
-    event_count: how many timestamps it uses, at least 1.
-    after: as in operations.NewTransfers. It is not logged.
-    encoded_at: if given, it makes the bytes that are logged instead of `encoded`, from the time of their first event.
-    version: the first version of commands that can hold it. feature: what needs that version, for a message.
-    by: the encoded name of its caller, which follows a batch of events in the log; size_bytes includes it.
-    heavy_kib: about how much metadata its rows store, if that is unusually much for their number; otherwise 0.
-    successors: at most so many rows it enters beyond its events (ledger/system_rows.py).
-    is_plain: its rows are known to store no metadata, not even that of their targets.
-    is_urgent: it is taken also while disks are full, out of their reserves.
-    is_forced: one of its transfers is FORCED.
-    is_dated: one of its events has a value date or is imported.
-    """
-
+    # This is the msgpack of a `Request`, ready to be spliced into a command.
     encoded: msgspec.Raw
     size_bytes: int
+    # The request uses this many timestamps, and at least one.
     event_count: int
+    # This is the message id of an earlier write that must take effect first. It is not written to the log.
     after: int | None = None
+    # If set, this function builds the bytes to log instead of `encoded`, given the first event's timestamp.
     encoded_at: Callable[[int], msgspec.Raw] | None = None
+    # The request needs at least this command version, because of the feature named in `feature`.
     version: int = COMMAND_VERSION_MIN
     feature: str = ""
+    # This is the caller's encoded name, which follows the events in the log and counts towards `size_bytes`.
     by: bytes = b""
+    # This estimates the metadata that the request stores, if that is unusually much. Otherwise it is 0.
     heavy_kib: int = 0
+    # The request creates at most this many extra rows, for holds that continue after a partial post or an adjustment.
     successors: int = 0
+    # True if the request is known to store no metadata, not even metadata inherited from a target.
     is_plain: bool = False
+    # True if the request is accepted even while disks are full, using their reserved space.
     is_urgent: bool = False
+    # True if one of the transfers has the flag FORCED.
     is_forced: bool = False
+    # True if one of the events has a value date or is imported.
     is_dated: bool = False
 
     @property
     def weight(self) -> int:
-        """How much of a command it fills, in events."""
+        """Return how much of a command's capacity this request takes, measured in events."""
         rows = self.event_count + self.successors
         return max(rows, self.heavy_kib) if self.heavy_kib else rows
 
     @property
     def is_transfers(self) -> bool:
-        """Or transactions, which have the same results."""
+        """Return whether the request creates transfers or transactions, which share the same result codes."""
         return bytes(memoryview(self.encoded)[:2]) in (b"\x92\x02", b"\x92\x06")
 
     @property
@@ -245,7 +247,7 @@ def check_create_accounts(events: Buffer) -> CheckedRequest:
     try:
         check_pairs(events, Account)
         accounts = _accounts_decoder.decode(events)
-    except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
+    except (ValueError, RecursionError) as error:  # ValueError covers msgspec's and Unicode errors.
         raise ProtocolError(_explain(error, events, Account)) from error
     flags = HAS_METADATA * any(event.metadata for event in accounts)
     flags |= _IMPORTED * any(event.flags & _IMPORTED_ACCOUNT for event in accounts)
@@ -265,7 +267,7 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
     try:
         check_pairs(events, Transfer)
         transfers = _transfers_decoder.decode(events)
-    except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
+    except (ValueError, RecursionError) as error:  # ValueError covers msgspec's and Unicode errors.
         raise ProtocolError(_explain(error, events, Transfer)) from error
     if (flags := _flags_of(transfers)) & CONTINUING:
         check_rows(len(transfers), successors_max(transfers))
@@ -281,7 +283,7 @@ def check_create_transactions(events: Buffer) -> CheckedRequest:
             decoded = _transactions_decoder.decode(events)
             weight = sum(event.weight for event in decoded)
             flags = _flags_of([leg for event in decoded for leg in event.legs])
-    except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
+    except (ValueError, RecursionError) as error:  # ValueError covers msgspec's and Unicode errors.
         raise ProtocolError(_explain(error, events, Transaction)) from error
     if weight > BATCH_EVENTS_MAX:
         raise TooLargeError(f"events: found {weight} legs, expected at most {BATCH_EVENTS_MAX} in one request")
@@ -291,7 +293,7 @@ def check_create_transactions(events: Buffer) -> CheckedRequest:
 
 
 def _flags_of(events: Sequence[Transfer]) -> int:
-    """Those of _FEATURES, and IMPORTED."""
+    """Return the combined flags of all events that need a later command version or a special right."""
     flags = 0
     for event in events:
         flags |= (
@@ -301,15 +303,17 @@ def _flags_of(events: Sequence[Transfer]) -> int:
 
 
 def check_single_request(act: Request, feature: str = "") -> CheckedRequest:
-    """Encode a request that is no batch for the log. feature: as in CheckedRequest."""
+    """Encode a request that is not a batch, such as an audit event, for the log.
+
+    `feature` names the request in the error message if the cluster's command version is too old for it.
+    """
     return msgspec.structs.replace(_checked(_encoder.encode(act), 1, feature), version=version_of(act))
 
 
 def _truncate_texts(events: Buffer, decoded: Sequence[Account | Transfer]) -> Buffer:
-    """The same events with overlong texts cut to one character above the limit, to keep the log small.
+    """Return the events with overlong texts cut to one character above the limit, to keep the log small.
 
-    The ledger gives the same result for what is left: it is just as invalid, and just as different from everything that
-    exists.
+    The ledger gives the same result for a cut text: it is still invalid, and still differs from every existing value.
     """
     if len(events) <= _SHORT_EVENT_BYTES * len(decoded) or not _has_overlong(events, decoded):
         return events
@@ -317,7 +321,8 @@ def _truncate_texts(events: Buffer, decoded: Sequence[Account | Transfer]) -> Bu
 
 
 def _has_overlong(events: Buffer, decoded: Sequence[Account | Transfer]) -> bool:
-    """Invalid metadata that is no longer than valid metadata does no harm, and finding it is slow."""
+    """Return whether any text is too long to log. Short invalid metadata is ignored: it is harmless and slow to
+    find."""
     return max(map(len, _raw_list_decoder.decode(events)), default=0) > METADATA_BYTES_MAX or any(
         max(map(len, map(attrgetter(name), decoded))) > length + 1
         for name, length in _TEXT_LENGTHS.items()
@@ -336,11 +341,11 @@ def _with_cut_texts(event: Account | Transfer) -> Account | Transfer:
 
 
 def build_command(time: int, requests: list[CheckedRequest], *, version: int = COMMAND_VERSION) -> bytes:
-    """The payload of a log entry that requests these, in order, at that time. Without requests it is a sweep.
+    """Return the payload of a log entry that applies these requests in order, starting at the timestamp `time`.
 
-    version: the newest that every member can apply.
+    A command without requests only expires holds. `version` is the newest command version that every member can apply.
     """
-    # Each nil takes one byte, and stands in for a request.
+    # Encode a one-byte nil in place of each request, then cut those bytes off to get the command's header.
     head = _encoder.encode((time, [None] * len(requests)))
     parts: list[Buffer] = [bytes((version,)), head[: len(head) - len(requests)]]
     for request in requests:
@@ -352,13 +357,13 @@ def build_command(time: int, requests: list[CheckedRequest], *, version: int = C
 
 
 def with_caller(request: CheckedRequest, name: str) -> CheckedRequest:
-    """The request with the name of its caller."""
+    """Return a copy of the request that carries its caller's name, for the ledger to record."""
     by = _encoder.encode(name)
     return msgspec.structs.replace(request, by=by, size_bytes=request.size_bytes + len(by))
 
 
 def describe_decode_error(error: Exception) -> tuple[str, str]:
-    """Where msgspec found an error, as a path such as "[0][3]" ("" for the whole), and what it is, in our words."""
+    """Return the path of a msgspec error, such as "[0][3]" or "" for the whole value, and a message for the client."""
     if not isinstance(error, msgspec.ValidationError):
         return "", f"not msgpack ({error})"
     complaint = _COMPLAINT.fullmatch(str(error))
@@ -390,12 +395,12 @@ def _checked(encoded: bytes, event_count: int, feature: str = "", copied: int = 
 
 
 def _explain(error: Exception, events: Buffer, kind: type[msgspec.Struct]) -> str:
-    """Describe msgspec's error in a batch to the client."""
+    """Turn a decoding error in a batch into a message that names the event and the field."""
     if not isinstance(error, msgspec.ValidationError) and (place_of_text := _place_of_bad_text(events, kind)):
         return f"{place_of_text}: the text is not UTF-8"
     path, what = describe_decode_error(error)
     place = "events"
-    # The numbers in the path are those of an event and of its field, in turns.
+    # The numbers in the path alternate between the index of an event and the index of a field.
     for depth, number in enumerate(_PATH.findall(path)):
         if depth % 2:
             name = kind.__struct_fields__[int(number)]
@@ -406,17 +411,17 @@ def _explain(error: Exception, events: Buffer, kind: type[msgspec.Struct]) -> st
 
 
 def _place_of_bad_text(events: Buffer, kind: type[msgspec.Struct]) -> str:
-    """Find the field whose bytes are not UTF-8, which msgspec does not name; "" if there is none."""
+    """Return the name of the field that is not valid UTF-8, which msgspec's error omits, or "" if there is none."""
     try:
         fields = [_raw_list_decoder.decode(event) for event in _raw_list_decoder.decode(events)]
     except (ValueError, RecursionError):
-        return ""  # not msgpack at all
+        return ""  # The bytes are not msgpack at all.
     for number, event in enumerate(fields):
         for name, field in zip(kind.__struct_fields__, event, strict=False):
             try:
                 _string_decoder.decode(field)
             except msgspec.ValidationError:
-                continue  # a number
-            except ValueError:  # msgspec before 0.23 raises UnicodeDecodeError, later ones their own DecodeError
+                continue  # This field is not a string.
+            except ValueError:  # msgspec raises UnicodeDecodeError before 0.23, and its own DecodeError since.
                 return f"events[{number}].{name}"
     return ""

@@ -1,6 +1,6 @@
-"""Requests and replies in MessagePack: decodes requests by the table of operations, and encodes the replies.
+"""Decodes MessagePack-RPC requests using the table of operations, and encodes their replies.
 
-A batch of events is never turned into objects and back: its bytes are checked once and go into the log as they came.
+A batch of events is never decoded and re-encoded: its bytes are checked once and go into the log as they came.
 """
 
 from collections import Counter
@@ -21,23 +21,23 @@ from raftpay.server.service import HANDLERS
 from raftpay.server.write_replies import RecordReturningCall
 from raftpay.wire.rpc import RpcRequest, array_length, encode_error, encode_response
 
-# Service.begin. Any: each operation has its own types.
+# This is the signature of Service.begin. It uses Any because each operation has its own types.
 BeginRequest = Callable[[Call, Operation[Any, Any], Callable[[], Any]], None]
 
 
 class RpcConnection(CallerConnection, Protocol):
-    """A connection that sends the bytes of responses."""
+    """A client connection that can send encoded responses."""
 
     def send(self, response: bytes) -> None:
-        """Send the only response to a request that arrived here. Does nothing once the client has gone."""
+        """Send the one response to a request from this connection. Do nothing if the client has disconnected."""
         ...
 
 
 class RpcCall:
-    """A request waiting for its only answer. message_id: the client's number for it.
+    """A MessagePack-RPC request that is waiting for its one reply.
 
-    caller: who made it; somebody else may log in on its connection before it is answered.
-    refused: counts its refusal, by code.
+    `caller` is fixed when the request arrives, because somebody else may log in on the connection before it is
+    answered. `refused` counts refusals by error code, for the metrics.
     """
 
     __slots__ = ("_refused", "caller", "connection", "is_open", "is_refused", "message_id", "size_bytes")
@@ -51,7 +51,7 @@ class RpcCall:
         self.is_open, self.is_refused = True, False
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
-        """Send the reply. size_bytes_max: refuse a longer one."""
+        """Send the reply, or an error if the encoded reply is longer than `size_bytes_max`."""
         response = encode_response(self.message_id, reply)
         if size_bytes_max is not None and len(response) > size_bytes_max:
             self.refuse(
@@ -63,10 +63,10 @@ class RpcCall:
             self.send(response)
 
     def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
-        """Send an error. leader: with not_leader, the client address of the node that leads."""
+        """Send an error. With the code not_leader, `leader` is the address at which clients reach the leader."""
         self.is_refused = True
         if self._refused is not None:
-            # What follows the reason, such as a cursor, does not belong in a metric's label.
+            # Count only the code and reason. Further parts, such as a cursor, must not become a metric's label.
             self._refused["/".join(code.split("/")[:2])] += 1
         self.send(encode_error(self.message_id, code, message, leader=leader))
 
@@ -77,7 +77,7 @@ class RpcCall:
 
 
 def begin_request(begin: BeginRequest, call: Call, request: RpcRequest) -> None:
-    """Pass a client's request to the service."""
+    """Find the operation that a client's request names, and pass the request to the service."""
     operation = OPERATIONS.get(request.method)
     if operation is None and (method := request.method.removesuffix(RECORDS_SUFFIX)) in RECORD_RETURNING_METHODS:
         operation, call = OPERATIONS[method], RecordReturningCall(call)
@@ -93,7 +93,7 @@ def _read(operation: Operation[Any, Any], params: msgspec.Raw) -> object:
     """Decode the parameters. Raises ProtocolError naming the invalid one."""
     try:
         return operation.request_decoder.decode(params)
-    except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
+    except (ValueError, RecursionError) as error:  # ValueError covers msgspec's and Unicode errors.
         path, what = describe_decode_error(error)
         number, bracket, rest = path.removeprefix("[").partition("]")
         place = f"{operation.request.__struct_fields__[int(number)]}{rest}" if bracket else "params"
@@ -102,7 +102,7 @@ def _read(operation: Operation[Any, Any], params: msgspec.Raw) -> object:
 
 _bin_decoder: Final = msgspec.msgpack.Decoder(memoryview)
 _follower_decoder: Final = msgspec.msgpack.Decoder(tuple[msgspec.Raw, Unsigned | None])
-# The first bytes of msgpack's bin 8, 16 and 32.
+# A msgpack binary value (bin 8, 16 or 32) starts with one of these bytes.
 _BIN: Final = (0xC4, 0xC5, 0xC6)
 
 
@@ -112,13 +112,13 @@ def _read_events(params: msgspec.Raw, check: Callable[[memoryview], CheckedReque
         return _check_events(data[1:], check)
     try:
         events, after = _follower_decoder.decode(data)
-    except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors
+    except (ValueError, RecursionError) as error:  # ValueError covers msgspec's errors.
         raise ProtocolError("params: expected [events], or [events, the number of a request]") from error
     return msgspec.structs.replace(_check_events(memoryview(events), check), after=after)
 
 
 def _check_events(events: memoryview, check: Callable[[memoryview], CheckedRequest]) -> CheckedRequest:
-    """Check an array of events: inside a bin as our client sends it, or directly, as any msgpack client would."""
+    """Check an array of events. Our client wraps the array in a msgpack binary value; others may send it directly."""
     try:
         events = _bin_decoder.decode(events) if events[0] in _BIN else events
         count = array_length(events)

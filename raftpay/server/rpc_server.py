@@ -1,8 +1,8 @@
-"""The client front: client connections, their bytes in and out, and the limits on each of them.
+"""The TCP server for clients: accepts connections, reads requests, writes responses and enforces the limits on them.
 
-It uses protocols rather than streams: a request is handled in the turn of the event loop in which its bytes arrive, and
-all responses of a turn leave in one write. This module knows no methods. Whatever bytes arrive, the worst consequence
-is that their connection is closed.
+It uses asyncio protocols rather than streams. So a request is handled in the iteration of the event loop in which its
+bytes arrive, and all responses of an iteration leave in one write. This module knows nothing about individual
+operations. Whatever bytes a client sends, the worst consequence is that its connection is closed.
 """
 
 import asyncio
@@ -35,24 +35,24 @@ from raftpay.wire.tls import NodeTls, client_in
 
 logger = logging.getLogger("raftpay.node")
 
-# Bytes that neither the kernel nor the client has taken; beyond this, no more requests of that client are started.
+# Once this many response bytes wait for the kernel to take them, no more requests of that client are started.
 _UNCOUNTED_BYTES_MAX: Final = 256 * 1024
-# The memory of a request that is decoded and not started, apart from its bytes.
+# A decoded request that waits to be started takes about this much memory, in addition to its own bytes.
 _MESSAGE_BYTES: Final = 200
-# Responses of one turn of the event loop, beyond which no more requests of their client are started.
+# Once a client's responses in one loop iteration reach this size, no more of its requests are started.
 WRITE_BUFFER_BYTES_MAX: Final = 1024 * 1024
-# So much is encrypted and written at a time. The longest reply at once would hold up heartbeats.
+# At most this much is encrypted and written at a time. Writing the longest reply at once would delay heartbeats.
 _PIECE_BYTES: Final = 2 * 1024 * 1024
-# Requests started before that may still be answered, up to this many messages of the longest size.
+# A client's queries are refused once its unsent responses exceed this many maximum-size messages.
 UNSENT_MESSAGES_MAX: Final = 8
-# A client that sends this much at once must wait for its next turn to send more; a few clients have one in each turn of
-# the event loop. uvloop reads up to 8 MB of one connection in a row, which takes a tenth of a second.
+# A client that sends BULK_BYTES at once is paused, and only BULK_PER_TURN such clients resume per loop iteration.
+# Otherwise uvloop reads up to 8 MB from one connection in a row, which takes a tenth of a second.
 BULK_BYTES: Final = 64 * 1024
 BULK_PER_TURN: Final = 4
 _TOGETHER_BYTES: Final = 32 * 1024
-# How long a closing connection may take to deliver its last responses.
+# A closing connection gets this long to deliver its last responses.
 CLOSE_TIMEOUT_S: Final = 1.0
-# Those without a certificate have to log in. One too many, and the oldest has to go, as with handshakes.
+# Clients without a certificate must log in with a token. If more than this many are waiting, the oldest is dropped.
 UNAUTHENTICATED_MAX: Final = 256
 LOG_IN_TIMEOUT_S: Final = 3.0
 LOG_IN_BYTES_MAX: Final = 1024
@@ -63,56 +63,52 @@ def _size_of(message: RpcMessage) -> int:
 
 
 class _Connection(asyncio.Protocol):
-    """One client. Reads as long as it may have more requests in flight and reads its responses; otherwise it
-    must wait.
-    """
+    """One client's connection. It stops reading while the client has too many open requests or unread responses."""
 
     def __init__(self, server: "RpcServer") -> None:
         self._server = server
         self._loop = server.loop
         self._decoder = RpcDecoder(server.limits.message_bytes_max)
-        # From connection_made on, which comes first.
+        # `connection_made` sets this before any other callback runs.
         self._transport: asyncio.Transport
         self.caller = LOCAL
-        # Received while its caller had no time left (wire/fair_share.py).
+        # These bytes arrived while the caller had used up its share of loop time (wire/fair_share.py).
         self._unread = b""
-        # Decoded but not started: requests beyond the in-flight limit that came in one read.
+        # These requests are decoded but not started, because they exceeded the limit on requests in flight.
         self._backlog: deque[RpcMessage] = deque()
-        # Started but not answered.
+        # This counts the requests that have been started but not answered.
         self.in_flight = 0
         self.sent_several = False
-        # A request is being started; more may have come with it.
+        # True while a request is being started. More requests may have arrived in the same read.
         self._is_beginning = False
-        # Responses of this turn of the event loop, written together at its end.
+        # The responses of one loop iteration are collected here and written together at its end.
         self._responses: list[bytes | memoryview] = []
         self._responses_bytes = 0
         self._is_reading = True
         self._is_write_paused = False
         self.lineage: int | None = None
         self.last_write: Call | None = None
-        # It is waiting for its next turn to send much.
+        # True while reading is paused because the client has just sent a large amount of data.
         self._is_throttled = False
-        # An incomplete message has been counted.
+        # True if the slow client guard has been told that this connection holds an incomplete message.
         self._is_part_known = False
-        # Nothing more will be read: the connection is closing, or its bytes made no sense.
+        # True once nothing more will be read, because the connection is closing or has sent invalid bytes.
         self._is_closing = False
         self.closed: asyncio.Future[None] = self._loop.create_future()
 
     @property
     def is_held_back(self) -> bool:
-        """Whether the client must read or await responses before more is read from it."""
+        """Return whether the server has paused reading from this client."""
         return not self._is_reading
 
     @property
     def unsent_bytes(self) -> int:
-        """Bytes of responses that the client has not taken yet."""
+        """Return the size of the responses that have not been sent to the client yet."""
         return self._transport.get_write_buffer_size() + self._responses_bytes
 
     @property
     def is_full(self) -> bool:
-        """Whether this client's replies take so much memory that queries should be refused; also True if it has
-        gone.
-        """
+        """Return whether queries should be refused, because too many replies are unread or the client has gone."""
         if self._is_write_paused and self._server.slow_clients.is_exhausted:
             return True
         return self._is_closing or self.unsent_bytes > UNSENT_MESSAGES_MAX * self._server.limits.message_bytes_max
@@ -120,7 +116,7 @@ class _Connection(asyncio.Protocol):
     # ---- asyncio.Protocol -------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # A cast, because uvloop's transports do not inherit from asyncio's.
+        # The cast is needed because uvloop's transports do not inherit from asyncio's.
         self._transport = transport = cast(asyncio.Transport, transport)
         transport.set_write_buffer_limits(high=_UNCOUNTED_BYTES_MAX)
         if (certificate := transport.get_extra_info("peercert")) is not None:
@@ -150,7 +146,7 @@ class _Connection(asyncio.Protocol):
         if self._is_closing:
             return
         if self.caller is UNAUTHENTICATED and len(self._unread) + len(data) > LOG_IN_BYTES_MAX:
-            # Not decoded: a quarter of a megabyte of tiny requests would hold up everybody for a tenth of a second.
+            # Disconnect without decoding: 250 KB of tiny requests would block the loop for a tenth of a second.
             self.hang_up(PROTOCOL, f"more than {LOG_IN_BYTES_MAX} bytes came before a token: log in first")
             return
         self._unread += data
@@ -160,14 +156,14 @@ class _Connection(asyncio.Protocol):
         self._start_requests()
 
     def wake(self) -> None:
-        """Let it send more."""
+        """Resume reading from a client that was paused for sending a large amount of data."""
         self._is_throttled = False
         self._set_reading()
 
     def pause_writing(self) -> None:
         self._is_write_paused = True
         self._server.slow_clients.stopped_reading(self, self._loop.time())
-        # Not from within a write of the transport that may be closed.
+        # Defer this, because it may close the transport whose write call is running right now.
         self._loop.call_soon(self._server.slow_clients.limit_replies)
         self._set_reading()
 
@@ -180,7 +176,7 @@ class _Connection(asyncio.Protocol):
         self._is_closing = True
         self._backlog.clear()
         self._drop_responses()
-        self.last_write = None  # A cycle would keep the buffers until the next garbage collection.
+        self.last_write = None  # This breaks a reference cycle that would keep the buffers until the next collection.
         self._server.forget(self)
         if not self.closed.done():
             self.closed.set_result(None)
@@ -188,10 +184,10 @@ class _Connection(asyncio.Protocol):
     # ---- requests in, responses out ---------------------------------------------------------------------------------
 
     def _has_room(self) -> bool:
-        """Whether one more request may be started.
+        """Return whether one more request of this client may be started.
 
-        Requests answered in this turn of the event loop count as if in flight, so that one client's flood of quick
-        queries leaves the others their turn.
+        Requests answered in this loop iteration still count as in flight, so that one client's flood of quick queries
+        cannot starve the others.
         """
         return (
             self.in_flight + len(self._responses) < self._server.limits.requests_in_flight_max
@@ -200,7 +196,7 @@ class _Connection(asyncio.Protocol):
         )
 
     def _start_requests(self) -> None:
-        """Start the requests that there is room and time for, then continue reading if there is still some."""
+        """Start as many received requests as the limits allow, then pause or resume reading accordingly."""
         turns, name, is_new = self._server.turns, self.caller.name, False
         while not self._is_closing and (self._has_room() if self._backlog else self._unread):
             if not turns.try_start(name, self._start_requests):
@@ -208,7 +204,7 @@ class _Connection(asyncio.Protocol):
             begun_s = self._loop.time()
             if not self._backlog:
                 is_new |= self._decode()
-            # Short requests that came together stay together: they may share a command or a read barrier.
+            # Short requests that arrived together start together, so they can share a log entry or a read barrier.
             size_bytes = 0
             while self._backlog and size_bytes < _TOGETHER_BYTES and self._has_room() and not self._is_closing:
                 size_bytes += _size_of(self._backlog[0])
@@ -216,7 +212,7 @@ class _Connection(asyncio.Protocol):
             turns.charge(name, begun_s)
         part_bytes = self._decoder.part_bytes + len(self._unread)
         if self._backlog:
-            # Only the first can be longer than one read.
+            # Only the first queued request can be larger than a single read, so only its size is counted.
             part_bytes += _size_of(self._backlog[0]) + _MESSAGE_BYTES * len(self._backlog)
         if (part_bytes or self._is_part_known) and not self._is_closing:
             self._is_part_known = part_bytes > 0
@@ -224,7 +220,7 @@ class _Connection(asyncio.Protocol):
         self._set_reading()
 
     def _decode(self) -> bool:
-        """Returns whether a message has been completed."""
+        """Decode the received bytes into the backlog, and return whether they completed a message."""
         data, self._unread = self._unread, b""
         try:
             self._backlog += self._decoder.feed(data)
@@ -244,13 +240,13 @@ class _Connection(asyncio.Protocol):
         self._is_beginning = False
 
     def send(self, response: bytes) -> None:
-        """Send the response to a request that was started here; drop it if the client has gone."""
+        """Send the response to a request from this connection, or drop it if the client has disconnected."""
         self.in_flight -= 1
         if self._transport.is_closing():
             return
         if not self._responses:
             if not self.in_flight and not self._is_beginning and self._is_reading and len(response) <= _PIECE_BYTES:
-                # No other response can join it, and the client can go on while others are answered.
+                # Write at once: no other request is in flight, so there is no response to batch this one with.
                 self._transport.write(response)
                 return
             self._loop.call_soon(self._flush)
@@ -270,7 +266,7 @@ class _Connection(asyncio.Protocol):
             self._set_reading()
 
     def _take_piece(self) -> bytes | memoryview:
-        """What is written in this turn of the event loop. The rest follows in the next."""
+        """Remove and return up to _PIECE_BYTES of responses. The rest is written in the next loop iteration."""
         taken, self._responses, size_bytes = self._responses, [], 0
         for place, response in enumerate(taken if self._responses_bytes > _PIECE_BYTES else ()):
             if len(response) > (room := _PIECE_BYTES - size_bytes):
@@ -283,7 +279,7 @@ class _Connection(asyncio.Protocol):
         return taken[0] if len(taken) == 1 else b"".join(taken)
 
     def _set_reading(self) -> None:
-        """Read exactly while there is room for another request."""
+        """Pause or resume reading from the socket, depending on whether another request could be started."""
         may_read = not (self._backlog or self._is_throttled or len(self._unread) >= BULK_BYTES) and self._has_room()
         if may_read is self._is_reading or self._is_closing:
             return
@@ -293,7 +289,7 @@ class _Connection(asyncio.Protocol):
     # ---- the end ----------------------------------------------------------------------------------------------------
 
     def hang_up(self, code: str, message: str) -> None:
-        """Say why, after pending responses, and close."""
+        """Send the pending responses and then an error that says why, and close the connection."""
         peer = self._transport.get_extra_info("peername")
         self._server.note_hung_up(f"{peer[0]}:{peer[1]}" if peer else "unknown", code, message)
         self._backlog.clear()
@@ -301,7 +297,7 @@ class _Connection(asyncio.Protocol):
         self.close()
 
     def close(self) -> None:
-        """Write pending responses and close."""
+        """Write the pending responses and close the connection."""
         self._is_closing = True
         self._transport.write(b"".join(self._responses))
         self._drop_responses()
@@ -316,9 +312,9 @@ class _Connection(asyncio.Protocol):
 
 
 class RpcServer:
-    """Listens for clients. begin: Service.begin, which must answer each call once.
+    """Accepts client connections and passes their requests to `begin`, which must answer each call once.
 
-    refused: requests by error code, since the sampler last cleared it.
+    `refused` counts refused requests by error code. The sampler clears it every second.
     """
 
     def __init__(self, limits: LimitsConfig, begin: BeginRequest) -> None:
@@ -327,13 +323,13 @@ class RpcServer:
         self.refused: Counter[str] = Counter()
         self.loop = asyncio.get_running_loop()
         self._connections: set[_Connection] = set()
-        # Clients that have yet to log in, the oldest first, with the timers that end them. Not among the connections.
+        # These clients have yet to log in. They are kept oldest first, each with the timer that disconnects it.
         self._unauthenticated: dict[_Connection, asyncio.TimerHandle] = {}
         self._listener: Listener | None = None
         self.tls: NodeTls | None = None
         self._access: Callable[[], Mapping[str, Access]] = dict
         self.slow_clients, self.turns = SlowClientGuard(limits), LoopTimeBudget(self.loop)
-        # Clients that have sent much, in the order of their next turns.
+        # These clients were paused for sending a lot of data, and resume in this order.
         self._throttled: deque[_Connection] = deque()
         self._hang_ups = LogThrottle()
         self._check_timer: asyncio.TimerHandle | None = None
@@ -343,7 +339,7 @@ class RpcServer:
     ) -> None:
         """Listen on "host:port". Raises ConfigError if the port is not available.
 
-        access: the access list. While it is empty, nobody gets in without a certificate.
+        `access` returns the access list. While that is empty, every client needs a certificate.
         """
         self._access, self.tls = access, tls
         context = None if tls is None else lambda: tls.accepting_tokens if access() else tls.accepting_clients
@@ -351,7 +347,7 @@ class RpcServer:
         self._check_clients()
 
     def _check_clients(self) -> None:
-        """Check regularly who keeps the node waiting, and log whom it has disconnected."""
+        """Disconnect stalled and revoked clients, log how many were disconnected, and schedule the next check."""
         now_s = self.loop.time()
         self.slow_clients.look(now_s)
         self._disconnect_revoked()
@@ -360,7 +356,7 @@ class RpcServer:
         self._check_timer = self.loop.call_later(CHECK_INTERVAL_S, self._check_clients)
 
     def _disconnect_revoked(self) -> None:
-        """Hang up on clients whose access was taken back, once they have their answers: others need the place."""
+        """Disconnect clients whose access was revoked, once their requests are answered, to free their slots."""
         access = self._access()
         for connection in self.connections:
             caller = with_current_rights(connection.caller, access)
@@ -368,11 +364,11 @@ class RpcServer:
                 connection.hang_up(BAD_TOKEN, f"{caller.name} {ACCESS_REVOKED}")
 
     def connect(self) -> _Connection:
-        """The protocol for a client that has just connected."""
+        """Create the asyncio protocol object for a client that has just connected."""
         return _Connection(self)
 
     def stop_listening(self) -> None:
-        """Accept no more connections."""
+        """Stop accepting new connections."""
         if self._check_timer is not None:
             self._check_timer.cancel()
         if self._listener is not None:
@@ -391,13 +387,16 @@ class RpcServer:
 
     @property
     def connections(self) -> frozenset[_Connection]:
-        """Those of clients, now."""
+        """Return the current connections of authenticated clients."""
         return frozenset(self._connections)
 
     # ---- for its connections ----------------------------------------------------------------------------------------
 
     def admit(self, connection: _Connection) -> bool:
-        """Count a new connection; False if there are too many, and no other caller has more than its share."""
+        """Register a new connection, and return False if the server is full.
+
+        A full server makes room by closing a connection of a caller that has more than its share.
+        """
         if len(self._connections) >= self.limits.connections_max:
             counts = Counter(one.caller.name for one in self._connections)
             ((name, most),) = counts.most_common(1)
@@ -411,7 +410,7 @@ class RpcServer:
         return True
 
     def await_log_in(self, connection: _Connection) -> None:
-        """Give somebody without a certificate a moment to log in."""
+        """Give a client without a certificate a few seconds to log in before it is disconnected."""
         if len(self._unauthenticated) >= unauthenticated_max(UNAUTHENTICATED_MAX):
             oldest = next(iter(self._unauthenticated))
             self.forget(oldest)
@@ -425,7 +424,7 @@ class RpcServer:
         self.slow_clients.forget(connection)
 
     def rest(self, connection: _Connection) -> None:
-        """Let it send more when it is its turn again."""
+        """Queue a connection that has sent a lot of data, so that reading from it resumes in a later loop iteration."""
         if not self._throttled:
             self.loop.call_soon(self._wake_some)
         self._throttled.append(connection)
@@ -437,6 +436,6 @@ class RpcServer:
             self.loop.call_soon(self._wake_some)
 
     def note_hung_up(self, address: str, code: str, reason: str) -> None:
-        """Log only the first of many: a client may reconnect as fast as it likes."""
+        """Log that a client was disconnected. This is rate-limited, because a client may reconnect in a tight loop."""
         if self._hang_ups.should_log(self.loop.time()):
             log_line(logger, logging.WARNING, "client disconnected", address=address, code=code, reason=reason)

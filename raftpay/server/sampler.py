@@ -1,12 +1,11 @@
-"""The file `indicators` in a data directory: the latest samples, so that they survive a restart.
+"""Measures a node's indicators (raftpay/indicators.py) every second, and keeps the samples of the last 15 minutes.
 
-It is a ring of slots, each with its own crc. Nothing depends on it: a damaged slot is skipped, a failed write is
-dropped, and the file may be deleted at any time. Its writes also probe an idle disk, whose speed would be unknown.
+The timings come from raft/node_health.py. A thread does everything that may block, so the figures for memory and disk
+space are a second older than the rest of their sample.
 
-Takes a sample of a real node's indicators every second, and keeps the last 15 minutes (raftpay/indicators.py).
-
-The timings come from raft/node_health.py. Whatever may block (the file, the volume, the probe of an idle disk) is done by a
-thread, so the figures of memory and disk space are a second older than the rest of their sample.
+The samples are also written to the file `indicators` in the data directory, so that they survive a restart. The file is
+a ring of slots, each with its own CRC. Nothing depends on it: a damaged slot is skipped, a failed write is dropped, and
+the file may be deleted at any time. Syncing it also measures the speed of an otherwise idle disk.
 """
 
 import asyncio
@@ -37,13 +36,16 @@ from raftpay.storage.ownership import open_or_create
 
 FILE_NAME: Final = "indicators"
 SLOT_BYTES: Final = 1024
-# The crc of the rest, a running number, the length of the sample.
+# A slot's header holds the CRC of everything after it, a sequence number, and the length of the sample.
 _HEADER: Final = struct.Struct("<IQH")
 _decoder: Final = msgspec.msgpack.Decoder(Sample)
 
 
 class SampleFile:
-    """found: the samples that the file had when it was opened, the oldest first. One thread at a time may use it."""
+    """The ring file that keeps samples across restarts. Only one thread at a time may use it.
+
+    `found` has the samples that the file contained when it was opened, oldest first.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._descriptor: int | None = None
@@ -56,7 +58,7 @@ class SampleFile:
         self.found = [slots[number] for number in sorted(slots)]
 
     def try_write(self, sample: Sample) -> bool:
-        """Overwrite the oldest slot."""
+        """Write the sample over the oldest slot, and return whether that succeeded."""
         body = msgspec.msgpack.encode(sample)
         if _HEADER.size + len(body) > SLOT_BYTES:
             body = msgspec.msgpack.encode(msgspec.structs.replace(sample, declined={}, peers={}))
@@ -99,7 +101,7 @@ class _ResourceUsage(NamedTuple):
 
 
 class _Totals(NamedTuple):
-    """Counters that only grow; a sample has their differences."""
+    """Cumulative counters at one moment. A sample reports the differences between two such readings."""
 
     steady_s: float
     cpu_wait_s: float | None
@@ -111,9 +113,9 @@ class _Totals(NamedTuple):
 
 
 class Sampler:
-    """Create it on the node's loop. It samples until `stop`.
+    """Takes a sample every second until `stop` is called. Create it on the node's event loop.
 
-    refused: the front's counts of the current second. on_sample: called with each new sample.
+    `refused` is the RPC server's counter of refused requests. The callbacks in `on_sample` get each new sample.
     """
 
     def __init__(self, folder: Path, raft: RaftNode, service: Service, refused: Counter[str]) -> None:
@@ -124,11 +126,11 @@ class Sampler:
         self._epoch_s = time.time() - time.monotonic()
         self._totals = self._read_totals(service.reporter.status())
         self._usage = _ResourceUsage()
-        # When the running probe of the disk began.
+        # This is the start time of the fsync that is testing the disk, or None if none is running.
         self._probing_s: float | None = None
         file = SampleFile(folder)
         self._samples = _with_rising_times(file.found, self._epoch_s + time.monotonic())
-        # Each with whether to probe the disk. Bounded, because the disk may hang.
+        # Each item is a sample and whether to test the disk with an fsync. The queue is bounded, as a disk may hang.
         self._unwritten: queue.Queue[tuple[Sample, bool] | None] = queue.Queue(SAMPLES_MAX)
         self._thread = threading.Thread(
             target=self._write_samples, args=(file,), name="raftpay indicators", daemon=True
@@ -157,7 +159,7 @@ class Sampler:
         sample = self._take(self._service.reporter.status())
         self._samples.append(sample)
         with suppress(queue.Full):
-            # The last probe is among the fsyncs.
+            # The disk counts as idle with up to two fsyncs, because the count includes our own last test.
             self._unwritten.put_nowait((sample, sample.fsyncs <= 2))
         for callback in self.on_sample:
             callback(sample)
@@ -191,7 +193,7 @@ class Sampler:
             commit_index=status.commit_index,
             applied_index=status.applied_index,
             commits=len(commits),
-            # The loop's clock may count whole milliseconds, which the mean of the middle half evens out.
+            # The loop's clock may count whole milliseconds. Averaging the middle half evens out that rounding.
             commit_s=fmean(commits[len(commits) // 4 : len(commits) - len(commits) // 4]) if commits else None,
             commit_max_s=max(commits, default=None),
             events=new.events - old.events,
@@ -232,7 +234,7 @@ class Sampler:
                 round_trip_s=_median(trips),
                 round_trip_max_s=max(trips, default=None),
                 round_trip_usual_s=None if link is None else link.usual_s,
-                # A new connection counts from zero.
+                # The difference is negative after a reconnect, because a new connection counts from zero.
                 retransmits=max(0, new.retransmits.get(peer.name, 0) - old.retransmits.get(peer.name, 0)),
                 lag=None if peer.match_index is None else max(0, status.commit_index - peer.match_index),
             )
@@ -248,7 +250,7 @@ class Sampler:
                 self._probing_s = began_s = time.monotonic()
                 file.sync()
                 self._probing_s = None
-                with suppress(RuntimeError):  # Behind a disk that hangs, this thread may outlive the loop.
+                with suppress(RuntimeError):  # If the disk hung, the event loop may be closed by now.
                     self._loop.call_soon_threadsafe(self._raft.health.fsyncs.add, time.monotonic() - began_s)
             self._usage = self._read_usage()
         file.close()
@@ -263,7 +265,7 @@ class Sampler:
 
 
 def _with_rising_times(found: Sequence[Sample], now_s: float) -> deque[Sample]:
-    """The samples of earlier runs, moved back as far as the clock was set back after them."""
+    """Return the samples of earlier runs with their times shifted to stay in order if the clock was set back."""
     samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)
     later_s, shift_s = now_s, 0.0
     for sample in reversed(found):

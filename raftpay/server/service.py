@@ -1,7 +1,7 @@
-"""Carries out each row of the table of operations, as its entry in ENTRIES says.
+"""Dispatches each request to its handler, after checking the caller's rights. HANDLERS has a row for each operation.
 
-Fronts deliver the calls with their requests decoded. Payments go to group commit, queries to the ledger in turn, and
-what controllers and admins do to admin_operations.py.
+rpc_calls.py delivers the calls. Payments go to group commit, queries to reads.py, and the requests of controllers and
+admins to admin_operations.py.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -59,45 +59,50 @@ from raftpay.server.status_reporter import StatusReporter
 from raftpay.server.write_replies import RecordReturningCall
 from raftpay.wire.rpc import MESSAGE_BYTES_MAX
 
-# Decoding a whole message of tiny values would block the loop.
+# Most requests are limited to this size, because decoding a full message of tiny values would block the event loop.
 REQUEST_BYTES_MAX: Final = MIB
 
 
 class QueryContext(Struct, frozen=True):
-    """index: of the last entry applied. name, prefix: of the caller; "" for all accounts."""
+    """What a query needs to know besides the ledger: the node's position in the log, and who is asking."""
 
+    # This is the index of the last log entry that the node has applied.
     index: int
     epoch: Epoch = Epoch()
     bootstrap_id: int = 0
+    # `name` is the caller's name, and `prefix` the account prefix that it is limited to ("" for all accounts).
     name: str = ""
     prefix: str = ""
     reply_bytes_max: int = MESSAGE_BYTES_MAX
 
 
-# Returns the reply, or the slices that compute it. Pure: the simulator repeats it. Any: the request type of the row.
+# A query function returns the reply, or a generator that computes it in slices. It must be pure, because the simulator
+# repeats it. The request is Any because each operation has its own type.
 QueryFunction = Callable[[Ledger, QueryContext, Any], object]
 
 
 class OperationHandler(NamedTuple):
-    """How the service carries out a row.
+    """Describes how the service carries out one operation."""
 
-    uses: the accounts that must be a limited caller's own.
-    answer: of a query on the ledger. check: of a batch, whose bytes go into the log as they came.
-    is_guarded: a Write needs the leader of an open ledger, of the lineage that its client knows. Only what must work
-        on a closed ledger says False.
-    is_long: its request may fill a message, as a batch or a lookup may. Others end at REQUEST_BYTES_MAX.
-    """
-
-    handle: Callable[["Service", Call, Any], None]  # Any: as above
+    handle: Callable[["Service", Call, Any], None]  # Any: each operation has its own request type.
+    # This returns the accounts in the request that a limited caller must own.
     uses: AccountsUsed
+    # For a query on the ledger, this computes the reply.
     answer: QueryFunction | None = None
+    # For a batch, this validates the encoded events, which go into the log as they came.
     check: Callable[[memoryview], requests.CheckedRequest] | None = None
+    # A guarded write needs the leader of an open ledger with the lineage that the client knows. Operations that must
+    # work on a closed ledger set this to False.
     is_guarded: bool = True
+    # True if the request may exceed REQUEST_BYTES_MAX, as batches and lookups always may.
     is_long: bool = False
 
 
 class Service:
-    """name: this node's. samples: its indicators after a time; a simulated node has none."""
+    """Checks and dispatches all requests of the node called `name`, and owns the objects that handle them.
+
+    `samples` returns the node's indicators after a given time. A simulated node has none.
+    """
 
     def __init__(self, config: ClusterConfig, name: str, replica: Replica, protection: Protection) -> None:
         self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
@@ -120,8 +125,8 @@ class Service:
     def begin(self, call: Call, operation: Operation[Any, Any], read: Callable[[], Any]) -> None:
         """Start a request. Its call is answered or refused, now or later.
 
-        read: returns the decoded request; may raise ProtocolError. Called last, so that a follower does not decode a
-            batch that it cannot accept.
+        `read` decodes the request and may raise ProtocolError. It is called as late as possible, so that a follower
+        does not decode a batch that it cannot accept.
         """
         access, entry = self._ledger.access, HANDLERS[operation]
         caller = with_current_rights(call.caller, access) if access else call.caller
@@ -153,7 +158,7 @@ class Service:
             self._refusals.refuse(call, error)
 
     def _loss_message(self, lineage: int) -> str:
-        """lineage: of the books that the client knows."""
+        """Return the error message for a client that knows `lineage`, from before the ledger was restored."""
         since = self._machine.epoch.lost_since(lineage)
         if since is None:
             lost = (
@@ -214,8 +219,8 @@ class Service:
             self.reads.submit_recent(call, steps, age_max_s=read, is_heavy=is_heavy)
 
     def _refuse_if_stale(self, call: Call, request: Request, *, has_asked_leader: bool = False) -> bool:
-        """Whether another cluster has newer books than the call may be answered from; it is refused then."""
-        # An empty lookup only asks whether there is a leader.
+        """Refuse a query and return True if another cluster may have newer data and the query accepts no stale read."""
+        # Clients send an empty lookup only to find out whether there is a leader, so it is never refused here.
         if _read_of(request) == "local" or request == LookupRequest([]):
             return False
         if why := self.reporter.authority.refusal(has_asked_leader=has_asked_leader):
@@ -223,14 +228,14 @@ class Service:
         return bool(why)
 
     def _answer(self, call: Call, answer: QueryFunction, request: Request, admitted: Caller) -> Iterator[None]:
-        # A node that was behind may have learned of another cluster only while the call waited.
+        # Check again, because the node may have learned of a successor cluster while the call was waiting.
         if self._refuse_if_stale(call, request, has_asked_leader=True):
             return
         caller = with_current_rights(call.caller, self._ledger.access)
         if not caller.operations:
             call.refuse(BAD_TOKEN, f"{call.caller.name} {ACCESS_REVOKED}")
             return
-        # `begin` has judged the request by the access list of then, which on a follower may have been out of date.
+        # The rights were checked on arrival, against an access list that may have been stale on a follower.
         if caller != admitted:
             call.refuse(UNAVAILABLE, f"the rights of {caller.name} changed while the query waited; ask again")
             return
@@ -259,12 +264,12 @@ class Service:
         except NotCommitted as error:
             call.refuse(UNAVAILABLE, str(error))
         except ValueError as error:
-            # The ledger's complaint about a value out of range; it names the field.
+            # The ledger raises ValueError for a value out of range, with a message that starts with the field.
             call.refuse(INVALID, f"query.{error}")
         else:
             if caller.accounts:
                 reply = filter_own_accounts(reply, caller.accounts)
-            # A chain cannot be split, and refusing its page would end the stream for good.
+            # Change feed pages have no size limit: a chain cannot be split, so refusing it would block the reader.
             size_bytes_max = None if isinstance(reply, ChangePage) else size_bytes
             call.answer(with_lineage(reply, lineage), size_bytes_max=size_bytes_max)
 
@@ -316,7 +321,7 @@ def _access_list(ledger: Ledger, at: QueryContext, _: object) -> list[protocol.A
 
 
 def _query(answer: QueryFunction, uses: AccountsUsed, rows: Callable[[Any], int] | None = None) -> OperationHandler:
-    """rows: the most that a request holds between two slices, if that is known."""
+    """Return the handler for a query. `rows` tells how many rows a request holds in memory at most, if known."""
 
     def handle(service: Service, call: Call, request: Request) -> None:
         service._submit_query(answer, call, request, is_heavy=rows is None or rows(request) > LIGHT_ROWS_MAX)
@@ -332,10 +337,10 @@ def _in(*fields: str) -> AccountsUsed:
     return lambda request: [attrgetter(field)(request) for field in fields]
 
 
-# _NONE also where the answer leaves out what is not the caller's.
+# These say which accounts a request uses. _NONE also suits queries whose answer omits other callers' accounts.
 _ALL, _NONE, _NAMED, _QUERIED = None, _in(), _in("account_id"), _in("query.account_id")
 
-HANDLERS: Final[dict[Operation[Any, Any], OperationHandler]] = {  # Any: each row has types of its own
+HANDLERS: Final[dict[Operation[Any, Any], OperationHandler]] = {  # Any: each operation has its own types.
     Operations.create_accounts: OperationHandler(
         lambda s, *a: s.writes.create_accounts(*a), account_scope.used_by_accounts, check=requests.check_create_accounts
     ),

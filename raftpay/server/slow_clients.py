@@ -1,8 +1,8 @@
-"""How long the node waits for clients in the middle of something, and how much memory they may hold meanwhile.
+"""Protects a node from clients that send a message only partly, or do not read their replies.
 
-An incomplete message and unread replies cost memory for as long as the client likes. So both have a time limit, and
-each has one budget for all clients together. The caller that holds most pays when a budget is exhausted: it loses the
-connection that has stalled longest. The front asks this module, which knows no sockets.
+Both cost the node memory for as long as the client likes. So each has a timeout, and a memory budget shared by all
+clients. When a budget is exhausted, the caller that holds the most loses its longest-stalled connection. rpc_server.py
+calls this module, which knows nothing about sockets.
 """
 
 from collections import Counter
@@ -12,21 +12,21 @@ from raftpay.config import LimitsConfig
 from raftpay.server.callers import Caller
 from raftpay.server.calls import OVERLOADED, PROTOCOL
 
-# How often to check for clients that have kept the node waiting too long.
+# The server checks this often for clients that have stalled for too long.
 CHECK_INTERVAL_S: Final = 1.0
-# So many connections of a caller may leave their replies unread until the time limit, whatever the budget.
+# This many connections of one caller may leave replies unread until the timeout, even beyond the memory budget.
 _SLOW_READERS: Final = 2
 
 
 class WatchedConnection(Protocol):
-    """A connection that the node may be waiting for."""
+    """A client connection, as the slow client guard sees it."""
 
     @property
     def caller(self) -> Caller: ...
 
     @property
     def is_held_back(self) -> bool:
-        """Whether the node reads nothing from it, so that it cannot continue its message."""
+        """Return whether the node has paused reading, in which case an incomplete message is not the client's fault."""
         ...
 
     @property
@@ -38,25 +38,28 @@ class WatchedConnection(Protocol):
 
 
 class SlowClientGuard:
-    """Of one node."""
+    """Tracks the memory that stalled clients hold on this node, and disconnects them when it exceeds the limits."""
 
     def __init__(self, limits: LimitsConfig) -> None:
         self._limits = limits
-        # Incomplete messages: since when, and how much memory; the one that has stalled longest is first.
+        # This has the start time and size of each connection's incomplete message, longest stalled first.
         self._incomplete: dict[WatchedConnection, tuple[float, int]] = {}
         self._incomplete_bytes = 0
-        # Unread replies: since when the client has read nothing, and how much was left then; and their sum at the last
-        # check.
+        # For each connection with unread replies, this has the time when the client last read, and the bytes left then.
+        # `_unread_bytes` is their total at the last check.
         self._unread: dict[WatchedConnection, tuple[float, int]] = {}
         self._unread_bytes = 0
 
     @property
     def is_exhausted(self) -> bool:
-        """Whether queries of clients that do not read their replies should be refused."""
+        """Return whether unread replies exceed the budget, so that queries of slow readers should be refused."""
         return self._unread_bytes > self._limits.waiting_bytes_max
 
     def received(self, client: WatchedConnection, part_bytes: int, *, is_new: bool, now_s: float) -> None:
-        """part_bytes: the memory taken by an incomplete message. is_new: it is another message than before."""
+        """Record that a client's incomplete message now takes `part_bytes` of memory, and enforce the budget.
+
+        `is_new` says that the previous message was completed, which restarts the timeout.
+        """
         since_s, before = self._incomplete.pop(client, (now_s, 0))
         self._incomplete_bytes += part_bytes - before
         if part_bytes:
@@ -73,7 +76,7 @@ class SlowClientGuard:
         self._unread[client] = now_s, client.unsent_bytes
 
     def limit_replies(self) -> None:
-        """Call it when unread replies have grown. No caller's may take more than half of the budget."""
+        """Disconnect slow readers while unread replies take over half the budget. Call this when they have grown."""
         sizes = {client: client.unsent_bytes for client in self._unread}
         while sum(sizes.values()) > self._limits.waiting_bytes_max // 2:
             oldest, *others = _connections_of_top_caller(sizes)
@@ -87,7 +90,7 @@ class SlowClientGuard:
         self._unread.pop(client, None)
 
     def forget(self, client: WatchedConnection) -> None:
-        """The connection has gone."""
+        """Stop tracking a connection that has closed."""
         self._incomplete_bytes -= self._incomplete.pop(client, (0.0, 0))[1]
         self._unread.pop(client, None)
 
@@ -117,7 +120,7 @@ class SlowClientGuard:
 
 
 def _connections_of_top_caller(sizes: dict[WatchedConnection, int]) -> list[WatchedConnection]:
-    """The connections of the caller that holds most, in their order."""
+    """Return the connections of the caller that holds the most memory, in the order of `sizes`."""
     held = Counter[str]()
     for client, size in sizes.items():
         held[client.caller.name] += size

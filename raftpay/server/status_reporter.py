@@ -1,4 +1,4 @@
-"""What a node reports about itself and the cluster."""
+"""Builds the replies in which a node describes itself and its cluster: `greet`, `status` and `members`."""
 
 import os
 import time
@@ -36,6 +36,8 @@ from raftpay.storage.marker_files import read_restore_point
 
 
 class StatusReporter:
+    """Collects the state of the node called `name` from Raft, the ledger and the backup."""
+
     def __init__(self, config: ClusterConfig, name: str, replica: Replica, protection: Protection) -> None:
         self._config, self._name = config, name
         self._raft, self._ledger, self._scrubber = replica.raft, replica.ledger, replica.scrubber
@@ -48,7 +50,7 @@ class StatusReporter:
     def greet(self, call: Call, request: Greeting) -> None:
         call.connection.lineage = request.lineage
         epoch, standing = self._machine.epoch, self.authority.standing
-        # A client keeps the lineage of the first open ledger that it meets.
+        # Report the ledger as open only if that is certain: a client adopts the lineage of the first open ledger.
         is_open = epoch.is_open and standing != "leaderless" and not self.authority.is_empty
         call.answer(
             Welcome(
@@ -66,26 +68,26 @@ class StatusReporter:
         return tuple(one.origin_id for one in self._machine.epoch.line[1:])
 
     def shipping(self) -> ShippingInfo | None:
-        """How the continuous backup is doing; None if there is none."""
+        """Return the state of the continuous backup, or None if this node makes none."""
         return (
             None if self._protection.shipping is None or self._machine.epoch.is_copy else self._protection.shipping.info
         )
 
     def following(self) -> FollowingInfo | None:
-        """How this standby is doing; None if it is none."""
+        """Return how this standby is following its primary, or None if this cluster is not a standby."""
         following, promoting = self._protection.following, self._protection.promoting
         info = None if following is None else following.info
         return info if info is None or promoting is None else replace(info, arming=promoting.info)
 
     def client_address(self, name: str) -> str | None:
-        """A node's client address: from the cluster file, or else from when it was added."""
+        """Return the address at which clients reach a node: from the cluster file, or else from the Raft membership."""
         if name in self._config.nodes:
             return self._config.nodes[name].client
         member = self._raft.members.get(name)
         return None if member is None else member.client
 
     def members(self) -> MemberList:
-        """The configuration that this node uses, with what the leader knows of each member."""
+        """Return the cluster's members as this node knows them, with each one's replication state and health."""
         peers = {peer.name: peer for peer in self._raft.peers()}
         survey = HealthSurvey(self._raft.health.peers | {self._name: self._raft.health.own}, voters(self._raft.members))
         found = []

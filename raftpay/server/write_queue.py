@@ -1,15 +1,15 @@
-"""The requests waiting for a place in the log, and the order in which they go.
+"""The queue of writes that wait for a place in the Raft log, and the throttle that holds back expensive ones.
 
-If everything fits into the next command, everything goes. Otherwise callers share the space, and each one's connections
-share its part: the one that has been given the least goes first (self-clocked fair queueing). Small requests can be
-taken apart from large ones, for a command of their own: then a single payment does not wait for a large batch to be
-applied. No connection may take more of the queue than it leaves to the others, and no caller can fill it for another.
+If all queued requests fit into the next command, they all go. Otherwise callers share the space, and each caller's
+connections share its part: the one that has been given the least goes first (self-clocked fair queueing). Small
+requests can get a command of their own, so that a single payment does not wait for a large batch to be applied. No
+connection may take more of the queue than it leaves free, and no caller can fill it for the others.
 
-Slows down the writes that cost much more than their size shows. Group commit asks which requests must wait.
+WriteThrottle slows down writes that cost much more than their size suggests:
 
 1. While much metadata waits to be sealed, each caller may add only a little more. A post or a reversal inherits the
    metadata of its target, so a request needs room for the most that it could store, and is charged what it did store.
-2. After a slow command, the large requests of its caller wait about as long again, if other callers are writing.
+2. After a slow command, its caller's large requests wait about as long again, if other callers are writing.
 3. A request with much metadata is refused for now if the leader lacks the memory to apply and seal it.
 """
 
@@ -31,32 +31,31 @@ _turn_of: Final = attrgetter("turn")
 
 
 class QueuedWrite(Struct, eq=False):
-    """A checked request and the call waiting for its result.
-
-    deadline: on the event loop's clock. is_single: answered with a single number rather than one per event.
-    turn: how many bytes each waiting connection has been given by the time this request is next.
-    before: the last call of its connection that was queued before it. A connection's requests keep their order.
-    """
+    """A validated write request in the queue, and the call that waits for its result."""
 
     call: Call
     request: CheckedRequest
+    # The request times out at this time of the event loop's clock.
     deadline: float
+    # True if the reply has a single result code rather than one for each event.
     is_single: bool
+    # This is the request's virtual finish time in fair queueing, in bytes. Lower values go first.
     turn: int = 0
+    # This is the previous write of the same connection. The requests of a connection keep their order.
     before: Call | None = None
 
     @property
     def may_follow(self) -> bool:
-        """Whether the request that it names as `after` has taken effect, or is ahead of it in this leader's log.
+        """Return whether the write named in `after` has taken effect, or precedes this one in the leader's log.
 
-        Ask when it leaves the queue. A leader that steps down refuses all that it has not applied.
+        Ask when the request leaves the queue. A leader that steps down refuses all writes that it has not applied.
         """
         before = self.before
         return before is not None and before.message_id == self.request.after and not before.is_refused
 
 
 class _ConnectionUsage(Struct, gc=False):
-    """One connection's requests in the queue. name: of its caller. turn: of its last request."""
+    """Totals of one connection's queued requests, with its caller's name and the `turn` of its last request."""
 
     name: str
     count: int = 0
@@ -65,9 +64,10 @@ class _ConnectionUsage(Struct, gc=False):
 
 
 class WriteQueue:
-    """size_bytes, event_count: of all requests in the queue, by their weight. size_bytes_max: its capacity.
+    """A bounded queue of write requests that shares each log entry fairly among callers.
 
-    small_events_max: a request with more events is large. held: those that are not taken for now.
+    `event_count` is the total weight of the queued requests. A request is large if it weighs more than
+    `small_events_max`. The requests in `held` are throttled, and stay in the queue for now.
     """
 
     def __init__(self, *, size_bytes_max: int, small_events_max: int, requests_max: int) -> None:
@@ -75,10 +75,10 @@ class WriteQueue:
         self._size_bytes_max, self.small_events_max = size_bytes_max, small_events_max
         self._writes: deque[QueuedWrite] = deque()
         self._usage: dict[CallerConnection, _ConnectionUsage] = {}
-        # How many of them each caller has.
+        # This counts, for each caller, its connections that have requests in the queue.
         self._connection_counts: dict[str, int] = {}
         self.held: set[QueuedWrite] = set()
-        # The turn of the last request taken.
+        # This is the virtual time of fair queueing: the `turn` of the last request that left the queue.
         self._turn = 0
         self.size_bytes = self.event_count = 0
 
@@ -89,7 +89,7 @@ class WriteQueue:
         return iter(self._writes)
 
     def has_room(self, call: Call, request: CheckedRequest) -> bool:
-        """Whether the connection may add this request. It may take at most half of the queue."""
+        """Return whether this request fits into the queue. One connection may take at most half of the space."""
         usage = self._usage.get(call.connection)
         needed = request.size_bytes + (0 if usage is None else usage.size_bytes)
         if len(self._writes) < self._requests_max and needed <= self._size_bytes_max - self.size_bytes:
@@ -117,7 +117,7 @@ class WriteQueue:
 
     @property
     def has_due(self) -> bool:
-        """Whether any request is not held."""
+        """Return whether at least one queued request is not held back by the throttle."""
         return len(self._writes) > len(self.held)
 
     @property
@@ -126,8 +126,10 @@ class WriteQueue:
         return self.event_count > small_max and any(write.request.weight > small_max for write in self._writes)
 
     def take_batch(self, events_max: int, size_bytes_max: int) -> list[QueuedWrite]:
-        """The requests for the next command; at least one. If not all fit, connections with large ones have it for
-        themselves: a single small request would leave no room for a full batch.
+        """Remove and return the requests for the next command, at least one.
+
+        If not all fit, only connections with large requests are served: otherwise a single small request would leave no
+        room for a full batch.
         """
         if self.event_count <= events_max and self.size_bytes <= size_bytes_max and not self.held:
             return self.take_all()
@@ -136,19 +138,22 @@ class WriteQueue:
         return self._take(events_max, size_bytes_max, large or set(self._usage), only_small=False)
 
     def take_small(self, events_max: int, size_bytes_max: int) -> list[QueuedWrite]:
-        """As many as fit of the small requests that are not behind a large one of their connection; perhaps none."""
+        """Remove and return as many small requests as fit, except those behind a large one of the same connection."""
         return self._take(events_max, size_bytes_max, set(self._usage), only_small=True)
 
     def _take(
         self, events: int, size_bytes: int, connections: set[CallerConnection], *, only_small: bool
     ) -> list[QueuedWrite]:
-        """outlets: whose requests may go. One that is passed over leaves the set, so that its order is kept."""
+        """Remove and return requests of `connections` in fair order, up to the limits on events and bytes.
+
+        Once a request is skipped, its connection is removed from the set, so that its requests keep their order.
+        """
         batch: list[QueuedWrite] = []
         left: deque[QueuedWrite] = deque()
         for write in sorted(self._writes, key=_turn_of):
             request, connection = write.request, write.call.connection
             fits = request.weight <= events and request.size_bytes <= size_bytes
-            # A large request alone may exceed the first limit, never the second: a message is smaller than an entry.
+            # A single request may exceed the event limit. It cannot exceed the byte limit, as any message fits.
             may_go = (fits and request.weight <= self.small_events_max) if only_small else (fits or not batch)
             if connection not in connections or not may_go or write in self.held:
                 connections.discard(connection)
@@ -172,7 +177,7 @@ class WriteQueue:
         return due
 
     def take_all(self) -> list[QueuedWrite]:
-        """Empty the queue."""
+        """Remove and return all requests."""
         writes, self._writes = list(self._writes), deque()
         self._usage.clear()
         self._connection_counts.clear()
@@ -195,34 +200,37 @@ class WriteQueue:
             self._connection_counts[usage.name] -= 1
 
 
-# A segment and a half.
+# Metadata is throttled once more than this waits to be sealed. It is the size of one and a half segments.
 UNSEALED_BYTES_MAX: Final = 48 * MIB
-# Beyond that: for each caller, and each second.
+# While metadata is throttled, each caller may add this much per second.
 ALLOWANCE_BYTES: Final = MIB
-# A full batch of ordinary transfers takes less, round trips aside.
+# A command counts as slow if it takes longer than this. A full batch of ordinary transfers takes less.
 _USUAL_S: Final = 0.1
 _REST_S_MAX: Final = 1.0
-# A caller counts as writing for so long.
+# A caller counts as an active writer for this many seconds after its last write.
 _RECENT_S: Final = 2.0
-# Rule 3 applies from so many KiB on. A node then needs this reserve, and so many times the metadata: a follower may
-# still be sealing the request before.
+# The leader's free memory is checked for requests with at least this much metadata. It needs _RESERVE_BYTES plus
+# _COPIES times the metadata, because a follower may still be sealing the previous request.
 _MUCH_KIB: Final = 64
 _RESERVE_BYTES: Final = 128 * MIB
 _COPIES: Final = 8
 
 
 class WriteThrottle:
-    """small_events_max: as in the queue. memory_free_bytes: what the process can still get; None if unknown."""
+    """Decides which queued writes must wait because they store much metadata or made the previous command slow.
+
+    `memory_free_bytes` returns how much more memory the process can get, or None if that is unknown.
+    """
 
     def __init__(self, ledger: Ledger, clock: Callable[[], float], small_events_max: int) -> None:
         self._ledger, self._clock, self._small_events_max = ledger, clock, small_events_max
         self.memory_free_bytes: Callable[[], int | None] = lambda: None
-        # By caller: bytes of the allowance that ends at _renewal_s.
+        # This counts the metadata bytes that each caller has added in the current second, which ends at _renewal_s.
         self._spent: Counter[str] = Counter()
         self._renewal_s = 0.0
-        # The metadata in memory after the last command, while sealing is behind.
+        # This is the size of the metadata in memory after the last command, or None while sealing keeps up.
         self._stored: int | None = None
-        # By caller: when its last write ended, and until when it rests.
+        # `_wrote_s` has the time of each caller's last write, and `_rests_s` the time until which it is throttled.
         self._wrote_s: dict[str, float] = {}
         self._rests_s: dict[str, float] = {}
 
@@ -231,7 +239,7 @@ class WriteThrottle:
         return len(self._ledger.boundaries) > 1 and self._ledger.unsealed_metadata_bytes > UNSEALED_BYTES_MAX
 
     def held(self, writes: Iterable[QueuedWrite]) -> set[QueuedWrite]:
-        """The requests that must stay in the queue for now, and those behind them on their connections."""
+        """Return the requests that must stay in the queue for now, and later requests of the same connections."""
         held, is_behind = set[QueuedWrite](), self._is_behind
         if not is_behind and not self._rests_s:
             return held
@@ -251,7 +259,7 @@ class WriteThrottle:
         return held
 
     def complaint(self, heavy_kib: int) -> str:
-        """Why a request with so much metadata cannot be taken now; "" if it can."""
+        """Return why the leader lacks the memory for a request with this much metadata, or "" if it has enough."""
         needed = _RESERVE_BYTES + _COPIES * heavy_kib * KIB
         if heavy_kib < _MUCH_KIB or (free := self.memory_free_bytes()) is None or free >= needed:
             return ""
@@ -261,7 +269,7 @@ class WriteThrottle:
         )
 
     def ended(self, batch: Sequence[QueuedWrite], took_s: float) -> None:
-        """The command of these requests has been applied. took_s: since it was proposed, less the network's part."""
+        """Charge the callers of an applied command for its cost. `took_s` is its duration without network delay."""
         now_s, ledger, before = self._clock(), self._ledger, self._stored
         self._stored = ledger.unsealed_metadata_bytes + ledger.count_open_metadata_bytes() if self._is_behind else None
         grown = self._stored - before if before and self._stored else 0

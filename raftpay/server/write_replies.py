@@ -1,11 +1,10 @@
-"""Completes the reply to create_transactions.
+"""Adds details to the reply of a write that has been applied: transaction receipts, and the records it affected.
 
-Applying a transaction gives its receipt, except for a retry: that one is looked up here, in slices, because its rows
-may be on disk. They never change, so it does not matter what is applied meanwhile.
+Applying a transaction yields its receipt, except for a retry. That receipt is looked up here, in slices, because its
+rows may be on disk. Rows never change, so it does not matter what is applied meanwhile.
 
-Adds the echo (protocol/replies.py) to the reply to a write.
-
-The write has been applied by then, so nothing here may refuse it: whatever goes wrong, the reply goes without an echo.
+A client can ask for the affected records to be returned with the reply (protocol/replies.py). The write has already
+taken effect by then, so if anything goes wrong, the reply is sent without the records instead of an error.
 """
 
 from collections.abc import Sequence
@@ -47,7 +46,7 @@ from raftpay.server.requests import CheckedRequest
 
 
 class _TransactionId(Struct, array_like=True, frozen=True, gc=False):
-    """The first field of a transaction; the others are skipped."""
+    """Decodes only the id of a transaction, and skips its other fields."""
 
     id: str
 
@@ -58,7 +57,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class ReceiptCall(CallProxy):
-    """Stands for a call of create_transactions. Takes the answer of group commit: time, results, encoded receipts."""
+    """Wraps a create_transactions call, and completes the receipts in group commit's reply before sending it."""
 
     def __init__(self, call: Call, request: CheckedRequest, ledger: Ledger, reads: LinearizableReads) -> None:
         super().__init__(call)
@@ -88,7 +87,7 @@ class ReceiptCall(CallProxy):
 
 
 class _AppliedCall(CallProxy):
-    """A call whose request has been applied: no refusal may tell its client that nothing happened."""
+    """Wraps a call whose write has been applied. Any later error is sent as "outcome unknown", never as "not done"."""
 
     def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
         self.is_open = False
@@ -96,7 +95,7 @@ class _AppliedCall(CallProxy):
 
 
 def find_receipts(ledger: Ledger, ids: Sequence[str], prefix: str) -> Slices[list[Receipt]]:
-    """Of transactions that exist or were refused, as a caller with that prefix may see them."""
+    """Look up the receipts of existing or refused transactions, as a caller limited to `prefix` may see them."""
     records = yield from ledger.queries.map_transactions(ids, prefix, _receipt_of)
     others = [id_ for id_, record in zip(ids, records, strict=True) if record is None]
     refusals = yield from ledger.queries.refusals(others, prefix)
@@ -123,7 +122,7 @@ def _joined(receipts: Sequence[bytes]) -> Raw:
     return Raw(b"".join((b"\xdc", len(receipts).to_bytes(2, "big"), *receipts)))
 
 
-# Of a request; the size also of its records.
+# Records are returned only for requests up to these limits. The size limit also applies to the records.
 ROWS_MAX: Final = 2048
 SIZE_BYTES_MAX: Final = MIB
 
@@ -136,7 +135,7 @@ _IN_EFFECT: Final = {int(result) for result in CreateTransferResult if result.is
 
 
 class RecordReturningCall(CallProxy):
-    """Stands for a call that has asked for an echo. The service calls `expect` before it carries the request out."""
+    """Wraps a write whose client wants the affected records in the reply. Call `expect` before the write starts."""
 
     def expect(
         self,
@@ -145,9 +144,9 @@ class RecordReturningCall(CallProxy):
         ledger: Ledger,
         reads: LinearizableReads,
     ) -> None:
-        """prefix: of the accounts that the caller may see."""
+        """Remember the request, and the `prefix` of the accounts that its caller may see."""
         self._request, self._prefix, self._ledger, self._reads = request, prefix, ledger, reads
-        # Before the write, because the version may rise right after it.
+        # Read the version before the write, because it may rise right afterwards.
         self._is_signed = ledger.version_min >= CALLERS_VERSION
         self._currencies, self._records_bytes = set[str](), 0
 
@@ -199,7 +198,7 @@ class RecordReturningCall(CallProxy):
         for id_ in ids:
             yield
             (record,) = self._ledger.queries.lookup_accounts([id_])
-            # A limited caller may open the register of `raftpay pay`, but not read it.
+            # A limited caller may create the register accounts of `raftpay pay`, but may not read them.
             items.append(self._keep(record) if record and is_shown(id_, self._prefix) else None)
         return items
 
@@ -207,7 +206,7 @@ class RecordReturningCall(CallProxy):
         self, items: list[object], events: Sequence[Transfer | Transaction], numbers: bytes
     ) -> Slices[list[object]]:
         queries, prefix, found = self._ledger.queries, self._prefix, list[object]()
-        # An id that is repeated gets its record only once, which bounds the reply.
+        # A repeated id gets its record only once, which limits the size of the reply.
         places = {events[at].id: at for at, number in enumerate(numbers) if number in _IN_EFFECT and not items[at]}
         spent = []
         if isinstance(events[0], Transaction):
@@ -238,6 +237,8 @@ class RecordReturningCall(CallProxy):
 
 
 class _FallbackCall(CallProxy):
+    """Wraps a call whose write has been applied, and sends the plain `reply` in place of any later error."""
+
     def __init__(self, call: Call, reply: object) -> None:
         super().__init__(call)
         self._reply = reply

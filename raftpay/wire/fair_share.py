@@ -1,7 +1,6 @@
-"""Shares a limit among callers by their names, so that a caller gains nothing by opening more connections.
+"""Shares limited resources fairly among callers, for the node's RPC server and the gateway.
 
-Shares the event loop among callers. Reading, checking and starting requests takes time, and a caller may have a
-thousand connections. So each caller has a budget for each turn of the loop, after which its connections wait in line.
+Usage is counted by the caller's name, so a caller gains nothing by opening more connections.
 """
 
 import asyncio
@@ -10,14 +9,17 @@ from typing import Final
 
 
 class FairShare:
-    """A caller alone may use the whole limit. Others can then still take an equal share, up to twice the limit."""
+    """Counts how much of a limit each caller uses.
+
+    One caller alone may use the whole limit. Others can then still take an equal share, up to twice the limit in total.
+    """
 
     def __init__(self) -> None:
         self.total = 0
         self._used: dict[str, int] = {}
 
     def add(self, name: str, amount: int) -> None:
-        """amount: negative to give it back."""
+        """Add `amount` to a caller's usage. A negative amount releases it."""
         self.total += amount
         if used := self._used.pop(name, 0) + amount:
             self._used[name] = used
@@ -29,19 +31,24 @@ class FairShare:
         return self.total + amount <= 2 * limit and (self._used.get(name, 0) + amount) * callers <= limit
 
 
-# Not counting the request that exceeds it.
+# Each caller may use this much time per event loop iteration, plus the rest of the request that exceeds it.
 TURN_BUDGET_S: Final = 0.01
 
 
 class LoopTimeBudget:
+    """Limits the time that each caller's requests take in one iteration of the event loop.
+
+    A caller may have a thousand connections. Once its budget is used up, they wait in line for a later iteration.
+    """
+
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        # By caller: the time that it has used in this turn, and what continues each of its waiting connections.
+        # `_used_s` has each caller's time in this iteration, and `_waiting` the callbacks that resume its work.
         self._used_s: dict[str, float] = {}
         self._waiting: dict[str, dict[Callable[[], None], None]] = {}
 
     def charge(self, name: str, begun_s: float) -> None:
-        """The caller has had the loop since then."""
+        """Charge the time since `begun_s` to the caller's budget."""
         if (took_s := self._loop.time() - begun_s) > 0:
             if not self._used_s:
                 self._loop.call_soon(self._next_turn)
@@ -51,14 +58,14 @@ class LoopTimeBudget:
         return self._used_s.get(name, 0.0) < TURN_BUDGET_S
 
     def try_start(self, name: str, resume: Callable[[], None]) -> bool:
-        """Whether the caller has time left. If not, go_on is called when it has."""
+        """Return whether the caller has time left. If it has none, `resume` is called once it has."""
         if self.has_time(name):
             return True
         self._waiting.setdefault(name, {})[resume] = None
         return False
 
     def _next_turn(self) -> None:
-        # What a long request has overdrawn is paid back in turns, which others then have for themselves.
+        # Time beyond the budget is carried over, so a caller with a long request sits out the next iterations.
         self._used_s = {name: used_s - TURN_BUDGET_S for name, used_s in self._used_s.items() if used_s > TURN_BUDGET_S}
         if self._used_s:
             self._loop.call_soon(self._next_turn)
