@@ -1,7 +1,7 @@
-"""The operations of a node: one table, with a row for each.
+"""The RPC protocol between clients and nodes: a table of all operations, with their request and reply types.
 
-Both ends use it. The service answers these requests with these replies, the fronts decode and encode them, and the
-client's methods send and read the same types. server/service.py carries the operations out.
+Both sides use this table. The node decodes requests and encodes replies by it, and the client's methods send and read
+the same types. server/service.py implements the operations.
 """
 
 from enum import Enum
@@ -84,21 +84,21 @@ from raftpay.protocol.status import PeerInfo as PeerInfo
 from raftpay.protocol.status import ScrubInfo as ScrubInfo
 from raftpay.protocol.status import UsageInfo as UsageInfo
 
-# What one event came to: a number of its result enum.
+# The result of one event is sent as the number of a member of its result enum.
 ResultNumber = Annotated[int, Meta(ge=0, le=255)]
-# Of a write that is no batch: its time and its result.
+# A write that is not a batch replies with its timestamp and its result number.
 WriteReply: Final[type[tuple[int, int]]] = tuple[int, ResultNumber]
 
 
 class RetryKind(Enum):
-    """What happens if a request is sent again."""
+    """Says whether a request can safely be sent again."""
 
     QUESTION = "question"
-    """Changes nothing; may be repeated at will."""
+    """The request changes nothing, so it may be repeated freely."""
     ONCE = "once"
-    """Takes effect at most once, however often it is sent, because of the ids in it."""
+    """The request is idempotent: its ids make it take effect at most once, however often it is sent."""
     ACT = "act"
-    """Has no id: a repetition could undo a later action, so it is sent again only if it did not happen."""
+    """The request has no id and a repeat could undo a later action, so it is resent only if it had no effect."""
 
 
 RequestType = TypeVar("RequestType", bound=Request)
@@ -106,15 +106,16 @@ Reply = TypeVar("Reply")
 
 
 class Operation(Generic[RequestType, Reply]):
-    """A row: a Query or a Write. role: required of the caller. sentence: for the reference. Its name is also that of
-    the client's method.
+    """One operation of the protocol, either a Query or a Write. The client has a method of the same name.
+
+    `role` is the role that a caller needs, and `sentence` describes the operation in the reference manual.
     """
 
     name: str
     kind: RetryKind
     look_at = ""
 
-    # `X | None` is a UnionType, from which the type checker cannot infer X: such a row spells out its type.
+    # The type checker cannot infer the reply type from `X | None`, so such operations have an explicit annotation.
     def __init__(self, request: type[RequestType], reply: type[Reply] | UnionType, role: Role, sentence: str) -> None:
         self.request, self.reply, self.role, self.sentence = request, reply, role, sentence
 
@@ -123,7 +124,7 @@ class Operation(Generic[RequestType, Reply]):
 
     @property
     def is_about_books(self) -> bool:
-        """Whether its caller chooses how to read."""
+        """Return whether this is a query on the ledger, for which the caller chooses the read consistency."""
         return issubclass(self.request, ReadRequest)
 
     @cached_property
@@ -132,7 +133,7 @@ class Operation(Generic[RequestType, Reply]):
 
     @cached_property
     def reply_decoder(self) -> msgspec.msgpack.Decoder[Reply]:
-        """Not strict, because sums of any size are sent as decimal text."""
+        """Return the decoder for replies. It converts strings to numbers, because large sums are sent as text."""
         return msgspec.msgpack.Decoder(self.reply, strict=False)
 
 
@@ -141,11 +142,14 @@ class Query(Operation[RequestType, Reply]):
 
 
 class Scan(Query[RequestType, Reply]):
-    """A query that goes through history or many accounts. Clients send it to followers."""
+    """A query that scans history or many accounts. Clients send it to followers, to spare the leader."""
 
 
 class Write(Operation[RequestType, Reply]):
-    """look_at: None if it is safe to send again. Otherwise, where a caller in doubt sees whether it happened."""
+    """An operation that changes something.
+
+    `look_at` is None if the request is idempotent. Otherwise it tells a caller with an unknown outcome where to check.
+    """
 
     def __init__(
         self,
@@ -161,7 +165,7 @@ class Write(Operation[RequestType, Reply]):
 
 
 class Operations:
-    """The table. Whatever a request creates or changes is in the logs of a majority before the reply is sent."""
+    """The table of all operations. Every change is in the logs of a majority before its reply is sent."""
 
     create_accounts = Write(NewAccounts, tuple[int, bytes], Role.PAYER, "Opens accounts.", look_at=None)
     create_transfers = Write(NewTransfers, tuple[int, bytes], Role.PAYER, "Moves money.", look_at=None)
@@ -342,6 +346,6 @@ class Operations:
     )
 
 
-OPERATIONS: Final[dict[str, Operation[Any, Any]]] = {  # Any: each row has types of its own
+OPERATIONS: Final[dict[str, Operation[Any, Any]]] = {  # Any: each operation has its own types.
     name: row for name, row in vars(Operations).items() if isinstance(row, Operation)
 }

@@ -1,143 +1,147 @@
-"""The replies about backups, restores and standbys."""
+"""The reply types that describe backups, restores and standbys."""
 
 from typing import Final, Literal
 
 from msgspec import Struct
 
-# How far a node speaks for the live ledger, the best first. Replies have it as a string: later releases may add some.
+# A node's standing says how sure it is that its cluster has the live ledger, listed from most to least sure. Replies
+# carry it as a plain string, because later releases may add values.
 Standing = Literal["live", "unconfirmed", "unopened", "fenced", "leaderless", "standby", "closed"]
-# Before a standby promotes itself. An idle cluster logs every ten seconds, and may change its leader meanwhile.
+# These bound how long the primary must be silent before a standby promotes itself. The minimum allows for an idle
+# cluster, which logs only every ten seconds and may change its leader meanwhile.
 SILENCE_S_MIN: Final = 20.0
 SILENCE_S_DEFAULT: Final = 60.0
 SILENCE_S_MAX: Final = 86_400.0
 
 
 class ShippingInfo(Struct, frozen=True):
-    """The continuous backup. is_shipping: whether it is this node's task at present.
+    """The state of the continuous backup, as one node sees it."""
 
-    behind_s: how long ago the backup could restore everything that the node had applied.
-    problem: why it is stalled, or "".
-    has_caught_up: False if that has not been so since the node started; behind_s then counts from its start.
-    damage: a damaged object that this node has found there and cannot replace, or "".
-    failure: why this node has been unable to back up for some seconds, even if that is not its task; or "".
-    verified_ns: when `backup verify` last rebuilt this ledger; 0 for never, None if the node does not know.
-    """
-
+    # True if uploading the backup is currently this node's task.
     is_shipping: bool
+    # This long ago, the backup last contained everything that the node had applied.
     behind_s: float
+    # This says why the backup is stalled, or is "".
     problem: str
+    # False if the backup has not been complete since the node started. `behind_s` then counts from the start.
     has_caught_up: bool = True
+    # This describes a damaged backup object that this node has found and cannot replace, or is "".
     damage: str = ""
+    # This says why this node has been unable to back up for some seconds, even if that is not its task, or is "".
     failure: str = ""
+    # This is when `backup verify` last rebuilt this ledger: 0 for never, or None if the node does not know.
     verified_ns: int | None = None
 
 
 class EpochInfo(Struct, frozen=True):
-    """The ledger between two recoveries. number: grows by one with each restore.
-
-    is_open: whether it takes writes. time: of the last event that was restored, 0 if the ledger began empty.
-    lineage: changes whenever payments may have been lost, 0 at first. is_ended: another cluster has taken over.
-    origin_id: the bootstrap id of the cluster that it was restored from; 0 if it began empty, or an older release
-        answers.
-    is_copy: it is a test copy (`restore --copy`), and payments made in it are not real.
-    is_admitted: whether gateways write to this lineage unasked: it is 0, or `raftpay admit` has said so. None while a
-        node of an older release is a member, if such a release made the recovery, and in a greeting.
-    """
+    """The ledger's current epoch, which is its life between two recoveries. `number` grows by one with each restore."""
 
     number: int = 1
+    # True if the ledger accepts writes.
     is_open: bool = True
+    # This is the time of the last event that was restored, or 0 if the ledger began empty.
     time: int = 0
+    # The lineage starts at 0, and changes whenever a recovery may have lost payments.
     lineage: int = 0
+    # True if another cluster has taken over.
     is_ended: bool = False
+    # This is the bootstrap id of the cluster that the ledger was restored from. It is 0 if the ledger began empty, or
+    # if the node runs an older release.
     origin_id: int = 0
+    # True for a test copy (`restore --copy`), in which payments are not real.
     is_copy: bool = False
+    # True if gateways may write: the lineage is 0, or `raftpay admit` has been run. It is None in a greeting, while a
+    # member runs an older release, or if an older release made the recovery.
     is_admitted: bool | None = None
 
 
 class Welcome(EpochInfo, frozen=True):
     """The reply to a greeting: the fields of EpochInfo, and what a client needs to find the live ledger.
 
-    standing, bootstrap_id, members_index: as in NodeStatus. members: their client addresses.
-    roles: those whose operations the caller may call.
-    ancestors: the bootstrap ids of the clusters that its ledger comes from. An older release sends none of these.
+    `standing`, `founding_id` and `members_index` mean the same as in NodeStatus. Older releases omit all fields below.
     """
 
     standing: str = ""
     founding_id: int = 0
+    # These are the bootstrap ids of the clusters that this ledger descends from.
     ancestors: tuple[int, ...] = ()
     members_index: int = 0
+    # These are the client addresses of the cluster's members.
     members: tuple[str, ...] = ()
+    # The caller may call the operations of these roles.
     roles: tuple[str, ...] = ()
 
 
 class Predecessor(Struct, frozen=True, kw_only=True):
-    """The cluster that opening a restored ledger closes for good. bootstrap_id: its bootstrap id.
+    """The cluster that will be closed permanently when a restored ledger is opened."""
 
-    nodes: their peer addresses by name, if its backup names them. time: of its last backup, 0 if there is none.
-    is_fenced: whether it watches this backup target; if not, opening cannot stop it.
-    """
-
+    # This is the bootstrap id of that cluster.
     founding_id: int
+    # This maps its nodes' names to their peer addresses, if its backup lists them.
     nodes: dict[str, str]
+    # This is the time of its last backup, or 0 if there is none.
     time: int
+    # True if that cluster watches this backup target. Otherwise opening the restored ledger cannot stop it.
     is_fenced: bool
 
 
 class Opening(Struct, frozen=True):
-    """What opening the ledger will do. due_count: how many pending transfers expire at once; due: the ids of the first
-    thousand, the earliest first. predecessor: None for a copy, or without a backup target.
-    """
+    """A preview of what opening a restored ledger will do."""
 
     epoch: EpochInfo
+    # This many holds will expire at once. `due` has the ids of the first thousand, earliest first.
     due_count: int
     due: list[str]
+    # No cluster is replaced (None) if the ledger is a test copy or has no backup target.
     predecessor: Predecessor | None = None
 
 
 class ArmingInfo(Struct, frozen=True, kw_only=True):
-    """A standby that may promote itself. state: `armed`, `paused` or `promoting`. by: who armed it.
+    """The state of a standby that is armed, meaning that it may promote itself when the primary is gone."""
 
-    admits: whether it then admits writes. silence_s: how long the first cluster must be silent. silent_s: so far.
-    held_back: what else keeps it from taking over, or "".
-    """
-
+    # The state is `armed`, `paused` or `promoting`, and `by` names the caller who armed the standby.
     state: str
     by: str
+    # True if the standby also admits gateways' writes when it promotes itself.
     admits: bool
+    # The primary must be silent for `silence_s`, and has been silent for `silent_s` so far.
     silence_s: float
     silent_s: float
+    # This says what else keeps the standby from taking over, or is "".
     held_back: str
 
 
 class FollowingInfo(Struct, frozen=True):
-    """A standby. source: the backup that it follows. index: the last entry of that log in its books.
-
-    time: when that was backed up, 0 if unknown: only the leader knows. problem: why it stands still, or "".
-    is_orphaned: another cluster has replaced the one that it follows. has_other_cas: than that cluster trusts.
-    arming: None if it is not armed; only the leader knows.
-    """
+    """The progress of a standby that follows the primary's backup at the URL `source`."""
 
     source: str
+    # This is the last entry of the primary's log that the standby has applied.
     index: int
+    # This is when that entry was backed up, or 0 if unknown. Only the standby's leader knows it.
     time: int
+    # This says why the standby is making no progress, or is "".
     problem: str
+    # True if another cluster has replaced the primary that this standby follows.
     is_orphaned: bool = False
+    # True if this standby trusts different certificate authorities than the primary.
     has_other_cas: bool = False
+    # This is None if the standby is not armed to promote itself. Only the standby's leader knows it.
     arming: ArmingInfo | None = None
 
 
 class RejoinState(Struct, frozen=True, kw_only=True):
-    """A node in `raftpay standby rejoin`. bootstrap_id, ready: the bootstrap ids of its data and of new data beside it.
+    """One node's progress in `raftpay standby rejoin`, which turns its cluster into a standby of the live one."""
 
-    live, index: the bootstrap id of the live ledger, and its last entry in the backup at `source`.
-    is_standby: its data was restored from that ledger. follows: it also knows the source. aside: its old data, or "".
-    """
-
+    # These two are the bootstrap ids of the node's current data, and of the new data prepared next to it.
     founding_id: int
     ready: int
     source: str
+    # `live` is the bootstrap id of the live ledger, and `index` its last entry in the backup at `source`.
     live: int
     index: int
+    # True if the node's data was restored from the live ledger.
     is_standby: bool
+    # True if the node also knows which backup to follow.
     follows: bool
+    # This is where the node's old data was moved, or "".
     aside: str

@@ -1,8 +1,7 @@
-"""The replies about totals, members and access.
+"""The reply types for totals, members and access, and the records that a node can return with the reply to a write.
 
-An echo is what a lookup would say right after a write. It follows the write's reply, and spares a gateway a trip.
-
-A client asks for it by adding SUFFIX to the method. The node may always leave it out.
+Returned records are what a lookup would find right after the write, and save a gateway a round trip. A client asks for
+them by adding RECORDS_SUFFIX to the method's name. The node may always leave them out.
 """
 
 from datetime import datetime, timedelta, timezone
@@ -14,44 +13,43 @@ from raftpay.ledger import CurrencyTotals
 
 
 class TrialBalance(Struct, frozen=True):
-    """index: the log index of the answer. totals: one line per currency."""
+    """The totals over all accounts, with one line per currency, as of the log entry `index`."""
 
     index: int
     totals: list[CurrencyTotals]
 
 
 class StateDigest(Struct, frozen=True):
-    """index: the log index of the answer. digest: hex; nodes with the same index have the same digest."""
+    """A hex digest of the ledger's state at the log entry `index`. All nodes have the same digest at the same index."""
 
     index: int
     digest: str
 
 
 class MemberInfo(Struct, frozen=True):
-    """A member of the cluster. peer, client: its addresses. connected, match_index: as seen by the node that was asked.
-
-    is_voter: whether it counts for majorities; if not, it is a spare (is_spare) or a learner. zone: "" for none.
-    replaces: the member whose place it is about to take. replaced_by: the spare that took its vote when it was gone.
-    command_version: the newest that it could apply when it was last seen; 0 if unknown.
-    sickness: in what it did clearly worse than the others in the last second, or "".
-    """
+    """A member of the cluster, with its peer and client address, as seen by the node that was asked."""
 
     name: str
     peer: str
     client: str
+    # True if the member counts for majorities. Otherwise it is a spare (`is_spare`) or a learner.
     is_voter: bool
     connected: bool
     match_index: int | None
     zone: str = ""
     is_spare: bool = False
+    # This names the member whose place this one is about to take.
     replaces: str = ""
+    # This names the spare that took this member's vote while it was gone.
     replaced_by: str = ""
+    # This is the newest command version that the member supported when last seen, or 0 if unknown.
     command_version: int = 0
+    # This says in what respect the member did clearly worse than the others in the last second, or is "".
     sickness: str = ""
 
 
 class MemberList(Struct, frozen=True):
-    """index: of the log entry with these members."""
+    """The members of the cluster, as set by the log entry `index`."""
 
     index: int
     leader: str | None
@@ -59,20 +57,20 @@ class MemberList(Struct, frozen=True):
 
 
 class MembersChanged(Struct, frozen=True):
-    """index: of the log entry with the new members."""
+    """The reply to a membership change. `index` is the log entry that contains the new members."""
 
     index: int
 
 
 class Founded(Struct, frozen=True):
-    """is_new: False if the cluster had been founded before. members: its current members."""
+    """The reply to a bootstrap, with the current members. `is_new` is False if the cluster already existed."""
 
     is_new: bool
     members: list[str]
 
 
 class AccessInfo(Struct, frozen=True):
-    """What a name in the access list may do. role: "" if it was revoked. accounts, without, extra: as granted."""
+    """One entry of the access list, as it was granted. `role` is "" if the access was revoked."""
 
     name: str
     role: str
@@ -115,13 +113,13 @@ Record = TypeVar("Record")
 
 
 class ReturnedRecords(Struct, Generic[Record], array_like=True, frozen=True, gc=False):
-    """by: the caller's name in the rows. units: the recorded decimals of the items' currencies.
+    """The records that a write affected, which the node appends to the write's reply on request."""
 
-    items: for each event that is in effect, its record. For a new transfer or transaction without flags, only the
-        currency of each leg: the rest is in the request and the reply. For a transfer whose id was spent, the number
-        of the first refusal. Otherwise None. close_period has one item, the lock.
-    """
-
+    # This is the caller's name as the ledger has recorded it.
     by: str
+    # This has the recorded decimals of the currencies that occur in `items`.
     units: dict[str, int]
+    # Each event that is in effect has its record here. A new transfer or transaction without flags has only each leg's
+    # currency, since the rest is in the request and reply. A transfer whose id failed earlier has the result number of
+    # that refusal, and any other event has None. close_period has one item, the period lock.
     items: list[Record | list[str] | int | None]

@@ -1,4 +1,7 @@
-"""Requests."""
+"""The request types of the RPC protocol, and the roles that callers can have.
+
+A request is encoded as an array of its fields, so their order is part of the protocol.
+"""
 
 from datetime import date
 from enum import Enum
@@ -27,8 +30,8 @@ from raftpay.protocol.recovery import (
 )
 from raftpay.protocol.relays import Nanoseconds, RelayAction, RelayReport, Word
 
-# Linearizable reads see every write that was answered before they were sent; local ones see what the node knows. A
-# number of seconds: the answer may lack only writes that were answered less than so long before.
+# This says how fresh a read must be. "linearizable" sees every write acknowledged before it was sent, and "local" sees
+# whatever the node has applied. With a number, only writes of the last so many seconds may be missing.
 Read = Literal["linearizable", "local"] | Annotated[float, Meta(ge=0)]
 
 PAUSE_S_MAX: Final = 7 * 86_400
@@ -36,7 +39,7 @@ PAUSE_REASON_LENGTH_MAX: Final = 80
 
 
 class Role(Enum):
-    """What a caller may do."""
+    """A caller's role, which decides the operations that it may call."""
 
     MONITOR = "monitor"
     """Watches the nodes; sees no accounts."""
@@ -51,45 +54,50 @@ class Role(Enum):
 
 
 class Request(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """The parameters of an operation, by position. This one has none."""
+    """The base class of all requests. It is used directly for operations without parameters."""
 
 
 class ReadRequest(Request, kw_only=True, frozen=True):
-    """A query on the books. read: always the last parameter."""
+    """The base class of queries on the ledger. `read` says how fresh the answer must be, and is always sent last."""
 
     read: Read = "linearizable"
 
 
 class NewAccounts(Request, frozen=True):
-    """after: as in NewTransfers."""
+    """Creates accounts, optionally only after the write with the message id `after` has taken effect."""
 
     events: Annotated[list[Account], Meta(min_length=1, max_length=BATCH_EVENTS_MAX)]
     after: Unsigned | None = None
 
 
 class NewTransfers(Request, frozen=True):
-    """after: the number of the last write on the same connection. This one takes effect after it, or not at all."""
+    """Creates transfers.
+
+    `after` is the message id of the previous write on the same connection. If it is given, this request takes effect
+    after that write or not at all.
+    """
 
     events: Annotated[list[Transfer], Meta(min_length=1, max_length=BATCH_EVENTS_MAX)]
     after: Unsigned | None = None
 
 
 class ReplayRequest(Request, frozen=True):
-    """planned_at: ledger time. All steps together may have 8,190 events."""
+    """Replays events that a recovery has lost. All steps together may have 8,190 events."""
 
     steps: Annotated[list[Step], Meta(min_length=1, max_length=BATCH_EVENTS_MAX)]
+    # This is the ledger's time when the steps were planned.
     planned_at: Unsigned
 
 
 class NewTransactions(Request, frozen=True):
-    """after: as in NewTransfers. All events together may have 8,190 legs."""
+    """Creates transactions with up to 8,190 legs in total, optionally only after the write with the id `after`."""
 
     events: Annotated[list[Transaction], Meta(min_length=1, max_length=BATCH_EVENTS_MAX)]
     after: Unsigned | None = None
 
 
 class AccountUpdate(Request, frozen=True):
-    """metadata: the keys to set; None removes a key."""
+    """Sets keys in an account's metadata. A value of None removes its key."""
 
     account_id: str
     metadata: dict[str, str | None]
@@ -135,7 +143,10 @@ class RelatedRequest(ReadRequest, frozen=True):
 
 
 class BalancesRequest(ReadRequest, frozen=True):
-    """after, until: only the groups in (after, until]. They stand for the query's limit and cursor."""
+    """Asks for one part of a balance report: the groups whose names are greater than `after` and at most `until`.
+
+    These two fields replace the query's limit and cursor.
+    """
 
     query: BalancesQuery
     after: Name = ""
@@ -158,27 +169,30 @@ class BalanceAt(ReadRequest, frozen=True):
 
 
 class ChangesRequest(ReadRequest, frozen=True):
-    """after: a cursor, "start", "end" or "@NANOSECONDS". wait_s: how long the node may wait if there is no event."""
+    """Asks for the events of the change feed that follow a given position."""
 
+    # This is a cursor, "start", "end" or "@NANOSECONDS".
     after: str = "start"
     limit: Annotated[int, Meta(ge=1, le=QUERY_LIMIT_MAX)] = 1000
+    # If there is no event yet, the node waits up to this long for one.
     wait_s: Annotated[float, Meta(ge=0, le=10)] = 0.0
 
 
 class PackedChangesRequest(ChangesRequest, frozen=True):
-    """The same. rewinds: the cursor of an event that has survived a loss stays valid."""
+    """Asks for events of the change feed, with transfers packed as columns."""
 
+    # If True, a cursor from before a data loss stays valid as long as its own event survived.
     rewinds: bool = False
 
 
 class DigestAt(Request, frozen=True):
-    """index: the node must have applied the log at least up to here."""
+    """Asks for a digest of the ledger's state. The node must have applied the log at least up to `index`."""
 
     index: Unsigned | None = None
 
 
 class SamplesAfter(Request, frozen=True):
-    """after_s: only samples with a later time_s."""
+    """Asks for the node's indicator samples whose `time_s` is later than `after_s`."""
 
     after_s: float = 0.0
 
@@ -194,15 +208,16 @@ class NewMember(Request, frozen=True):
 
 
 class PlacedMember(NewMember, frozen=True):
-    """replaces: the member whose place it takes. Nodes of 0.3.0 reject these fields, even if they are empty."""
+    """Adds a member with its placement. Nodes of release 0.3.0 reject these extra fields, even if they are empty."""
 
     is_spare: bool = False
     zone: str = ""
+    # This names the existing member that the new one replaces.
     replaces: str = ""
 
 
 class Pause(Request, frozen=True):
-    """seconds: from now; 0 ends the pause."""
+    """Pauses automatic failover steps for `seconds` from now. A value of 0 ends the pause."""
 
     seconds: Annotated[float, Meta(ge=0, le=PAUSE_S_MAX)]
     reason: Annotated[str, Meta(max_length=PAUSE_REASON_LENGTH_MAX)] = ""
@@ -217,60 +232,63 @@ class Token(Request, frozen=True):
 
 
 class Greeting(Request, frozen=True):
-    """lineage: of the books that the client knows; None if it knows none yet."""
+    """Opens a session by stating the lineage of the ledger that the client knows, or None if it knows none yet."""
 
     lineage: Unsigned | None = None
 
 
 class OpenLedgerRequest(Request, frozen=True):
-    """replaces: the bootstrap id of the cluster that this closes for good; needed if it cannot be seen to be down."""
+    """Opens a restored ledger for writes."""
 
+    # This is the bootstrap id of the cluster to close permanently. It is required if that cluster may still be up.
     replaces: Unsigned | None = None
 
 
 class TakeOver(Request, frozen=True):
-    """accepts_loss: go on without what the other cluster has not backed up."""
+    """Tells a standby to take over. With `accepts_loss` it does so even without the primary's last writes."""
 
     accepts_loss: bool = False
 
 
 class ArmStandby(Request, frozen=True):
-    """silence_s: None disarms. admits: gateways write at once, before anybody has reconciled."""
+    """Allows a standby to promote itself once the primary has been silent for `silence_s`. None disarms it."""
 
     silence_s: Annotated[float, Meta(ge=SILENCE_S_MIN, le=SILENCE_S_MAX)] | None
+    # If True, gateways may write right after the promotion, before anybody has reconciled lost payments.
     admits: bool = False
 
 
 class Rejoin(Request, frozen=True):
-    """identity: the backup's key file. live, index: what to restore. members, bootstrap_id: of the new cluster."""
+    """Carries out one step of `raftpay standby rejoin`, which turns this cluster into a standby of the live one."""
 
     step: Literal["look", "prepare", "commit"]
+    # This is the content of the backup's key file.
     identity: Annotated[bytes, Meta(max_length=4096)] = b""
+    # The node restores the backup of the cluster with the bootstrap id `live`, up to the log entry `index`.
     live: Unsigned = 0
     index: Unsigned = 0
+    # This field and the next are the members and the bootstrap id of the new standby cluster.
     members: Annotated[bytes, Meta(max_length=16_384)] = b""
     founding_id: Unsigned = 0
 
 
 class NewAccess(Request, frozen=True):
-    """token: its SHA-256; nobody but the bearer keeps the token itself.
-
-    accounts: the role is limited to accounts whose ids begin with this.
-    """
+    """Grants a role to a new name in the access list."""
 
     name: str
     role: Role
+    # This is the SHA-256 of the token. Only the token's owner keeps the token itself.
     token: Annotated[bytes, Meta(min_length=32, max_length=32)]
+    # The role is limited to accounts whose ids begin with this prefix.
     accounts: str = ""
 
 
 class NarrowAccess(NewAccess, frozen=True):
-    """without: the rights to withhold from a limited payer. extra: those to add to the role.
+    """Grants a role with some rights removed or added. Nodes of release 0.3.0 reject these fields, even if empty."""
 
-    Nodes of 0.3.0 reject these fields, even if they are empty.
-    """
-
+    # These rights are withheld from a payer.
     without: Annotated[tuple[Right, ...], Meta(max_length=3)] = ()
+    # These rights are added to the role.
     extra: Annotated[tuple[ExtraRight, ...], Meta(max_length=1)] = ()
 
 

@@ -1,4 +1,4 @@
-"""The reply to `status`: how a node sees itself and the cluster."""
+"""The reply to the `status` operation, in which a node describes itself and its view of the cluster."""
 
 import msgspec
 from msgspec import Struct
@@ -8,22 +8,21 @@ from raftpay.protocol.relays import EndpointInfo
 
 
 class PeerInfo(Struct, frozen=True):
-    """Another node, as seen by the one that was asked. match_index: how far its log is known to agree.
-
-    clock_offset_s: how far its clock is ahead of the cluster's time; None if the node that was asked has not led.
-    is_voter: whether its vote and its acknowledgements count; if not, it is a spare or a learner.
-    """
+    """Another node of the cluster, as seen by the node that was asked."""
 
     name: str
     connected: bool
+    # The peer's log is known to match up to this index.
     match_index: int | None = None
+    # True if the peer's vote and acknowledgements count. Otherwise it is a spare or a learner.
     is_voter: bool = True
+    # The peer's clock is this far ahead of the cluster's time. It is None if the node that was asked has not led.
     clock_offset_s: float | None = None
     is_spare: bool = False
 
 
 class PauseInfo(Struct, frozen=True):
-    """A pause of automatic steps, for maintenance. until_ns: by the cluster's clock. by: who asked for it."""
+    """A maintenance pause of automatic failover, ordered by the caller `by`. `until_ns` is in the cluster's time."""
 
     until_ns: int
     left_s: float
@@ -32,7 +31,7 @@ class PauseInfo(Struct, frozen=True):
 
 
 class AutomaticStep(Struct, frozen=True, order=True):
-    """Something that the cluster did unasked, such as `promote_spare n4`. evidence: why, in words."""
+    """An action that the cluster took by itself, such as `promote_spare n4`. `evidence` explains why, in words."""
 
     time_ns: int
     step: str
@@ -40,34 +39,33 @@ class AutomaticStep(Struct, frozen=True, order=True):
 
 
 class ScrubInfo(Struct, kw_only=True):
-    """What a node has found by rereading its disk since its start.
+    """What a node has found since its start by rereading its disk to check for damage."""
 
-    passes: over everything. last_pass_ended: nanoseconds since the epoch, 0 for never; last_pass_bytes: how much it
-        read.
-    found, repaired: the number of damaged files. damaged: those not repaired yet, each with the reason.
-    """
-
+    # This counts the complete passes over all files.
     passes: int = 0
+    # The last pass ended at this time, in nanoseconds since the epoch (0 for never), and read `last_pass_bytes`.
     last_pass_ended: int = 0
     last_pass_bytes: int = 0
+    # These two count the damaged files that were found and repaired.
     found: int = 0
     repaired: int = 0
+    # This lists the damaged files that are not repaired yet, each with the reason.
     damaged: list[str] = []
 
 
 class UsageInfo(Struct, frozen=True):
-    """What a node has used since its start. processor_s: on all cores together.
+    """The resources that a node has used since its start."""
 
-    sent_bytes: in messages to the other nodes. written_bytes: to files; a disk writes whole blocks.
-    """
-
+    # This is the CPU time on all cores together.
     processor_s: float
+    # This counts the bytes of messages to the other nodes.
     sent_bytes: int
+    # This counts the bytes written to files. The disk writes more, because it writes whole blocks.
     written_bytes: int
 
 
 class ExpiringClient(Struct, frozen=True):
-    """A client whose certificate, as the node saw it last, has less than 30 days left."""
+    """A client whose certificate had less than 30 days left when the node last saw it."""
 
     client: str
     left_s: float
@@ -77,33 +75,36 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     """How a node sees itself and the cluster. The indexes are log indexes; see the Raft paper for their meaning.
 
     leader, leader_address: the name and client address of the leader, as far as this node knows.
-    is_ready: whether it leads and serves; writes are taken if the ledger is open (`epoch`). is_voter: whether it counts
-        for majorities; if not, it is a spare (is_spare), a learner or no member.
-    snapshot_index: the last entry in the newest snapshot on its disk; 0 for none.
-    command_version: of new log entries: the newest that every member can apply.
-    members_index: of the entry with the current members; 0 while the node knows none, because it is new or being
-        rebuilt.
-    ledger_time: of the last event applied, nanoseconds since the epoch.
-    clock_offset_s: how far its machine's clock is ahead of the cluster's time; None if unknown.
+    is_ready: whether the node is the leader and serves requests. It accepts writes if the ledger is open (`epoch`).
+    is_voter: whether the node counts for majorities. If not, it is a spare (is_spare), a learner or not a member.
+    snapshot_index: the last entry in the node's newest snapshot; 0 if it has none.
+    command_version: the format of new log entries, which is the newest that every member can apply.
+    members_index: the log entry with the current members; 0 while the node is new or being rebuilt, and knows none.
+    ledger_time: the time of the last event applied, in nanoseconds since the epoch.
+    clock_offset_s: how far the machine's clock is ahead of the cluster's time; None if unknown.
     ledger_ahead_s: how far ledger_time is ahead of the cluster's time; 0 if it is not, or that is unknown.
-    clock_error_max_s: from the cluster file; a clock that is off by more than half of it is wrong.
-    scrub: the damage found on its disk. bootstrap_id: the bootstrap id of its data, 0 for none.
-    standing: of its ledger: `live`, `unconfirmed` (the backup target may name a successor), `unopened`, `fenced` (its
-        lease has ended), `leaderless`, `standby` or `closed`; "" from a node of an older release.
-    waits_for: what keeps it from taking part and what to do, "" if nothing does.
-    refusal: why it takes no payments although it leads an open ledger, and what to do; "" if it does, or does not lead.
-    certificate_expires_s: when its certificate or its CA expires, in seconds since the epoch; None without TLS.
-    shipping: None if the cluster file names no backup target. following: None if this is no standby.
-    is_compiled: whether it runs the compiled ledger; if not, the same in Python, several times slower.
-    usage: None from a node of an older release. relays: the endpoints that relays have reported.
-    restored_to: the option with which a restore to an earlier point filled its disk, such as "--before ID"; or "".
-    upgrade_held_by: the members that it knows to keep command_version from rising (RAFTPAY_HOLD_UPGRADE).
-    is_disk_full: its journal has no room but its reserve, or it has none for a snapshot that it needs.
-    ancestors: as in Welcome.
-    pause: the one in force, if any. automatic: the latest steps that the cluster took unasked, the oldest first.
-    spare_problem: from a leader: which spares could not take over, and why; otherwise "".
-    replacement: from a leader with spares: when a silent voter will be replaced, or why not; otherwise "".
-    failed_entry: the log entry at which its last run stopped, and why, until it is past that; or "".
+    clock_error_max_s: the limit from the cluster file. A clock that is off by more than half of it counts as wrong.
+    scrub: the damage found on the node's disk.
+    founding_id: the bootstrap id of the node's data; 0 if it has none.
+    standing: the state of the node's ledger, which is `live`, `unconfirmed` (the backup target may name a successor),
+        `unopened`, `fenced` (its lease has ended), `leaderless`, `standby` or `closed`; "" from an older release.
+    waits_for: what keeps the node from taking part in the cluster, and what to do; "" if nothing does.
+    refusal: why the node refuses payments although it leads an open ledger, and what to do; otherwise "".
+    certificate_expires_s: when the node's certificate or CA expires, in seconds since the epoch; None without TLS.
+    shipping: the state of the continuous backup; None if the cluster file names no backup target.
+    following: the progress of a standby; None if this cluster is not a standby.
+    is_compiled: whether the node runs the compiled ledger, rather than the several times slower one in Python.
+    usage: the resources that the node has used since its start; None from an older release.
+    relays: the endpoints that relays have reported.
+    restored_to: the option of the point-in-time restore that created the node's data, such as "--before ID"; or "".
+    upgrade_held_by: the members known to keep command_version from rising (RAFTPAY_HOLD_UPGRADE).
+    is_disk_full: whether the journal has only its reserve left, or a needed snapshot does not fit on the disk.
+    ancestors: the bootstrap ids of the clusters that this ledger descends from.
+    pause: the maintenance pause that is in force, if any.
+    automatic: the latest actions that the cluster took by itself, oldest first.
+    spare_problem: on a leader, which spares could not take over, and why; otherwise "".
+    replacement: on a leader with spares, when a silent voter will be replaced, or why not; otherwise "".
+    failed_entry: the log entry that stopped the node's last run, and why, until the node has got past it; or "".
     """
 
     name: str
@@ -160,5 +161,5 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
 
     @property
     def leads(self) -> bool:
-        """Whether it leads with a majority behind it: an isolated node may still believe that it leads."""
+        """Whether the node leads with a majority behind it. An isolated node may still believe that it leads."""
         return self.is_ready and self.has_quorum
