@@ -1,8 +1,8 @@
-"""Turns what the nodes report into findings: which node is sick, why, and what to do.
+"""Turns what the nodes report into findings: which node is unhealthy, why, and what to do.
 
-`raftpay doctor`, `raftpay status` and the dashboard all show them. conditions.py is the table of what can be wrong,
-and diagnosis.py applies the rules and the model. Only doctor.py asks the nodes; the rest is pure, and nothing needs the
-server extra. The rule about the backup is here, because the simulator uses it alone.
+`raftpay doctor`, `raftpay status` and the dashboard all show these findings. conditions.py is the table of what can be
+wrong, and diagnosis.py applies the rules and the model. Only doctor.py talks to the nodes. The rest is pure, and
+nothing needs the server's libraries. The backup rule is in this file because the simulator uses it by itself.
 """
 
 from collections.abc import Sequence
@@ -10,13 +10,16 @@ from typing import Final
 
 from raftpay.protocol import NodeStatus, ShippingInfo
 
-# The backup is usually a second old.
+# A backup that is further behind than this counts as stalled. Normally it is about a second behind.
 BACKUP_BEHIND_S_MAX: Final = 30.0
 
 
 def best_shipper(leader: NodeStatus, nodes: Sequence[NodeStatus]) -> tuple[str, ShippingInfo, bool] | None:
-    """The node whose word on the backup's age counts, its report, and whether it can know. None without a backup."""
-    # While the task passes from one node to another, the leader knows how far behind the backup is.
+    """Pick the node whose report on the backup's age is most reliable. Return None if there is no backup.
+
+    The result is the node's name, its report, and whether the node is current enough to know the true age.
+    """
+    # While the backup task moves between nodes, none claims it, but the leader still knows the backup's age.
     shippers = [node for node in nodes if node.shipping and node.shipping.is_shipping] or [leader]
     # A node that has just started, or whose ledger lags, does not know for how long the backup has been stalled.
     recent = leader.ledger_time - int(BACKUP_BEHIND_S_MAX * 10**9)
@@ -29,16 +32,16 @@ def best_shipper(leader: NodeStatus, nodes: Sequence[NodeStatus]) -> tuple[str, 
 
 
 def backup_problem(leader: NodeStatus, nodes: Sequence[NodeStatus]) -> str:
-    """Why a restore would fail, or lack more than the last half minute; "" if it would not, or there is no backup.
+    """Return why a restore would fail or would lose over half a minute of writes, or "" if there is no such problem.
 
-    nodes: all that answer, the leader included.
+    `nodes` are the statuses of all nodes that answer, including the leader.
     """
     backups = {node.name: node.shipping for node in nodes if node.shipping is not None}
     if not backups or not leader.epoch.is_open:
         return ""
     if leader.shipping is None:
         return f"{leader.name} has no [backup] in its cluster file. Every node needs that section"
-    # A node that stands in has yet to read that object.
+    # Any node's report of damage counts: a node that has taken over the backup may not have read that object yet.
     if damaged := next((name for name, info in backups.items() if info.damage), None):
         return f"a restore would fail. {damaged} reports: {backups[damaged].damage}"
     name, best, is_knowing = best_shipper(leader, nodes) or (leader.name, leader.shipping, False)

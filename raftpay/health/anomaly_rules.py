@@ -1,6 +1,7 @@
-"""Slow nodes and links, as the model sees them; and payments that are slow although no node stands out.
+"""Health rules that compare the cluster with its usual behaviour: slow nodes, slow payments and unusual refusals.
 
-The rule about declined transfers and refused requests: each reason is held against its own history.
+The decision tree of model.py finds slow nodes and links. Further rules find payments that are slow although no node
+stands out, and reasons for refusals that are much more frequent than in the past.
 """
 
 from collections import Counter
@@ -14,43 +15,44 @@ from raftpay.health.model import WINDOW_S, DecisionTree, Signals, SignalWindow, 
 from raftpay.health.observations import ClusterMoment, ObservedNode, typical
 from raftpay.indicators import SAMPLES_MAX, Sample
 
-# A verdict counts once it has held for so long. While a fault enters the window, its signs arrive in any order.
+# The model's verdict is reported only after it has held this long. The symptoms of a new fault appear in any order, so
+# the first verdict may be wrong.
 CONFIRM_S: Final = 2.0
 _NEARLY_SLOW: Final = 2.0
 _LINK_CAUSES: Final = (Cause.SLOW_LINK, Cause.LOSSY_LINK)
-# Payments are slow without a suspect if they take so many times as long, and so much longer, for so long.
+# Payments count as slow if they take _SLOWER_MIN times as long as before, and _LONGER_S_MIN longer, for _SLOW_FOR_S.
 _SLOWER_MIN: Final = 5.0
 _LONGER_S_MIN: Final = 0.02
 _SLOW_FOR_S: Final = 20.0
-# More work than before by this factor explains slower payments.
+# If the load has grown by this factor, slower payments are expected and not reported.
 _MORE_LOAD: Final = 1.5
 _ALL_STALLED: Final = 0.5
 _ALL_FSYNC_S: Final = 0.1
 
 
 class Suspect(NamedTuple):
-    """node: None for all of them."""
+    """A node and the cause that the model blames it for. `node` is None if all nodes are affected."""
 
     node: str | None
     cause: Cause
 
 
 class SuspectEvidence(NamedTuple):
-    """peer: the other end, if only the link to it is bad."""
+    """The signals that led to a verdict. `peer` is set if only the link to that one node is bad."""
 
     signals: Signals
     peer: str = ""
 
 
 def _verdicts(moment: ClusterMoment, window: SignalWindow, model: DecisionTree) -> dict[Suspect, SuspectEvidence]:
-    """What the model says of each node, and of each link between two nodes that it finds healthy."""
+    """Apply the model to each node, and then to each link between two healthy nodes. Return what it blames."""
     found = {}
     for node in moment.nodes:
         if cause := model.decide(signals := window.of_node(node.name)):
             found[Suspect(node.name, cause)] = SuspectEvidence(signals)
     if len(found) == len(moment.nodes) and len({verdict.cause for verdict in found}) == 1:
         verdict, grounds = found.popitem()
-        # Of nodes that are all slow, `slow_cluster` tells more.
+        # If every node has a slow disk or CPU, leave the finding to `slow_cluster`, which says more.
         return {Suspect(None, verdict.cause): grounds} if verdict.cause in _LINK_CAUSES else {}
     blamed = {verdict.node for verdict in found}
     rest = {ends: window.of_links([ends]) for ends in window.links if blamed.isdisjoint(ends)}
@@ -63,18 +65,19 @@ def _verdicts(moment: ClusterMoment, window: SignalWindow, model: DecisionTree) 
 
 
 def _stands_out(link: Signals, links: Sequence[Signals]) -> bool:
-    """If all links have become somewhat slower, the first to pass the model's limit is not to blame.
+    """Return whether a link is clearly slower than the others, rather than all links being somewhat slower.
 
-    The measure is the best third, because a slow route between two groups of nodes spares only 4 links of 10.
+    It is compared with the best third of the links, because a slow route that divides five nodes spares only 4 of 10.
     """
     ratios = sorted(one["round_trip_ratio"] for one in links)
     return len(ratios) < 2 or link["round_trip_ratio"] > _NEARLY_SLOW * ratios[(len(ratios) - 1) // 3]
 
 
 def _blame(moment: ClusterMoment, window: SignalWindow, ends: tuple[str, str], cause: Cause) -> tuple[str, str]:
-    """The end of a bad link whose other links are not good either; a quiet link shows its loss only seldom.
+    """Decide which end of a bad link to blame, and return (node, peer).
 
-    If all are good, the end that does not lead, and with it the other end.
+    If one end's other links are poor too, that end is blamed and peer is "". Otherwise the end that does not lead is
+    blamed, and peer is the other end.
     """
     signal, good = ("loss", 0.0) if cause is Cause.LOSSY_LINK else ("round_trip_ratio", _NEARLY_SLOW)
     first, second = (
@@ -89,7 +92,7 @@ def _blame(moment: ClusterMoment, window: SignalWindow, ends: tuple[str, str], c
 def _is_confirmed(moment: ClusterMoment, verdict: Suspect, peer: str, model: DecisionTree) -> bool:
     if verdict not in _verdicts_before(moment, CONFIRM_S, model):
         return False
-    # A single link: the other links of a sick node may yet turn out bad, or have just recovered.
+    # Blaming a single link takes longer: the node's other links may still turn out bad, or have just recovered.
     return not peer or (
         verdict in _verdicts_before(moment, WINDOW_S / 2, model)
         and Suspect(peer, verdict.cause) not in _verdicts_before(moment, WINDOW_S, model)
@@ -127,7 +130,10 @@ def _verdicts_before(moment: ClusterMoment, seconds: float, model: DecisionTree)
 
 
 def _since(moment: ClusterMoment, verdict: Suspect, model: DecisionTree) -> float:
-    """Steps back until the verdict no longer holds, then bisects. A median turns half a window after its cause."""
+    """Estimate when the fault began, by stepping back until the verdict no longer holds and then bisecting.
+
+    Half a window is subtracted, because a median changes only that long after its cause.
+    """
     held_s, step_s = CONFIRM_S, 2.0
     while held_s < SAMPLES_MAX and verdict in _verdicts_before(moment, held_s + step_s, model):
         held_s, step_s = held_s + step_s, min(2 * step_s, 64.0)
@@ -180,7 +186,7 @@ def _effect(moment: ClusterMoment, verdict: Suspect, since_s: float) -> str:
     if name is None or leader is None:
         return taken
     if leader.name == name and cause is Cause.STARVED_CPU:
-        # A commit is timed from when the leader has read the request.
+        # The commit time omits this wait, because it is measured from when the leader has read the request.
         waits_s = typical(sample.loop_delay_max_s for sample in moment.recent(leader, WINDOW_S / 2)) or 0.0
         return f"{name} leads, so every payment waits up to {span(waits_s)} until it is read. {taken}"
     if leader.name == name and cause in _LINK_CAUSES:
@@ -190,7 +196,7 @@ def _effect(moment: ClusterMoment, verdict: Suspect, since_s: float) -> str:
 
 
 def slow_cluster(moment: ClusterMoment) -> Iterator[Finding]:
-    """For when no node stands out: all are slow together, or payments are slower than their load explains."""
+    """Report if all nodes are slow together, or if payments are slower than the load explains."""
     recent = {
         node.name: measure_node(found) for node in moment.nodes if len(found := moment.recent(node, _SLOW_FOR_S)) > 9
     }
@@ -224,12 +230,12 @@ def slow_cluster(moment: ClusterMoment) -> Iterator[Finding]:
 
 
 def _try_slower(moment: ClusterMoment) -> tuple[float, float] | None:
-    """How long a commit takes now and took before, if that is much longer under no more load."""
+    """Return the commit time (now, before) if commits have become much slower without more load, or else None."""
     border_s = moment.time_s - _SLOW_FOR_S
     now, before = _paying(moment, border_s, moment.time_s), _paying(moment, 0, border_s)
     if min(len(now), len(before)) < _SLOW_FOR_S / 2:
         return None
-    # The quickest quarter of the present, against the seconds that had as much work.
+    # Compare the lower quartile of recent commit times with earlier seconds that had a similar load.
     now_s = sorted(sample.commit_s or 0.0 for sample in now)[len(now) // 4]
     events, cpu = typical(sample.events for sample in now) or 0, typical(sample.cpu for sample in now) or 0
     alike = [sample for sample in before if sample.events * _MORE_LOAD >= events and sample.cpu * 2 * _MORE_LOAD >= cpu]
@@ -248,9 +254,9 @@ _WINDOW_S: Final = 20.0
 _COUNT_MIN: Final = 30
 _SHARE_MIN: Final = 0.2
 _TIMES_USUAL_MIN: Final = 4.0
-# Seconds with requests before the window; with fewer, nothing is usual yet.
+# At least this many earlier seconds with requests are needed to know the usual share of a refusal.
 _HISTORY_MIN: Final = 10
-# Clients meet these whenever the leader changes, or a node runs another release.
+# These error codes are ignored, because clients get them at every leader change and during upgrades.
 _ROUTINE: Final = ("not_leader", "unavailable", "unknown", "method_not_found", "unsupported")
 
 
@@ -270,7 +276,7 @@ def unusual_refusals(moment: ClusterMoment) -> Iterator[Finding]:
         if count < max(_COUNT_MIN, total * _SHARE_MIN):
             return
         past = [one for node in moment.nodes for one in moment.past(node, moment.time_s - _WINDOW_S) if _total(one)]
-        # The lower quartile, so that a long episode does not soon become the usual.
+        # The usual share is the lower quartile, so that a long incident does not soon count as normal.
         shares = sorted(_reasons(sample).get(reason, 0) / _total(sample) for sample in past)
         if len(shares) < _HISTORY_MIN or count / total < (usual := shares[len(shares) // 4]) * _TIMES_USUAL_MIN:
             continue

@@ -1,4 +1,4 @@
-"""Rules about who takes part: a missing leader, and nodes that are down, cut off or behind."""
+"""Health rules about availability: a missing leader, and nodes that are down, cut off, lagging or restarting."""
 
 from collections.abc import Iterator
 from itertools import pairwise
@@ -12,12 +12,13 @@ from raftpay.health.findings import Cause, Finding, span
 from raftpay.health.observations import FRESH_S, ClusterMoment, ObservedNode
 from raftpay.indicators import PeerSample
 
-# A restart or an election takes less.
+# A missing node or leader is reported only after this long, because a normal restart or election takes less.
 GRACE_S: Final = 10.0
 _BEHIND_S_MAX: Final = 10.0
-# Without samples only the ledger's time tells, which advances every ten seconds in an idle cluster.
+# Without samples, lag is judged by the ledger's time. That advances only every ten seconds in an idle cluster, so the
+# limit is higher.
 _LEDGER_BEHIND_S_MAX: Final = 30.0
-# A node that writes so much more than the leader is fetching a snapshot.
+# A lagging node that writes this much more per second than the leader is assumed to be fetching a snapshot.
 _FETCHING_BYTES_S: Final = 256 * 1024
 _FLAPPING_WINDOW_S: Final = 120.0
 _STARTS_MAX: Final = 4
@@ -25,17 +26,17 @@ _TERMS_MAX: Final = 6
 
 
 def find_absences(moment: ClusterMoment) -> Iterator[Finding]:
-    """What a restart or an election causes, too. since_s tells them apart."""
+    """Report missing nodes and a missing leader. The caller uses `since_s` to ignore brief restarts and elections."""
     voters = [node for node in moment.nodes if node.is_voter]
     silent = [node for node in moment.nodes if not moment.is_up(node)]
     down = [node for node in silent if (_is_down if moment.is_present else _was_down)(moment, node)]
     margin = (len(voters) - 1) // 2 - sum(node.is_voter for node in down)
-    # A node that runs and does not tell us may be the leader.
+    # A node that is running but does not answer us could be the leader, so report only if that is ruled out.
     if moment.leader is None and (margin < 0 or len(silent) == len(down)):
         yield _no_quorum(moment, down, has_majority=margin >= 0)
     for node in silent:
         if moment.is_present and not node.refusal and _is_heard_now(moment, node):
-            # So is a node that is stopping, for a moment.
+            # A node that is shutting down also looks like this for a moment.
             evidence = f"Its peers reach it, but it does not answer at {node.address}."
             yield finding("unobserved", node.name, evidence, since_s=node.silent_since_s)
     for node in down:
@@ -54,7 +55,7 @@ def find_absences(moment: ClusterMoment) -> Iterator[Finding]:
 
 
 def _silence(moment: ClusterMoment, node: ObservedNode) -> str:
-    """Return the end of the sentence about a node that is down."""
+    """Return the end of the sentence about a node that is down, which says when its peers last heard from it."""
     replied_s, listening_s = _contact_s(moment, node)
     if replied_s:
         return f", and the others last heard from it {span(max(1, moment.time_s - replied_s))} ago."
@@ -64,13 +65,16 @@ def _silence(moment: ClusterMoment, node: ObservedNode) -> str:
 
 
 def _outlook(moment: ClusterMoment, node: ObservedNode) -> str:
-    """What the leader says about a spare for this node."""
+    """Return the leader's statement on whether a spare will replace this node, or ""."""
     status = moment.leader and moment.status(moment.leader)
     return f" {status.replacement}." if status and status.replacement and not node.is_spare else ""
 
 
 def _was_down(moment: ClusterMoment, node: ObservedNode) -> bool:
-    """Its samples may be missing for another reason: it runs an older release, has a new disk, or joined later."""
+    """Return whether the node was down at a past moment, judging by its peers' samples.
+
+    Missing samples of its own prove nothing: it may run an older release, have a new disk, or have joined later.
+    """
     if heard_s := _heard_s(moment, node):
         return heard_s < moment.time_s - FRESH_S
     return not any(map(moment.is_up, moment.nodes))
@@ -81,29 +85,32 @@ def _is_down(moment: ClusterMoment, node: ObservedNode) -> bool:
 
 
 def _is_heard_now(moment: ClusterMoment, node: ObservedNode) -> bool:
-    """Whether it still answers its peers. One that has just died did so a second ago, but is no longer connected."""
+    """Return whether the node is still connected to a peer and answering it.
+
+    Recent replies alone are not enough, because a node that has just died replied a second ago.
+    """
     for other in moment.others(node):
         status, sample = moment.status(other), moment.latest(other)
         if status is None or not any(peer.name == node.name and peer.connected for peer in status.peers):
             continue
-        # Without samples, a connection is all that there is to go by.
+        # If the peer has no samples to show replies, its open connection is the only evidence.
         if sample is None or status.leader == node.name or sample.peers.get(node.name, PeerSample()).replies:
             return True
     return False
 
 
 def _heard_s(moment: ClusterMoment, node: ObservedNode) -> float:
-    """When another node last had a reply from it; failing that, since when they have listened; or 0."""
+    """Return when a peer last heard from the node, or else when the peers' samples begin, or else 0."""
     replied_s, listening_s = _contact_s(moment, node)
     return replied_s or listening_s
 
 
 def _contact_s(moment: ClusterMoment, node: ObservedNode) -> tuple[float, float]:
-    """Return when another node last had a reply from it, and when their samples begin. Either is 0 if unknown."""
+    """Return when a peer last heard from the node, and when the peers' samples begin. Each is 0 if unknown."""
     heard, listening = [], []
     for other in moment.others(node):
         past = [sample for sample in moment.past(other) if node.name in sample.peers]
-        # A node of an older release replies only to a leader.
+        # A node without samples runs an older release and replies only to a leader, so go by its connection.
         sign = attrgetter("replies" if node.samples else "is_connected")
         last = next((sample for sample in reversed(past) if sign(sample.peers[node.name])), None)
         heard += [] if last is None else [other.time_of(last)]
@@ -140,7 +147,7 @@ def _no_quorum(moment: ClusterMoment, down: list[ObservedNode], *, has_majority:
 
 
 def find_unreachable(moment: ClusterMoment) -> Iterator[Finding]:
-    """Nodes that run, but do not talk to us or to a peer."""
+    """Report nodes that are running, but refuse our requests or do not reply to the leader."""
     leader = moment.leader
     for node in moment.nodes:
         if moment.is_present and node.refusal:
@@ -181,7 +188,7 @@ def find_lagging(moment: ClusterMoment) -> Iterator[Finding]:
 
 
 def _try_behind(moment: ClusterMoment, leader: ObservedNode, node: ObservedNode) -> tuple[int, float] | None:
-    """How many entries it lacks and for how long, unless it is catching up."""
+    """Return how many entries the node lacks and for how long, or None if it is current or catching up."""
     own, ahead = moment.recent(node, GRACE_S), moment.recent(leader, GRACE_S)
     if not own or not ahead or moment.latest(node) is None or own[-1].uptime_s < 2 * GRACE_S:
         return None
@@ -195,7 +202,7 @@ def _try_behind(moment: ClusterMoment, leader: ObservedNode, node: ObservedNode)
 
 
 def find_flapping(moment: ClusterMoment) -> Iterator[Finding]:
-    """Restarts and elections, each too short for a finding of its own, that keep coming."""
+    """Report frequent restarts and elections, even though each one is too short to be reported by itself."""
     starts = {}
     for node in moment.nodes:
         pairs = pairwise(moment.recent(node, _FLAPPING_WINDOW_S))
@@ -224,13 +231,13 @@ def find_flapping(moment: ClusterMoment) -> Iterator[Finding]:
 
 
 def find_self_reported(moment: ClusterMoment) -> Iterator[Finding]:
-    """What the nodes themselves say is wrong."""
+    """Report the problems that the nodes state in their own status."""
     leader = moment.leader
     ledgers: dict[int, list[str]] = {}
     for node in moment.nodes:
         if (status := moment.status(node)) is None:
             continue
-        # One of an earlier term may still take itself for the leader.
+        # A deposed leader may still believe that it leads, so only the current leader's status counts as leading.
         for name, evidence in evidence_in(replace(status, is_ready=node is leader)).items():
             if evidence:
                 yield finding(name, node.name if "{node}" in CONDITIONS[name].title else None, f"{evidence}.")

@@ -1,10 +1,10 @@
-"""The table of everything that can be wrong. Findings, exit codes, metrics, alerts and the runbook follow from it.
+"""The table of all problems that raftpay detects. Findings, exit codes, metrics, alerts and the runbook come from it.
 
 To add a row:
-1. If one node can tell, put the fact into NodeStatus and give the row a `sign`. That makes the finding, the metric
-   raftpay_condition{condition="NAME"} and the alert's expression. Otherwise write the expression, and a rule that
-   calls `finding` (diagnosis.py lists the rules).
-2. Provoke it in tests/health/test_diagnosis.py.
+1. If one node can detect the problem, put the fact into NodeStatus and give the row a `check`. That produces the
+   finding, the metric raftpay_condition{condition="NAME"} and the alert's expression. Otherwise write the expression,
+   and a rule that calls `finding` (diagnosis.py lists the rules).
+2. Provoke the problem in tests/health/test_diagnosis.py.
 3. Run `make reference`, which writes deploy/alerts.yaml and docs/reference/conditions.md.
 """
 
@@ -20,7 +20,7 @@ from raftpay.wire.tls import EXPIRY_WARNING_S
 STOPPED: Final = "Payments have stopped."
 CLOCK_OFF_S_MAX: Final = 1.0
 
-# Whether each node answers Prometheus: by its job, or by the label of its pod.
+# This PromQL selects the `up` series of all nodes, either by their job name or by their pod's label.
 _NODES_UP: Final = '(up{job=~"raftpay.*", job!~".*(gateway|relay).*"} or up{app="raftpay"})'
 _NO_BACKUP: Final = "raftpay_has_backup == 0 and on (job) raftpay_has_backup == 1"
 _COMMIT_S: Final = "max by (job) (quantile_over_time(0.5, raftpay_commit_seconds[{}]))"
@@ -30,40 +30,42 @@ _BUNDLE: Final = "For a bug report, run `raftpay doctor --bundle`."
 
 @dataclass(frozen=True, slots=True)
 class Alert:
-    """A rule for Prometheus. name: without "Raftpay". wait: for so long the expression must hold.
-
-    expression: by default, the metric of the row's sign. summary: a template, if it says more than the row's title.
-    """
+    """A Prometheus alert rule. Its full name is "Raftpay" followed by `name`."""
 
     name: str
+    # The alert fires once the expression has held for this long.
     wait: str
+    # If this is empty, the alert uses the condition's `raftpay_condition` metric.
     expression: str = ""
+    # If this template is empty, the alert uses the condition's title.
     summary: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class HealthCondition:
-    """title: in a few words; {node} stands for a node's name, and without it no single node is to blame.
+    """One kind of problem that a cluster can have, with its alert and what to do about it."""
 
-    advice: its line of the runbook. when: the limits, if the title does not say it all. effect: on payments.
-    cause: the coarser class that its findings also carry. exit_code: of `raftpay status`.
-    is_critical: payments have stopped, or a disaster would lose some.
-    sign: the evidence in one node's status, or "".
-    """
-
+    # In the title, {node} stands for a node's name. A title without it blames no single node.
     title: str
     alert: Alert
+    # The advice is also this condition's entry in the runbook.
     advice: str
     _: KW_ONLY
+    # This gives the exact thresholds, if the title does not say everything.
     when: str = ""
+    # This says how payments are affected.
     effect: str = ""
+    # The cause is the broader category that findings of this condition carry.
     cause: Cause = Cause.UNKNOWN
+    # `raftpay status` exits with this code while the condition holds.
     exit_code: int = 0
+    # True if payments have stopped, or a disaster would now lose some.
     is_critical: bool = False
+    # This returns the evidence for the condition in one node's status, or "" if it does not hold.
     check: Callable[[NodeStatus], str] | None = None
 
 
-# The most urgent first.
+# The conditions are listed from most to least urgent, and findings are sorted in this order.
 CONDITIONS: Final = {
     "entry_failed": HealthCondition(
         "{node} cannot apply a log entry",
@@ -160,7 +162,7 @@ CONDITIONS: Final = {
         Alert(
             "BackupStalled",
             "1m",
-            # Two nodes may ship. The better one counts, unless it lags and so cannot know.
+            # Two nodes may be uploading. The one with the fresher backup counts, unless it lags and so cannot know.
             "(min by (job) (raftpay_backup_behind_seconds unless raftpay_is_ready == 0) "
             f"or min by (job) (raftpay_backup_behind_seconds)) > {BACKUP_BEHIND_S_MAX:g} "
             f"or max by (job) (raftpay_backup_is_damaged == 1 or {_NO_BACKUP} and raftpay_is_leader == 1)",
@@ -483,7 +485,7 @@ CONDITIONS: Final = {
 
 
 def evidence_in(status: NodeStatus) -> dict[str, str]:
-    """The evidence in this status for each row that has a sign; "" for those that do not hold."""
+    """Run every condition's check on a node's status. Return the evidence by condition, "" where it does not hold."""
     return {name: row.check(status) for name, row in CONDITIONS.items() if row.check is not None}
 
 
@@ -499,7 +501,7 @@ def finding(
     advice: str = "",
     cause: Cause | None = None,
 ) -> Finding:
-    """A finding of that row. title, effect, advice, cause: where the rule knows more than the row."""
+    """Create a finding of the condition `name`. `title`, `effect`, `advice` and `cause` override the table's values."""
     row = CONDITIONS[name]
     return Finding(
         node=node,

@@ -1,4 +1,4 @@
-"""Applies all rules to one moment, drops findings that others explain, and sums up."""
+"""Applies all health rules to the cluster at one moment, drops findings that others explain, and writes a summary."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -36,11 +36,11 @@ def diagnose_cluster(
     lasting: Sequence[Finding] = (),
     model: DecisionTree | None = None,
 ) -> Diagnosis:
-    """Diagnose the cluster of these members at time_s of the observer's clock.
+    """Diagnose the cluster of these nodes at `time_s` on the observer's clock.
 
-    is_present: their statuses are of that moment; if not, only their samples are used.
-    grace_s: for so long a missing node or leader is only pending. model: instead of the shipped one.
-    lasting: the findings of a moment ago, which saves searching for their beginning.
+    With `is_present` the nodes' statuses are used; for a past moment only their samples are. A node or leader that has
+    been missing for less than `grace_s` is only reported as pending. `lasting` has the previous findings, which saves
+    searching for their start times. `model` replaces the default decision tree.
     """
     moment = ClusterMoment(nodes, time_s, is_present)
     absent = list(availability_rules.find_absences(moment))
@@ -69,13 +69,13 @@ def diagnose_cluster(
 
 
 def known_since(nodes: Sequence[ObservedNode]) -> float | None:
-    """From when on most of the nodes that have samples had begun to take them; None if none has any."""
+    """Return the time from which most nodes have samples, or None if no node has any."""
     firsts = sorted(node.time_of(node.samples[0]) for node in nodes if node.samples)
     return firsts[len(firsts) // 2] if firsts else None
 
 
 def diagnose_past(nodes: Sequence[ObservedNode], time_s: float, now_s: float) -> Diagnosis:
-    """Diagnose a past moment, including what had begun by then and was recognised only a little later."""
+    """Diagnose a past moment, including problems that had begun by then but became detectable only a little later."""
     then = diagnose_cluster(nodes, time_s, is_present=False, grace_s=0)
     known = {(one.node, one.condition) for one in then.findings}
     later = diagnose_cluster(nodes, min(time_s + WINDOW_S, now_s), is_present=False).findings
@@ -85,7 +85,7 @@ def diagnose_past(nodes: Sequence[ObservedNode], time_s: float, now_s: float) ->
 
 
 def past_findings(nodes: Sequence[ObservedNode], now_s: float) -> list[Finding]:
-    """Everything that was a finding while these nodes took their samples, the earliest first."""
+    """Return all findings during the time that the nodes' samples cover, earliest first."""
     at_s = known_since(nodes) or now_s
     ended: list[Finding] = []
     lasting: dict[tuple[str | None, str], Finding] = {}
@@ -101,7 +101,7 @@ def past_findings(nodes: Sequence[ObservedNode], now_s: float) -> list[Finding]:
 
 
 def _without_gaps(nodes: Sequence[ObservedNode], times: Sequence[float]) -> list[float]:
-    """Of a time in which no node ran, which may be days, the start is enough."""
+    """Drop the times at which no node had run recently, so that an outage of days is not examined step by step."""
     return [time_s for time_s in times if any(node.between(time_s - 2 * WINDOW_S, time_s) for node in nodes)]
 
 

@@ -1,4 +1,4 @@
-"""Collects what the nodes report through an asyncio client, again and again, and has it judged."""
+"""The Doctor class, which polls all nodes through an AsyncClient and diagnoses the cluster from their reports."""
 
 import asyncio
 import time
@@ -18,9 +18,9 @@ ANSWER_TIMEOUT_S: Final = 2.0
 
 
 class Doctor:
-    """Keep one for as long as you watch a cluster: it fetches only new samples, and remembers nodes that go down.
+    """Watches one cluster. Keep the same instance: it fetches only new samples, and remembers nodes that go down.
 
-    client: needs the role `monitor`, or any other. nodes: the members with their samples, as of the last `examine`.
+    Any role will do for `client`. `nodes` has the members and their samples as of the last `examine`.
     """
 
     def __init__(self, client: AsyncClient, *, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
@@ -30,7 +30,7 @@ class Doctor:
         self._members_index = 0
 
     async def examine(self) -> Diagnosis:
-        """Ask every member, and judge. Raises ClientError only if no node has ever told who the members are."""
+        """Poll every member and return a diagnosis. Raises ClientError only if the members have never been learned."""
         if not self.nodes:
             self._follow(await self._client.members(deadline_s=self._timeout_s))
         moved, seen = await asyncio.gather(self._try_successor(), asyncio.gather(*map(self._observe, self.nodes)))
@@ -49,7 +49,7 @@ class Doctor:
         return diagnosis
 
     async def _try_successor(self) -> MemberList | None:
-        """The members of the cluster that has the live ledger, if that is another one than so far."""
+        """Return the members of another cluster if that has taken over the ledger, and otherwise None."""
         with suppress(ClientError):
             status = await self._client.status(deadline_s=self._timeout_s)
             if standing_of(status) == "live" and all(node.address != status.leader_address for node in self.nodes):
@@ -78,7 +78,7 @@ class Doctor:
         except ClientError as error:
             return node.with_status(None, str(error) if isinstance(error, Rejected) else "", time.time())
         seen = node.with_status(status, "", time.time())
-        # A node of an older release refuses.
+        # Nodes of older releases have no indicators and refuse this request.
         with suppress(ClientError):
             new = await self._client.indicators(
                 after_s=node.after_s(status), address=node.address, deadline_s=self._timeout_s

@@ -1,4 +1,4 @@
-"""What the doctor says: causes, findings, and the words for figures in them."""
+"""The results of a health check (causes, findings and the diagnosis), and the formatting of numbers in their texts."""
 
 from enum import StrEnum
 
@@ -6,7 +6,7 @@ from msgspec import Struct
 
 
 class Cause(StrEnum):
-    """The classes of conditions. Programs rely on this list, so a new condition takes one of these."""
+    """The categories of health conditions. Programs rely on this list, so a new condition must use an existing one."""
 
     NO_QUORUM = "no_quorum"
     NODE_DOWN = "node_down"
@@ -26,13 +26,15 @@ class Cause(StrEnum):
 
 
 class Finding(Struct, frozen=True, kw_only=True):
-    """One thing that is wrong. All texts are plain, and may quote what a node said.
+    """One problem that was found in the cluster. All texts are plain, and may quote what a node said.
 
-    node: None if no single node is to blame. title: the finding in a few words, such as "n2 has a slow disk".
-    since_s: when it began, in seconds since the epoch, at most as far back as the samples reach; None if unknown.
-    until_s: when it ended; None while it lasts. effect: on payments.
-    explanation: the comparisons that led to it; for a slow node, the path through the model.
-    condition: its name in docs/reference/conditions.md. is_critical: payments have stopped, or are at risk.
+    `node` is null if no single node is to blame. `title` is a few words, such as "n2 has a slow disk", and `condition`
+    is the problem's name in docs/reference/conditions.md. `effect` says how payments are affected, and `is_critical`
+    that they have stopped or are at risk.
+
+    `since_s` and `until_s` are in seconds since the epoch. `since_s` goes back no further than the samples, and is null
+    if unknown. `until_s` is null while the problem lasts. `explanation` lists the comparisons that led to the finding;
+    for a slow node, that is the path through the model.
     """
 
     node: str | None
@@ -49,10 +51,10 @@ class Finding(Struct, frozen=True, kw_only=True):
 
 
 class Diagnosis(Struct, frozen=True, kw_only=True):
-    """The cluster at one moment. summary: one sentence. time_s: in seconds since the epoch.
+    """The health of the cluster at `time_s`, in seconds since the epoch, with a one-sentence `summary`.
 
-    pending: what may be a restart or an election, and becomes a finding if it lasts a few more seconds.
-    notes: what could not be judged.
+    `pending` lists problems that may be just a restart or an election, and become findings if they last a few more
+    seconds. `notes` says what could not be checked.
     """
 
     summary: str
@@ -64,7 +66,7 @@ class Diagnosis(Struct, frozen=True, kw_only=True):
 
 
 def span(seconds: float) -> str:
-    """0.4 ms, 25 ms, 3.2 s, 42 s, 3 min, 2 h, 5 d."""
+    """Format a duration in a suitable unit, such as "0.4 ms", "3.2 s", "3 min" or "5 d"."""
     for least, size, unit in ((172_800, 86_400, "d"), (7200, 3600, "h"), (120, 60, "min"), (1, 1, "s")):
         if seconds >= least:
             return f"{figure(seconds / size)} {unit}"

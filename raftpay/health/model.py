@@ -1,9 +1,9 @@
-"""The input of the model: each node's last seconds as a few signals, by themselves and against the other nodes.
+"""The model that detects slow nodes: a decision tree over a few signals computed from each node's last seconds.
 
-Each signal is a median over the window, so a hiccup does not move it. Each ratio has a floor on both sides, so that
-next to nothing is never many times worse than nothing. Training (bench/doctor/) uses this same code.
+The signals describe a node by itself and in comparison with the others. Each is a median over the window, so a brief
+hiccup does not move it. Each ratio adds a floor to both sides, so that two tiny values never give a large ratio.
 
-The learned model: a decision tree over the signals of one node. `make doctor` writes model.json.
+`make doctor` trains the tree (bench/doctor/) with this same code, and writes model.json.
 """
 
 from collections.abc import Iterable, Sequence
@@ -22,21 +22,21 @@ from raftpay.health.observations import ClusterMoment, ObservedNode, typical
 from raftpay.indicators import SAMPLES_MAX, Sample
 
 WINDOW_S: Final = 10.0
-# A node with less of the window is not judged.
+# A node is judged only if its samples cover at least this many seconds of the window.
 _COVERED_S_MIN: Final = 6.0
-# A node that has just started is loading and catching up.
+# Samples from a node's first seconds are ignored, because it is still loading and catching up.
 _STARTING_S: Final = 2.0
 _FSYNC_FLOOR_S: Final = 0.0005
-# The thread that times an fsync waits for the processor too. That raises the floor, by this much if it always does.
+# A CPU-starved node also measures slower fsyncs. So the ratio's floor rises by up to this much with the stalled share.
 _FSYNC_STALLED_S: Final = 0.02
 _ROUND_TRIP_FLOOR_S: Final = 0.001
 _SHARE_FLOOR: Final = 0.05
-# An fsync may take as long as a modest disk needs for its bytes.
+# The time that a modest disk of this speed needs for the written bytes is not counted against an fsync.
 _DISK_BYTES_S: Final = 100e6
 _TIMER_SLACK_S: Final = 0.001
-# TCP waits twice as long before it sends a lost packet again.
+# A round trip that is this much too long counts as a lost packet. TCP waits twice this long before it retransmits.
 _SPIKE_S: Final = 0.1
-# In a node that is stalled more, messages queue up for longer than its timers are late.
+# Above this stalled share, a node delays messages by more than its timer delays show, so they cannot be corrected for.
 _RUNNING_STALLED_MAX: Final = 0.35
 
 SIGNALS: Final = {
@@ -54,7 +54,7 @@ Signals = dict[str, float]
 
 @dataclass(frozen=True, slots=True)
 class NodeMeasurements:
-    """What a node has measured of itself. fsync_s, fsync_high_s: in a typical second and in a bad one."""
+    """A node's fsync time in a typical and in a bad second, and the share of time in which it was kept from running."""
 
     fsync_s: float | None
     fsync_high_s: float | None
@@ -63,16 +63,22 @@ class NodeMeasurements:
 
 @dataclass(frozen=True, slots=True)
 class LinkMeasurements:
-    """round_trip_s: less the delays in both nodes. usual_s: at its best. loss: the share of seconds with any."""
+    """The quality of the network link between two nodes."""
 
+    # This is the round trip time without the scheduling delays inside the two nodes.
     round_trip_s: float
+    # This is the link's best round trip time of the last hours.
     usual_s: float
+    # This is the share of seconds in which a packet was lost.
     loss: float
     is_local: bool
 
 
 class SignalWindow:
-    """own: by name. links: by the names of both ends. Both have only what was measured for long enough."""
+    """The measurements of the last WINDOW_S seconds, from which the model's signals are computed.
+
+    `own` is keyed by node name, and `links` by the names of both ends. Both omit what was not measured for long enough.
+    """
 
     def __init__(self, moment: ClusterMoment) -> None:
         recent = {
@@ -91,13 +97,14 @@ class SignalWindow:
         return [ends for ends in self.links if name in ends]
 
     def others_of(self, name: str) -> list[NodeMeasurements]:
-        """The other nodes; the node itself if there is none."""
+        """Return the measurements of all other nodes, or of this node itself if there are no others."""
         return [own for other, own in self.own.items() if other != name] or [self.own[name]]
 
     def _expected_fsync_s(self, name: str) -> float | None:
-        """A bad second of the others, since a busy machine scatters all fsyncs.
+        """Return the fsync time to compare this node with: that of a bad second on the other nodes.
 
-        If half of the others are fast and half slow, the node's own past tells to which half it belongs.
+        A bad second is used because a busy machine scatters all fsync times. If half of the other nodes are fast and
+        half slow, this node's own history decides which half it belongs to.
         """
         if not (known := [own.fsync_high_s for own in self.others_of(name) if own.fsync_high_s is not None]):
             return None
@@ -109,13 +116,17 @@ class SignalWindow:
         return min(slow_s, max(2 * fast_s, past[len(past) // 4] if past else 0.0))
 
     def expected_s(self, ends: tuple[str, str]) -> float:
-        """A link between zones is far, not sick: only its own past counts. Within a zone, so do the other links."""
+        """Return the round trip time that a link should have.
+
+        A link between zones is compared only with its own past. A link within a zone is also compared with other such
+        links.
+        """
         link = self.links[ends]
         alike = [other.round_trip_s for other in self.links.values() if link.is_local and other.is_local]
         return min([link.usual_s, *alike])
 
     def of_node(self, name: str) -> Signals:
-        """One bad link is that link's fault. Only what all links of a node have is the node's."""
+        """Return the model's signals for a node. Network trouble counts only if all the node's links have it."""
         links = self.links_of(name)
         signals = self.of_links(links if len(links) > 1 else [])
         if (own := self.own.get(name)) is not None:
@@ -128,7 +139,7 @@ class SignalWindow:
         return signals
 
     def of_links(self, chosen: Sequence[tuple[str, str]]) -> Signals:
-        """The signals of a node that is healthy but for these links."""
+        """Return the signals of a node that has the `chosen` links and is otherwise healthy."""
         signals = {name: 1.0 if name.endswith("_ratio") else 0.0 for name in SIGNALS}
         if chosen:
             links = [self.links[ends] for ends in chosen]
@@ -143,7 +154,7 @@ class SignalWindow:
 
 
 def measure_node(samples: Sequence[Sample]) -> NodeMeasurements:
-    # A sample counts once for each second in it: a node that hardly runs takes few, and long ones.
+    # Weight each sample by its length, because a starved node takes few samples that each span several seconds.
     seconds = [sample for sample in samples for _ in range(min(round(sample.span_s), int(WINDOW_S)) or 1)]
     fsyncs = sorted(found for found in map(_fsync_s, seconds) if found is not None)
     return NodeMeasurements(
@@ -154,14 +165,14 @@ def measure_node(samples: Sequence[Sample]) -> NodeMeasurements:
 
 
 def _fsync_s(sample: Sample) -> float | None:
-    """The mean, because some disks are slow only now and then; less the time for the bytes."""
+    """Return a sample's mean fsync time, less the time for the bytes. The mean shows disks that are slow at times."""
     if sample.fsync_mean_s is None:
-        return sample.fsync_max_s  # One that has not ended.
+        return sample.fsync_max_s  # No fsync finished in this sample, so use the age of the unfinished one.
     return max(0.0, sample.fsync_mean_s - sample.written_bytes / max(1, sample.fsyncs) / _DISK_BYTES_S)
 
 
 def _try_link(one: ObservedNode, other: ObservedNode, recent: dict[str, list[Sample]]) -> LinkMeasurements | None:
-    """Both ends measure it. The better round trip counts, and the worse loss."""
+    """Combine what both ends measured of a link, taking the better round trip and the worse loss."""
     ends = [_try_end(one, other, recent), _try_end(other, one, recent)]
     if not (links := [link for link in ends if link is not None]):
         return None
@@ -174,9 +185,10 @@ def _try_link(one: ObservedNode, other: ObservedNode, recent: dict[str, list[Sam
 
 
 def _try_end(near: ObservedNode, far: ObservedNode, recent: dict[str, list[Sample]]) -> LinkMeasurements | None:
-    """Loss shows as the wait for a packet that is sent again, if no delay in either node explains that wait.
+    """Measure the link from `near` to `far` from the samples of `near`, or return None if there are too few.
 
-    TCP's own count will not do: it misses what a proxy or tunnel resends, and counts needless ones of busy nodes.
+    A round trip counts as packet loss if it is long enough for a retransmission and no delay in either node explains
+    it. TCP's own count misses what a proxy or tunnel resends, and includes needless retransmissions to busy nodes.
     """
     connected = [one for one in recent[near.name] if (peer := one.peers.get(far.name)) and peer.is_connected]
     if not _is_covered(connected):
@@ -191,7 +203,7 @@ def _try_end(near: ObservedNode, far: ObservedNode, recent: dict[str, list[Sampl
         there = [one for one in recent[far.name] if first_s < far.time_of(one) < at_s + one.span_s]
         held_s = sum(max((one.loop_delay_max_s for one in end), default=0.0) for end in (here, there))
         are_running = max(one.stalled for one in (*here, *there)) < _RUNNING_STALLED_MAX
-        # Between nodes that run, some message finds both awake.
+        # If neither node is starved, the fastest round trip met only their typical delays, not their worst.
         delay_s = sample.loop_delay_s + max((one.loop_delay_s for one in there), default=0.0) if are_running else held_s
         trips.append(max(0.0, peer.round_trip_min_s - max(0.0, delay_s - 2 * _TIMER_SLACK_S)))
         usual += [] if peer.round_trip_usual_s is None else [peer.round_trip_usual_s]
@@ -200,7 +212,7 @@ def _try_end(near: ObservedNode, far: ObservedNode, recent: dict[str, list[Sampl
     if (round_trip_s := typical(trips)) is None:
         return None
     usual_s = min(usual, default=round_trip_s)
-    # Next to a starved node too much is subtracted. That link must not become the measure of the others.
+    # For a starved node too much delay is subtracted. Clamp the result, so that other links do not look slow.
     return LinkMeasurements(max(round_trip_s, usual_s), usual_s, min(1.0, lossy / WINDOW_S), is_local=True)
 
 
@@ -213,7 +225,7 @@ def _ratio(own: float | None, others: float | None, floor: float) -> float:
 
 
 class DecisionTree(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """A question, whether `signal` is above `limit`; or without one a leaf, whose cause is None for a healthy node."""
+    """A tree node that branches on whether `signal` is above `limit`, or a leaf with a `cause` (None if healthy)."""
 
     signal: str = ""
     limit: float = 0.0

@@ -1,4 +1,4 @@
-"""What is known of each node, and of the cluster at one moment: the input of every rule."""
+"""The input of every health rule: what has been observed of each node, and a view of the cluster at one moment."""
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
@@ -10,31 +10,31 @@ from typing import Final
 from raftpay.indicators import SAMPLES_MAX, Sample, Samples
 from raftpay.protocol import NodeStatus
 
-# A node whose newest sample is older than this was not running, or was held up.
+# A node whose newest sample is older than this counts as not running.
 FRESH_S: Final = 3.0
 _time_of: Final = attrgetter("time_s")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObservedNode:
-    """A member of the cluster.
-
-    status: None if it did not answer. refusal: why, if something answered but would not tell; else "".
-    silent_since_s: when the observer first had no answer; None while it has one.
-    samples: the oldest first; none from a node of an older release. shift_s: from their times to the observer's clock.
-    machine: as in Samples.
-    """
+    """Everything that the observer knows about one member of the cluster."""
 
     name: str
     address: str = ""
     zone: str = ""
     is_voter: bool = True
     is_spare: bool = False
+    # The status is None if the node did not answer.
     status: NodeStatus | None = None
+    # If the node answered with an error instead of its status, this is the error's text.
     refusal: str = ""
+    # This is when the node first failed to answer the observer, or None while it answers.
     silent_since_s: float | None = None
+    # The samples are sorted oldest first. Nodes of older releases have none.
     samples: Sequence[Sample] = ()
+    # Adding this to a sample's time gives the time on the observer's clock.
     shift_s: float = 0.0
+    # Nodes that run on the same machine have the same value here.
     machine: str = ""
 
     def with_status(self, status: NodeStatus | None, refusal: str, now_s: float) -> "ObservedNode":
@@ -42,18 +42,19 @@ class ObservedNode:
         return replace(self, status=status, refusal=refusal, silent_since_s=since_s)
 
     def after_s(self, status: NodeStatus) -> float:
-        """From when on samples are missing. All are if the node has restarted, because their times may have moved."""
+        """Return the time after which samples must be fetched. After a restart that is 0, as their times may have
+        moved."""
         known = self.status
         is_same = known is not None and known.pid == status.pid and known.uptime_s <= status.uptime_s
         return self.samples[-1].time_s if is_same and self.samples else 0.0
 
     def with_samples(self, new: Samples, now_s: float, *, is_all: bool = True) -> "ObservedNode":
-        """After the node has sent these, at now_s of the observer's clock."""
+        """Return a copy with the `new` samples, which were received at `now_s` on the observer's clock."""
         samples = new.samples if is_all else [*self.samples, *new.samples][-SAMPLES_MAX:]
         return replace(self, samples=samples, shift_s=now_s - new.now_s, machine=new.machine)
 
     def between(self, first_s: float, last_s: float) -> Sequence[Sample]:
-        """The samples that ended after first_s and up to last_s of the observer's clock."""
+        """Return the samples that ended after `first_s` and up to `last_s`, both on the observer's clock."""
         first, last = (bisect_right(self.samples, at_s - self.shift_s, key=_time_of) for at_s in (first_s, last_s))
         return self.samples[first:last]
 
@@ -63,7 +64,7 @@ class ObservedNode:
 
 @dataclass(frozen=True, slots=True)
 class ClusterMoment:
-    """The cluster at time_s. is_present: the statuses are of this moment; of the past, only the samples tell."""
+    """A view of the cluster at `time_s`. Statuses are used only if `is_present`; for the past, only samples are."""
 
     nodes: Sequence[ObservedNode]
     time_s: float
@@ -90,7 +91,7 @@ class ClusterMoment:
 
     @property
     def leader(self) -> ObservedNode | None:
-        """The node that leads in the highest term. An isolated one, which may still believe so, does not count."""
+        """Return the leader of the highest term, or None. A leader that is cut off from the majority does not count."""
         terms = {}
         for number, node in enumerate(self.nodes):
             if (status := self.status(node)) is not None and status.leads:
@@ -100,7 +101,8 @@ class ClusterMoment:
         return self.nodes[terms[max(terms)]] if terms else None
 
     def since(self, node: ObservedNode, holds: Callable[[Sample], object]) -> float | None:
-        """When the run of samples began for which this holds up to now; None if it does not hold for the last one."""
+        """Return since when `holds` has been true of every sample of the node, or None if it is false for the
+        latest."""
         since_s = None
         for sample in reversed(self.past(node)):
             if not holds(sample):
@@ -110,6 +112,6 @@ class ClusterMoment:
 
 
 def typical(values: Iterable[float | None]) -> float | None:
-    """The median of the known values; of two in the middle, the lower."""
+    """Return the lower median of the values that are not None, or None if there are none."""
     known = [value for value in values if value is not None]
     return median_low(known) if known else None

@@ -1,4 +1,4 @@
-"""Rules about what runs out or wears out: disk, memory, clocks, the backup, files and certificates."""
+"""Health rules about a node's resources: disk space, memory, clocks, the backup, damaged files and certificates."""
 
 import re
 from collections.abc import Callable, Iterator
@@ -12,24 +12,28 @@ from raftpay.health.observations import ClusterMoment, ObservedNode, typical
 from raftpay.indicators import Sample
 from raftpay.wire.tls import EXPIRY_WARNING_S as EXPIRY_WARNING_S
 
-# The start of a leader's refusal. Releases before 0.4 say "its disk is full".
+# This matches a leader's reason for refusing writes when disks are full. Releases before 0.4 say "its disk is full".
 _FULL_DISKS: Final = re.compile("the disks? of .+? (is|are) full")
 _DISK_FREE_BYTES_MIN: Final = 32e6
-# Below both, a volume is nearly full.
+# A volume counts as nearly full when its free space is below both this share and this number of bytes.
 _DISK_LOW_SHARE, _DISK_LOW_BYTES = 0.05, 5e9
-# For how long the space must have shrunk, the time left that is then too little, and the share that may still be free.
+# Each row warns of a filling disk: free space has shrunk for (seconds), will run out within (seconds), and is at most
+# (share) of the volume.
 _DISK_TRENDS: Final = ((30.0, 600.0, 1.0), (600.0, 86_400.0, 0.2))
 _MEMORY_FREE_BYTES_MIN: Final = 32e6
 _MEMORY_LOW_SHARE: Final = 0.1
 _MEMORY_TRENDS: Final = ((30.0, 7200.0), (600.0, 86_400.0))
-# Memory rises and falls with each sealed segment. A node with a leak has outgrown the others by more than that.
+# A leak is suspected only if a node uses this many times the others' memory, because sealing makes usage fluctuate.
 _MEMORY_OUTGROWN: Final = 1.5
 
 
 def _steady_rise(
     moment: ClusterMoment, node: ObservedNode, seconds: float, level: Callable[[Sample], float | None]
 ) -> float:
-    """The slowest rise per second among the thirds of that time, or 0: a step or a burst is no trend."""
+    """Return how fast `level` has risen steadily per second over the last `seconds`, or 0.
+
+    It is the slowest rate among the thirds of that time, so that a single step or burst does not count as a trend.
+    """
     recent = moment.recent(node, seconds)
     if len(recent) < 0.8 * seconds or recent[-1].uptime_s < seconds + 10:
         return 0.0
@@ -80,7 +84,7 @@ def _low_since(moment: ClusterMoment, node: ObservedNode, indicator: str, low: f
 
 
 def find_memory_problems(moment: ClusterMoment) -> Iterator[Finding]:
-    """History makes all nodes grow alike, which is no leak: the growth that counts is a node's beyond the others'."""
+    """Report nodes that are running out of memory. Only growth beyond the other nodes' counts as a leak."""
     for node in moment.nodes:
         sample = moment.latest(node)
         if sample is None or sample.memory_bytes is None or (free := sample.memory_free_bytes) is None:
@@ -96,7 +100,7 @@ def find_memory_problems(moment: ClusterMoment) -> Iterator[Finding]:
             rate = _steady_rise(moment, node, seconds, lambda sample: sample.memory_bytes)
             others = typical(_growth(moment, other, seconds) for other in moment.others(node)) or 0.0
             if not is_larger or rate < 2 * others:
-                # It is no leak, but it matters if the time left is very short.
+                # Growth that all nodes share is no leak, so warn only if memory will run out very soon.
                 left_s_min = 4 * seconds
             if free < rate * left_s_min:
                 evidence += (
@@ -115,7 +119,7 @@ def _growth(moment: ClusterMoment, node: ObservedNode, seconds: float) -> float 
 
 
 def find_clock_problems(moment: ClusterMoment) -> Iterator[Finding]:
-    """The cluster's time is the leader's clock while that is nearly right, so clocks are held against their median."""
+    """Report clocks that differ from the median of all clocks, rather than from the leader's, which may be wrong."""
     offsets, doubts = {}, {}
     for node in moment.nodes:
         recent, status = moment.recent(node, 5), moment.status(node)
@@ -124,7 +128,7 @@ def find_clock_problems(moment: ClusterMoment) -> Iterator[Finding]:
             offset_s = status.clock_offset_s
         if offset_s is not None:
             offsets[node.name] = offset_s
-            # The cluster's time is this old by the time that a follower reads it.
+            # A measured offset is uncertain by the time that the leader's message took to arrive and be read.
             trips = [peer.round_trip_max_s or 0.0 for sample in recent for peer in sample.peers.values()]
             doubts[node.name] = max(trips, default=0.0) + max((one.loop_delay_max_s for one in recent), default=0.0)
     middle_s = (typical(offsets.values()) or 0.0) if len(offsets) > 2 else 0.0
@@ -162,7 +166,7 @@ def find_backup_problems(moment: ClusterMoment) -> Iterator[Finding]:
 
 
 def find_damage(moment: ClusterMoment) -> Iterator[Finding]:
-    """Repairs are quick, but the disk that needed one deserves a look: they are told for as long as samples last."""
+    """Report damaged files, including those repaired in the last 15 minutes, because their disk may be failing."""
     for node in moment.nodes:
         status, sample = moment.status(node), moment.latest(node)
         found = [one for one in moment.past(node) if one.damage_found and node.time_of(one) > moment.time_s - 900]

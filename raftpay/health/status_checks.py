@@ -1,7 +1,7 @@
-"""What one node's status shows. A sign returns its evidence, or "" if all is well; conditions.py has their rows.
+"""The health checks that need only one node's status. Each returns its evidence, or "" if all is well.
 
-The node applies them for its metrics, and the doctor for its findings. Only a leader speaks for the whole cluster,
-because any other node may be out of date.
+conditions.py refers to them from its table. A node runs them for its metrics, and the doctor for its findings. Most
+checks trust only a leader's status, because any other node may be out of date.
 """
 
 from typing import Final
@@ -11,7 +11,7 @@ from raftpay.protocol import FollowingInfo, NodeStatus
 from raftpay.protocol.relays import EndpointInfo
 from raftpay.times import utc_text
 
-# A second relay takes over in a third of this.
+# An endpoint counts as unserved after this long without a report. A second relay would take over in a third of it.
 RELAY_SILENT_S_MAX: Final = 60.0
 RELAY_LAG_S_MAX: Final = 300.0
 
@@ -51,7 +51,7 @@ def maintenance(status: NodeStatus) -> str:
     if not status.leads:
         return ""
     if (pause := status.pause) is None:
-        # A pause may be in the backup target alone, where only an armed standby sees it.
+        # A pause may be recorded only in the backup target, where only an armed standby sees it.
         arming = _following(status).arming
         return f"This standby says: {arming.held_back}" if arming and arming.state == "paused" else ""
     told = f"They are paused until {utc_text(pause.until_ns)} UTC, by {pause.by}"
@@ -81,7 +81,10 @@ def standby_unusable(status: NodeStatus) -> str:
 
 
 def standby_uninformed(status: NodeStatus) -> str:
-    """A standby keeps the lineage of the ledger that it follows, and a restored ledger begins its own."""
+    """Detect a node that has a standby's data but no [standby] section.
+
+    A standby's data has the lineage of the ledger that it follows, whereas a restored ledger starts its own.
+    """
     epoch = status.epoch
     is_waiting = epoch.origin_id and not (epoch.is_open or epoch.is_ended or epoch.is_copy)
     is_lost = is_waiting and epoch.lineage != status.founding_id and status.following is None
@@ -94,7 +97,7 @@ def promotion_held_back(status: NodeStatus) -> str:
 
 
 def _endpoints(status: NodeStatus) -> list[EndpointInfo]:
-    """Relays can report only to a ledger that takes writes. A test copy has inherited its endpoints."""
+    """Return the relay endpoints to check: none if relays cannot report, or if this is a test copy of a ledger."""
     return status.relays if takes_payments(status) and not status.epoch.is_copy else []
 
 
@@ -129,9 +132,10 @@ def client_certificates(status: NodeStatus) -> str:
 
 
 def why_not_ready(status: NodeStatus, *, is_current: bool, is_leader_refusing: bool = False) -> str:
-    """Why no other node may be stopped yet, or "". /ready shows these words to anybody, so they quote nothing.
+    """Return why this node is not ready, so that no other node should be stopped yet, or "" if it is ready.
 
-    is_current: it has applied what its leader had committed a moment ago.
+    /ready shows the text to anybody, so it reveals no details. `is_current` says that the node has applied what its
+    leader had committed a moment ago.
     """
     if not status.members_index:
         return "it belongs to no cluster yet"
