@@ -1,4 +1,5 @@
-"""What a request means, whichever way it came: events, batches, periods, statements and views.
+"""Application logic shared by all interfaces: building events, sending batches, periods, statements and JSON views.
 
-The command line, the gateway, the relay, files and reconcile keep only their own syntax.
+The command line, the gateway, the relay, payment files and reconcile each parse their own syntax and then call this
+package, so that a request means the same through all of them.
 """

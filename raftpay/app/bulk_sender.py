@@ -1,7 +1,7 @@
-"""Sends many events in order, in batches of whole chains.
+"""Sends a long list of accounts, transfers and transactions in order, in batches that never split a linked chain.
 
-An imported event must be later than all before it, so one that is passed over can never be added. Hence an import ends
-at its first refusal.
+An imported event must have a later timestamp than all events before it, so a skipped one can never be added afterwards.
+An import therefore stops at its first refusal.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -18,15 +18,15 @@ from raftpay.ledger import BATCH_EVENTS_MAX, Account, AccountFlag, Result, Trans
 Event = Account | Transfer | Transaction | TransactionSettlement
 Some = TypeVar("Some", bound=Event)
 
-# Events in one call, which has its own deadline. A longer chain is a batch of its own.
+# One call sends up to this many events, and has its own deadline. A longer linked chain gets a batch to itself.
 BATCH_EVENTS: Final = 500
 _LINKED: Final = int(TransferFlag.LINKED)
 
 
 def send(client: Client, events: Sequence[Event]) -> Iterator[tuple[Event, Outcome[Result]]]:
-    """Yields each event with its outcome, up to a refused import. An earlier run may have sent them.
+    """Send the events and yield each with its outcome, stopping at a refused import. Resending is safe.
 
-    Raises ConfigError, before anything is sent, if their order cannot work.
+    Raises ConfigError, before anything is sent, if imported events are out of order.
     """
     _check_order(events)
     for batch in batches(events):
@@ -55,8 +55,8 @@ def _is_imported(event: Event) -> bool:
 
 
 def _check_order(events: Iterable[Event]) -> None:
-    # Accounts and transfers each have their own order of time.
-    last: dict[bool, Any] = {}  # Any: an imported event has a timestamp
+    # Accounts and transfers are ordered by timestamp separately, so remember the last event of each kind.
+    last: dict[bool, Any] = {}  # Any: only imported events are read, and they have a timestamp.
     for event in events:
         before, last[isinstance(event, Account)] = last.get(isinstance(event, Account)), event
         if before is None or isinstance(event, Transaction | TransactionSettlement) or not _is_imported(event):
@@ -73,8 +73,11 @@ def _check_order(events: Iterable[Event]) -> None:
             )
 
 
-def _import(client: Client, batch: list[Any]) -> Iterator[tuple[list[Event], list[Outcome[Result]]]]:  # Any: as below
-    """Sends it in parts, and yields each with its outcomes. In no part is anything made after a refusal."""
+def _import(client: Client, batch: list[Any]) -> Iterator[tuple[list[Event], list[Outcome[Result]]]]:
+    """Send a batch of imported events in parts, and yield each part with its outcomes.
+
+    New events get a dry run first, so that nothing after a refused event is created.
+    """
     look_up = client.lookup_accounts if isinstance(batch[0], Account) else client.lookup_transfers
     try:
         known = {record.id for record in look_up([event.id for event in batch]) if record}
@@ -83,7 +86,7 @@ def _import(client: Client, batch: list[Any]) -> Iterator[tuple[list[Event], lis
     for is_known, group in groupby(_chains(batch), lambda chain: any(event.id in known for event in chain)):
         chains = list(group)
         part: list[Any] = [event for chain in chains for event in chain]
-        # The ledger tries a chain that is left open, up to its last event or its first refusal, and then takes it back.
+        # A chain without an end is a dry run: the ledger tries it up to the first refusal, then rolls it back.
         tried = [] if is_known else [*_create(client, [replace(one, flags=one.flags | _LINKED) for one in part])]
         bad = next((at for at, one in enumerate(tried[:-1]) if one.result.wire_name != "linked_event_failed"), None)
         good = len(part) if bad is None else max(end for end in accumulate(map(len, chains), initial=0) if end <= bad)
@@ -93,7 +96,7 @@ def _import(client: Client, batch: list[Any]) -> Iterator[tuple[list[Event], lis
             yield [part[bad]], [tried[bad]]
 
 
-def _create(client: Client, batch: list[Any]) -> Sequence[Outcome[Any]]:  # Any: one kind of event and result
+def _create(client: Client, batch: list[Any]) -> Sequence[Outcome[Any]]:  # Any: the type varies by batch.
     if isinstance(batch[0], TransactionSettlement):
         return [transact(client, one, sent_before=True) for one in batch]
     if isinstance(batch[0], Account):
@@ -104,7 +107,7 @@ def _create(client: Client, batch: list[Any]) -> Sequence[Outcome[Any]]:  # Any:
 
 
 def batches(events: Iterable[Some]) -> list[list[Some]]:
-    """Each is of one kind, and imported or not. Raises ConfigError for a chain that no request can hold."""
+    """Split events into batches of one kind, keeping imports apart. Raises ConfigError for an impossible chain."""
     found: list[list[Some]] = []
     for _, alike in groupby(_chains(events), lambda chain: (type(chain[0]), _is_imported(chain[0]))):
         found.append([])
@@ -116,7 +119,7 @@ def batches(events: Iterable[Some]) -> list[list[Some]]:
 
 
 def _chains(events: Iterable[Some]) -> Iterator[list[Some]]:
-    """The last one may be open, which the ledger refuses."""
+    """Group events into linked chains. The last chain may be unterminated, in which case the ledger refuses it."""
     chain: list[Some] = []
     for event in events:
         if chain and (type(event) is not type(chain[0]) or len(chain) == BATCH_EVENTS_MAX):

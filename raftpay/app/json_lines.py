@@ -1,6 +1,7 @@
-"""Transactions, transfers and accounts as lines of JSON, which can say all that a CSV file cannot.
+"""Reads and writes transactions, transfers and accounts as JSON Lines, which can express more than a CSV file.
 
-`raftpay transaction load` reads them, and `raftpay reconcile` writes them. A line is an object with one key, its kind.
+`raftpay transaction load` reads this format, and `raftpay reconcile` writes it. Each line is an object with a single
+key that names the kind of event.
 """
 
 import json
@@ -19,17 +20,17 @@ from raftpay.ledger import Account, AccountFlag, Condition, Transaction, Transfe
 
 _KINDS: Final[dict[str, type[Event]]] = {"transaction": Transaction, "transfer": Transfer, "account": Account}
 _LISTS: Final[dict[str, type[Struct]]] = {"legs": Transfer, "conditions": Condition}
-# With their unit, because 1234 could mean 1234.00 or 12.34.
+# The keys of amounts end in "_minor", because a bare 1234 could mean 1234.00 or 12.34.
 _NAMES: Final = {name: f"{name}_minor" for name in ("amount", "overdraft_limit", "balance_min", "balance_max")}
 
 
 def line_of(event: Event) -> str:
-    """Without the line break."""
+    """Encode an event as one line of JSON, without the line break."""
     return msgspec.json.encode({type(event).__name__.lower(): _written(event)}).decode()
 
 
 def event_in(line: str) -> Event:
-    """Raises ConfigError."""
+    """Parse one line of JSON into an event. Raises ConfigError if the line is invalid."""
     try:
         found = msgspec.json.decode(line, type=dict[str, dict[str, Any]])
         _check_keys(line)
@@ -39,7 +40,7 @@ def event_in(line: str) -> Event:
             raise ValueError(f"the {kind} has no id, so running the file again would make it again")
         is_settlement = kind == "transaction" and any(found[kind].get(key) is not None for key in ("posts", "voids"))
         event: Event = _read(TransactionSettlement if is_settlement else _KINDS[kind], found[kind])
-    except (ValueError, RecursionError, Rejected) as error:  # ValueError: msgspec's errors too
+    except (ValueError, RecursionError, Rejected) as error:  # ValueError covers msgspec's errors too.
         raise ConfigError(str(error)) from error
     return event
 
@@ -78,7 +79,7 @@ def _keys(kind: type[Struct]) -> dict[str, msgspec.structs.FieldInfo]:
 
 @cache
 def _nullable(kind: type[Struct]) -> set[str]:
-    """Return the keys whose null means "not given". An export may write those of both forms of a transaction."""
+    """Return the keys for which null means "not given". A transaction may have null keys of a settlement too."""
     return (
         {*_keys(Transaction), *_keys(TransactionSettlement)}
         if kind in (Transaction, TransactionSettlement)
@@ -86,7 +87,7 @@ def _nullable(kind: type[Struct]) -> set[str]:
     )
 
 
-def _read(kind: type[Struct], given: dict[str, Any]) -> Any:  # Any: what JSON carries; one of that kind
+def _read(kind: type[Struct], given: dict[str, Any]) -> Any:  # Any: the types depend on `kind`.
     known = _keys(kind)
     fields: dict[str, object] = {}
     for key, value in given.items():
@@ -107,7 +108,7 @@ def _read(kind: type[Struct], given: dict[str, Any]) -> Any:  # Any: what JSON c
     return account_of(fields, is_from_file=True) if kind is Account else kind(**fields)
 
 
-def _value(kind: type[Struct], key: str, value: object, expected: Any) -> object:  # Any: a type expression
+def _value(kind: type[Struct], key: str, value: object, expected: Any) -> object:  # Any: `expected` is a type.
     if key in _LISTS:
         return [_read(_LISTS[key], item) for item in msgspec.convert(value, list[dict[str, Any]])]
     if key != "flags":

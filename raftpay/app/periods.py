@@ -1,9 +1,10 @@
-"""What `from` and `to` mean: the end of one period, given as the start of the next, leaves no gap and no overlap.
+"""Interprets the `from` and `to` of a report, and decides whether the report's figures are final.
 
-Whether a statement or a sum shows the final figures of a closed period, and if not, why.
+Giving the end of one period as the start of the next leaves no gap and no overlap.
 
-A period is closed by value date, in the ledger's own days. Read the lock before the figures: if a period is closed
-between the two reads, the figures must not pass for final.
+Figures are final if they cover only closed days. Days are closed by value date, in the ledger's own time zone. Callers
+must read the period lock before the figures: if a period is closed between the two reads, the figures must not pass for
+final.
 """
 
 import re
@@ -21,22 +22,21 @@ from raftpay.times import TimeRange, parse_time, with_offset, zone_of
 
 @dataclass(frozen=True, slots=True)
 class Period:
-    """first, last: nanoseconds since the epoch, inclusive. An empty period has last before first.
+    """The time range of a statement or report, either by booking time or by value date."""
 
-    zones: in which its two ends were given.
-    days: the first and the last value date, each None for no bound; None for a period of booking times.
-    offset_minutes: of the ledger's days, where they are needed.
-    """
-
+    # Both ends are inclusive, in nanoseconds since the epoch. An empty period has `last` before `first`.
     first: int = 0
     last: int = TIME_MAX
+    # These are the time zones in which the user gave the start and the end.
     zones: tuple[tzinfo, tzinfo] = field(default=(UTC, UTC), compare=False)
+    # These are the first and last value date (each None for no bound). A period by booking time has None instead.
     days: tuple[date | None, date | None] | None = None
+    # This is the UTC offset of the ledger's days, if the report needs it.
     offset_minutes: int = 0
 
     @classmethod
     def between(cls, begin: str | None, end: str | None) -> Self:
-        """From `begin` to before `end`. If `end` is a date, that whole day is included. Raises Rejected."""
+        """Return the period from `begin` to just before `end`. A date as `end` includes that day. Raises Rejected."""
         if begin is None and end is None:
             return cls()
         first = 0 if begin is None else in_range(_read(begin, "from").start)
@@ -45,14 +45,20 @@ class Period:
 
     @classmethod
     def by_value(cls, begin: str | None, end: str | None, offset_minutes: int) -> Self:
-        """The value dates from `begin` to `end`, inclusive. offset_minutes: of the ledger's days. Raises Rejected."""
+        """Return the period of the value dates from `begin` to `end`, inclusive. Raises Rejected.
+
+        `offset_minutes` is the UTC offset of the ledger's days.
+        """
         zone = timezone(timedelta(minutes=offset_minutes))
         days = None if begin is None else day_of(begin, "from"), None if end is None else day_of(end, "to")
         times = cls.between(*(with_offset(str(day), offset_minutes) if day else None for day in days))
         return cls(times.first, times.last, (zone, zone), days, offset_minutes)
 
     def value_date(self, transfer: TransferRecord) -> str | None:
-        """Its own. Otherwise the day of its booking, if this period is by value date or has the ledger's offset."""
+        """Return the value date to show for a transfer.
+
+        Without a date of its own, that is its booking day if this period uses the ledger's days, and otherwise None.
+        """
         own = str(transfer.value_date) if transfer.value_date else None
         if not self.days and not self.offset_minutes:
             return own
@@ -60,28 +66,29 @@ class Period:
         return min(own or booked, booked)
 
     def local(self, time: int) -> str:
-        """ISO 8601 to the second, in the zone of the nearer end: their offsets differ if the clocks have changed."""
+        """Format a time as ISO 8601 in the zone of the period's nearer end, since daylight saving may change
+        between."""
         at = datetime.fromtimestamp(time // 10**9, self.zones[self.last - time < time - self.first])
         return at.isoformat().replace("+00:00", "Z")
 
 
 def as_of(text: str) -> int:
-    """The last nanosecond that counts for a balance: the instant itself, or the end of a date. Raises Rejected."""
+    """Parse the time for a balance: an instant, or the last nanosecond of a date. Raises Rejected."""
     start, end = _read(text, "at")
     return in_range(max(start, end - 1))
 
 
 def sums_as_of(query: BalancesQuery, at: str | None, *, by_value: bool) -> BalancesQuery:
-    """The query for that time or value date. Raises Rejected."""
+    """Return the query restricted to the time or value date `at`. Raises Rejected if `at` is invalid."""
     if at is None:
         return query
     return replace(query, value_date=day_of(at, "at")) if by_value else replace(query, at=as_of(at))
 
 
 def day_of(text: str, name: str) -> date:
-    """One of the ledger's days. A time or a zone is refused, because it would have to be ignored. Raises Rejected."""
+    """Parse a plain date. Raises Rejected if the text has a time or a zone, which would have to be ignored."""
     start, end = _read(text, name)
-    # No day follows the last one, which often stands for an open end.
+    # 9999-12-31 often stands for "no end". It has no next day, so it does not parse as 24 hours long.
     is_day = end - start == 86_400 * 10**9 or text == str(date.max)
     if not is_day or zone_of(text) is not UTC or re.search(r"([Zz]|UTC|[+-]00:?(00)?)\s*$", text):
         complaint = f"found {text!r}, expected a date such as 2026-01-31, without a time or a zone"
@@ -97,12 +104,12 @@ def _read(text: str, name: str) -> TimeRange:
 
 
 def in_range(time: int) -> int:
-    """The ledger has nothing outside this range, so its nearest end selects the same rows."""
+    """Clamp a time to the range that the ledger supports. No row lies outside it, so queries are unaffected."""
     return min(max(0, time), TIME_MAX)
 
 
 class Finality(NamedTuple):
-    """The verdict, and a sentence for the reader. That is empty for a view without an end, which is plainly open."""
+    """Says whether a report's figures are final, with a notice for the reader. A report without an end has none."""
 
     is_final: bool = False
     notice: str = ""

@@ -1,7 +1,7 @@
-"""Turns the fields of a request into its event, with every default and implied flag.
+"""Builds accounts, transfers and transactions from a request's fields, applying all defaults and implied flags.
 
-Fields have the names of the event's. Flags are names, and amounts are minor units, as numbers or digits. A field that
-is missing, None or UNSET was not given.
+The fields have the same names as in the event. Flags are given by name, and amounts in minor units, as numbers or
+strings of digits. A field that is missing, None or UNSET counts as not given.
 """
 
 from collections.abc import Collection, Mapping
@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from raftpay.errors import Rejected
 from raftpay.ledger import Account, AccountFlag, Transaction, Transfer, TransferFlag
 
-Fields = Mapping[str, Any]  # Any: each entrance has checked the types of its own syntax
+Fields = Mapping[str, Any]  # The values are Any because each interface has already checked their types.
 
 
 class TransactionSettlement(Struct, frozen=True):
-    """A request to post or void the open holds of a transaction. Its legs are known only when it is sent."""
+    """A request to post or void all open holds of a transaction. The client looks up those holds when it sends it."""
 
     id: str
     posts: str = ""
@@ -33,7 +33,10 @@ class TransactionSettlement(Struct, frozen=True):
 
 
 def account_of(fields: Fields, *, is_from_file: bool = False) -> Account:
-    """A limit, also one of 0, implies its flag. Only a file may fill in 0 for an account with the opposite flag."""
+    """Build an Account. An overdraft limit, even of 0, implies the flag DEBITS_MUST_NOT_EXCEED_CREDITS.
+
+    The exception is a 0 from a file for an account with the opposite flag, where it is just a filled-in column.
+    """
     get, limit = fields.get, _number(fields.get("overdraft_limit"))
     flags = _bits(AccountFlag, get("flags", ()))
     if limit or (limit == 0 and not (is_from_file and flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)):
@@ -43,7 +46,10 @@ def account_of(fields: Fields, *, is_from_file: bool = False) -> Account:
 
 
 def transfer_of(fields: Fields, kind: int = 0) -> Transfer:
-    """kind: a flag that the command or route implies. Without an amount it takes all of its target."""
+    """Build a Transfer. `kind` is a flag implied by the command or route, such as POST_PENDING.
+
+    A transfer without an amount takes the whole amount of its target.
+    """
     get = fields.get
     return Transfer(
         get("id") or "",
@@ -63,7 +69,10 @@ def transfer_of(fields: Fields, kind: int = 0) -> Transfer:
 
 
 def transaction_of(fields: Fields) -> Transaction:
-    """Its legs and conditions are made already. Its value date goes to the legs that have none. Raises Rejected."""
+    """Build a Transaction from finished legs and conditions. Raises Rejected if value dates conflict.
+
+    The transaction's value date is copied to each leg that has none.
+    """
     get, day = fields.get, fields.get("value_date")
     legs = [replace(leg, value_date=day) if day and not leg.value_date else leg for leg in get("legs", ())]
     if day and {leg.value_date for leg in legs} != {day}:
@@ -72,7 +81,7 @@ def transaction_of(fields: Fields) -> Transaction:
     return Transaction(fields["id"], legs, get("conditions", []), get("metadata") or None, get("reverses", ""))
 
 
-def _number(value: Any) -> int | None:  # Any: as in Fields
+def _number(value: Any) -> int | None:  # Any: the value comes from Fields.
     return None if value is None or value is UNSET else int(value)
 
 

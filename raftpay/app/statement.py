@@ -1,9 +1,9 @@
-"""An account statement: the bookings of a period, between an opening and a closing balance, read page by page.
+"""Reads an account statement page by page: the bookings of a period, between an opening and a closing balance.
 
-A line is a transfer that moved money; pending transfers and voids only reserve and release, and a transfer of amount 0,
-such as the one that closes an account, is left out too. The first answer from the books fixes the end of the statement:
-later entries are not part of it. Only one page is in memory, however many lines there are. This module also checks that
-the lines lead from the opening to the closing balance; the books store balances and amounts separately.
+A line is a transfer that moved money. Holds and voids are left out, and so are transfers of amount 0, such as the one
+that closes an account. The ledger's first reply fixes the end of the statement, so later entries are not included. Only
+one page is in memory at a time. The ledger stores balances and amounts separately, so this module also checks that the
+lines lead from the opening to the closing balance.
 """
 
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -28,7 +28,7 @@ from raftpay.ledger import (
     ValueQuery,
 )
 
-# Transfers per request: what the reader keeps in memory, and a few milliseconds of a node's event loop.
+# This page size limits the reader's memory, and costs a node's event loop only a few milliseconds per request.
 PAGE_TRANSFERS: Final = 250
 _MOVES_NOTHING: Final = int(TransferFlag.PENDING | TransferFlag.VOID_PENDING)
 _KINDS: Final = {TransferFlag.POST_PENDING: "post", TransferFlag.REVERSAL: "reversal"}
@@ -36,7 +36,7 @@ _NOTHING_YET: Final = BalanceRecord(0, 0, 0, 0, 0)
 
 
 class StatementSource(Protocol):
-    """The source of a statement: a client, or a ledger itself. One by value date needs a client."""
+    """What a statement is read from: a client or a ledger. Statements by value date need a client."""
 
     def lookup_accounts(self, ids: Sequence[str], /) -> list[AccountRecord | None]: ...
 
@@ -47,7 +47,7 @@ class StatementSource(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class StatementLine:
-    """balance: posted credits less debits, after the transfer."""
+    """One booking on a statement. `balance` is the account's posted credits less debits after the transfer."""
 
     transfer: TransferRecord
     is_debit: bool
@@ -69,7 +69,10 @@ class StatementLine:
 def lines_of(
     account_id: str, page: Page[TransferRecord], balance: int, *, newest_first: bool = False
 ) -> Iterator[StatementLine]:
-    """balance: where the page begins, which is after its first transfer if that is the newest."""
+    """Yield a statement line, with the running balance, for each transfer on the page that moved money.
+
+    `balance` is the balance before the page's first transfer, or after it if the page is sorted newest first.
+    """
     for transfer in (one for one in page.items if one.amount and not one.flags & _MOVES_NOTHING):
         is_debit = transfer.debit_account == account_id
         change = -transfer.amount if is_debit else transfer.amount
@@ -78,9 +81,9 @@ def lines_of(
 
 
 class StatementState:
-    """What is known of a statement while it is read. It does no I/O.
+    """The progress of reading a statement, shared by the blocking and the asyncio reader. It does no I/O.
 
-    opening, closing: from the books. debits, credits, line_count: of the lines read so far.
+    `opening` and `closing` come from the ledger. `debits`, `credits` and `line_count` cover the lines read so far.
     """
 
     def __init__(
@@ -92,13 +95,16 @@ class StatementState:
         closing: BalanceRecord | None,
         position: str = "",
     ) -> None:
-        """The closing balance must be read first. position: from which both were read, if by value date."""
+        """Start a statement. The caller must have read `closing` before `opening`.
+
+        For a statement by value date, `position` is the point in the ledger at which both were read.
+        """
         self.account, self.period, self.position = account, period, position
         self.closing = closing or _NOTHING_YET
-        # If nothing was booked in the period, the opening balance may include changes after the closing balance.
+        # If nothing was booked in the period, `opening` may include changes made after `closing` was read.
         self.opening = self.closing if self.closing.timestamp < period.first else opening or _NOTHING_YET
         self.debits = self.credits = self.line_count = 0
-        # For the next page; None after the last. Nothing later than the closing balance belongs to the statement.
+        # This query fetches the next page, and is None after the last. It ends at the closing balance.
         self._query: AccountQuery | ValueQuery | None = (
             ValueQuery(account.id, *period.days, position, PAGE_TRANSFERS)
             if period.days
@@ -114,8 +120,10 @@ class StatementState:
         return lines
 
     def difference(self) -> tuple[int, int]:
-        """By how much the debits and credits of opening balance plus lines exceed those of the closing balance. After
-        the last page this is (0, 0), unless the books are wrong or transfers were imported into the period meanwhile.
+        """Return by how much the opening balance plus the lines exceeds the closing balance, as (debits, credits).
+
+        After the last page this is (0, 0), unless the ledger is wrong or transfers were imported into the period
+        meanwhile.
         """
         debits = self.opening.debits_posted + self.debits - self.closing.debits_posted
         credits_ = self.opening.credits_posted + self.credits - self.closing.credits_posted
@@ -138,7 +146,7 @@ def _balances(sheet: BalanceSheet, time: int) -> BalanceRecord:
 
 
 class Statement(StatementState):
-    """One statement, to be read once."""
+    """Reads one account statement with blocking calls. Its pages can be iterated only once."""
 
     def __init__(self, source: StatementSource, account: AccountRecord, period: Period) -> None:
         closing: BalanceRecord | None
@@ -156,7 +164,7 @@ class Statement(StatementState):
         self._source = source
 
     def pages(self) -> Iterator[list[StatementLine]]:
-        """The lines, oldest first. Each page is requested when the one before is done."""
+        """Yield the statement's lines in pages, oldest first. Each page is fetched only when it is needed."""
         while query := self._query:
             if isinstance(query, ValueQuery):
                 assert isinstance(self._source, Client)
@@ -168,7 +176,7 @@ class Statement(StatementState):
 
 
 class AsyncStatement(StatementState):
-    """The same for asyncio. Make one with `open`."""
+    """Reads one account statement with an AsyncClient. Create it with `AsyncStatement.open`."""
 
     _client: AsyncClient
 
@@ -189,7 +197,7 @@ class AsyncStatement(StatementState):
         return found
 
     async def pages(self) -> AsyncIterator[list[StatementLine]]:
-        """As `Statement.pages`."""
+        """Yield the statement's lines in pages, oldest first. Each page is fetched only when it is needed."""
         client = self._client
         while query := self._query:
             page = client.value_transfers(query) if isinstance(query, ValueQuery) else client.account_transfers(query)
@@ -197,7 +205,7 @@ class AsyncStatement(StatementState):
                 yield lines
 
     def check_total(self) -> None:
-        """After the last page. Raises QueryError if the lines do not lead to the closing balance."""
+        """Raise QueryError if the lines do not add up to the closing balance. Call this after the last page."""
         if self.difference() != (0, 0):
             raise QueryError(
                 f"the statement of {self.account.id} does not add up: ask again, then run `raftpay check --deep`"

@@ -1,6 +1,7 @@
-"""The decimals of units, for programs that keep a client for long. ISO 4217 currencies cost no request.
+"""Caches that speed up rendering records as JSON in long-running programs such as the gateway and the relay.
 
-Events as JSON, encoded once for all readers in a process.
+One cache holds the number of decimals of custom units; ISO 4217 currencies need no request at all. The other holds the
+JSON of recent events, so that each event is encoded once for all readers in a process.
 """
 
 import time
@@ -19,14 +20,14 @@ AnyRecord = AccountRecord | TransferRecord | TransactionRecord | Change
 Record = TypeVar("Record", bound=AnyRecord)
 View = TypeVar("View")
 
-# A unit may get its decimals while it is in use, and lose them in a restore.
+# Cached decimals expire quickly, because a unit can get its decimals at any time, or lose them in a restore.
 _AGE_S_MAX: Final = 1.0
-# When the oldest answer was asked for, and the decimals of the units that were wanted since.
+# For each client, this holds the time of the oldest cached reply, and the decimals of the units needed since.
 _known: Final[WeakKeyDictionary[AsyncClient, tuple[float, Units]]] = WeakKeyDictionary()
 
 
 async def units_for(client: AsyncClient, currencies: Iterable[str]) -> Units:
-    """Raises ClientError."""
+    """Return the decimals of these currencies, asking the cluster only if they are not cached. Raises ClientError."""
     own = {currency for currency in currencies if currency and currency not in FIXED}
     if not own:
         return NO_UNITS
@@ -41,7 +42,7 @@ async def units_for(client: AsyncClient, currencies: Iterable[str]) -> Units:
 
 
 async def views_of(client: AsyncClient, view: Callable[[Record, Units], View], records: Sequence[Record]) -> list[View]:
-    """view: the `of` of a class in views.py. Raises ClientError."""
+    """Convert records to JSON views with `view`, such as `TransferView.of`. Raises ClientError."""
     units = await units_for(client, _currencies(records))
     return [view(record, units) for record in records]
 
@@ -57,20 +58,23 @@ def _currencies(records: Sequence[AnyRecord]) -> set[str]:
     return found
 
 
-# Of JSON, in each of two generations.
+# The event cache has an old and a new generation, and each holds up to this many bytes of JSON.
 KEPT_BYTES_MAX: Final = 4 * 1024 * 1024
 _encode: Final = msgspec.json.Encoder().encode
 
 
 class ChangeEncoder:
-    """Remembers the latest events. It reuses only an equal one, so no reader gets what another token was shown."""
+    """Encodes change feed events as JSON, and caches the most recent ones.
+
+    A cached encoding is reused only for an equal event, so no reader gets details that only another token may see.
+    """
 
     def __init__(self) -> None:
         self._new: dict[str, tuple[Change, Units, bytes]] = {}
         self._old, self._size_bytes = self._new.copy(), 0
 
     async def encode(self, client: AsyncClient, changes: Sequence[Change]) -> list[bytes]:
-        """The ChangeView of each. client: which has read them. Raises ClientError."""
+        """Return each change as the JSON of a ChangeView. `client` looks up the decimals. Raises ClientError."""
         return await views_of(client, self._body, changes)
 
     def _body(self, change: Change, units: Units) -> bytes:

@@ -1,4 +1,4 @@
-"""The ledger's records as JSON: what the API returns, and what the relay sends."""
+"""The JSON form of the ledger's records, which the HTTP API returns and the relay sends."""
 
 from datetime import date
 from functools import lru_cache
@@ -109,7 +109,8 @@ class AccountView(Struct, gc=False):
 class TransferView(Struct, gc=False):
     """A transfer, hold, post, adjustment, void or reversal; `flags` says which.
 
-    `captured`, `remaining`, `expires_at` and `refunded` are told by lookups and the list of open holds, not by events.
+    `captured`, `remaining`, `expires_at` and `refunded` appear in lookups and in the list of open holds, but not in
+    events.
     """
 
     id: str
@@ -170,7 +171,7 @@ class TransferView(Struct, gc=False):
 
 
 class TransactionView(Struct, gc=False):
-    """A token that is limited to some accounts sees only their legs and balances."""
+    """A transaction with its legs. A token that is limited to some accounts sees only their legs and balances."""
 
     id: str
     legs: list[TransferView]
@@ -198,7 +199,7 @@ class TransactionView(Struct, gc=False):
 
 
 class ChangeView(Struct, omit_defaults=True, gc=False):
-    """One event. It is the same through every gateway, and never changes."""
+    """One event of the change feed. It is the same through every gateway, and never changes."""
 
     sequence: Annotated[int, Meta(description="1 for the ledger's first event.")]
     cursor: Annotated[str, Meta(description="Pass it as `after` to continue with the next event.")]
@@ -223,7 +224,7 @@ class ChangeView(Struct, omit_defaults=True, gc=False):
         record = change.transfer or change.account
         currency = record.currency if record else ""
         balances = {account: BalanceView.of(after, currency, units) for account, after in change.balances.items()}
-        # Its accounts may have different currencies.
+        # A transaction's view has its own balances, because its accounts may have different currencies.
         transaction = TransactionView.of(change.transaction, units) if change.transaction else None
         return cls(
             change.sequence,
