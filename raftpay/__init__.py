@@ -1,7 +1,8 @@
 """raftpay: a payments ledger kept identical on three or five nodes by Raft.
 
-The public names for programs. They are loaded on first use, so that `import raftpay` stays light.
-PYTEST_DONT_REWRITE: otherwise pytest warns if a program imports this package before it loads the plugin.
+This module exports the public API. Each name is imported on first use, so that `import raftpay` stays fast.
+
+The marker PYTEST_DONT_REWRITE stops pytest from warning when a program imports this package before the plugin loads.
 """
 
 from importlib import import_module

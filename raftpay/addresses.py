@@ -1,9 +1,9 @@
-"""Addresses as text: "host:port". Resolving names and opening sockets is up to raftpay/wire/sockets.py."""
+"""Parses "host:port" addresses without touching the network. raftpay/wire/sockets.py resolves and connects to them."""
 
 import ipaddress
 from typing import Final
 
-# The longest name in DNS.
+# DNS allows names of at most this length.
 _HOST_LENGTH_MAX: Final = 253
 
 
@@ -22,7 +22,7 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine can reach the host, judged by its text alone, without a name server."""
+    """Return whether the host is a loopback address or "localhost". This does no DNS lookup."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:

@@ -1,4 +1,4 @@
-"""Replaces a file whole or not at all. For files outside a data directory, which has storage/."""
+"""Replaces a file atomically. This is for files outside a node's data directory, which raftpay.storage manages."""
 
 import os
 from collections.abc import Iterator
@@ -9,7 +9,10 @@ from typing import BinaryIO
 
 @contextmanager
 def replace_atomically(path: Path, *, mode: int = 0o666) -> Iterator[BinaryIO]:
-    """Yields a draft, which takes the path if the body succeeds. Several may write at once. Raises OSError."""
+    """Yield a temporary file that replaces `path` if the block succeeds. Concurrent writers are safe.
+
+    Raises OSError if the file cannot be written.
+    """
     draft = path.with_name(f".raftpay-{os.urandom(8).hex()}.part")
     try:
         with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:

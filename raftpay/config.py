@@ -1,8 +1,7 @@
-"""The configuration of a cluster: one TOML file, the same on every node, read strictly.
+"""Reads and strictly validates the cluster file: one TOML file that is the same on every node.
 
-Every key has its type, range and default here and nowhere else; `cluster.example.toml` explains them to people, and a
-test keeps the two in step. The values are plain data that `node` passes on. This module opens no socket and touches no
-data directory. Used by the command line, `node` and tests.
+The type, range and default of every key are defined here and nowhere else. `cluster.example.toml` explains them to
+people, and a test keeps the two in step. This module opens no socket and touches no data directory.
 """
 
 import dataclasses
@@ -21,12 +20,12 @@ from raftpay.errors import ConfigError
 KIB: Final = 1024
 MIB: Final = 1024 * 1024
 CLUSTER_SIZES: Final = (3, 5)
-# The file may have this many nodes while some are being replaced.
+# While nodes are being replaced, the file may list from NODES_MIN to NODES_MAX nodes.
 NODES_MIN: Final = 3
 NODES_MAX: Final = 7
-# What a command adds to a single request: version, time, array headers (actually under 64 bytes).
+# A log entry adds at most this much to a request, for its version, time and array headers (really under 64 bytes).
 COMMAND_OVERHEAD_BYTES_MAX: Final = 1 * KIB
-# Space in a command for small requests beside the longest one: a few hundred payments.
+# A log entry has this much room for small requests next to the largest one, enough for a few hundred payments.
 SMALL_REQUESTS_BYTES_MAX: Final = 64 * KIB
 
 _NAME: Final = re.compile(r"[a-z0-9-]{1,32}")
@@ -63,37 +62,35 @@ _Section = TypeVar(
 )
 
 
-def _setting(default: float, low: float, high: float) -> Any:  # Any: dataclasses.field() is typed as its default
-    """A number with an inclusive range. An int default makes the key an int, a float default a number."""
+def _setting(default: float, low: float, high: float) -> Any:  # Any: it stands in for its default's type.
+    """Declare a numeric key with an inclusive range. If the default is an int, the key must be an int too."""
     return dataclasses.field(default=default, metadata={"low": low, "high": high})
 
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """One node. peer and client are "host:port", as others dial them; data is an absolute path.
-
-    joins: the node is added to a running cluster and takes no part in founding one.
-    peer_listen, client_listen: where the node itself listens, if not at peer and client; otherwise "".
-    zone: where it stands, such as a data centre; "" if that does not matter.
-    metrics: where it listens for HTTP requests for its metrics and health; "" for nowhere.
-    spare: it has no vote after a bootstrap or a restore. From then on the log says which nodes are spares.
-    """
+    """One [nodes.NAME] section. Others connect to `peer` and `client` ("host:port"), and `data` is an absolute path."""
 
     name: str
     peer: str
     client: str
     data: Path
+    # True if the node is added to a running cluster, and so takes no part in bootstrapping one.
     joins: bool = False
+    # The node listens on these two addresses if they are set, instead of on `peer` and `client`.
     peer_listen: str = ""
     client_listen: str = ""
+    # The zone is the node's location, such as a data centre, or "" if that does not matter.
     zone: str = ""
+    # The node serves metrics and health checks over HTTP at this address, unless it is "".
     metrics: str = ""
+    # A spare has no vote after a bootstrap or a restore. From then on the log says which nodes are spares.
     spare: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class TlsConfig:
-    """folder: the certificates, an absolute path. client: the client whose certificate the commands use."""
+    """The [tls] section: the absolute path of the certificates, and the client name that the commands use."""
 
     folder: Path
     client: str
@@ -102,31 +99,29 @@ class TlsConfig:
         return self.folder / f"node-{name}.crt"
 
     def of_client(self) -> Path:
-        """The client's certificate, or the node's on a host that does not have it."""
+        """Return the path of the client's certificate, or of a node's on a host that has no client certificate."""
         own = self.folder / f"client-{self.client}.crt"
         return own if own.exists() else next(iter(sorted(self.folder.glob("node-*.crt"))), own)
 
 
 @dataclass(frozen=True, slots=True)
 class BackupConfig:
-    """target: the URL to which the cluster is backed up continuously. key: the key file that writes; None for none.
-
-    keep_days: remove what is older; None: keep everything.
-    lease_s: stop acknowledging if the target has not answered for so long, or lacks what was acknowledged so long ago,
-        because another cluster may have taken over; None: never.
-    interval_s: between two parts of the log.
-    """
+    """The [backup] section: the URL that the cluster is continuously backed up to, and the key file, if any."""
 
     target: str
     key: Path | None = None
+    # Older backups are removed. None keeps everything.
     keep_days: int | None = None
+    # The leader stops acknowledging writes if the target has not answered for this long, or lacks writes acknowledged
+    # this long ago, because another cluster may have taken over. None disables this.
     lease_s: float | None = dataclasses.field(default=None, metadata={"low": 2.0, "high": 3600.0})
+    # New log entries are uploaded at this interval.
     interval_s: float = dataclasses.field(default=0.5, metadata={"low": 0.02, "high": 2.0})
 
 
 @dataclass(frozen=True, slots=True)
 class StandbyConfig:
-    """source: the URL of the backup that these books follow. key: the key file that reads it; None for none."""
+    """The [standby] section: the URL of the backup that this cluster follows, and the key file to read it, if any."""
 
     source: str
     key: Path | None = None
@@ -134,7 +129,7 @@ class StandbyConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftConfig:
-    """Times and sizes of the consensus engine. raftpay.raft.options explains how they are used."""
+    """The [raft] section: timeouts and sizes for Raft. raftpay.raft.options explains how they are used."""
 
     election_timeout_min_s: float = _setting(0.3, 0.02, 60.0)
     election_timeout_max_s: float = _setting(0.6, 0.03, 120.0)
@@ -142,20 +137,20 @@ class RaftConfig:
     election_round_trips_min: float = _setting(10.0, 0.0, 100.0)
     append_bytes_max: int = _setting(1 * MIB, 4 * KIB, 64 * MIB)
     window_bytes_max: int = _setting(16 * MIB, 64 * KIB, 1024 * MIB)
-    # When the node is stopped: how long a leader waits for another node to take over.
+    # A leader that is being stopped waits this long for another node to take over.
     transfer_timeout_s: float = _setting(2.0, 0.0, 60.0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClocksConfig:
-    """How far the members' clocks are trusted."""
+    """The [clocks] section: how far the clocks of the nodes may be off."""
 
     error_max_s: float = _setting(10.0, 0.1, 3600.0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LimitsConfig:
-    """Limits on what one client, and all clients together, may ask of a node."""
+    """The [limits] section: limits on what one client, and all clients together, may ask of a node."""
 
     connections_max: int = _setting(1000, 1, 100_000)
     requests_in_flight_max: int = _setting(256, 1, 65_536)
@@ -165,13 +160,13 @@ class LimitsConfig:
     queue_requests_max: int = _setting(20_000, 1, 1_000_000)
     queue_bytes_max: int = _setting(128 * MIB, 64 * KIB, 4096 * MIB)
     request_timeout_s: float = _setting(5.0, 0.05, 600.0)
-    # When the node is stopped: how long requests in flight, and then a snapshot, may take.
+    # A node that is being stopped waits this long for requests in flight, and as long again for a snapshot.
     stop_timeout_s: float = _setting(5.0, 0.0, 600.0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommitConfig:
-    """How requests are grouped into log entries."""
+    """The [commit] section: how requests are grouped into log entries."""
 
     commands_in_flight_max: int = _setting(1, 1, 64)
     command_events_max: int = _setting(8190, 1, 8190)
@@ -179,7 +174,7 @@ class CommitConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JournalConfig:
-    """Sizes of the journal on disk and of its recent part in memory."""
+    """The [journal] section: the sizes of the journal's files, its cache in memory, and its reserve of disk space."""
 
     segment_bytes: int = _setting(16 * MIB, 1 * MIB, 1024 * MIB)
     cache_bytes: int = _setting(8 * MIB, 1 * MIB, 4096 * MIB)
@@ -188,7 +183,7 @@ class JournalConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotConfig:
-    """When to take a snapshot and compact the journal, and how fast peers may fetch it."""
+    """The [snapshot] section: when to take a snapshot and compact the journal, and how fast peers may fetch it."""
 
     log_bytes_max: int = _setting(24 * MIB, 64 * KIB, 65_536 * MIB)
     tail_bytes: int = _setting(16 * MIB, 0, 65_536 * MIB)
@@ -197,7 +192,7 @@ class SnapshotConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScrubConfig:
-    """How often and how fast a node rereads its disk. rate_bytes_max: 0 means never."""
+    """The [scrub] section: how often and how fast a node rereads its disk to find damage. A rate of 0 means never."""
 
     interval_s: float = _setting(86_400.0, 0.01, 31_536_000.0)
     rate_bytes_max: int = _setting(4 * MIB, 0, 4096 * MIB)
@@ -205,24 +200,23 @@ class ScrubConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HistoryConfig:
-    """How much memory a node may use to read sealed history and its index."""
+    """The [history] section: how much memory a node may use to cache sealed history and its index."""
 
     cache_bytes_max: int = _setting(32 * MIB, 4 * KIB, 1_048_576 * MIB)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterConfig:
-    """A whole file, checked.
-
-    nodes: by name, in the order of the file. leader_zone: where the leader should be; "" if anywhere.
-    step_aside: a sick leader hands over by itself. replace_after_s: a spare replaces a voter that is silent so long.
-    """
+    """A complete, validated cluster file. `nodes` maps names to nodes, in the order of the file."""
 
     path: Path
     cluster_id: str
     nodes: Mapping[str, NodeConfig]
+    # The leader should be in this zone. "" means anywhere.
     leader_zone: str = ""
+    # If True, an unhealthy leader hands over its leadership by itself.
     step_aside: bool = True
+    # A spare replaces a voter that has been silent for this long.
     replace_after_s: float = _setting(600.0, 2.0, 86_400.0)
     tls: TlsConfig | None = None
     backup: BackupConfig | None = None
@@ -238,17 +232,17 @@ class ClusterConfig:
 
     @property
     def entry_bytes_max(self) -> int:
-        """The longest log entry in bytes: the longest message plus some small requests beside it."""
+        """Return the maximum size of a log entry: the longest message, plus room for some small requests."""
         return self.limits.message_bytes_max + SMALL_REQUESTS_BYTES_MAX + COMMAND_OVERHEAD_BYTES_MAX
 
     @property
     def client_addresses(self) -> list[str]:
-        """Where clients reach the nodes of the file: the argument of `raftpay.Client`."""
+        """Return the addresses at which clients reach the nodes, ready to pass to `raftpay.Client`."""
         return [node.client for node in self.nodes.values()]
 
     @property
     def preferred_leaders(self) -> tuple[str, ...]:
-        """The nodes in the leader's zone; none if it may be anywhere."""
+        """Return the names of the nodes in `leader_zone`, or none if the leader may be anywhere."""
         return tuple(node.name for node in self.nodes.values() if self.leader_zone and node.zone == self.leader_zone)
 
     @property
@@ -257,11 +251,11 @@ class ClusterConfig:
 
     @property
     def certificate(self) -> Path | None:
-        """The certificate that the commands use; None without TLS."""
+        """Return the certificate that the command line uses, or None if the cluster has no TLS."""
         return None if self.tls is None else self.tls.of_client()
 
     def node(self, name: str) -> NodeConfig:
-        """The node with that name. Raises ConfigError listing the names that exist."""
+        """Return the node with this name. Raises ConfigError, which lists the existing names, if there is none."""
         if name not in self.nodes:
             raise ConfigError(
                 f"{self.path}: there is no node {name!r}{_nearest(name, self.nodes)}; "
@@ -288,7 +282,7 @@ def load(path: Path | str) -> ClusterConfig:
 
 
 def parse(text: str, path: Path) -> ClusterConfig:
-    """Check the text of a cluster file. path: named in messages; data folders are relative to its folder."""
+    """Parse and validate the text of a cluster file. `path` is used in messages and to resolve relative paths."""
     try:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -325,10 +319,10 @@ def parse(text: str, path: Path) -> ClusterConfig:
 def render_local(
     *, cluster_id: str, ports: Sequence[tuple[int, int]], metrics_ports: Sequence[int] = (), spares: int = 0
 ) -> str:
-    """The text of a new cluster file for nodes n1, n2 … on this machine, with all other keys at their defaults.
+    """Return the text of a new cluster file for nodes n1, n2 … on this machine, with all other keys at their defaults.
 
-    ports: for each node its peer port and its client port. metrics_ports: one for each node, or none.
-    spares: so many of them, the last ones, are spares. Raises ConfigError if the result would be invalid.
+    `ports` has each node's peer port and client port. `metrics_ports` has one port for each node, or is empty. The last
+    `spares` nodes are spares. Raises ConfigError if the result would be invalid.
     """
     lines = [
         "# Created by `raftpay up`. All other keys have their defaults: cluster.example.toml lists and explains them.",
@@ -351,7 +345,7 @@ def render_local(
 
 
 class _Reader:
-    """Reads typed values from TOML tables and words all complaints alike. `where`: a table's dotted name."""
+    """Reads typed values from TOML tables, with uniform error messages. `where` is always a table's dotted name."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -385,16 +379,16 @@ class _Reader:
         return value
 
     def section(self, kind: type[_Section], name: str, document: Mapping[str, object]) -> _Section:
-        """A section of numbers, all optional."""
+        """Read a section whose keys are all optional numbers into the dataclass `kind`."""
         table = self.table(name, document) if name in document else {}
         fields = {field.name: field for field in dataclasses.fields(kind)}
         self.check_keys(name, table, fields)
         return kind(**{key: self.number(name, fields[key], value) for key, value in table.items()})
 
-    def number(self, where: str, field: "dataclasses.Field[Any]", value: object) -> Any:  # Any: int or float by field
+    def number(self, where: str, field: "dataclasses.Field[Any]", value: object) -> Any:  # Any: int or float.
         whole = isinstance(field.default, int)
         low, high = field.metadata["low"], field.metadata["high"]
-        # A TOML boolean is an int in Python, and nan is in no range.
+        # Booleans are excluded because they are ints in Python. NaN fails the range check.
         if isinstance(value, int if whole else int | float) and not isinstance(value, bool) and low <= value <= high:
             return value if whole else float(value)
         kind = "a whole number" if whole else "a number"
@@ -426,7 +420,7 @@ def _standby(reader: _Reader, document: Mapping[str, object]) -> StandbyConfig:
 
 
 def _place(reader: _Reader, section: str, field: str, table: Mapping[str, object]) -> tuple[str, Path | None]:
-    """Where backups are, and the key file for them."""
+    """Read a backup URL and its optional key file from the [backup] or [standby] section."""
     form, expected = re.compile(r"(file:///|s3://)[^\0]+"), "file:///FOLDER with the whole path, or s3://BUCKET/PREFIX"
     url = reader.text(section, field, table, form=form, expected=expected)
     key = reader.text(section, "key", table, form=_FILE, expected="a file") if "key" in table else None
@@ -464,7 +458,7 @@ def _nodes(reader: _Reader, tables: Mapping[str, object], *, has_tls: bool) -> d
             joins=_flag(reader, where, "joins", table),
             spare=_flag(reader, where, "spare", table),
             zone=_zone(reader, where, "zone", table),
-            # It carries no certificates and no payments, so any host will do.
+            # The metrics port carries no secrets and no payments, so it may use any host even without TLS.
             metrics=_address(reader, where, "metrics", table, has_tls=True) if "metrics" in table else "",
             **{
                 key: _address(reader, where, key, table, has_tls=has_tls)
@@ -504,10 +498,10 @@ def _address(reader: _Reader, where: str, key: str, table: Mapping[str, object],
 
 
 def address_complaint(address: str, *, has_tls: bool, is_dialled: bool = True) -> str:
-    """What is wrong with a node's address; "" if nothing is.
+    """Return what is wrong with a node's address, or "" if it is valid.
 
-    has_tls: the cluster has certificates. is_dialled: others reach the node at this address; otherwise it only listens
-        there.
+    Without TLS only loopback addresses are allowed. `is_dialled` says that others connect to it, so it cannot be
+    0.0.0.0.
     """
     try:
         host, _ = split_address(address)
@@ -524,12 +518,12 @@ def address_complaint(address: str, *, has_tls: bool, is_dialled: bool = True) -
 
 
 def name_complaint(name: str) -> str:
-    """What is wrong with a node's name; "" if nothing is."""
+    """Return what is wrong with a node's name, or "" if it is valid."""
     return "" if _NAME.fullmatch(name) else f"found {_shown(name)}, expected {_NAME_FORM}"
 
 
 def _check_relations(reader: _Reader, config: ClusterConfig) -> None:
-    """Checks the relations between keys."""
+    """Raise ConfigError if keys that are valid by themselves contradict each other."""
     raft, limits = config.raft, config.limits
     zones = {node.zone for node in config.nodes.values()}
     unplaced = [node for node in config.nodes.values() if not node.zone]
@@ -573,7 +567,7 @@ def _listed(names: Iterable[str]) -> str:
 
 
 def _shown(value: object) -> str:
-    """A TOML value in its own spelling, shortened if long."""
+    """Format a value for an error message as it is spelled in TOML, or name its kind if it is a table or an array."""
     if isinstance(value, dict):
         return "a section"
     if isinstance(value, list):

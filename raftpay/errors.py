@@ -1,9 +1,9 @@
-"""The tree of exceptions. Packages raise these and map foreign exceptions to them at their border.
+"""All of raftpay's exceptions. Each package converts the exceptions of outside libraries into these.
 
 RaftpayError
 ├── ConfigError              an unusable TOML file, option or environment variable
 ├── QueryError               an SQL query that cannot be answered
-├── LedgerClosedError         the ledger is read-only until somebody opens it
+├── LedgerClosedError        the ledger is read-only until somebody opens it
 ├── LocalClusterError        the local cluster: a node process died, none runs, or another supervisor has it
 ├── StorageError             the disk, or the data on it
 │   ├── DataDirectoryError   the directory belongs to another node or cluster, or is in use
@@ -27,7 +27,7 @@ RaftpayError
 └── ClientError              what a caller of the client library sees
     ├── NotCommitted         no attempt of this client took effect: safe to send again
     ├── OutcomeUnknown       it may have happened: send the same request again, with the same ids
-    └── Rejected             the same, but sending it again will not help
+    └── Rejected             nothing took effect, and sending it again will not help
         ├── BooksRestored    the ledger was restored since this client began: payments may be missing
         └── CursorLost       a cursor from before a restore, or from another ledger
 """
@@ -38,15 +38,15 @@ class RaftpayError(Exception):
 
 
 class ConfigError(RaftpayError):
-    """An unusable configuration. The message names the key, what was found and what was expected."""
+    """The configuration cannot be used. The message names the key, what was found and what was expected."""
 
 
 class QueryError(RaftpayError):
-    """An SQL query that cannot be answered, or that does more than read. Nothing was read or changed."""
+    """An SQL query cannot be answered, or tries to do more than read. Nothing was read or changed."""
 
 
 class LocalClusterError(RaftpayError):
-    """A node process of the local cluster died or did not start, no cluster runs there, or one runs already."""
+    """A node of the local cluster died or did not start, or the cluster is not running, or is already running."""
 
 
 class LedgerClosedError(RaftpayError):
@@ -54,7 +54,7 @@ class LedgerClosedError(RaftpayError):
 
 
 class StorageError(RaftpayError):
-    """The disk refused, or the data on it is wrong. The node stops acknowledging at once."""
+    """A disk operation failed, or the data on disk is wrong. The node stops acknowledging writes at once."""
 
 
 class DataDirectoryError(StorageError):
@@ -70,7 +70,7 @@ class UnreadableError(CorruptionError):
 
 
 class DamagedFileError(CorruptionError):
-    """A file of the data directory is damaged or missing. name: as its owner calls it."""
+    """A file in the data directory is damaged or missing. `name` identifies the file."""
 
     def __init__(self, name: str, message: str) -> None:
         super().__init__(message)
@@ -78,7 +78,7 @@ class DamagedFileError(CorruptionError):
 
 
 class DivergedLedgerError(CorruptionError):
-    """This node's ledger has diverged from the majority. It stops, and its data directory is no longer trusted."""
+    """This node's ledger differs from the majority's. The node stops, and its data directory is no longer trusted."""
 
 
 class FormatVersionError(StorageError):
@@ -90,7 +90,7 @@ class DiskFullError(StorageError):
 
 
 class WireError(RaftpayError):
-    """Bytes from the network that violate the protocol. Their connection is closed."""
+    """Bytes from the network violate the protocol. The connection that sent them is closed."""
 
 
 class FrameError(WireError):
@@ -98,7 +98,7 @@ class FrameError(WireError):
 
 
 class ProtocolError(WireError):
-    """A message with unexpected content."""
+    """A message is well framed, but its content is invalid or unexpected."""
 
 
 class TlsError(WireError, ConnectionError):
@@ -106,7 +106,7 @@ class TlsError(WireError, ConnectionError):
 
 
 class TooLargeError(ProtocolError):
-    """A request with more in it than a node takes at once."""
+    """A request is larger, or has more events, than a node accepts at once."""
 
 
 class RaftError(RaftpayError):
@@ -114,10 +114,7 @@ class RaftError(RaftpayError):
 
 
 class NotLeaderError(RaftError):
-    """This node does not lead. Nothing was written.
-
-    leader: the name of the leader, as far as this node knows, or None.
-    """
+    """This node is not the leader, so nothing was written. `leader` is the leader's name, or None if unknown."""
 
     def __init__(self, leader: str | None) -> None:
         super().__init__("no leader is known" if leader is None else f"{leader} leads")
@@ -129,9 +126,9 @@ class LeadershipLostError(RaftError):
 
 
 class MembershipError(RaftError):
-    """The members cannot be changed like that, or not now. Nothing was written; the message says what to do.
+    """A membership change is impossible, or not possible now. Nothing was written; the message says what to do.
 
-    is_passing: the same change may be possible a moment later.
+    `is_passing` is True if the same change may succeed a moment later.
     """
 
     def __init__(self, message: str, *, is_passing: bool = False) -> None:
@@ -140,7 +137,7 @@ class MembershipError(RaftError):
 
 
 class ClockError(RaftError):
-    """The members' clocks allow no time for a command. Nothing was written; the message says what to do."""
+    """The nodes' clocks are too unreliable to timestamp a write. Nothing was written; the message says what to do."""
 
 
 class EngineStoppedError(RaftError):
@@ -148,7 +145,7 @@ class EngineStoppedError(RaftError):
 
 
 class EntryFailedError(EngineStoppedError):
-    """Applying a committed entry raised an exception, which is a bug. cause: its type and its place in the code."""
+    """Applying a committed entry raised an exception, which is a bug. `cause` names its type and source line."""
 
     def __init__(self, index: int, payload: bytes, error: Exception) -> None:
         self.index, self.payload, self.cause = index, payload, type(error).__name__

@@ -1,7 +1,8 @@
-"""The indicators of a node, each declared once: a field of `Sample` or `PeerSample`, with its unit and meaning.
+"""Declares a node's health indicators. Each is a field of `Sample` or `PeerSample`, with its unit and meaning.
 
-server/sampler.py measures them every second, health/ judges them, and /metrics and the bug report follow the tables at
-the end. Samples are stored and sent as arrays: append new fields with a default, and never reorder or remove one.
+server/sampler.py measures them every second, and raftpay.health evaluates them. /metrics and the bug report are
+generated from the tables at the end. Samples are stored and sent as arrays: append new fields with a default, and never
+reorder or remove one.
 """
 
 from typing import Annotated, Final, NamedTuple, get_args, get_type_hints
@@ -12,14 +13,15 @@ SAMPLES_MAX: Final = 15 * 60
 
 
 class IndicatorInfo(NamedTuple):
-    """unit: "seconds", "bytes", "ratio", "flag", "number" (a level), or "count" (events within the sample's span)."""
+    """The unit and description of an indicator."""
 
+    # The unit is "seconds", "bytes", "ratio", "flag", "number" (a level), or "count" (events within one sample).
     unit: str
     meaning: str
 
 
 class PeerSample(Struct, array_like=True, frozen=True, kw_only=True, gc=False):
-    """The link to another member. Times are None if nothing was measured."""
+    """One second of measurements of the link to another member. Times are None if nothing was measured."""
 
     is_connected: Annotated[bool, IndicatorInfo("flag", "Whether the connection to the peer is open")] = False
     replies: Annotated[int, IndicatorInfo("count", "Round trips measured")] = 0
@@ -36,13 +38,11 @@ class PeerSample(Struct, array_like=True, frozen=True, kw_only=True, gc=False):
 
 
 class Sample(Struct, array_like=True, frozen=True, kw_only=True, gc=False):
-    """About one second of one node. None: nothing was measured, or the system does not tell.
+    """About one second of measurements of one node. A value is None if it was not or cannot be measured."""
 
-    time_s: its end, in seconds since the epoch. It follows the monotonic clock from the node's start on.
-    span_s: its length, which is longer than a second if the node was held up.
-    """
-
+    # The sample ends at this time, in seconds since the epoch. After the node's start it follows the monotonic clock.
     time_s: float
+    # The sample covers this many seconds, which is more than one if the node was stalled.
     span_s: float = 1.0
     uptime_s: Annotated[float, IndicatorInfo("seconds", "Time since the node started")] = 0.0
     is_leader: Annotated[bool, IndicatorInfo("flag", "Whether this node leads")] = False
@@ -96,12 +96,11 @@ class Sample(Struct, array_like=True, frozen=True, kw_only=True, gc=False):
 
 
 class Samples(Struct, frozen=True):
-    """samples: the oldest first, with gaps where the node was down. now_s: the present, on the scale of their times.
+    """A node's recent samples, oldest first, with gaps where the node was down."""
 
-    machine: equal for nodes that run on one kernel; "" if unknown.
-    """
-
+    # This is the current time on the clock that the samples use.
     now_s: float
+    # This id is the same for nodes that run on one kernel, or "" if unknown.
     machine: str
     samples: list[Sample]
 

@@ -19,23 +19,23 @@ _BOOT_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 class LeaseClock:
-    """The time since boot plus every forward step of the wall clock. It never goes back."""
+    """A clock that counts the time since boot plus every forward step of the wall clock. It never goes back."""
 
     def __init__(self, boot_ns: Callable[[], int], wall_ns: Callable[[], int]) -> None:
         self._boot_ns, self._wall_ns = boot_ns, wall_ns
-        # How far the wall clock was ahead of the boot clock after its last step.
+        # This is how far the wall clock was ahead of the boot clock after the wall clock's last step.
         self._offset_ns = wall_ns() - boot_ns()
         self._steps_ns = 0
 
     def now_s(self) -> float:
-        # In this order, a delay between the two readings cannot look like a forward step.
+        # Read the wall clock first, so that a delay between the two readings cannot look like a forward step.
         wall_ns, boot_ns = self._wall_ns(), self._boot_ns()
         step_ns = wall_ns - boot_ns - self._offset_ns
         if step_ns > _STEP_NS_MIN:
             self._offset_ns += step_ns
             self._steps_ns += step_ns
         elif step_ns < -_STEP_NS_MIN:
-            # A second reading tells such a delay from a wall clock that was set back.
+            # Read the wall clock again, to tell a clock that was set back from a delay between the two readings.
             self._offset_ns = min(self._offset_ns, self._wall_ns() - boot_ns)
         return (boot_ns + self._steps_ns) / 1e9
 

@@ -1,8 +1,7 @@
-"""Logging of a node: one line per event on stderr, `time level package message key=value …` or a JSON object, on top
-of the standard logging.
+"""A node's logging, built on the standard library: one line per event on stderr, as `key=value` text or as JSON.
 
-Modules log with `logging.getLogger("raftpay.<package>")`; `log_line` adds fields by keyword. Only `node.run` sets this
-up, so that a program that uses raftpay as a library keeps its own logging.
+Modules log with `logging.getLogger("raftpay.<package>")`, and `log_line` adds fields by keyword. Only server/process.py
+installs the handler, so a program that uses raftpay as a library keeps its own logging.
 """
 
 import json
@@ -16,11 +15,11 @@ import time
 from typing import Final
 
 _FIELDS: Final = "raftpay_fields"
-# A placeholder of a message, with its key if it is written as key=%s.
+# This matches a %-placeholder in a log message, and captures its key if it is written as key=%s.
 _PLACEHOLDER: Final = re.compile(r"(?:(\w+)=)?%[-+.\d]*[a-z]")
-# Lines that may wait for a slow reader; further ones are dropped and counted.
+# At most this many lines wait for a slow reader of stderr. Further lines are dropped and counted.
 LINES_WAITING_MAX: Final = 10_000
-# How long a process that ends waits for its last lines to be written.
+# An exiting process waits this long for its last log lines to be written.
 FLUSH_TIMEOUT_S: Final = 2.0
 
 
@@ -31,7 +30,7 @@ def log_line(logger: logging.Logger, level: int, message: str, **fields: object)
 
 
 class LineFormatter(logging.Formatter):
-    """Always one line: `2026-01-02T03:04:05.678Z INFO node listening client=127.0.0.1:7201`."""
+    """Formats a record as one line, like `2026-01-02T03:04:05.678Z INFO node listening client=127.0.0.1:7201`."""
 
     def format(self, record: logging.LogRecord) -> str:
         package = record.name.removeprefix("raftpay.")
@@ -44,7 +43,7 @@ class LineFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """One object a line: time, level, logger, message, and the fields, also those written into the message."""
+    """Formats a record as a JSON object with its time, level, logger, message and fields, including key=%s ones."""
 
     def format(self, record: logging.LogRecord) -> str:
         line: dict[str, object] = {
@@ -71,17 +70,17 @@ def _shown(value: object) -> str:
 
 
 class BackgroundHandler(logging.Handler):
-    """Writes lines to a descriptor from a thread, so that a full pipe or disk never holds up the one who logs.
+    """Writes log lines to a file descriptor from a thread, so that a full pipe or disk never blocks the caller.
 
-    Lines that cannot be written are lost; the log says how many once it works again.
+    Lines that cannot be written are lost. Once writing works again, the log says how many.
     """
 
     def __init__(self, fd: int) -> None:
         super().__init__()
         self._fd = fd
-        # An event is set once everything before it has been written; None ends the thread.
+        # The thread writes bytes, sets an Event when it reaches one, and exits at None.
         self._lines: queue.SimpleQueue[bytes | threading.Event | None] = queue.SimpleQueue()
-        # Each only grows, and is written by one thread at a time: not queued, not written, reported.
+        # These count lines that were not queued, not written, and reported as lost. Each has one writer at a time.
         self._dropped = self._failed = self._reported = 0
         self._is_mid_line = False
         threading.Thread(target=self._run, name="raftpay log", daemon=True).start()
@@ -92,11 +91,11 @@ class BackgroundHandler(logging.Handler):
             return
         try:
             self._lines.put(self._encoded(record))
-        except (TypeError, ValueError):  # The arguments do not fit the message.
+        except (TypeError, ValueError):  # The record's arguments do not match its format string.
             self._dropped += 1
 
     def wait_written(self, timeout_s: float = FLUSH_TIMEOUT_S) -> bool:
-        """Wait for the lines logged so far. False if the reader does not take them in time."""
+        """Wait until the lines logged so far have been written. Return False on timeout."""
         written = threading.Event()
         self._lines.put(written)
         return written.wait(timeout_s)
@@ -120,7 +119,7 @@ class BackgroundHandler(logging.Handler):
                     self._reported += lost
 
     def _try_write(self, line: bytes) -> bool:
-        """Not through sys.stderr: a thread that is stuck there holds its lock."""
+        """Write a line and return whether that worked. This avoids sys.stderr, whose lock a stuck thread would hold."""
         rest = b"\n" + line if self._is_mid_line else line
         while rest:
             try:

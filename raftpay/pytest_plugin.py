@@ -37,7 +37,7 @@ def raftpay_client(raftpay_cluster: "LocalCluster") -> Iterator["Client"]:
 
 
 def _run_cluster(folder: Path) -> Iterator["LocalCluster"]:
-    # Not a skip: a test suite would stay green without having run.
+    # Fail rather than skip, because a skipped test suite would stay green without having run.
     if find_spec("pysyncobj") is None:
         pytest.fail(
             "this fixture runs raftpay nodes, but only the client is installed. Install raftpay with the server extra: "

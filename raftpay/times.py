@@ -1,7 +1,7 @@
-"""Reads the times that people type, for every command and for SQL. A text means one instant, or is refused.
+"""Parses the dates and times that people type in commands and SQL, and formats timestamps. Ambiguous input is refused.
 
-`datetime.fromisoformat` alone will not do: it takes any character between date and time, so that 2026-01-31+08:00 is
-eight in the morning; it reads 12.5 as half a second after noon; and it drops nanoseconds.
+`datetime.fromisoformat` is not enough. It accepts any character between date and time, so that 2026-01-31+08:00 is
+eight in the morning. It also reads 12.5 as half a second after noon, and drops nanoseconds.
 """
 
 import re
@@ -19,7 +19,7 @@ _FORM: Final = re.compile(
     re.ASCII,
 )
 _MONTHS: Final = "january february march april may june july august september october november december".split()  # noqa: SIM905 - one line
-# Other ways to write a date. With slashes or dashes, the day or the month may come first.
+# These match dates that are not in ISO 8601. With slashes or dashes, either the day or the month may come first.
 _DATES: Final = tuple(
     re.compile(rf"{form}(?=$|[ ,Tt])", re.ASCII)
     for form in (
@@ -34,21 +34,22 @@ _EXAMPLES: Final = "2026-01-31, 2026-01-31T12:00:00 (UTC), 2026-01-31T12:00:00+0
 
 
 class TimeRange(NamedTuple):
-    """Nanoseconds since the epoch. A date lasts from `start` to before `end`; an instant has both equal."""
+    """A parsed time in nanoseconds since the epoch. A date lasts from `start` to before `end`; an instant has both
+    equal."""
 
     start: int
     end: int
 
 
 def timestamp_of(time_ns: int) -> str:
-    """RFC 3339 in UTC, with nanoseconds."""
-    # Formatting a datetime would take most of the time of a page of history, whose rows lie days apart.
+    """Format a time as RFC 3339 in UTC, with nanoseconds."""
+    # This avoids datetime's formatting, which would take most of the time of rendering a page of history.
     minute, rest = time_ns // 60_000_000_000, str(time_ns % 60_000_000_000 + 10**11)
     return f"{_day(minute // 1440)}{_MINUTES[minute % 1440]}{rest[1:3]}.{rest[3:]}Z"
 
 
 def utc_text(time_ns: int, between: str = " ", digits: int = 0) -> str:
-    """2026-01-31 12:00:00 in UTC, with so many digits of the second, and no zone."""
+    """Format a time in UTC like "2026-01-31 12:00:00", with `digits` fractional digits and no zone."""
     return timestamp_of(time_ns)[: -10 + digits if digits else -11].replace("T", between)
 
 
@@ -58,7 +59,7 @@ def _day(number: int) -> str:
 
 
 def parse_time(text: str) -> TimeRange:
-    """Reads a date, as in ISO 8601 or like 31.01.2026, with or without a time of day and a zone. The default is UTC.
+    """Parse a date, in ISO 8601 or a form like 31.01.2026, with an optional time of day and zone (default UTC).
 
     Raises ValueError, with a message for the person who typed it.
     """
@@ -79,7 +80,7 @@ def parse_time(text: str) -> TimeRange:
 
 
 def zone_of(text: str) -> tzinfo:
-    """The zone in which `parse_time` has read the text."""
+    """Return the time zone that `parse_time` uses for this text."""
     found = _FORM.fullmatch(_as_iso(text.strip()))
     return _zone(found) if found else UTC
 
@@ -96,7 +97,7 @@ def with_offset(text: str, minutes: int) -> str:
 
 
 def _as_iso(text: str) -> str:
-    """The text with its date as in ISO 8601, if it starts with one in another form. Raises ValueError."""
+    """Rewrite a date at the start of the text into ISO 8601. Raises ValueError if day and month are ambiguous."""
     found = next(filter(None, (form.match(text) for form in _DATES)), None)
     if found is None:
         return text
@@ -135,7 +136,7 @@ def _instant(at: datetime) -> int:
 
 
 def _midnight(day: date, zone: tzinfo) -> int:
-    """The first instant of the day, also where the clocks change at midnight."""
+    """Return the first instant of the day, even if daylight saving time changes at midnight."""
     return _nanoseconds(datetime.combine(day, time(), zone))
 
 

@@ -1,4 +1,4 @@
-"""Zstandard, which Python has itself from 3.14 on."""
+"""Provides Zstandard compression: from the standard library on Python 3.14 and later, otherwise from its backport."""
 
 import sys
 
