@@ -164,7 +164,7 @@ def check_call(line: str, *, is_whole: bool) -> None:
     while True:
         command = context.command
         if isinstance(command, DefaultCommandGroup) and words and words[0] not in command.commands:
-            words.insert(0, command.usual)
+            words.insert(0, command.default_command)
         try:
             given, words, _ = command.make_parser(context).parse_args(words)
         except click.BadOptionUsage as error:

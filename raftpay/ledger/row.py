@@ -181,7 +181,7 @@ class RowColumns:
     # at(offset, row): the Movement at an offset, with this row number. Generated like the methods of a dataclass,
     # because a loop over the columns takes twice as long, and every lookup pays for it.
     at: ClassVar[Callable[["RowColumns", int, int], LedgerRow]] = eval(  # noqa: S307  (only names from the table)
-        f"lambda self, offset, row: Movement(row, {', '.join(f'self.{column.plural}[offset]' for column in COLUMNS)})"
+        f"lambda self, offset, row: LedgerRow(row, {', '.join(f'self.{column.plural}[offset]' for column in COLUMNS)})"
     )
 
     def extend(self, movements: Sequence[LedgerRow]) -> None:

@@ -142,7 +142,7 @@ def test_where_another_clusters_node_has_a_members_port_nothing_is_sent_to_it() 
 
 def test_where_two_ledgers_have_one_name_only_one_that_leads_alone_is_sent_anything() -> None:
     leads = {"is_ready": True, "has_quorum": True}
-    nodes = [OneNode("n1", bootstrap_id=7, **leads), OneNode("n2", bootstrap_id=0), OneNode("n3", bootstrap_id=8)]
+    nodes = [OneNode("n1", founding_id=7, **leads), OneNode("n2", founding_id=0), OneNode("n3", founding_id=8)]
     with listening(*nodes) as addresses:
         assert reachable_addresses(addresses, cluster_id="test") == [addresses["n1"], addresses["n2"]]
 

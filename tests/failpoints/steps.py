@@ -21,7 +21,7 @@ ACTS: Final = {
     "Replica.__init__": "start",
     "Replica.join": "start",
     "SnapshotStore.write": "snapshot",
-    "Snapshots._adopt": "snapshot",
+    "Snapshotter._adopt": "snapshot",
     "Journal.compact_to": "compaction",
     "RealDisk._discard": "discard",
     "Archive.seal": "sealing",
@@ -31,7 +31,7 @@ ACTS: Final = {
     "write_chunk": "fetch",
     "SnapshotStore.receive": "install",
     "SnapshotStore.receive_file": "install",
-    "Fetching._install": "install",
+    "SnapshotFetcher._install": "install",
     "Journal.reset": "reset",
     "FolderStore.put_new": "shipping",
 }

@@ -101,7 +101,7 @@ REPORTED = [
     ("ledger_closed", 3, lambda s: s.says(ALL, epoch=EpochInfo(is_open=False, is_ended=True))),
     ("ledger_unopened", 0, lambda s: s.says(ALL, epoch=CLOSED)),
     ("writes_not_admitted", 0, lambda s: s.says(ALL, epoch=EpochInfo(2, is_admitted=False))),
-    ("several_ledgers", 0, lambda s: s.says("n1 n2", bootstrap_id=7).says("n3", bootstrap_id=8)),
+    ("several_ledgers", 0, lambda s: s.says("n1 n2", founding_id=7).says("n3", founding_id=8)),
     ("backup_stalled", 1, lambda s: s.says(ALL, shipping=ShippingInfo(True, 1.0, "", damage="a bad object"))),
     (
         "cannot_back_up",

@@ -112,7 +112,7 @@ def test_a_function_misbehaves_also_where_it_was_imported_before() -> None:
         (Given(Till.add, {"sum": 1}), "Till.add has no parameter sum"),
         (Instead(Till.add, lambda _till: None), "Till.add has other parameters"),
         (Around(Till.add, lambda _add, _till: None), "Till.add has other parameters"),
-        (Instead(replication.FollowerLog.durable_index, lambda self: self._journal), "following has no _journal"),
+        (Instead(replication.FollowerLog.durable_index, lambda self: self._journal), "replication has no _journal"),
         (ReadAs(Coin, "worth", lambda _coin: 0), "Coin has no attribute worth"),
         (Unwritten(Till, "_sum"), "Till has no attribute _sum"),
         (Unwritten(Till, "_total", within=Till.add_coins), "Till.add_coins does not use _total"),
