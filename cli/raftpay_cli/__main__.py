@@ -1,4 +1,4 @@
-"""`python -m raftpay_cli` is `raftpay`: how the local cluster starts its nodes with the very same interpreter."""
+"""Makes `python -m raftpay_cli` run `raftpay`, so that a local cluster can start nodes with its own interpreter."""
 
 import sys
 

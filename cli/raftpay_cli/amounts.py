@@ -1,8 +1,9 @@
-"""Amounts on the command line: "12.34", with the currency's decimals; never a number that could mean two things.
+"""Parses and formats amounts of money on the command line, and refuses any amount that could mean two things.
 
-In a currency with cents, 1234 could mean 1234.00 or 12.34, and one of the two pays a hundred times too much. So an
-amount without a point is refused there, unless --minor declares minor units. In a currency without decimals (JPY) both
-readings are the same, and whole numbers are right. Regional forms such as 1.234,50 or €5 are read as in files.
+In a currency with cents, 1234 could mean 1234.00 or 12.34, and the wrong reading pays a hundred times too much. So an
+amount without a decimal point is refused there, unless --minor declares minor units. In a currency without decimals
+(JPY) both readings are the same, so whole numbers are accepted. Regional forms such as 1.234,50 or €5 are parsed as
+they are in payment files.
 """
 
 import re
@@ -22,18 +23,18 @@ _UNITS: Final = "raftpay.units"
 
 
 def use_units(ask: Callable[[], Units]) -> None:
-    """Tells the running command where to learn the recorded decimals. It asks only if it meets a unit that needs it."""
+    """Register a function that fetches the decimals of custom currencies. It is called lazily, and at most once."""
     click.get_current_context().meta[_UNITS] = cache(ask)
 
 
 def decimals(currency: str) -> int:
-    """Raises ClientError."""
+    """Return how many decimals a currency has. Raises ClientError if the cluster must be asked and that fails."""
     context = None if not currency or currency in FIXED else click.get_current_context(silent=True)
     return decimals_of(currency, context.meta.get(_UNITS, dict)() if context else NO_UNITS)
 
 
 def parse_amount(text: str, currency: str, *, is_minor: bool) -> int:
-    """The minor units of an amount as typed. Raises AmountError saying what to write instead."""
+    """Convert an amount that the user typed to minor units. Raises AmountError, which says what to write instead."""
     if is_minor:
         if not re.fullmatch(r"[0-9]{1,19}", text, re.ASCII) or int(text) > AMOUNT_MAX:
             raise money.AmountError(
@@ -51,7 +52,7 @@ def parse_amount(text: str, currency: str, *, is_minor: bool) -> int:
 
 
 def parse_account_amount(account_id: str, currency: str, text: str, *, is_minor: bool) -> int:
-    """The same for an amount that may name the account's currency. Zero means the same in every unit."""
+    """Convert a typed amount such as "12.34 EUR" to minor units, checking that its currency matches the account's."""
     amount, named = split_currency(text)
     if named not in ("", currency):
         raise money.AmountError(f"{account_id} is in {currency}, not in {named}: nothing was sent")
@@ -60,7 +61,8 @@ def parse_account_amount(account_id: str, currency: str, text: str, *, is_minor:
 
 def _plain(text: str, currency: str) -> str:
     found, places = notation.split_amount(text), decimals(currency)
-    # A shell makes .50 of $1.50, and 12 345 may be two arguments.
+    # Leave suspicious forms unchanged so that they are refused: a shell turns $1.50 into .50, and "12 345" may be two
+    # separate arguments.
     if found is None or re.fullmatch(r"[.,].*|[0-9 ]+", text):
         return text
     if places >= 3 and re.fullmatch(r"[0-9]+\.[0-9]{3}", text):
@@ -74,7 +76,7 @@ def _plain(text: str, currency: str) -> str:
 
 
 def split_currency(text: str) -> tuple[str, str]:
-    """Splits "12.34 eur" or "EUR 12.34" into ("12.34", "EUR"). Without a code the currency is empty."""
+    """Split "12.34 eur" or "EUR 12.34" into ("12.34", "EUR"). The currency is "" if the text names none."""
     words = text.split()
     if len(words) > 1 and words[0].upper() in money.EXPONENTS:
         return " ".join(words[1:]), words[0].upper()
@@ -84,15 +86,15 @@ def split_currency(text: str) -> tuple[str, str]:
 
 
 def typed_currency(_context: object, _parameter: object, text: str | None) -> str | None:
-    """A callback for click: eur and € are EUR."""
+    """Normalize a currency argument, as a click callback: "eur" and "€" become "EUR"."""
     return text and notation.currency_code(text)
 
 
 def format_amount(amount: int, currency: str) -> str:
-    """12.34."""
+    """Format minor units as a decimal number without the currency, such as "12.34"."""
     return money.format(amount, currency, exponent=decimals(currency))
 
 
 def format_money(amount: int, currency: str) -> str:
-    """12.34 EUR."""
+    """Format minor units as a decimal number followed by the currency, such as "12.34 EUR"."""
     return f"{format_amount(amount, currency)} {currency}"

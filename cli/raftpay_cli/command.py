@@ -1,14 +1,11 @@
-"""Notices an option that takes one value and was given several. Click would silently use the last.
+"""The click classes and shared options from which all commands are built. No command is defined here.
 
-Scripts override a setting by giving it again, so the last value still counts, with a warning. But if the option names
-a change to the ledger, success would claim work that was not done, and so the command is refused.
+Global options are accepted before and after a command's name, so `raftpay --json status` equals `raftpay status
+--json`. Their values are collected in `CliSettings`, which a command receives through `@pass_settings`.
 
-Bootstrap ids as people type them.
-
-Click classes for every command: the global options, accepted before and after a command's name.
-
-`raftpay --json status` and `raftpay status --json` are the same. The values are collected in `CliSettings`, which a
-command receives with `@pass_settings`. No command lives here.
+Click silently uses the last value of a repeated option. Scripts rely on that to override a setting, so it is allowed
+with a warning. But if the option names a change to the ledger, the command is refused, because success would claim work
+that was not done.
 """
 
 import copy
@@ -23,7 +20,7 @@ import click
 
 from raftpay_cli.settings import DEADLINE_DEFAULT_S, DEADLINE_MAX_S, CliSettings
 
-# By command, the options of which each value asks for a change to the ledger.
+# For each command, the options whose value names a change to the ledger. Repeating one is an error, not a warning.
 SUBJECT_OPTIONS: Final = {
     "account load": ("--sheet",),
     "pay": ("--sheet",),
@@ -33,12 +30,12 @@ SUBJECT_OPTIONS: Final = {
 
 
 def check_repeats(context: click.Context, words: list[str]) -> None:
-    """Check the words that a command or group has just parsed. Raises click.UsageError."""
+    """Warn if a single-value option was repeated in `words`, or raise click.UsageError if it is in SUBJECT_OPTIONS."""
     if context.resilient_parsing:
         return
     options = [each for each in context.command.params if isinstance(each, click.Option)]
     given = _all_values(context, options, words)
-    # Global options may also have been given before the command's name. All contexts share `meta`.
+    # Global options may also have come before the command's name. Track them in `meta`, which all contexts share.
     earlier = context.meta.setdefault(__name__, {})
     for option in options:
         if option.is_flag or option.name not in given:
@@ -55,7 +52,7 @@ def warn(message: str) -> None:
 
 
 def _all_values(context: click.Context, options: list[click.Option], words: list[str]) -> dict[str, list[object]]:
-    """Parse the words again as if every option could be repeated."""
+    """Return all values given for each option, by parsing the arguments again as if every option could be repeated."""
     repeatable: list[click.Parameter] = [copy.copy(option) for option in options]
     for option in repeatable:
         option.multiple = True
@@ -76,7 +73,7 @@ def _report_repeat(context: click.Context, option: click.Option) -> None:
 
 
 def parse_bootstrap_id(founding: str) -> int:
-    """Raises click.BadParameter."""
+    """Parse a bootstrap id, which users type in hexadecimal. Raises click.BadParameter."""
     if not re.fullmatch("(0x)?[0-9a-f]{1,16}", founding.strip().lower()):
         raise click.BadParameter(f"found {founding!r}, expected a bootstrap id as `raftpay backup list` shows it")
     return int(founding, 16)
@@ -86,15 +83,14 @@ pass_settings = click.make_pass_decorator(CliSettings, ensure=True)
 
 
 class Duration(click.FloatRange):
-    """A length of time in the unit that its option names. Click's own range lets "nan" through."""
+    """A click type for a length of time within a range. Unlike click.FloatRange, it rejects "nan"."""
 
     def _describe_range(self) -> str:
-        """For help and errors, in place of `0<x<=86400.0`."""
+        """Describe the range in words for help and error messages, instead of click's `0<x<=86400.0`."""
         lower = "" if self.min is None else f"{'above' if self.min_open else 'from'} {self.min:g}"
         upper = "" if self.max is None else f"{'below' if self.max_open else 'up to'} {self.max:g}"
         return ", ".join(filter(None, (lower, upper)))
 
-    # Any: click's own signature.
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         number = float(super().convert(value, param, ctx))
         if math.isnan(number):
@@ -103,9 +99,8 @@ class Duration(click.FloatRange):
 
 
 def _setter(field: str) -> Callable[[click.Context, click.Parameter, Any], None]:
-    """A callback that stores an option in the settings. An option that is not given keeps its earlier value."""
+    """Return a callback that stores an option's value in CliSettings. An omitted option keeps its earlier value."""
 
-    # Any: the value has the option's own type.
     def keep(context: click.Context, _parameter: click.Parameter, value: Any) -> None:
         settings = context.ensure_object(CliSettings)
         if value is not None and value != ():
@@ -115,7 +110,7 @@ def _setter(field: str) -> Callable[[click.Context, click.Parameter, Any], None]
 
 
 def global_options() -> list[click.Parameter]:
-    """The options of every command; created anew for each, because click ties a parameter to its command."""
+    """Return the options that every command accepts, as new objects, because click ties a parameter to one command."""
     return [
         click.Option(
             ["--config"],
@@ -169,9 +164,8 @@ def global_options() -> list[click.Parameter]:
 
 
 class CliCommand(click.Command):
-    """A command that also takes the global options."""
+    """A click command that also accepts the global options, such as --json and --config."""
 
-    # Any: click's own constructor, passed through.
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.params.extend(global_options())
@@ -190,7 +184,8 @@ class CliCommand(click.Command):
 
 
 class CliGroup(click.Group):
-    """A group whose commands take the global options, and which suggests a name for a mistyped command."""
+    """A click group whose commands accept the global options, and which suggests a correction for a mistyped
+    command."""
 
     command_class = CliCommand
     group_class = type
@@ -216,7 +211,7 @@ class CliGroup(click.Group):
 
 
 class DefaultCommandGroup(CliGroup):
-    """A group with a command that need not be named: `raftpay transfer bank alice 12.34` creates a transfer."""
+    """A click group with a default subcommand: `raftpay transfer bank alice 12.34` runs `transfer create`."""
 
     default_command: str
 
@@ -227,7 +222,7 @@ class DefaultCommandGroup(CliGroup):
 
 
 def data_option(function: Callable[..., int]) -> Callable[..., int]:
-    """--data DIR of the commands for a local cluster; `CliSettings.directory` makes a directory of it."""
+    """Add the option --data, the directory of a local cluster. `CliSettings.directory` supplies its default."""
     return click.option(
         "--data",
         type=click.Path(path_type=Path, file_okay=False),
@@ -237,7 +232,7 @@ def data_option(function: Callable[..., int]) -> Callable[..., int]:
 
 
 def lineage_option(function: Callable[..., int]) -> Callable[..., int]:
-    """--lineage of the commands that run a gateway."""
+    """Add the option --lineage to a command that runs a gateway."""
     return click.option(
         "--lineage",
         type=click.IntRange(0, 2**64 - 1),

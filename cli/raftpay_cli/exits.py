@@ -1,7 +1,7 @@
-"""The exit codes of the command line: their meanings, and which error leads to which code.
+"""The exit codes of the command line, their meanings, and the mapping from errors to codes.
 
-This is the only place: `raftpay --help`, docs/reference/cli.md and the error handler of root.py follow it. Scripts act
-on exit codes, so none may suggest repeating something that has happened.
+`raftpay --help`, docs/reference/cli.md and the error handler in root.py all derive from this module. Scripts act on
+exit codes, so no code may suggest repeating a change that has already happened.
 """
 
 from dataclasses import dataclass
@@ -39,15 +39,15 @@ MEANINGS: dict[ExitCode, str] = {
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """What a command has changed for good. what: a sentence about it. code: the command's exit code, whatever goes
-    wrong from here on.
-    """
+    """Records that a command has made a permanent change, so that a later failure is not reported as "not done"."""
 
+    # A sentence that tells the user what was changed.
     what: str
+    # The command exits with this code, whatever goes wrong afterwards.
     code: ExitCode
 
 
-# The first match counts; all other errors of raftpay come from a node or its disk.
+# The first matching error class decides the exit code. Any other raftpay error comes from a node or its disk.
 _OF_ERROR: tuple[tuple[type[RaftpayError], ExitCode], ...] = (
     (ConfigError, ExitCode.USAGE),
     (QueryError, ExitCode.USAGE),
@@ -58,7 +58,7 @@ _OF_ERROR: tuple[tuple[type[RaftpayError], ExitCode], ...] = (
 
 
 def exit_code_of(error: RaftpayError) -> ExitCode:
-    """The exit code for a command that ends with this error."""
+    """Return the exit code for a command that ends with this error."""
     for kind, code in _OF_ERROR:
         if isinstance(error, kind):
             return code

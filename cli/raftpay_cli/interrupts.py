@@ -1,4 +1,4 @@
-"""Ctrl-C for commands that can end early with what they have done so far."""
+"""Handles Ctrl-C for commands that can stop early and still report what they have done so far."""
 
 import asyncio
 import contextlib
@@ -8,11 +8,10 @@ from typing import Any
 
 
 @contextlib.contextmanager
-# Any: whatever the task returns.
 def stop_on_interrupt(
     task: "asyncio.Future[Any]", stop: Callable[[], None], say: Callable[[str], None]
 ) -> Iterator[None]:
-    """While the block waits for the task: the first Ctrl-C (or SIGTERM) calls `stop`, the second cancels the task."""
+    """Within the block, make the first Ctrl-C (or SIGTERM) call `stop`, and the second cancel the task."""
     interrupts = 0
 
     def interrupt() -> None:

@@ -1,7 +1,4 @@
-"""Shared by the commands that talk to the ledger: the client, records as JSON, and messages about results.
-
-No command lives here.
-"""
+"""Code shared by the commands that talk to the ledger: opening a client, records as JSON, and refusal messages."""
 
 import contextlib
 import sys
@@ -32,10 +29,10 @@ Query = TypeVar("Query", bound=msgspec.Struct)
 
 @contextlib.contextmanager
 def open_client(settings: CliSettings, *, follows_switch: bool = False) -> Iterator[Client]:
-    """A client for the cluster selected by the global options.
+    """Open a client for the cluster that the global options select.
 
-    With --local it knows one node only: answers from several would not fit together, as they are not equally old.
-    follows_switch: see `payment_addresses`.
+    With --local the client uses a single node, because answers from replicas with different lag would be inconsistent.
+    With `follows_switch` it also finds a standby that has taken over (see `payment_addresses`).
     """
     addresses = payment_addresses(settings) if follows_switch and not settings.is_local else settings.addresses()
     connect = partial(
@@ -47,7 +44,7 @@ def open_client(settings: CliSettings, *, follows_switch: bool = False) -> Itera
     )
 
     def units() -> dict[str, int]:
-        # Most commands print after their client is closed.
+        # Open a separate client, because most commands format their amounts after the main client is closed.
         with connect() as other:
             return other.units()
 
@@ -57,7 +54,7 @@ def open_client(settings: CliSettings, *, follows_switch: bool = False) -> Itera
 
 
 def payment_addresses(settings: CliSettings) -> list[str]:
-    """Where payments go: with --address also to a standby, once it takes over. Warns if that is a test copy."""
+    """Return the addresses for payments, including a standby's if --address lists it. Warn if they are a test copy."""
     certificate = settings.certificate()
     if len(settings.given_addresses) > 1:
         addresses = ledger_addresses(list(settings.named_addresses().values()), certificate=certificate)
@@ -70,14 +67,14 @@ def payment_addresses(settings: CliSettings) -> list[str]:
 
 
 def fetch_up_to(ask: Callable[[Query], Iterable[T]], query: Query, limit: int) -> tuple[list[T], bool]:
-    """Up to `limit` of the items that `ask` yields, and whether there are more."""
+    """Run a paged query, and return its first `limit` items and whether there are more."""
     items = ask(msgspec.structs.replace(query, limit=min(limit + 1, QUERY_LIMIT_MAX)))
     found = [*islice(items, min(limit + 1, sys.maxsize))]
     return found[:limit], len(found) > limit
 
 
-def record_json(record: Record) -> dict[str, Any]:  # Any: what json carries
-    """A record as JSON: its fields, amounts in minor units, flags by name."""
+def record_json(record: Record) -> dict[str, Any]:
+    """Convert a ledger record to a JSON object, with amounts in minor units and flags as names."""
     if isinstance(record, TransactionRecord):
         conditions = [msgspec.structs.asdict(condition) for condition in record.conditions]
         return {**msgspec.to_builtins(record), "legs": [*map(record_json, record.legs)], "conditions": conditions}
@@ -90,8 +87,8 @@ def record_json(record: Record) -> dict[str, Any]:  # Any: what json carries
     return {**msgspec.structs.asdict(record), **written, "hold_id": record.hold_id}
 
 
-def result_json(event_id: str, result: Result, timestamp: int) -> dict[str, Any]:  # Any: what json carries
-    """The result of one event as JSON."""
+def result_json(event_id: str, result: Result, timestamp: int) -> dict[str, Any]:
+    """Convert the ledger's result for one event to a JSON object."""
     return {
         "id": event_id,
         "result": result.wire_name,
@@ -104,8 +101,8 @@ def result_json(event_id: str, result: Result, timestamp: int) -> dict[str, Any]
     }
 
 
-def outcome_json(event_id: str, outcome: Outcome[Result]) -> dict[str, Any]:  # Any: what json carries
-    """The same, with the reason of an earlier refusal, and the part of a transaction that it is about."""
+def outcome_json(event_id: str, outcome: Outcome[Result]) -> dict[str, Any]:
+    """Convert an outcome to JSON: its result, the reason for an earlier refusal, and the leg or condition at fault."""
     reason = None if outcome.reason is None else outcome.reason.wire_name
     value = {**result_json(event_id, outcome.result, outcome.timestamp), "reason": reason}
     if isinstance(outcome, TransactionOutcome):
@@ -114,7 +111,8 @@ def outcome_json(event_id: str, outcome: Outcome[Result]) -> dict[str, Any]:  # 
 
 
 def report_outcome(event_id: str, outcome: Outcome[Result]) -> int:
-    """Like `report_refusal`, with the same additions."""
+    """Print why the ledger refused an event, with the leg or condition and any earlier refusal. Return the exit
+    code."""
     if isinstance(outcome, TransactionOutcome):
         parts = {"leg": outcome.leg, "condition": outcome.condition}
         event_id += "".join(f", {name} {index} (from 0)" for name, index in parts.items() if index is not None)
@@ -126,14 +124,14 @@ def report_outcome(event_id: str, outcome: Outcome[Result]) -> int:
 
 
 def report_refusal(event_id: str, result: Result) -> int:
-    """Say on stderr why the ledger refused. Returns the exit code."""
+    """Print on stderr why the ledger refused an event, and return the exit code."""
     reason = f" ({result.iso_reason})" if result.iso_reason else ""
     print_error(f"{event_id}: {result.wire_name}{reason}. {result.sentence}")
     return ExitCode.REFUSED
 
 
 def report_not_found(noun: str, event_id: str, settings: CliSettings) -> int:
-    """Say on stderr that the ledger does not have it; the JSON is null."""
+    """Print on stderr that a record does not exist (and `null` on stdout with --json), and return the exit code."""
     if settings.is_json:
         click.echo("null")
     if settings.is_local:

@@ -1,9 +1,9 @@
-"""Output for people and programs: stdout has data (a table, or one JSON document), stderr has progress.
+"""Prints the output of commands: data goes to stdout (as tables or one JSON document), progress to stderr.
 
-Colours appear on a terminal only, and not with NO_COLOR set (rich handles both). Without a terminal a table is as wide
-as necessary, so that `grep` sees whole lines. User text (references, ids) is printed as text: markup and emoji codes in
-it are not interpreted, and it cannot control the terminal. A command that has changed something calls `Settings.settle`
-before it prints. Only command modules import this, because rich is slow to load.
+Colours appear only on a terminal, and not if NO_COLOR is set (rich handles both). Without a terminal a table is as wide
+as necessary, so that `grep` sees whole lines. Text from users (references, ids) is printed literally: markup and emoji
+codes are not interpreted, and it cannot control the terminal. A command that has changed something calls
+`CliSettings.mark_done` before it prints. Only command modules import this module, because rich is slow to load.
 """
 
 import io
@@ -27,7 +27,7 @@ from raftpay_cli.streams import printable
 WIDTH_WITHOUT_TERMINAL: Final = 500
 # The minimum width of a column that may wrap.
 FOLDED_WIDTH_MIN: Final = 8
-# Colours for words in tables that mean good or bad.
+# The colour in which a table shows each status word.
 STYLES: Final = {
     "leader": "bold green",
     "up": "green",
@@ -48,18 +48,19 @@ STYLES: Final = {
 
 
 _NUMBER: Final = re.compile(r"[-+]?[0-9][0-9.,]*")
-# JSON has only ASCII outside its strings, and inside them \n is already escaped.
+# Matches the characters of a JSON document that may need escaping: all but printable ASCII and line breaks. They can
+# only occur inside strings, where line breaks are already escaped.
 _NOT_IN_JSON: Final = re.compile(r"[^\n -~]")
 
 
 class SafeTable(Table):
-    """A table whose cells are plain text, a str or a Text."""
+    """A rich table whose cells are printed literally, so that user text cannot inject markup or control characters."""
 
     def add_row(self, *cells: str | Text) -> None:  # type: ignore[override]  # no renderables, no styles of rows
         super().add_row(*map(_safe, cells))
 
     def width_min(self) -> int:
-        """The width below which a number would be truncated or wrapped."""
+        """Return the smallest table width at which no number is truncated or wrapped."""
         # The gap between two columns takes space too.
         return sum(_width_min(column) + self.padding[1] + 1 for column in self.columns)
 
@@ -80,7 +81,7 @@ def _safe(value: str | Text) -> Text:
 
 
 def console(*, is_error: bool = False, width_min: int = 0) -> Console:
-    """A console on stdout (data) or stderr (progress), as wide as the terminal, or wider if necessary."""
+    """Return a rich console for stdout or stderr. It is as wide as the terminal, but at least `width_min`."""
     stream = sys.stderr if is_error else sys.stdout
     width = None if stream.isatty() else WIDTH_WITHOUT_TERMINAL
     made = Console(stderr=is_error, highlight=False, markup=False, emoji=False, width=width, soft_wrap=False)
@@ -91,12 +92,12 @@ def console(*, is_error: bool = False, width_min: int = 0) -> Console:
 
 def say(message: str) -> None:
     """Print a progress message on stderr."""
-    # The terminal wraps long lines, so they can be copied as a whole.
+    # Let the terminal wrap long lines, so that they can be copied in one piece.
     console(is_error=True).print(_safe(Text(message)), soft_wrap=True)
 
 
 def is_confirmed(question: str) -> bool:
-    """Ask the person at the terminal before something that cannot be undone. For commands with --yes."""
+    """Ask the user to confirm an irreversible step. Without a terminal, raise a UsageError that suggests --yes."""
     if not sys.stdin.isatty():
         raise click.UsageError(
             "cannot ask for confirmation without a terminal: read the above, then run it again with --yes"
@@ -104,26 +105,23 @@ def is_confirmed(question: str) -> bool:
     return click.confirm(question, err=True)
 
 
-# Any: whatever JSON can represent.
 def emit(value: Any, *, is_json: bool, table: Callable[[], Iterable[Table | Text | str]]) -> None:
-    """Print a result on stdout: `value` as one JSON document, or the parts of `table()`, which is called only if
-    needed.
-    """
+    """Print a result on stdout: `value` as a JSON document if `is_json`, and otherwise the parts that `table()`
+    returns."""
     if is_json:
         sys.stdout.write(json_text(value, indent=2) + "\n")
         return
     for part in table():
         if isinstance(part, Table):
             assert isinstance(part, SafeTable), "tables are made by `table` and `facts`"
-            # The terminal wraps lines that are too long; a number with digits missing would be another number.
+            # Exceed the terminal's width if necessary, because a truncated number would read as a different number.
             console(width_min=part.width_min()).print(part)
         else:
             console().print(_safe(part))
 
 
-# Any: whatever JSON can represent.
 def json_text(value: Any, *, indent: int | None = None) -> str:
-    """The JSON document. Characters that stdout cannot represent, or that would control a terminal, are escaped."""
+    """Serialize a value as JSON, escaping characters that stdout cannot encode or that would control a terminal."""
     is_unicode = (sys.stdout.encoding or "").lower().startswith("utf")
     return _NOT_IN_JSON.sub(_json_escape, json.dumps(value, indent=indent, ensure_ascii=not is_unicode))
 
@@ -133,7 +131,7 @@ def _json_escape(found: re.Match[str]) -> str:
 
 
 def format_option(function: Callable[..., int]) -> Callable[..., int]:
-    """--format, for a command that can print CSV. The command gets it as `is_csv`."""
+    """Add the option --format to a command that can print CSV. The command receives it as the parameter `is_csv`."""
     return click.option(
         "--format",
         "is_csv",
@@ -155,10 +153,10 @@ def emit_csv(columns: Iterable[str], rows: Iterable[Iterable[object]]) -> None:
 
 
 def table(*columns: str, right: Iterable[str] = (), whole: Iterable[str] = (), title: str | None = None) -> SafeTable:
-    """An empty table in the common style.
+    """Return an empty table in the style that all commands use.
 
-    right: columns with numbers. whole: other columns that must not wrap. On a narrow terminal the remaining columns
-        wrap; nothing is left out.
+    The columns in `right` hold numbers and are right-aligned. Neither they nor the columns in `whole` ever wrap. On a
+    narrow terminal the remaining columns wrap, and nothing is left out.
     """
     made = SafeTable(
         box=box.SIMPLE_HEAD,
@@ -177,7 +175,7 @@ def table(*columns: str, right: Iterable[str] = (), whole: Iterable[str] = (), t
 
 
 def key_value_table(pairs: Iterable[tuple[str, str | Text]]) -> SafeTable:
-    """A list of facts about one thing: a name and a value on each line."""
+    """Return a two-column table that shows a name and its value on each line."""
     made = SafeTable(box=None, show_header=False, pad_edge=False, padding=(0, 2, 0, 0))
     made.add_column(style="bold", no_wrap=True)
     made.add_column(overflow="fold")
@@ -187,22 +185,22 @@ def key_value_table(pairs: Iterable[tuple[str, str | Text]]) -> SafeTable:
 
 
 def styled_word(text: str) -> Text:
-    """A word, coloured by its meaning."""
+    """Return a status word such as "leader" or "down" in its colour from STYLES."""
     return Text(text, style=STYLES.get(text, ""))
 
 
 def format_time(time_ns: int) -> str:
-    """Ledger time as UTC to the microsecond: 2026-11-23 20:41:07.123456Z. Zero is never."""
+    """Format a ledger time as UTC with microseconds, such as "2026-11-23 20:41:07.123456Z". Zero gives "-"."""
     return f"{utc_text(time_ns, digits=6)}Z" if time_ns else "-"
 
 
 def format_time_s(time_ns: int) -> str:
-    """Ledger time as UTC to the second, for narrow tables: 2026-11-23 20:41:07."""
+    """Format a ledger time as UTC in whole seconds, for narrow tables: "2026-11-23 20:41:07"."""
     return utc_text(time_ns)
 
 
 def format_duration(seconds: float) -> str:
-    """A span of time in its largest unit: 42 s, 3 min, 2 h, 5 d."""
+    """Format a duration in its largest whole unit, such as "42 s", "3 min", "2 h" or "5 d"."""
     for size, unit in ((86400, "d"), (3600, "h"), (60, "min")):
         if seconds >= size:
             return f"{int(seconds / size)} {unit}"

@@ -1,8 +1,8 @@
-"""The root of the command line: the group, the loading of commands on demand, and the only error handler.
+"""The entry point of the command line: the root group, lazy loading of commands, and the only error handler.
 
-Every deliberate error of raftpay ends here as one message on stderr and a documented exit code; a traceback on the
-terminal is a bug of ours. To add a command, define it in a module of the same name, with `cls=Command` or `cls=Group`
-(command.py), and add its line to `SECTIONS`.
+Every deliberate error of raftpay ends here as one message on stderr and a documented exit code, so a traceback on the
+terminal is a bug. To add a command, define it with `cls=CliCommand` or `cls=CliGroup` in the package of its section,
+and add its help line to `SECTIONS`. If its module has another name than the command, also add it to `_MODULES`.
 """
 
 import errno
@@ -25,7 +25,7 @@ from raftpay_cli.exits import MEANINGS, ExitCode, exit_code_of
 from raftpay_cli.settings import CliSettings
 from raftpay_cli.streams import error_text, printable, secure, write_error_of
 
-# The help line is written here because a module is imported only when its command is called, so that help is fast.
+# The help line of each command is kept here, so that `raftpay --help` is fast and imports no command module.
 SECTIONS: Final = {
     "Payments": {
         "account": "Create, show, freeze, limit and close accounts.",
@@ -99,7 +99,7 @@ _MODULES: Final = {
 
 
 def run(arguments: Sequence[str] | None = None) -> int:
-    """Run one command line. Returns its exit code; never raises."""
+    """Run one command line and return its exit code. This function never raises."""
     settings = CliSettings()
     has_failed = False
     try:
@@ -115,7 +115,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
         elif has_failed:
             print_error(f"{done.what} Only a later step failed", label="Done:")
         return done.code
-    # A reader that has seen enough (`raftpay history … | head`) is not a problem.
+    # A broken pipe only means that the reader has seen enough, as in `raftpay history … | head`.
     if problem is None or problem.errno == errno.EPIPE:
         return code
     print_error(f"the output could not be written: {error_text(problem)}")
@@ -123,7 +123,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
 
 
 def _explain(error: BaseException) -> ExitCode:
-    """Say on stderr what ended the command. Returns the matching exit code."""
+    """Print on stderr the error that ended the command, and return the matching exit code."""
     match error:
         case click.ClickException():
             error.show()
@@ -148,7 +148,7 @@ def _explain(error: BaseException) -> ExitCode:
 
 
 def print_error(message: str, *, label: str = "Error:") -> None:
-    """Print a message on stderr, its label in red on a terminal."""
+    """Print a message on stderr, after a label that is red on a terminal."""
     shown = click.style(label, fg="red", bold=True) if _is_colourful() else label
     click.echo(f"{shown} " + printable(message, kept="\n"), err=True)
 
@@ -158,23 +158,24 @@ def _is_colourful() -> bool:
 
 
 def main() -> NoReturn:
-    """The console script `raftpay`."""
-    # Imports and batches make many objects and few cycles.
+    """Run the console script `raftpay`, and exit with the command's exit code."""
+    # Run the garbage collector less often, because imports and batches create many objects but few cycles.
     gc.set_threshold(20_000, 3, 3)
     secure()
     try:
         os.close(os.open(os.ctermid(), os.O_RDONLY | os.O_NONBLOCK))
     except OSError:
-        # No terminal can hang up, so SIGHUP comes from a hook that has renewed certificates or rotated logs.
+        # There is no terminal that could hang up, so a SIGHUP can only come from a hook that renews certificates or
+        # rotates logs.
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
     code = run()
-    # The exit code is final now.
+    # Ignore Ctrl-C from here on, so that it cannot change the exit code.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     sys.exit(code)
 
 
 class RootGroup(CliGroup):
-    """Finds a command in the table and imports its module only when it is called."""
+    """The top-level click group, which imports a command's module only when that command is called."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -198,7 +199,6 @@ class RootGroup(CliGroup):
         with formatter.section("Exit codes"):
             formatter.write_dl([(str(int(code)), meaning) for code, meaning in MEANINGS.items()])
 
-    # Any: click's own signature.
     def main(
         self,
         args: Sequence[str] | None = None,

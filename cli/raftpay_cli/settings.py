@@ -1,6 +1,6 @@
-"""The global options and what follows from them: which cluster a command talks to.
+"""Holds the values of the global options, and works out from them which cluster a command talks to.
 
-Light on purpose: neither the configuration reader nor the client is imported before a command needs it.
+To keep startup fast, neither the configuration reader nor the client is imported before a command needs it.
 """
 
 import os
@@ -29,36 +29,34 @@ def _path_of_environment(name: str) -> Path | None:
 
 @dataclass(slots=True)
 class CliSettings:
-    """The global options of one command line.
+    """The global options of one command line, and a record of what the command has changed."""
 
-    config: the cluster.toml given by option or environment, or None.
-    given_addresses: the client addresses given; they take precedence over those of a cluster.toml.
-    given_certificate: the certificate given by option or environment; it takes precedence over that of a cluster.toml.
-    deadline_s: how long one request to the cluster may take.
-    is_json: whether to print data as JSON.
-    is_local: whether one node answers from its own books, however old.
-    done: what the command has changed so far, or None.
-    """
-
+    # The cluster.toml given by option or environment variable, if any.
     config: Path | None = field(default_factory=lambda: _path_of_environment("RAFTPAY_CONFIG"))
+    # The addresses given with --address, which take precedence over those in a cluster.toml.
     given_addresses: tuple[str, ...] = ()
+    # The certificate given by option or environment variable, which takes precedence over the cluster.toml's.
     given_certificate: Path | None = field(default_factory=lambda: _path_of_environment("RAFTPAY_CERTIFICATE"))
+    # How long one request to the cluster may take.
     deadline_s: float = DEADLINE_DEFAULT_S
     is_json: bool = False
+    # Whether a single node answers from its own copy of the ledger, however stale that is.
     is_local: bool = False
+    # What the command has changed so far. `mark_done` sets it.
     done: Done | None = None
 
     def mark_done(self, what: str, code: ExitCode = ExitCode.OK) -> ExitCode:
-        """Call this as soon as something has certainly been changed, before anything is printed. Returns `code`.
+        """Record that the command has made a change. Call this before printing anything. Returns `code`.
 
-        From then on the command exits with `code`, even if its output cannot be written, it is interrupted, or it fails
-        otherwise; `what` is then printed on stderr. A code that looks like a failure would make a script do it again.
+        From then on the command exits with `code`, even if its output cannot be written, it is interrupted, or a later
+        step fails. In those cases `what` is printed on stderr. An exit code that looks like a failure would make a
+        script repeat the change.
         """
         self.done = Done(what, code)
         return code
 
     def config_path(self) -> Path:
-        """The cluster.toml to use: the one given, or else the one found here. Raises ConfigError if there is none."""
+        """Return the path of the cluster.toml: the given one, or else a default that exists. Raises ConfigError."""
         if self.config is not None:
             return self.config
         candidates = [Path(CONFIG_NAME), Path(DATA_DEFAULT, CONFIG_NAME)]
@@ -71,7 +69,7 @@ class CliSettings:
         )
 
     def directory(self, data: Path | None) -> Path:
-        """The directory of a local cluster: from --data, or else that of --config, or else ./raftpay-data."""
+        """Return the directory of a local cluster: --data, or else the folder of --config, or else ./raftpay-data."""
         if data is not None:
             return data
         if self.config is None:
@@ -81,17 +79,17 @@ class CliSettings:
         return self.config.parent
 
     def cluster(self) -> "ClusterConfig":
-        """The configuration of the cluster, read and checked. Raises ConfigError."""
+        """Read and validate the cluster's configuration. Raises ConfigError."""
         from raftpay.config import load  # noqa: PLC0415 - `raftpay --help` needs no TOML reader
 
         return load(self.config_path())
 
     def cluster_id(self) -> str | None:
-        """The cluster that the nodes must belong to; None if only addresses were given."""
+        """Return the id of the cluster that the nodes must belong to, or None if the user gave only addresses."""
         return None if self.given_addresses else self.cluster().cluster_id
 
     def certificate(self) -> Path | None:
-        """The certificate to use with the nodes; None for a cluster without TLS."""
+        """Return the certificate with which to authenticate to the nodes, or None for a cluster without TLS."""
         if self.given_certificate is not None or self.given_addresses:
             return self.given_certificate
         default = self.cluster().certificate
@@ -100,16 +98,16 @@ class CliSettings:
         return default
 
     def addresses(self) -> list[str]:
-        """The client addresses to use, "host:port": those of the current members; if none answers, the given ones.
+        """Return the "host:port" addresses of the current members, or the configured addresses if no node answers.
 
-        Raises ConfigError if no cluster is given, or if another cluster answers there.
+        Raises ConfigError if no cluster is given, or if a different cluster answers at those addresses.
         """
         from raftpay.admin.discovery import reachable_addresses  # noqa: PLC0415 - as in `cluster`
 
         return reachable_addresses(self.named_addresses(), cluster_id=self.cluster_id(), certificate=self.certificate())
 
     def view(self, *, timeout_s: float) -> "ClusterSurvey":
-        """What all nodes of the cluster say of themselves and each other right now. Raises ConfigError."""
+        """Ask all nodes for their current status and member list. Raises ConfigError."""
         from raftpay.admin.discovery import survey_cluster  # noqa: PLC0415 - as in `cluster`
 
         return survey_cluster(
@@ -120,13 +118,14 @@ class CliSettings:
         )
 
     def named_addresses(self) -> dict[str, str]:
-        """The given client addresses: by node name, or by the address itself if given as such."""
+        """Return the configured client addresses by node name. Addresses from --address use the address as
+        their name."""
         if self.given_addresses:
             return {_checked_address(address): address for address in self.given_addresses}
         return {node.name: node.client for node in self.cluster().nodes.values()}
 
     def data_directories(self) -> dict[str, Path]:
-        """The data directories from the cluster.toml; none if only addresses were given."""
+        """Return each node's data directory from the cluster.toml, or nothing if the user gave only addresses."""
         return {} if self.given_addresses else {node.name: node.data for node in self.cluster().nodes.values()}
 
 

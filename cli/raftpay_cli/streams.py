@@ -1,7 +1,7 @@
-"""stdout and stderr that never fail a command or change its exit code.
+"""Replacements for stdout and stderr that never raise, so that an output problem cannot fail a command.
 
-A full disk, a reader that went away, a closed stream or an ASCII terminal raise nothing. A problem with stdout is
-remembered, and root.py checks it once the command has ended. Light on purpose: even `raftpay --help` uses this.
+A full disk, a closed pipe, a closed stream or an ASCII-only terminal causes no exception. A write error on stdout is
+remembered, and root.py checks for it once the command has ended. Keep this module light: even `raftpay --help` uses it.
 """
 
 import errno
@@ -20,15 +20,15 @@ if TYPE_CHECKING:
 
 _STDOUT: Final = 1
 _STDERR: Final = 2
-# Control and format characters and line separators: they move the cursor, change the writing direction or are
-# invisible.
+# Control characters, format characters and line separators are escaped in output, because they move the cursor, change
+# the writing direction or are invisible.
 _ESCAPED_CATEGORIES: Final = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
-# Format characters that are part of words in some languages.
+# The zero-width joiners are not escaped, because they are part of words in some languages.
 _JOINERS: Final = frozenset("\u200c\u200d")
 
 
 class _Stream(io.FileIO):
-    """A standard stream. Its first failure is kept in `problem`, and what cannot be written is dropped."""
+    """A standard stream that drops what it cannot write, and stores the error in `problem` instead of raising it."""
 
     def __init__(self, number: int) -> None:
         super().__init__(number, "wb", closefd=False)
@@ -36,28 +36,28 @@ class _Stream(io.FileIO):
 
     def write(self, data: "ReadableBuffer", /) -> int:
         size = len(memoryview(data).cast("B"))
-        # An interrupted answer should at least be a prefix of the whole. A log continues as soon as there is room
-        # again.
+        # After an error on stdout, drop all further output, so that what was written is a prefix of the whole. stderr
+        # is a log, and resumes as soon as there is room.
         if self.problem is not None and self.fileno() == _STDOUT:
             return size
         try:
-            # None: somebody else has made the terminal or pipe non-blocking, and it is full.
+            # A write returns None if another process has made the terminal or pipe non-blocking, and it is full.
             while (written := super().write(data)) is None:
                 select.select([], [self], [])
         except OSError as error:
             self.problem = error
             return size
         except KeyboardInterrupt:
-            # After an interrupt, do not wait for a paused terminal again when the stream is flushed.
+            # Record the interrupt as an error, so that the final flush does not block again on a paused terminal.
             self.problem = InterruptedError(errno.EINTR, "interrupted")
             raise
         return written
 
 
 def secure() -> None:
-    """Replace Python's streams by ours. Only for a process of our own, before anything else is opened."""
-    # The number of a closed stream would be reused by the next socket or journal, and printing would write there. A
-    # descriptor opened for reading refuses writes.
+    """Replace sys.stdout and sys.stderr by streams that never raise. Call this at startup, before opening any file."""
+    # Fill closed standard descriptors, or the next socket or journal would reuse the number and receive our output.
+    # /dev/null is opened read-only, so that writes to it still fail.
     while (number := os.open(os.devnull, os.O_RDONLY)) <= _STDERR:
         os.set_inheritable(number, True)
     os.close(number)
@@ -72,20 +72,20 @@ def _open_stream(number: int, replaced: TextIO | None) -> io.TextIOWrapper:
 
 
 def write_error_of(stream: TextIO) -> OSError | None:
-    """Why something written to stdout or stderr so far was lost, or None."""
+    """Flush the stream, and return the error that made it lose output, or None if nothing was lost."""
     stream.flush()
     raw = getattr(getattr(stream, "buffer", None), "raw", None)
     return raw.problem if isinstance(raw, _Stream) else None
 
 
 def _stdout_file() -> _Stream | None:
-    """None unless it is redirected to a file."""
+    """Return the raw stream behind stdout if stdout is redirected to a regular file, or else None."""
     raw = getattr(getattr(sys.stdout, "buffer", None), "raw", None)
     return raw if isinstance(raw, _Stream) and stat.S_ISREG(os.fstat(_STDOUT).st_mode) else None
 
 
 def sync_stdout() -> None:
-    """Make what was printed to a file durable. `write_error_of` tells of a failure."""
+    """Fsync stdout if it is redirected to a file. A failure is reported later by `write_error_of`."""
     if (file := _stdout_file()) is not None and write_error_of(sys.stdout) is None:
         try:
             os.fsync(_STDOUT)
@@ -94,17 +94,17 @@ def sync_stdout() -> None:
 
 
 def end_last_line(start: bytes) -> None:
-    """If stdout is a file that ends inside a line: remove that if it begins like this, or else end it."""
+    """Repair a partial last line if stdout is a file: remove the line if it begins with `start`, or else end it."""
     if _stdout_file() is None or not os.fstat(_STDOUT).st_size:
         return
-    # The shell has opened it only for writing. Where it cannot be read, it stays as it is.
+    # Reopen the file, because the shell has opened it only for writing. If it cannot be read, leave it unchanged.
     with (
         suppress(OSError),
         open(f"/dev/fd/{_STDOUT}", "rb") as file,
         mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as text,
     ):
         whole = text.rfind(b"\n") + 1
-        # A power cut may leave zeros.
+        # Ignore trailing zero bytes, which a power failure can leave at the end of a file.
         if not start.startswith(text[whole : whole + len(start)].rstrip(b"\0")):
             sys.stdout.write("\n")
         elif whole < len(text):
@@ -113,7 +113,7 @@ def end_last_line(start: bytes) -> None:
 
 
 def error_text(problem: OSError) -> str:
-    """In words: "No space left on device"."""
+    """Describe a write error in words, such as "No space left on device"."""
     return "it is closed" if problem.errno == errno.EBADF else str(problem.strerror)
 
 

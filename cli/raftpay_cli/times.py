@@ -1,4 +1,4 @@
-"""Times on the command line, as raftpay/times.py reads them. No command lives here."""
+"""Adds the options for dates and times to commands, and parses their values with raftpay.times."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -19,7 +19,7 @@ _TO_HELP: Final = "The last day, inclusive; or an instant, exclusive. Written li
 
 
 def period_options(function: Callable[..., int]) -> Callable[..., int]:
-    """--from and --to, which `parse_period` reads, and --zone."""
+    """Add the options --from, --to and --zone to a command. `parse_period` parses the first two."""
     function = zone_option(function)
     function = click.option("--to", "end", metavar="DATE", help=_TO_HELP)(function)
     return click.option("--from", "begin", metavar="DATE", help=_FROM_HELP)(function)
@@ -32,7 +32,8 @@ def zone_option(function: Callable[..., int]) -> Callable[..., int]:
 
 
 def in_zone(settings: CliSettings, zone: str, *texts: str | None) -> list[str | None]:
-    """Return these dates and times as --zone means them. For the ledger's zone, this asks the cluster."""
+    """Apply --zone to dates and times that name no zone. For the ledger's zone, this asks the cluster for its
+    offset."""
     if zone == "utc" or not any(texts):
         return list(texts)
     with open_client(settings, follows_switch=True) as client:
@@ -41,7 +42,7 @@ def in_zone(settings: CliSettings, zone: str, *texts: str | None) -> list[str | 
 
 
 def printed_notice(lock: PeriodLock, finality: Finality) -> str:
-    """Return the notice to print, which is none for a ledger that has no closed period and no offset."""
+    """Return the notice on whether a report is final, or "" if the ledger has no closed period and no day offset."""
     return finality.notice if lock.closed_through or lock.offset_minutes else ""
 
 
@@ -53,7 +54,10 @@ def by_option(function: Callable[..., int]) -> Callable[..., int]:
 
 @contextmanager
 def as_usage_errors(**arguments: str) -> Iterator[None]:
-    """Turns the rejection of a field into BadParameter. arguments: the names of those fields that are not options."""
+    """Turn a Rejected error about a field into click.BadParameter.
+
+    The error names the option --FIELD, unless `arguments` maps the field to the name of a positional argument.
+    """
     try:
         yield
     except Rejected as error:
@@ -62,12 +66,13 @@ def as_usage_errors(**arguments: str) -> Iterator[None]:
 
 
 def parse_time_ns(text: str) -> int:
-    """The instant as ledger time; for a date, its start. Raises BadParameter."""
+    """Parse a time into nanoseconds of ledger time. A date means the start of that day. Raises BadParameter."""
     return in_range(_read(text, None).start)
 
 
 def parse_period(begin: str | None, end: str | None) -> Period:
-    """From `begin` to before `end`; if `end` is a date, that whole day is included. Raises BadParameter."""
+    """Parse the period from `begin` to just before `end`. A date as `end` includes that whole day. Raises
+    BadParameter."""
     with as_usage_errors():
         found = Period.between(begin, end)
     if found.last < max(found.first, 1):
@@ -80,7 +85,7 @@ def parse_period(begin: str | None, end: str | None) -> Period:
 
 
 def parse_period_end(text: str, option: str) -> int:
-    """The instant as ledger time; for a date, the start of the next day. Raises BadParameter."""
+    """Parse the exclusive end of a period into nanoseconds. A date means the end of that day. Raises BadParameter."""
     return min(_read(text, option).end, TIME_MAX + 1)
 
 

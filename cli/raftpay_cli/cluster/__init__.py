@@ -1,1 +1,1 @@
-"""The commands that `raftpay --help` lists under "Cluster"."""
+"""Commands that set up, run and administer a cluster. `raftpay --help` lists them under "Cluster"."""

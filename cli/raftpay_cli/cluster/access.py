@@ -1,7 +1,4 @@
-"""`raftpay access …`: who may do what, changed while the cluster runs.
-
-`raftpay audit`: what controllers and admins have done.
-"""
+"""The commands `raftpay access`, which grants and revokes roles, and `raftpay audit`, which prints the audit log."""
 
 import io
 import os
@@ -43,7 +40,7 @@ def access() -> None:
 @access.command("list")
 @pass_settings
 def list_access(settings: CliSettings) -> int:
-    """Show the access list. Certificates are not in it unless revoked: see `raftpay cert show`."""
+    """Show the access list. Certificates appear only if they are revoked: `raftpay cert show` lists the others."""
     with open_client(settings) as client:
         found = client.list_access()
     emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [_access_table(found)])
@@ -86,10 +83,10 @@ def add(
     without: tuple[Right, ...],
     extra: tuple[ExtraRight, ...],
 ) -> int:
-    """Give NAME, a person or a program, a role, and print its token. Nobody else keeps the token.
+    """Give NAME, a person or a program, a role, and print its token. The token is not stored anywhere else.
 
-    A refused command prints none. After exit code 5 the token is printed, but may not be valid: try it. A name can be
-    used only once. The token's file needs nodes-ca.crt beside it:
+    A refused command prints no token. After exit code 5 the token is printed, but may not be valid: try it. A name can
+    be used only once. The token's file needs nodes-ca.crt beside it:
 
     \b
     raftpay access add shop --role payer --output tls/shop.token
@@ -126,7 +123,7 @@ def add(
             output.unlink()
         raise
     except BaseException:
-        # It may be valid, and its name cannot be used again.
+        # Print the token although the outcome is unknown: it may be valid, and its name cannot be used again.
         if output is None:
             emit(value, is_json=settings.is_json, table=lambda: [token])
         raise
@@ -145,7 +142,7 @@ def add(
 
 
 def _probe_stdout() -> OSError | None:
-    """Why stdout will not take the token, as far as that can be known without printing anything."""
+    """Return the error that writing to stdout would raise, or None, without printing anything."""
     try:
         os.write(sys.stdout.fileno(), b"")
     except io.UnsupportedOperation:
@@ -156,7 +153,7 @@ def _probe_stdout() -> OSError | None:
 
 
 def _write_token_file(path: Path, token: str) -> None:
-    """Before the cluster knows the token, so that it cannot get lost."""
+    """Save the token in a new file that only its owner can read. Do this before granting it, so it cannot get lost."""
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         inherit_owner(descriptor, path.parent)
@@ -170,7 +167,7 @@ def _write_token_file(path: Path, token: str) -> None:
 @click.argument("name")
 @pass_settings
 def remove(settings: CliSettings, name: str) -> int:
-    """Revoke the token and all certificates of NAME, at once and for good. The name cannot be used again."""
+    """Permanently revoke the token and all certificates of NAME, with immediate effect. NAME cannot be used again."""
     with open_client(settings) as client:
         is_listed = any(entry.name == name for entry in client.list_access())
         client.remove_access(name)
@@ -190,8 +187,9 @@ def _access_table(found: list[AccessInfo]) -> Table:
 
 
 class AuditRow(msgspec.Struct, frozen=True):
-    """An act. timestamp: ledger time."""
+    """One event of the audit log, as `raftpay audit` prints it."""
 
+    # When the event happened, in nanoseconds of ledger time.
     timestamp: int
     by: str
     act: str
@@ -204,15 +202,16 @@ class AuditRow(msgspec.Struct, frozen=True):
 def audit(settings: CliSettings, begin: str | None, end: str | None, limit: int, *, zone: str) -> int:
     """Show who froze accounts, set limits, granted or revoked access, or changed the members; newest first.
 
-    A member change is recorded before it is made, so one that then failed is listed too. Without TLS callers
-    have no names, and are not listed here. `raftpay tail` shows every change, with who made it.
+    A member change is recorded before it is made, so a change that then failed is listed too. Without TLS, callers have
+    no names and are not listed here. `raftpay tail` shows every change, and who made it.
     """
     time_range = parse_period(*in_zone(settings, zone, begin, end))
     with open_client(settings) as client:
 
         def within(query: AccountQuery) -> Iterator[AuditRow]:
             entries = map(_audit_row, client.iter_account_transfers(query))
-            # Those that `raftpay reconcile --apply` has brought back are older than their place.
+            # Filter by time here, not in the query: events that `raftpay reconcile --apply` has replayed keep their
+            # original time, which is older than their position in the ledger.
             return (entry for entry in entries if time_range.first <= entry.timestamp <= time_range.last)
 
         entries, has_more = fetch_up_to(within, AccountQuery(AUDIT_ACCOUNT, newest_first=True), limit)

@@ -1,4 +1,4 @@
-"""`raftpay found`: starts a new cluster's ledger."""
+"""The command `raftpay found`, which bootstraps a new cluster with an empty ledger."""
 
 import click
 import msgspec
@@ -13,11 +13,11 @@ from raftpay_cli.settings import CliSettings
 @click.command(cls=CliCommand)
 @pass_settings
 def found(settings: CliSettings) -> int:
-    """Bootstrap a new cluster with an empty ledger: once, when all its nodes are running for the first time.
+    """Bootstrap a new cluster with an empty ledger. Run this once, when all its nodes are up for the first time.
 
-    Repeating it changes nothing, and exits with 0. Exits with 4 if not all nodes are up within --deadline, and with 1
-    if it is refused, for example because a reachable node already has this cluster's data. `raftpay up` and `raftpay
-    demo` bootstrap their own clusters.
+    Repeating the command changes nothing, and exits with 0. It exits with 4 if not all nodes are up within --deadline,
+    and with 1 if the bootstrap is refused, for example because a reachable node already has this cluster's data.
+    `raftpay up` and `raftpay demo` bootstrap their own clusters.
     """
     result = found_cluster(settings.cluster(), deadline_s=settings.deadline_s)
     members = ", ".join(result.members)

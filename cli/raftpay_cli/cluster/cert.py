@@ -1,4 +1,4 @@
-"""`raftpay cert …`: the certificates by which nodes and clients on different machines identify each other."""
+"""The `raftpay cert` commands, which create and list the TLS certificates of nodes and clients."""
 
 import math
 from collections.abc import Sequence
@@ -159,7 +159,7 @@ def _days_left(one: CertificateFile) -> int:
 
 
 def _refresh_hosts(settings: CliSettings) -> None:
-    """Outdated copies in the folders that `raftpay init` made would give a new host the old CAs."""
+    """Update the certificate copies in the per-host folders of `raftpay init`, so no new host gets outdated CAs."""
     config, folder = settings.cluster(), _tls(settings).folder
     hosts = {name: config.path.parent / name / "tls" for name in config.nodes}
     if changed := [f"{name}/tls" for name, host in hosts.items() if certificates.refresh_host(folder, host, name)]:

@@ -1,6 +1,6 @@
-"""Shows the outcome of `raftpay check --deep`.
+"""The command `raftpay check`, which verifies that every node's ledger balances and that all nodes agree.
 
-`raftpay check`: the trial balance of every node, and whether all keep the same books.
+With --deep it also verifies the history on disk. The checks are in raftpay.admin; this module prints their results.
 """
 
 from collections.abc import Iterator
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from raftpay.replica.replay import ReplayResult
 
 
-def _history_json(checked: "DeepCheck") -> dict[str, Any]:  # Any: what json carries
+def _history_json(checked: "DeepCheck") -> dict[str, Any]:
     return {
         "is_good": checked.is_good,
         "differences": checked.differences,
@@ -164,25 +164,25 @@ def check(settings: CliSettings, deep: bool, data: tuple[Path, ...]) -> int:
     is_unread = history is not None and not history.archives
     if (outcome is not None and not outcome.is_good) or not (history is None or history.is_good or is_unread):
         return ExitCode.REFUSED
-    # One node's books are balanced, but they could not be compared with any others.
+    # If only one of several nodes answered, its ledger could not be compared with any other.
     is_alone = outcome is not None and len(outcome.nodes) > 1 == len(outcome.digests)
     return ExitCode.NOT_COMMITTED if is_alone or is_unread else ExitCode.OK
 
 
 def _units(settings: CliSettings, outcome: ClusterCheck) -> dict[str, int]:
-    """Like the sums, they come from a node's own copy, and need no leader."""
+    """Fetch the decimals of custom currencies with a local read, so that the check works without a leader."""
     with Client([node.address for node in outcome.nodes], certificate=settings.certificate(), read="local") as client:
         return client.units()
 
 
 def _check_history(directories: dict[str, Path], outcome: ClusterCheck | None) -> "DeepCheck":
-    # Only --deep needs a server's packages, which take half a second to load.
+    # Import late, because only --deep needs the server's packages, which take half a second to load.
     from raftpay.admin import deep_check  # noqa: PLC0415
     from raftpay.storage.directory import read_identity  # noqa: PLC0415
 
     if outcome is None:
         for path in directories.values():
-            # A path that is no data directory at all is a usage error; a damaged one is a finding.
+            # A path that is not a data directory is a usage error. A damaged directory is reported by the check itself.
             with suppress(CorruptionError, FormatVersionError):
                 read_identity(path)
     running = None if outcome is None else deep_check.StateDigests(outcome.index, outcome.digests)
@@ -197,7 +197,7 @@ def _all_tables(outcome: ClusterCheck | None, history: "DeepCheck | None") -> It
         yield from _history_tables(history)
 
 
-def _check_json(outcome: ClusterCheck) -> dict[str, Any]:  # Any: what json carries
+def _check_json(outcome: ClusterCheck) -> dict[str, Any]:
     return {
         "is_good": outcome.is_good,
         "is_balanced": outcome.is_balanced,
@@ -208,7 +208,7 @@ def _check_json(outcome: ClusterCheck) -> dict[str, Any]:  # Any: what json carr
     }
 
 
-def _node_json(node: NodeCheck, outcome: ClusterCheck) -> dict[str, Any]:  # Any: what json carries
+def _node_json(node: NodeCheck, outcome: ClusterCheck) -> dict[str, Any]:
     if node.problem is not None:
         return {"name": node.name, "address": node.address, "is_up": False, "problem": node.problem}
     assert node.totals is not None
@@ -251,7 +251,8 @@ def _totals_table(outcome: ClusterCheck) -> Table:
 
 def _digest_table(outcome: ClusterCheck) -> Table:
     shown = table("node", "digest", "")
-    # The digest that most nodes have. If there are two, no digest can tell which is right.
+    # Treat the most common digest as correct. In a tie the choice is arbitrary, since digests cannot say which is
+    # right.
     usual = max(outcome.digests.values(), key=list(outcome.digests.values()).count)
     for node in outcome.nodes:
         if node.problem is not None:

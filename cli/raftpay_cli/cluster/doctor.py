@@ -1,4 +1,4 @@
-"""`raftpay doctor`: which node is sick, why, since when, and what to do."""
+"""The command `raftpay doctor`, which reports which node is unhealthy, why, since when, and what to do."""
 
 import datetime
 import gzip
@@ -51,9 +51,9 @@ def doctor(
 ) -> int:
     """Find out which node is sick, why, and what to do.
 
-    Judges the indicators that each node keeps for 15 minutes. Works without a leader, and with nodes down. If a node or
-    the leader has been missing for under 10 seconds, it first waits to see whether that is a restart or an election.
-    Exits with 0 if the cluster is healthy, and with 1 if there are findings.
+    The doctor analyzes the health indicators that each node keeps for 15 minutes. It works without a leader, and with
+    nodes down. If a node or the leader has been missing for under 10 seconds, it first waits to see whether that is a
+    restart or an election. Exits with 0 if the cluster is healthy, and with 1 if there are findings.
     """
     if watch + history + (ago is not None) > 1 or (watch and bundle_path is not None):
         raise click.UsageError("use only one of --watch, --history and --ago, and --bundle without --watch")
@@ -84,7 +84,7 @@ def doctor(
 
 
 def _examinations(settings: CliSettings) -> Iterator[tuple[list[ObservedNode], Diagnosis]]:
-    """One at once, then one each second."""
+    """Examine the cluster immediately and then once a second, yielding the observed nodes and the diagnosis."""
     addresses, cluster_id, certificate = settings.named_addresses(), settings.cluster_id(), settings.certificate()
     timeout_s = min(ANSWER_TIMEOUT_S, settings.deadline_s)
     nodes: list[ObservedNode] = []
@@ -99,7 +99,7 @@ def _examinations(settings: CliSettings) -> Iterator[tuple[list[ObservedNode], D
         nodes = observe(view, certificate, nodes)
         diagnosis = diagnose_cluster(nodes, time.time(), lasting=findings)
         yield nodes, diagnosis
-        # The node that has told who the members are may go down.
+        # Remember the addresses of all members, because the node that listed them may go down.
         addresses, findings = (
             addresses | {node.name: node.address for node in nodes if node.address},
             diagnosis.findings,
@@ -108,7 +108,8 @@ def _examinations(settings: CliSettings) -> Iterator[tuple[list[ObservedNode], D
 
 
 def _examine_until_settled(settings: CliSettings) -> tuple[list[ObservedNode], Diagnosis]:
-    """A cluster with a node missing is never called healthy: the node comes back in time, or it is a finding."""
+    """Examine the cluster until any missing node is back or has become a finding, so it is never called healthy
+    early."""
     deadline_s = time.monotonic() + settings.deadline_s
     examinations = _examinations(settings)
     nodes, diagnosis = next(examinations)

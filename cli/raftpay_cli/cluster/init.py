@@ -1,4 +1,4 @@
-"""`raftpay init`: the files of a new cluster on several machines."""
+"""The command `raftpay init`, which creates the configuration and certificates of a cluster on several machines."""
 
 import os
 import shlex
@@ -112,7 +112,7 @@ def init(
 
 
 def named_hosts(given: dict[str, tuple[str, ...]]) -> dict[str, str]:
-    """The hosts by their nodes' names. given: the values of each option."""
+    """Parse NAME=HOST arguments into a map from node name to host. `given` maps each option to its values."""
     hosts = {}
     for option, nodes in given.items():
         for node in nodes:

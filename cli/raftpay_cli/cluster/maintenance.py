@@ -1,6 +1,7 @@
-"""`raftpay maintenance`: the one pause for all that a cluster or its standby would do unasked.
+"""The commands for planned work on a cluster: `raftpay maintenance` and `raftpay upgrade`.
 
-`raftpay upgrade`: ends the hold that lets an upgrade be taken back.
+`maintenance` pauses all automatic recovery (replacement by spares, and self-promotion of a standby). `upgrade finish`
+finalizes an upgrade that was held so that it could be rolled back.
 """
 
 import re
@@ -20,7 +21,8 @@ from raftpay_cli.output import emit, format_time_s, is_confirmed, say
 from raftpay_cli.settings import CliSettings
 
 _UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
-# The wait is short, because a standby may be about to take over from nodes that are stopped already.
+# How long to wait for the cluster's clock. It is short, because the nodes may be stopped already, with a standby about
+# to take over.
 _CLOCK_WAIT_S: Final = 1.0
 
 
@@ -30,11 +32,12 @@ _CLOCK_WAIT_S: Final = 1.0
 @click.option("--end", is_flag=True, help="End the pause now.")
 @pass_settings
 def maintenance(settings: CliSettings, length: str | None, reason: str, end: bool) -> int:
-    """Let no spare replace a voter, and no standby promote itself, for a time. Payments go on.
+    """Pause automatic recovery for a time: no spare replaces a voter, and no standby promotes itself.
 
-    The pause ends by itself, and a new one replaces it. Begin it before you stop nodes, with the file of the cluster
-    that takes payments. It is recorded there, which requires the role admin, and in the backup target. If all nodes are
-    stopped already, only the standby is held back, and the time is counted from this machine's clock.
+    Payments continue. The pause ends by itself, and a new pause replaces an earlier one. Begin it before you stop
+    nodes, using the cluster file of the cluster that takes payments. The pause is recorded in that cluster, which
+    requires the role admin, and in the backup target. If all nodes are stopped already, only the standby is held back,
+    and the time is counted from this machine's clock.
 
     \b
     raftpay maintenance --for 2h --reason "new kernel"
@@ -78,7 +81,7 @@ def _now_ns(settings: CliSettings) -> int:
 
 
 def _record_in_target(settings: CliSettings, until_ns: int) -> tuple[bool, str]:
-    """Whether the backup target has recorded it, and what went wrong."""
+    """Record the pause in the backup target, where a standby reads it. Return whether it was, and any error text."""
     if settings.given_addresses and settings.config is None:
         say("Without --config the backup target is not told: a standby learns of this only through the log.")
         return False, ""
@@ -96,7 +99,8 @@ def _record_in_target(settings: CliSettings, until_ns: int) -> tuple[bool, str]:
 
 
 def _record_in_cluster(settings: CliSettings, seconds: int, reason: str, *, in_target: bool) -> bool:
-    """Whether the cluster has recorded it. One that runs must, or its spares would not be held back."""
+    """Record the pause in the cluster, and return whether it was. A running cluster needs it to hold back its
+    spares."""
     if in_target:
         say("The backup target has recorded it.")
         statuses = [node.status for node in settings.view(timeout_s=2.0).nodes if not node.is_down]
@@ -111,7 +115,7 @@ def _record_in_cluster(settings: CliSettings, seconds: int, reason: str, *, in_t
 
 @click.group(cls=CliGroup)
 def upgrade() -> None:
-    """Finish an upgrade that is held.
+    """Finish an upgrade that was held so that it could be rolled back.
 
     A cluster switches to the new format when its last node is upgraded, and cannot go back. To keep the way back open,
     start the upgraded nodes with RAFTPAY_HOLD_UPGRADE=0.4.0 in their environment. `raftpay status` shows the hold.
@@ -123,9 +127,9 @@ def upgrade() -> None:
 @click.option("--yes", is_flag=True, help="Finish without asking.")
 @pass_settings
 def finish(settings: CliSettings, yes: bool) -> int:
-    """Switch to the new format, for good. No node restarts, and payments go on.
+    """Switch permanently to the new format. No node restarts, and payments continue.
 
-    Every member must be up, with the new release. Finish standbys first. Requires the role admin. Exits with 6 if the
+    Every member must be up and run the new release. Finish standbys first. Requires the role admin. Exits with 6 if the
     cluster has the new format already.
     """
     with open_client(settings) as client:
@@ -138,7 +142,8 @@ def finish(settings: CliSettings, yes: bool) -> int:
                 say("Nothing was changed.")
                 return ExitCode.NOT_COMMITTED
             before, version = version, client.finish_upgrade()
-            # A leader of an older release confirms the newest version that it knows.
+            # A leader that runs an older release reports success with the newest version it knows, so check for a
+            # change.
             if version == before:
                 raise Rejected(
                     f"the cluster still has command version {version}, because its leader runs an older release: "

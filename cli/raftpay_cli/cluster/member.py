@@ -1,4 +1,4 @@
-"""`raftpay member …`: the members of the cluster, and changing them while it runs."""
+"""The `raftpay member` commands, which list and change the members of a running cluster."""
 
 import os
 import shutil
@@ -21,7 +21,7 @@ from raftpay_cli.ledger_client import open_client
 from raftpay_cli.output import emit, say, styled_word, table
 from raftpay_cli.settings import CliSettings
 
-# Only `replace` needs the server's packages.
+# Import these lazily, because only `member replace` needs the server's packages.
 if TYPE_CHECKING:
     from raftpay.admin.cluster_files import NewHost, ReplacementNode
 
@@ -30,7 +30,7 @@ _PORT = click.IntRange(1, 65_535)
 
 @click.group(cls=CliGroup)
 def member() -> None:
-    """List the members of the cluster, add, replace or remove one, or choose the leader, while it serves."""
+    """List, add, replace or remove the members of a running cluster, or choose its leader."""
 
 
 @member.command("list")
@@ -51,8 +51,8 @@ def list_members(settings: CliSettings) -> int:
 def add(settings: CliSettings, *, name: str, peer: str, client_address: str, spare: bool, zone: str) -> int:
     """Add the node NAME. It receives the log, and votes once it has caught up.
 
-    Start it before or after this, with a cluster.toml that has a section for it with `joins = true`. If your file
-    has `spare = true` or a zone there, they count as --spare and --zone.
+    Start the node before or after this command, with `joins = true` in its section of the cluster.toml. If that section
+    of your own file has `spare = true` or a zone, they count as --spare and --zone.
 
     \b
     raftpay member add n4 --peer 127.0.0.1:7104 --client 127.0.0.1:7204
@@ -61,7 +61,8 @@ def add(settings: CliSettings, *, name: str, peer: str, client_address: str, spa
     in_file = None if settings.given_addresses else settings.cluster().nodes.get(name)
     spare = spare or (in_file is not None and in_file.spare)
     with open_client(settings) as client:
-        # The files of the other hosts may lack its section. An older cluster cannot record a zone.
+        # Record the zone in the cluster, because the other hosts' files may have no section for this node. An older
+        # cluster cannot record zones.
         if in_file is not None and in_file.zone and client.status().command_version >= SETTINGS_VERSION:
             zone = zone or in_file.zone
         client.add_member(name, peer=peer, client=client_address, is_spare=spare, zone=zone)
@@ -83,9 +84,9 @@ def add(settings: CliSettings, *, name: str, peer: str, client_address: str, spa
 def replace(settings: CliSettings, /, *, old: str, new: str | None, zone: str | None, **given: int | None) -> int:
     """Replace the machine of the node OLD, alive or dead, by a new one.
 
-    Run it in the folder that `raftpay init` made. It makes a folder with all that the new host needs, secret keys
-    included. Once the node runs there and has caught up, it takes the place of OLD, as a voter or as a spare, and the
-    cluster removes OLD. Other hosts and running clients need no change. Until then it is safe to repeat.
+    Run this in the folder that `raftpay init` made. It creates a folder with everything that the new host needs, secret
+    keys included. Once the new node runs there and has caught up, it takes the place of OLD, as a voter or as a spare,
+    and the cluster removes OLD. Until then the command is safe to repeat. Other hosts and clients need no change.
 
     \b
     raftpay member replace n2 --with n4=host4
@@ -145,9 +146,10 @@ def _make_host(settings: CliSettings, old: str, successor: "ReplacementNode | No
 @click.argument("name")
 @pass_settings
 def remove(settings: CliSettings, name: str) -> int:
-    """Remove the node NAME, alive or dead. Its data may be deleted afterwards.
+    """Remove the node NAME, whether it is alive or dead. Its data may be deleted afterwards.
 
-    Add its replacement first: with fewer members, fewer may fail. A leader hands over first.
+    Add its replacement first, because a smaller cluster tolerates fewer failures. If NAME leads, it first hands over
+    leadership.
     """
     with open_client(settings) as client:
         client.remove_member(name)
@@ -175,7 +177,7 @@ def lead(settings: CliSettings, name: str) -> int:
 
 
 def _print_members(settings: CliSettings) -> None:
-    """The members according to the leader if there is one: only it knows how far the others are."""
+    """Print the member list, from the leader if there is one, because only the leader knows each member's progress."""
     view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
     if view.members is None:
         seen = "; ".join(f"{node.name} ({node.address}): {node.problem or 'has no list yet'}" for node in view.nodes)
@@ -192,7 +194,7 @@ def _tables(found: MemberList) -> Iterator[Table | Text]:
     )
     for one in found.members:
         reached = styled_word("yes" if one.connected else "no")
-        # A leader assumes entry 1 until the member has answered it.
+        # The leader assumes a match index of 1 until a member has answered, so that value means "unknown".
         is_unknown = one.match_index is None or (one.match_index <= 1 and not one.connected)
         log_up_to = "" if is_unknown else f"{one.match_index:,}"
         shown.add_row(one.name, one.peer, one.client, _member_role(one, found), reached, log_up_to)

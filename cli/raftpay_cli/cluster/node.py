@@ -1,4 +1,4 @@
-"""`raftpay node …`: one member of a cluster, as a process."""
+"""The `raftpay node` commands, which run, probe and rebuild one member of a cluster."""
 
 import os
 import signal
@@ -14,7 +14,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import print_error
 from raftpay_cli.settings import CliSettings
 
-# Supervisors call `ready` and `live` all day, so the other commands import for themselves what these do not need.
+# Process supervisors call `ready` and `live` constantly. To keep those fast, the other commands import lazily.
 
 
 @click.group(cls=CliGroup)
@@ -32,7 +32,7 @@ def node() -> None:
     envvar="RAFTPAY_LOG_FORMAT",
     help="json: one object a line.  [default: $RAFTPAY_LOG_FORMAT, or text]",
 )
-# Only for `raftpay up`: the process that must not be outlived, and the end of a pipe to confirm that.
+# Only `raftpay up` passes this option: the parent's process id, and a pipe that confirms the parent is still alive.
 @click.option("--die-with-parent", type=int, nargs=2, hidden=True)
 @pass_settings
 def run(
@@ -40,13 +40,14 @@ def run(
 ) -> int:
     """Run a node until SIGTERM or Ctrl-C, logging to stderr.
 
-    It then hands over leadership and stops cleanly; a second signal ends it at once, which loses nothing. SIGHUP
-    reloads the certificates. A node whose data directory is deleted, replaced or unmounted stops with exit code 3.
+    On that signal the node hands over leadership and stops cleanly; a second signal ends it at once, which loses
+    nothing. SIGHUP reloads the certificates. A node whose data directory is deleted, replaced or unmounted stops with
+    exit code 3.
     """
-    # Until the node handles them: the imports below take a while.
+    # Ignore these signals until the node installs its handlers, because the imports below take a while.
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
-    # numpy would start a thread on each core for matrices, of which a node has none.
+    # numpy would start a thread per core for matrix operations, which a node never performs.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     from raftpay.local.parent import die_with_parent as tie_to_parent  # noqa: PLC0415
     from raftpay.server.process import run_node_process  # noqa: PLC0415
@@ -78,10 +79,10 @@ def ready(settings: CliSettings, name: str) -> int:
 @click.option("--name", required=True, metavar="NAME", help="Which node of the cluster.toml to ask, such as n1.")
 @pass_settings
 def live(settings: CliSettings, name: str) -> int:
-    """Wait until a node answers at all, with or without a leader: if it does not, a restart may help.
+    """Wait until a node answers at all, with or without a leader. If it does not answer, a restart may help.
 
-    Exits with 0 once it does, or with 3 after --deadline. It needs no valid certificate, and with --address no valid
-    cluster.toml: a running node does not need them either.
+    Exits with 0 once the node answers, or with 3 after --deadline. The command needs no valid certificate, and with
+    --address no valid cluster.toml, because a running node does not need them either.
     """
     try:
         address, certificate = _target(settings, name)
@@ -93,7 +94,7 @@ def live(settings: CliSettings, name: str) -> int:
 
 
 def _target(settings: CliSettings, name: str) -> tuple[str, Path | None]:
-    """The node's address, and the certificate to ask with: never another node's if this one's is here."""
+    """Return the node's address and the certificate for probing it, preferring its own to another node's."""
     config = settings.cluster()
     address = config.node(name).client
     if settings.given_addresses:
@@ -141,7 +142,7 @@ def rebuild(settings: CliSettings, name: str, force: bool) -> int:
     emit(value, is_json=settings.is_json, table=lambda: [Text(message)])
     start = f"node run --config {config.path} --name {name}"
     if (config.path.parent / SOCKET_NAME).exists():
-        # A node that `raftpay up` has not started would outlive it.
+        # Suggest `local start`, because a node started by hand would keep running after `raftpay up` ends.
         start = f"local start {name} --data {config.path.parent}"
     say(f"Start it now: raftpay {start}")
     return ExitCode.OK

@@ -1,4 +1,4 @@
-"""`raftpay relay`: the ledger's events to webhooks and NATS. raftpay.relay does the work."""
+"""The `raftpay relay` commands, which run and control the relay (raftpay.relay) of events to webhooks and NATS."""
 
 import asyncio
 import contextlib
@@ -32,7 +32,8 @@ class RelayGroup(DefaultCommandGroup):
     default_command = "run"
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Global options may come first, and a relay's file may be called like a command."""
+        """Parse the arguments, allowing global options first, and a relay file that has the same name as a
+        subcommand."""
         sizes = {one.opts[0]: 1 if getattr(one, "is_flag", False) else 2 for one in self.params}
         at = 0
         while at < len(args) and args[at].partition("=")[0] in sizes:
@@ -107,12 +108,12 @@ def run(settings: CliSettings, file: Path, metrics: str | None, allow_copy: bool
 def status(settings: CliSettings) -> int:
     """Show each endpoint's lag and last error.
 
-    Exits with 1 if one is failing, stopped or without a relay.
+    Exits with 1 if any endpoint is failing, is stopped, or has no running relay.
     """
     with open_client(settings) as client:
         seen = client.status()
         if not seen.is_ready and seen.leader_address and not settings.is_local:
-            # A follower may lack the last report. Better that than nothing, if the leader is out of reach.
+            # A follower may lack the latest report, so ask the leader. If it is unreachable, use the follower's answer.
             with contextlib.suppress(NotCommitted):
                 seen = client.status(address=seen.leader_address)
     if not seen.is_ready:
@@ -155,9 +156,10 @@ def _steer(settings: CliSettings, act: SteerRelayRequest, result: str) -> int:
 @click.argument("event")
 @pass_settings
 def skip(settings: CliSettings, endpoint: str, event: str) -> int:
-    """Leave out one event, and go on with the next.
+    """Skip one event, and continue with the next.
 
-    EVENT is its cursor, as `raftpay relay status` shows it. ENDPOINT will not get it, unless you replay it.
+    EVENT is the event's cursor, as `raftpay relay status` shows it. ENDPOINT will not get the event unless you replay
+    it.
     """
     return _steer(settings, SteerRelayRequest("skip", endpoint, event), f"will go on without {event}")
 
@@ -167,10 +169,10 @@ def skip(settings: CliSettings, endpoint: str, event: str) -> int:
 @click.option("--from", "begin", required=True, metavar="DATE", help="A day or an instant: 2026-01-01T09:00+01:00.")
 @pass_settings
 def replay(settings: CliSettings, endpoint: str, begin: str) -> int:
-    """Send the events since a time again.
+    """Send all events since a given time again.
 
-    They keep their ids: a receiver that does not drop repeats handles them twice. An endpoint that has not got as far
-    stays where it is.
+    The events keep their ids, so a receiver that does not drop duplicates handles them twice. An endpoint that has not
+    reached that time yet stays where it is.
     """
     since = parse_time_ns(begin)
     result = f"will get the events since {format_time_s(since)} UTC again"
@@ -181,7 +183,7 @@ def replay(settings: CliSettings, endpoint: str, begin: str) -> int:
 @_endpoint
 @pass_settings
 def resume(settings: CliSettings, endpoint: str) -> int:
-    """Try an endpoint again now, also after a 410."""
+    """Retry an endpoint now, even if it was stopped by an HTTP 410 reply."""
     return _steer(settings, SteerRelayRequest("resume", endpoint), "will be tried again")
 
 
@@ -191,7 +193,8 @@ def resume(settings: CliSettings, endpoint: str) -> int:
 def forget(settings: CliSettings, endpoint: str) -> int:
     """Remove a retired endpoint from the cluster.
 
-    Its position is gone then: a relay without a copy in its folder would begin at `after` again.
+    The cluster forgets the endpoint's position. A relay that has no copy of the position in its folder would begin at
+    `after` again.
     """
     return _steer(settings, SteerRelayRequest("forget", endpoint), "is forgotten")
 

@@ -1,4 +1,4 @@
-"""`raftpay serve`: the HTTP gateway. raftpay.gateway does the work."""
+"""The command `raftpay serve`, which runs the HTTP gateway of raftpay.gateway."""
 
 import signal
 import sys

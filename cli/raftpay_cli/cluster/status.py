@@ -1,4 +1,4 @@
-"""`raftpay status`: every node as it is now, each asked directly."""
+"""The command `raftpay status`, which asks every node directly for its current state and prints a summary."""
 
 import datetime
 import sys
@@ -30,7 +30,7 @@ from raftpay_cli.streams import write_error_of
 
 WATCH_INTERVAL_S: Final = 1.0
 ANSWER_TIMEOUT_S: Final = 1.5
-# Standards ask for a drill every year.
+# Warn if the last restore drill is older than this, because compliance standards require one every year.
 DRILL_WARNING_S: Final = 365 * 86_400
 
 
@@ -53,13 +53,14 @@ def status(settings: CliSettings, watch: bool) -> int:
     findings = _findings(observe(view, settings.certificate()))
     value = {**_status_json(settings, view), "findings": msgspec.to_builtins(findings)}
     emit(value, is_json=settings.is_json, table=lambda: tables(settings, view, findings))
-    # Also if it is only we who cannot see a leader.
+    # If we cannot see a leader, exit as for a lost quorum, even though only our own connection may be at fault.
     names = ["no_quorum"] if view.leader is None else [finding.condition for finding in findings]
     return max((CONDITIONS[name].exit_code for name in names), default=ExitCode.OK)
 
 
 def _findings(nodes: list[ObservedNode]) -> list[Finding]:
-    """This is a picture of the moment: a node that is down is a finding, however briefly."""
+    """Diagnose the nodes without a grace period, so a node that is down is reported however briefly it has been
+    down."""
     return diagnose_cluster(nodes, time.time(), grace_s=0).findings
 
 
@@ -79,7 +80,7 @@ def _watch(settings: CliSettings) -> None:
             return
 
 
-def _status_json(settings: CliSettings, view: ClusterSurvey) -> dict[str, Any]:  # Any: what json carries
+def _status_json(settings: CliSettings, view: ClusterSurvey) -> dict[str, Any]:
     nodes, offsets, last = [], _clock_offsets(view), None
     for node in view.nodes:
         place = {"address": node.address, "is_member": node.is_member}
@@ -101,15 +102,15 @@ def _status_json(settings: CliSettings, view: ClusterSurvey) -> dict[str, Any]: 
 
 
 def _lag(status: NodeStatus, view: ClusterSurvey) -> int:
-    """How many entries, known to be committed anywhere, this node has not applied."""
+    """Return how many log entries this node has not applied, out of those that any node knows to be committed."""
     committed = max(node.status.commit_index for node in view.nodes if node.status is not None)
-    # Nodes answer one after another, so one may have applied entries that an earlier one did not know yet.
+    # Nodes answer at different moments, so a node may have applied more than the highest commit index we saw.
     return max(0, committed - status.applied_index)
 
 
 def tables(settings: CliSettings, view: ClusterSurvey, findings: list[Finding]) -> Iterator[Table | Text]:
     yield _headline(settings, view)
-    # More does not fit into 80 columns; the JSON has the rest.
+    # More columns would not fit into an 80-column terminal. The JSON output has the other fields.
     numbers = ["term", "commit", "applied", "lag", "transfers", "uptime"]
     shown = table("node", "address", "role", *numbers, right=numbers, whole=["node", "address", "role"])
     for node in view.nodes:
@@ -137,7 +138,7 @@ def _role(node: SurveyedNode, found: NodeStatus) -> str:
 
 
 def _remarks(settings: CliSettings, view: ClusterSurvey) -> Iterator[Text]:
-    """What is worth knowing, and no finding."""
+    """Yield notes about the cluster that are worth showing but are not health findings."""
     if view.leader is not None and (following := view.leader.following) is not None and not following.problem:
         age = f", {format_duration(time.time() - following.time / 1e9)} behind" if following.time else ""
         yield Text(f"This standby follows {following.source}{age}. It takes no payments")
@@ -158,7 +159,7 @@ def _remarks(settings: CliSettings, view: ClusterSurvey) -> Iterator[Text]:
         )
         yield Text(message, style="dim")
     holders = sorted({name for node in view.nodes if node.status for name in node.status.upgrade_held_by})
-    # A leader of the old release does not report it.
+    # A leader that runs the old release does not report the held upgrade as a finding, so mention it here.
     if holders and not (view.leader and view.leader.upgrade_held_by):
         yield Text(f"The upgrade is held by {', '.join(holders)}", style="yellow")
     if view.leader and view.leader.shipping and (verified_ns := view.leader.shipping.verified_ns) is not None:
@@ -177,7 +178,7 @@ def _remarks(settings: CliSettings, view: ClusterSurvey) -> Iterator[Text]:
 
 
 def _last_restore(settings: CliSettings, view: ClusterSurvey) -> PastDrill | None:
-    """The last good drill that restored the backup of this cluster, of those whose reports are beside the cluster.toml.
+    """Return the latest successful restore drill of this cluster, from the drill reports beside the cluster.toml.
 
     Raises ConfigError if a report cannot be read.
     """
@@ -211,7 +212,8 @@ def _restore_drill_notes(settings: CliSettings, view: ClusterSurvey) -> Iterator
 
 
 def _clock_offsets(view: ClusterSurvey) -> dict[str, float]:
-    """How far the nodes' clocks are ahead of the cluster's time, in seconds, according to the leader."""
+    """Return how many seconds each node's clock is ahead of the cluster's time, preferring the leader's
+    measurements."""
     found = {node.name: node.status.clock_offset_s for node in view.nodes if node.status is not None}
     if view.leader is not None:
         found |= {peer.name: peer.clock_offset_s for peer in view.leader.peers}

@@ -1,4 +1,4 @@
-"""`raftpay up` and `raftpay down`: a local cluster in the foreground or detached. raftpay.local does the work."""
+"""The commands `raftpay up` and `raftpay down`, which start and stop a local cluster by using raftpay.local."""
 
 import asyncio
 import contextlib
@@ -88,7 +88,7 @@ def up(
         return _detach(
             settings, cluster, [f"--lineage={lineage}", *([f"--http-port={http_port}"] if http_port else [])]
         )
-    # Not at the top, because `down` and `--detach` need no HTTP server.
+    # Import late, because `down` and `--detach` need no HTTP server.
     from raftpay.lab.drills.dashboard_routes import DashboardTester  # noqa: PLC0415
     from raftpay.local.gateway import LocalGateway  # noqa: PLC0415
 
@@ -120,7 +120,7 @@ def down(settings: CliSettings, data: Path | None) -> int:
 
 
 def _check_not_running(directory: Path) -> None:
-    """Fails early with a helpful message; the lock of the directory is the reliable check."""
+    """Raise a helpful error early if a cluster already runs in the directory. The directory lock is the real guard."""
     try:
         send(directory, ControlRequest("list"))
     except LocalClusterError:
@@ -133,7 +133,7 @@ def _check_not_running(directory: Path) -> None:
 def _show_ready(settings: CliSettings, cluster: LocalCluster, leader: str, pids: Mapping[str, int | None]) -> None:
     status = try_status(cluster.address(leader), cluster.config.certificate)
     spares = [] if status is None else [peer.name for peer in status.peers if peer.is_spare]
-    nodes: list[dict[str, Any]] = [  # Any: whatever JSON can represent
+    nodes: list[dict[str, Any]] = [
         {
             "name": node.name,
             "role": "leader" if node.name == leader else "spare" if node.name in spares else "follower",
@@ -188,8 +188,8 @@ def _next_steps(directory: Path, *, ending: str) -> str:
 
 
 def _detach(settings: CliSettings, cluster: LocalCluster, options: list[str]) -> int:
-    """Start ourselves again without --detach, in a new session, and wait until the cluster is ready."""
-    # Report problems with the directory here rather than in a log.
+    """Run `raftpay up` again as a background process in a new session, and wait until its cluster is ready."""
+    # Open the directory once now, so that any problem with it is shown to the user and not only in the log file.
     cluster.open()
     cluster.stop()
     log = cluster.directory / LOG_NAME
@@ -206,7 +206,7 @@ def _detach(settings: CliSettings, cluster: LocalCluster, options: list[str]) ->
         try:
             answer = send(cluster.directory, ControlRequest("ready"))
         except LocalClusterError:
-            # Not listening yet, or ending. Its own deadline for becoming ready also applies here.
+            # The child is not listening yet, or is exiting. It has its own startup deadline, so this loop always ends.
             time.sleep(_POLL_S)
             continue
         if died := [node for node in answer.nodes if node.state == NodeState.DIED]:

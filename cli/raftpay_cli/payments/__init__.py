@@ -1,1 +1,1 @@
-"""The commands that `raftpay --help` lists under "Payments"."""
+"""Commands that move money and query the ledger. `raftpay --help` lists them under "Payments"."""

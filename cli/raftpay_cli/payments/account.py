@@ -1,4 +1,4 @@
-"""`raftpay account …`: open accounts, look at them, and the operator's actions on them."""
+"""The `raftpay account` commands, which open, show, list, freeze and update accounts."""
 
 from collections.abc import Iterator
 from typing import Any, Final
@@ -41,7 +41,7 @@ _FLAGS: Final = {"no_overdraft": "debits_must_not_exceed_credits", "no_surplus":
 
 @click.group(cls=CliGroup)
 def account() -> None:
-    """Open accounts, look at them, freeze or close them, change their overdraft limit or metadata."""
+    """Open, show, freeze or close accounts, or change their overdraft limit or metadata."""
 
 
 account.add_command(load)
@@ -62,7 +62,6 @@ account.add_command(close)
     "--own-currency", is_flag=True, help="CURRENCY is your own unit, not an ISO 4217 code, counted in whole numbers."
 )
 @pass_settings
-# Any: what click hands over.
 def create(
     settings: CliSettings, /, account_id: str, currency: str, minor: bool, own_currency: bool, **given: Any
 ) -> int:
@@ -118,7 +117,6 @@ def show_account(settings: CliSettings, account_id: str) -> int:
 @metadata_option(SEARCH_HELP)
 @click.option("--limit", type=click.IntRange(1), default=LIST_LIMIT, show_default=True, help="Show at most this many.")
 @pass_settings
-# Any: what click hands over.
 def list_accounts(settings: CliSettings, /, metadata: dict[str, str], limit: int, **filters: Any) -> int:
     """List accounts in order of creation."""
     with open_client(settings, follows_switch=True) as client:
@@ -136,7 +134,7 @@ def list_accounts(settings: CliSettings, /, metadata: dict[str, str], limit: int
 @click.argument("account_id", metavar="ID")
 @pass_settings
 def freeze(settings: CliSettings, account_id: str) -> int:
-    """Freeze the account ID: nothing moves on it, but pending transfers can still be voided or expire."""
+    """Freeze the account ID: no money moves in or out, but pending transfers can still be voided or expire."""
     return _operate(settings, OperatorAction.FREEZE, account_id, done="frozen")
 
 
@@ -227,7 +225,7 @@ def _facts(record: AccountRecord) -> Iterator[tuple[str, str | Text]]:
 
 
 def _table(records: list[AccountRecord]) -> Table:
-    # More does not fit into 80 columns; `format_money` and the JSON have the rest.
+    # More columns would not fit into an 80-column terminal. `account show` and the JSON output have the other fields.
     numbers = ["balance", "pending in", "pending out", "overdraft"]
     shown = table("account", "currency", "status", *numbers, right=numbers, whole=["currency", "status"])
     for record in records:

@@ -1,4 +1,4 @@
-"""`raftpay export --to FOLDER`: the history as Parquet tables for query engines."""
+"""The command `raftpay export`, which writes the ledger's history as Parquet tables for query engines."""
 
 import time
 from collections.abc import Callable
@@ -103,7 +103,7 @@ def export(
     if done.until_ns > min(until_ns, source.until):
         notes.append("The target was already exported beyond that point. Rows are never removed from it.")
     if until is not None and is_short:
-        # If a leader has confirmed the end, the ledger was merely idle.
+        # If a leader has confirmed that the history ends here, nothing is missing: the ledger was merely idle.
         (notes if is_current else warnings).append(
             f"The history here ends at {format_time(done.until_ns)}, before --until."
         )
@@ -122,7 +122,7 @@ def export(
 def _backup(
     settings: CliSettings, url: str, identity: Path | None, founding: str | None
 ) -> AbstractContextManager[ExportSource]:
-    """It needs no cluster file, unless there are backups of several clusters."""
+    """Open a backup as the source of the export. A cluster file is needed only if it holds several clusters."""
     backups, bootstrap_id = open_backups(url, identity), None if founding is None else parse_bootstrap_id(founding)
     histories = backups.histories(is_whole=False)
     ids = sorted({history.cluster_id for history in histories if bootstrap_id in (None, history.bootstrap_id)})

@@ -1,6 +1,7 @@
-"""`raftpay unit …`: the decimals of units to which ISO 4217 gives none.
+"""The commands that change ledger-wide settings: `raftpay unit` and `raftpay period`.
 
-`raftpay period …`: the lock on past days, and where the ledger's days end.
+`unit` records the decimals of currencies that ISO 4217 does not define. `period` closes past days for accounting, and
+sets the time zone in which the ledger's days end.
 """
 
 import re
@@ -82,7 +83,7 @@ def period() -> None:
 @period.command("show")
 @pass_settings
 def show_period(settings: CliSettings) -> int:
-    """Show the last closed day."""
+    """Show the last day of the closed accounting period."""
     with open_client(settings, follows_switch=True) as client:
         return _print_lock(settings, client.period())
 
@@ -121,15 +122,16 @@ def close(settings: CliSettings, day: str, confirm: str | None, mid_month: bool)
     return _print_lock(settings, lock)
 
 
-# Otherwise -05:00 would be taken for an option.
+# Without `ignore_unknown_options`, click would mistake a negative offset such as -05:00 for an option.
 @period.command("offset", context_settings={"ignore_unknown_options": True})
 @click.argument("offset")
 @pass_settings
 def set_offset(settings: CliSettings, offset: str) -> int:
-    """Let the ledger's days end at midnight of a fixed OFFSET from UTC, such as +01:00.
+    """Make the ledger's days end at midnight in a fixed OFFSET from UTC, such as +01:00.
 
-    It decides the value date of transfers that have none, past ones too. Given value dates stay, so a past refund
-    may then count a day before its payment. Closing the first period fixes the offset. Needs the role controller.
+    The offset decides the value date of all transfers that have no explicit one, including past transfers. Explicit
+    value dates stay, so a past refund may then count a day before its payment. Once a period is closed, the offset
+    cannot change. Needs the role controller.
     """
     if (found := re.fullmatch(r"([+-])([0-9]{2}):([0-5][0-9])", offset)) is None or offset[1:] > "14:00":
         raise click.BadParameter(f"found {offset!r}, expected -14:00 to +14:00, such as +01:00", param_hint="OFFSET")

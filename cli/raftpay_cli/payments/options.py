@@ -1,6 +1,6 @@
-"""Metadata on the command line: the option `--metadata KEY=VALUE`, and pairs as text.
+"""The options that the payment commands share (--metadata, --id, --value-date, --forced), and safe use of --id.
 
-Shared by the commands that move money under one id: whatever happens, the user learns the id and what to do.
+Whatever goes wrong while a payment is sent, the user must learn its id and how to retry without paying twice.
 """
 
 import contextlib
@@ -26,7 +26,7 @@ SEARCH_HELP: Final = "Only those with this pair. Repeatable."
 
 
 def metadata_option(help_text: str = STORE_HELP) -> Callable[[_Function], _Function]:
-    """The command gets `metadata`, a dict."""
+    """Return a decorator that adds --metadata KEY=VALUE. The command receives all pairs as the dict `metadata`."""
     return click.option(
         "--metadata",
         multiple=True,
@@ -48,12 +48,12 @@ def parse_metadata(words: Sequence[str]) -> dict[str, str]:
 
 
 def format_metadata(metadata: Mapping[str, str]) -> str:
-    """As they would be typed."""
+    """Format metadata as KEY=VALUE words, quoted as they would be typed in a shell."""
     return " ".join(f"{key}={shlex.quote(value)}" for key, value in metadata.items())
 
 
 def id_option(noun: str) -> Callable[[_Function], _Function]:
-    """The command gets `given_id`, or None."""
+    """Return a decorator that adds the option --id. The command receives it as `given_id`, which may be None."""
 
     def check(_: click.Context, __: click.Parameter, given_id: str | None) -> str | None:
         if given_id == "":
@@ -79,7 +79,7 @@ forced_option = click.option("--forced", is_flag=True, help="No limit or freeze 
 
 @contextlib.contextmanager
 def guard_given_id(given_id: str | None) -> Iterator[None]:
-    """A given id may be from an earlier run, so getting no answer now does not mean that it did not happen."""
+    """Turn failures in the block into OutcomeUnknown if the user gave an id, since an earlier run may have paid it."""
     try:
         yield
     except (NotCommitted, Rejected) as error:
@@ -92,7 +92,10 @@ def guard_given_id(given_id: str | None) -> Iterator[None]:
 
 @contextlib.contextmanager
 def guard_submission(settings: CliSettings, noun: str, event_id: str, *, is_given: bool) -> Iterator[None]:
-    """Around the call that sends it. is_given: whether the user chose the id."""
+    """Wrap the call that sends a payment, so that the user learns its id and how to retry after any failure.
+
+    `is_given` says whether the user chose the id. A generated id is printed before anything is sent.
+    """
     if not is_given:
         _announce(noun, event_id)
     try:
@@ -109,7 +112,7 @@ def guard_submission(settings: CliSettings, noun: str, event_id: str, *, is_give
 
 
 def _announce(noun: str, event_id: str) -> None:
-    """Print a new id before anything is sent, so that the outcome can be found whatever happens to us."""
+    """Print a generated id before the payment is sent, so that the user can find its outcome even if we crash."""
     say(f"Sending it with --id {event_id}")
     if (problem := write_error_of(sys.stderr)) is not None:
         raise ConfigError(
@@ -119,5 +122,6 @@ def _announce(noun: str, event_id: str) -> None:
 
 
 def _retry_advice(event_id: str) -> str:
-    # Not `transfer show`: a transfer that it does not find can still arrive, and people who then pay again pay twice.
+    # Advise a retry, not `transfer show`: a transfer that is not found can still arrive, and a user who then pays again
+    # under a new id pays twice.
     return f"Run the same command again with --id {event_id}: it takes effect once, and you are told the outcome"

@@ -1,5 +1,6 @@
-"""`raftpay pay` and `raftpay account load`: bring a file of payments or accounts into the ledger, with
-raftpay.payments.
+"""The commands `raftpay pay` and `raftpay account load`, which load a file of payments or accounts into the ledger.
+
+raftpay.payments does the work. This module turns options into PayOptions, and the result into an exit code.
 """
 
 import asyncio
@@ -61,7 +62,7 @@ _LAYOUT_OPTIONS: Final = (
 
 
 def file_options(function: Callable[..., int]) -> Callable[..., int]:
-    """The argument and options of both commands."""
+    """Add the FILE argument and the options that `pay` and `account load` share."""
     decorators = (
         click.argument("file", type=click.Path(path_type=Path, allow_dash=True)),
         *_LAYOUT_OPTIONS,
@@ -128,7 +129,6 @@ def file_options(function: Callable[..., int]) -> Callable[..., int]:
 )
 @click.option("--retry-refused", is_flag=True, help="Retry payments that the ledger has refused.")
 @pass_settings
-# Any: what click hands over for the options that both commands take.
 def pay(settings: CliSettings, /, file: Path, **given: Any) -> int:
     """Pay every line of FILE exactly once. If interrupted, run the same command again.
 
@@ -150,7 +150,6 @@ def pay(settings: CliSettings, /, file: Path, **given: Any) -> int:
 @click.command(cls=CliCommand)
 @file_options
 @pass_settings
-# Any: what click hands over for the options that both commands take.
 def load(settings: CliSettings, /, file: Path, **given: Any) -> int:
     """Open the accounts of FILE: CSV, a workbook, or - for a pipe. If interrupted, run the same command again.
 
@@ -247,7 +246,7 @@ def _process_file(settings: CliSettings, options: PayOptions, given: dict[str, A
 
 
 def _with_units_and_clock(settings: CliSettings, options: PayOptions) -> PayOptions:
-    """--check needs no cluster, but reads amounts and dates as a run would if one answers."""
+    """Add the cluster's currencies and clock to the options if it answers, so --check parses like a real run."""
     found = None
     with suppress(ConfigError):
         reach = replace(options, addresses=[*settings.named_addresses().values()], certificate=settings.certificate())
@@ -257,7 +256,7 @@ def _with_units_and_clock(settings: CliSettings, options: PayOptions) -> PayOpti
 
 
 async def _run(options: PayOptions) -> PayRun:
-    """The run with a progress bar. The first Ctrl-C ends it cleanly, the second at once."""
+    """Run the payments with a progress bar. The first Ctrl-C stops the run cleanly, and the second stops it at once."""
     with progress(options.path.name) as shown:
         run = PayRun(options, on_acknowledged=shown.acknowledged, on_notice=shown.notice)
         task = asyncio.ensure_future(run.pay())

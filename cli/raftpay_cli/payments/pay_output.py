@@ -1,8 +1,6 @@
-"""Progress through a file: a bar on a terminal, otherwise a line every few seconds. On stderr; stdout is for the
-summary.
+"""The output of `raftpay pay` and `raftpay account load`: progress on stderr, and the final summary on stdout.
 
-The final output of `raftpay pay`: tables for people, JSON for programs, and how to continue after an early
-ending.
+Progress is a bar on a terminal, and otherwise a line every few seconds. The summary is tables, or JSON with --json.
 """
 
 import contextlib
@@ -43,7 +41,7 @@ def progress(name: str) -> Iterator["ProgressDisplay"]:
 
 
 class ProgressDisplay:
-    """Shows what a run reports."""
+    """Displays the progress and notices of a payment run, in a progress bar or, without one, as lines on stderr."""
 
     def __init__(self, name: str, bar: Progress | None) -> None:
         self._name, self._bar = name, bar
@@ -77,7 +75,7 @@ SHOWN_REJECTIONS_MAX: Final = 10
 
 
 def early_stop_message(options: PayOptions, summary: Summary) -> str:
-    """Why it stopped, what is certain, and how to continue."""
+    """Explain why a run stopped early, which lines are known to be in the ledger, and how to resume."""
     if summary.ending == "stopped":
         why = "Stopped before the end of the file."
     elif summary.ending == "refused":
@@ -92,9 +90,7 @@ def early_stop_message(options: PayOptions, summary: Summary) -> str:
     )
 
 
-def summary_json(
-    options: PayOptions, summary: Summary, *, is_check: bool = False
-) -> dict[str, Any]:  # Any: what json carries
+def summary_json(options: PayOptions, summary: Summary, *, is_check: bool = False) -> dict[str, Any]:
     fields: dict[str, Any] = {
         "file": str(options.path),
         "kind": options.noun.value,
@@ -139,7 +135,7 @@ def _totals(options: PayOptions, totals: dict[str, CurrencyTotal]) -> dict[str, 
 
 
 def summary_tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text | str]:
-    """The summary of a run, for people."""
+    """Yield the tables and sentences that summarize a finished payment run."""
     is_payments = options.noun is Noun.PAYMENTS
     done = "opened" if not is_payments else "paid or reserved" if summary.has_pending else "paid"
     yield from _format_notes(summary)
@@ -173,7 +169,7 @@ def _since(summary: Summary) -> str:
 
 
 def _repeat_advice(summary: Summary) -> str:
-    """What to do if the payments were meant to be made again. It must be true even for people who read no further."""
+    """Return advice for a user who really meant to pay the same file again. It must be safe to follow on its own."""
     how = "give them new ids" if summary.has_ids else "--run NAME pays all of them, under a name that says which"
     if summary.is_message:
         how = "send them with a new MsgId and new ids"
@@ -181,7 +177,7 @@ def _repeat_advice(summary: Summary) -> str:
 
 
 def check_tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text | str]:
-    """The summary of a check, for people."""
+    """Yield the tables and sentences that summarize `pay --check`."""
     yield from _format_notes(summary)
     if summary.first_events:
         rows = [{"line": str(line), **_cells(options, event)} for line, event in summary.first_events]
@@ -203,7 +199,7 @@ def _format_notes(summary: Summary) -> Iterator[str]:
 
 
 def _cells(options: PayOptions, event: Transfer | Account) -> dict[str, str]:
-    """A line as it was read, in the documented form."""
+    """Return the fields of a parsed line as text, under the documented column names."""
 
     def amount(minor: int | None) -> str:
         return (
@@ -215,7 +211,7 @@ def _cells(options: PayOptions, event: Transfer | Account) -> dict[str, str]:
         own = {"id": event.id, "overdraft_limit": amount(limit)}
     else:
         own = {
-            # An id that `pay` makes is not known before the run.
+            # Show no id if `pay` will generate it, because generated ids are not known before the run.
             "id": "" if event.id.startswith(":") else event.id,
             "debit_account": event.debit_account,
             "credit_account": event.credit_account,
@@ -251,7 +247,7 @@ def _rejection_tables(summary: Summary) -> Iterator[Table | str]:
     lines = table("line", "id", "result", "code", "what to do", right=("line",))
     for rejection in summary.first_rejections[:SHOWN_REJECTIONS_MAX]:
         code = rejection.iso_reason or ""
-        # Text: the content of a file is not markup.
+        # Wrap text from the file in Text, so that rich does not interpret it as markup.
         lines.add_row(str(rejection.line), Text(rejection.id), rejection.result, code, Text(rejection.reason))
     yield lines
     if summary.report_trouble:

@@ -1,8 +1,6 @@
-"""`raftpay balances`: sums by prefix at one instant.
+"""The reporting commands: `raftpay balances` sums accounts by prefix, and `raftpay statement` prints a statement.
 
-`raftpay statement ACCOUNT`: the bookings of a period, from its opening to its closing balance.
-
-Printed while it is read, a page at a time, so that no table has to be measured or kept in memory.
+A statement is printed page by page while it is read, so that no table has to be measured or kept in memory.
 """
 
 import io
@@ -43,7 +41,7 @@ from raftpay_cli.times import (
     zone_option,
 )
 
-# A table is measured before it is printed, which is slow.
+# The most groups that the text table shows. rich measures a whole table before printing it, which is slow.
 _TABLE_GROUPS_MAX = 1000
 
 
@@ -105,7 +103,7 @@ def balances(
 
 
 def _is_register(line: GroupTotals) -> bool:
-    """Whether the line has only the empty accounts in which `raftpay pay` records its files."""
+    """Return whether a group consists only of the empty internal accounts in which `raftpay pay` records its files."""
     own = sum(name.startswith(line.group) for name in (FILES_ACCOUNT, RUNS_ACCOUNT))
     sums = line.debits_pending, line.debits_posted, line.credits_pending, line.credits_posted
     return line.currency == NO_CURRENCY and line.accounts == own and not any(sums)
@@ -128,7 +126,7 @@ def _balance_tables(sheet: BalanceSheet, query: BalancesQuery, notice: str) -> I
         yield f"These are only the first {_TABLE_GROUPS_MAX:,} groups. --format csv has all."
 
 
-# Widths of the text columns; longer words push what follows to the right.
+# The column widths of a text statement. A longer value pushes the following columns to the right.
 _NUMBER: Final = 15
 _TIME, _ID, _ACCOUNT, _KIND, _CODE = 19, 36, 20, 8, 5
 
@@ -173,7 +171,7 @@ def statement(
         elif form == "camt.053":
             time_range = replace(time_range, offset_minutes=lock.offset_minutes)
         if form == "camt.053":
-            # Read before the balances, so that the statement claims to cover no later time than it does.
+            # Read the clock before the balances, so that the statement never claims to cover a later time than it does.
             now_ns = client.clock().time
         found, finality = Statement(client, account, time_range), statement_finality(lock, time_range)
         if settings.is_json:
@@ -200,7 +198,7 @@ def statement(
 
 
 def _mismatch(found: Statement) -> str:
-    """What is wrong with a statement whose lines have all been read; "" if nothing is."""
+    """Return an error message if a fully read statement does not add up to its closing balance, or else ""."""
     debits, credits_ = found.difference()
     if not debits and not credits_:
         return ""
@@ -211,11 +209,8 @@ def _mismatch(found: Statement) -> str:
     )
 
 
-# ---- files
-
-
 def _pages_while_read(found: Statement) -> Iterator[list[StatementLine]]:
-    """Ends early if nobody reads them."""
+    """Iterate over the statement's pages, but stop early once stdout fails, for example because the pipe was closed."""
     return takewhile(lambda _: write_error_of(sys.stdout) is None, found.pages())
 
 
@@ -229,11 +224,8 @@ def _write_camt(found: Statement, now_ns: int) -> None:
     _write(camt.TAIL)
 
 
-# ---- JSON
-
-
 def _write_json(found: Statement, time_range: Period, finality: Finality) -> None:
-    """One document, with one line of text per statement line."""
+    """Stream the statement to stdout as one JSON document, with each statement line on its own line of text."""
     account = found.account
     head = {"account": account.id, "currency": account.currency, "from": time_range.first, "to": _end(time_range)}
     _write(json_text({**head, "opening": _balances(found.opening)})[:-1] + ', "lines": [')
@@ -256,7 +248,6 @@ def _end(time_range: Period) -> int:
     return 0 if time_range.last == TIME_MAX else time_range.last + 1
 
 
-# Any: whatever JSON can represent.
 def _line_json(line: StatementLine, time_range: Period) -> dict[str, Any]:
     return {
         "direction": "debit" if line.is_debit else "credit",
@@ -269,9 +260,6 @@ def _line_json(line: StatementLine, time_range: Period) -> dict[str, Any]:
 
 def _balances(record: BalanceRecord) -> dict[str, Any]:
     return {"balance": record.balance, **msgspec.structs.asdict(record)}
-
-
-# ---- text
 
 
 def _write_text(found: Statement, time_range: Period) -> None:
@@ -323,7 +311,7 @@ def _words(transfer_id: str, counterparty: str, kind: str, code: str, reference:
 
 
 def _reserved(found: Statement, currency: str) -> str:
-    """What was pending at the end: not part of either balance, but it may soon be."""
+    """Return a sentence about the amounts on hold at the end of the statement, which its balances do not include."""
     closing = found.closing
     if not closing.debits_pending and not closing.credits_pending:
         return ""
@@ -332,6 +320,6 @@ def _reserved(found: Statement, currency: str) -> str:
 
 
 def _write(text: str) -> None:
-    """Write at once, so that readers see each page as soon as it is there."""
+    """Write to stdout and flush, so that the user sees each page as soon as it has been read."""
     sys.stdout.write(text)
     sys.stdout.flush()

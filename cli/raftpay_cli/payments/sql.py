@@ -1,4 +1,4 @@
-"""`raftpay sql "SELECT …"`: queries on the whole history."""
+"""The command `raftpay sql`, which runs an SQL query on the whole history in a node's data directory."""
 
 import datetime
 import decimal
@@ -21,7 +21,8 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, emit_csv, format_option, format_time, json_text, say, table
 from raftpay_cli.settings import CliSettings
 
-# Laying out a table takes 20 KB and some milliseconds a row, on a machine where a node runs.
+# The most rows that a text table may have. Laying one out costs 20 KB and some milliseconds per row, and the command
+# runs on a node's machine.
 _TABLE_ROWS_MAX: Final = 1_000
 
 
@@ -100,7 +101,6 @@ def _csv_value(cell: object) -> object:
     return json_text(value) if isinstance(value, bool | list | dict) else value
 
 
-# Any: whatever an SQL column can have and JSON can represent.
 def _json_value(cell: Any) -> Any:
     if cell is None or isinstance(cell, bool | int | float | str):
         return cell
@@ -115,7 +115,7 @@ def _json_value(cell: Any) -> Any:
     return str(cell)
 
 
-def _table(names: Sequence[str], rows: Sequence[tuple[Any, ...]]) -> Table:  # Any: as above
+def _table(names: Sequence[str], rows: Sequence[tuple[Any, ...]]) -> Table:
     numbers = {
         name
         for place, name in enumerate(names)
@@ -128,7 +128,7 @@ def _table(names: Sequence[str], rows: Sequence[tuple[Any, ...]]) -> Table:  # A
 
 
 def _coverage(data: Path, history: KnownHistory) -> str:
-    """How far the answer reaches."""
+    """Return a sentence that says which data the query has read, and up to what time."""
     cuts, newer = history.manifests, history.recent_rows
     if not cuts and not newer:
         return f"There are no transfers in {data} yet: the answer is for an empty history."
@@ -137,7 +137,7 @@ def _coverage(data: Path, history: KnownHistory) -> str:
 
 
 def _incompleteness(history: KnownHistory, leader: NodeStatus | None) -> str:
-    """What may be wrong with the answer, "" for nothing. Someone who misses a payment here may make it again."""
+    """Return a warning if the result may be incomplete, or else "". A user who misses a payment might pay it again."""
     if leader is None:
         return "No leader was asked: the last transfers may not be committed, and later ones may be missing."
     if why := staleness_warning(leader):
@@ -147,8 +147,8 @@ def _incompleteness(history: KnownHistory, leader: NodeStatus | None) -> str:
             f"The log here ends at entry {history.last_index:,}, the cluster's at {leader.commit_index:,}: "
             "recent transfers are missing."
         )
-    # Two logs that agree in the term of an entry agree up to there (Raft paper 5.3), and a leader that serves has
-    # committed an entry of its own term.
+    # If this node's last entry has the leader's term, the two logs agree up to it (Raft paper, 5.3). An up-to-date log
+    # must end in that term, because a serving leader has committed an entry of its own term.
     if history.last_term != leader.term:
         return (
             "The last entries of the log here are not the leader's: recent transfers are missing, or were never made."

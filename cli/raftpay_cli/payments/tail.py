@@ -1,4 +1,4 @@
-"""`raftpay tail`: the ledger's events, one a line, as they happen."""
+"""The command `raftpay tail`, which prints the ledger's events as they happen, one per line."""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -116,7 +116,10 @@ def _read(client: Client, after: str, *, internal: bool, rewind: bool, wait_s: f
 
 
 def _losses_between(page: ChangePage, cursor: str) -> list[Loss]:
-    """The losses between the cursor and the page. Also if it survived: lines may have been printed beyond it."""
+    """Return the restores with data loss that lie between the cursor and this page.
+
+    They are reported even if the cursor itself survived, because lines beyond it may already have been printed.
+    """
     numbers = {loss.lineage: number for number, loss in enumerate(page.losses, 1)}
     first, last = numbers.get(lineage_of(cursor), 0), numbers.get(lineage_of(page.cursor), 0)
     return page.losses[first:last] if try_position(cursor) else []
@@ -124,7 +127,7 @@ def _losses_between(page: ChangePage, cursor: str) -> list[Loss]:
 
 def _rewound(loss: Loss, *, is_json: bool) -> str:
     if is_json:
-        # As the relay names it: the same place in the new lineage.
+        # Give the event the same cursor as the relay does: the rewind position, in the lineage after the restore.
         cursor = loss.rewind_to.replace(lineage_of(loss.rewind_to), loss.lineage, 1)
         event = Change(loss.sequence, cursor, _REWOUND, loss.time)
         return json_text(_change_json(event) | {"rewind_to": loss.rewind_to})
@@ -132,7 +135,7 @@ def _rewound(loss: Loss, *, is_json: bool) -> str:
 
 
 def _pages(read: Callable[..., ChangePage], after: str, *, follow: bool) -> Iterator[ChangePage]:
-    # The first request is not repeated, so that a wrong address is an error.
+    # The first request is not retried, so that a wrong address gives an error instead of an endless wait.
     page, is_unreachable = read(after), False
     yield page
     while follow or not page.is_end:
@@ -151,7 +154,7 @@ def _pages(read: Callable[..., ChangePage], after: str, *, follow: bool) -> Iter
             yield page
 
 
-def _change_json(change: Change) -> dict[str, Any]:  # Any: what json carries
+def _change_json(change: Change) -> dict[str, Any]:
     records = {"transfer": change.transfer, "account": change.account, "transaction": change.transaction}
     value = {**msgspec.structs.asdict(change), "balances": msgspec.to_builtins(change.balances)}
     value["is_internal"] = change.is_internal

@@ -1,4 +1,4 @@
-"""`raftpay transaction …`: several transfers under one id, all or none."""
+"""The `raftpay transaction` commands, which make several transfers atomically, and `raftpay account close`."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -76,7 +76,7 @@ def create(
     with_holds: bool,
     metadata: dict[str, str],
     minor: bool,
-    **of_legs: Any,  # Any: what click hands over
+    **of_legs: Any,
 ) -> int:
     """Make a transaction: all its legs, in order, or none.
 
@@ -91,7 +91,7 @@ def create(
             names = [*{name: None for name, *_ in (*legs, *lows, *highs)}]
             found = dict(zip(names, client.lookup_accounts(names), strict=True))
             for one in filter(None, found.values()):
-                decimals(one.currency)  # It may ask the cluster.
+                decimals(one.currency)  # This call may query the cluster, so make it inside the guard.
 
         def read(account_id: str, text: str) -> int:
             if (account := found[account_id]) is None:
@@ -134,7 +134,7 @@ def reverse(settings: CliSettings, target_id: str, given_id: str | None, metadat
 @forced_option
 @value_date_option
 @pass_settings
-def post(settings: CliSettings, /, given_id: str | None, **given: Any) -> int:  # Any: what click hands over
+def post(settings: CliSettings, /, given_id: str | None, **given: Any) -> int:
     """Capture the open holds of the transaction TARGET with a new one, all or none."""
     with open_client(settings, follows_switch=True) as client:
         return _send(
@@ -147,7 +147,7 @@ def post(settings: CliSettings, /, given_id: str | None, **given: Any) -> int:  
 @id_option("new transaction")
 @metadata_option()
 @pass_settings
-def void(settings: CliSettings, /, given_id: str | None, **given: Any) -> int:  # Any: what click hands over
+def void(settings: CliSettings, /, given_id: str | None, **given: Any) -> int:
     """Release the open holds of the transaction TARGET with a new one. What was paid or captured stays."""
     with open_client(settings, follows_switch=True) as client:
         return _send(
@@ -170,9 +170,9 @@ def close(
     metadata: dict[str, str],
     yes: bool,
 ) -> int:
-    """Pay out the balance of the account ID, and close it for good, in one transaction.
+    """Pay out the balance of the account ID and close it permanently, in one transaction.
 
-    It needs the right `force`. An account that is overdrawn, is frozen or has open holds is refused.
+    This needs the right `force`. An account that is overdrawn, is frozen or has open holds is refused.
     """
     if not yes:
         say(f"Nothing can reopen {account_id}, and it will take no refund or chargeback. To pause it, freeze it.")
@@ -219,7 +219,7 @@ def load(settings: CliSettings, file: Path | None, line: str | None, allow_empty
     """
     if (file is None) == (line is None):
         raise click.UsageError("expected FILE or --line")
-    events, counts, refused = _events(file, line), Counter[str](), list[dict[str, Any]]()  # Any: what json carries
+    events, counts, refused = _events(file, line), Counter[str](), list[dict[str, Any]]()
     if not events and not allow_empty:
         raise ConfigError(
             f"{file or '--line'} is empty: expected a line of JSON for each transaction, transfer or account. Check "
@@ -253,7 +253,7 @@ def _events(file: Path | None, line: str | None) -> list[Event]:
         try:
             if text.strip():
                 event = event_in(text)
-                # Else the second would be told `exists`, and pass for paid.
+                # Refuse duplicate ids: the ledger would answer `exists` for the second line, which would look paid.
                 if events.setdefault((isinstance(event, Account), event.id), event) is not event:
                     raise ConfigError(f"an earlier line has the id {event.id!r} too")
         except ConfigError as error:
@@ -273,7 +273,7 @@ def _send(settings: CliSettings, client: Client, event: Transaction | Transactio
     return ExitCode.OK if outcome.is_ok else report_outcome(event.id, outcome)
 
 
-def _outcome_json(transaction_id: str, outcome: TransactionOutcome) -> dict[str, Any]:  # Any: what json carries
+def _outcome_json(transaction_id: str, outcome: TransactionOutcome) -> dict[str, Any]:
     return {
         **outcome_json(transaction_id, outcome),
         "legs": [msgspec.structs.asdict(leg) for leg in outcome.legs],
@@ -282,7 +282,7 @@ def _outcome_json(transaction_id: str, outcome: TransactionOutcome) -> dict[str,
 
 
 def _created_parts(client: Client, transaction_id: str, outcome: TransactionOutcome) -> Iterator[Table | str]:
-    """It has happened, so an error here must not suggest otherwise."""
+    """Yield the output for a created transaction. If looking it up fails, still report that it was made."""
     yield f"{outcome.result.wire_name}  {transaction_id}"
     try:
         record = client.lookup_transactions([transaction_id])[0]

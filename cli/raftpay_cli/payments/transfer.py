@@ -1,4 +1,4 @@
-"""`raftpay transfer …`: move money, post, void or reverse a transfer, and look at one."""
+"""The `raftpay transfer` commands, which create, post, void, reverse and show transfers."""
 
 import contextlib
 from collections.abc import Iterator, Sequence
@@ -69,10 +69,11 @@ def transfer() -> None:
 
 @dataclass(frozen=True, slots=True)
 class _TransferArgs:
-    """The words of the command line, sorted. Empty if not given; amount None: all of the target."""
+    """The positional arguments of `transfer create`. Accounts and currency are "" if they were not given."""
 
     debit_account: str
     credit_account: str
+    # None means the whole amount of the hold or transfer that the command refers to.
     amount: str | None
     currency: str
 
@@ -119,7 +120,6 @@ class _TransferArgs:
 @click.option("--closing-credit", is_flag=True, help="With --pending: close the credit account; voiding reopens it.")
 @click.option("--minor", is_flag=True, help=MINOR_HELP)
 @pass_settings
-# Any: what click hands over.
 def create(settings: CliSettings, /, words: tuple[str, ...], given_id: str | None, currency: str, **given: Any) -> int:
     """Create a transfer: AMOUNT from the account DEBIT to the account CREDIT.
 
@@ -141,8 +141,8 @@ def create(settings: CliSettings, /, words: tuple[str, ...], given_id: str | Non
     with open_client(settings, follows_switch=True) as client:
         with guard_given_id(given_id):
             unit = _unit(client, args, target)
-            decimals(unit)  # It may ask the cluster.
-            # Whoever is limited to accounts of their own has to name the debited one.
+            decimals(unit)  # This call may query the cluster, so make it inside the guard.
+            # Look up the hold, because a token that is limited to some accounts must name the debited account.
             is_of_hold = kind & (TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
             hold = client.lookup_transfers([target])[0] if is_of_hold else None
         if args.amount is not None and not unit:
@@ -181,8 +181,8 @@ def show_transfer(settings: CliSettings, transfer_id: str, story: bool) -> int:
 
 
 def _explain_absence(client: Client, transfer_id: str) -> str:
-    """Of a transfer that is not in the ledger."""
-    # Nodes of an older release do not tell.
+    """Explain why a transfer is not in the ledger: it was declined, or it may still arrive."""
+    # Nodes of an older release reject this lookup, and then the reason stays unknown.
     with contextlib.suppress(Rejected):
         if number := client.lookup_refusals([transfer_id])[0]:
             result = CreateTransferResult(number)
@@ -202,11 +202,11 @@ def _is_transaction(client: Client, event_id: str) -> bool:
     try:
         return client.lookup_transactions([event_id]) != [None]
     except Rejected:
-        return False  # Nodes of an older release have none.
+        return False  # Nodes of an older release do not support transactions.
 
 
 def _target(options: Fields) -> tuple[str, int]:
-    """The target's id and the flag for it, or "" and 0."""
+    """Return the id given with --post, --adjust, --void or --reverse and the matching flag, or ("", 0)."""
     targets = [name for name in TARGETS if options[name] is not None]
     if len(targets) > 1:
         raise click.UsageError(f"--{targets[0]} and --{targets[1]} cannot be combined")
@@ -221,7 +221,7 @@ def _without_amount(words: Sequence[str], currency: str, *, has_target: bool) ->
 
 
 def _parse_words(words: Sequence[str], currency: str, *, has_target: bool, is_void: bool) -> _TransferArgs:
-    """Sorts the words: [DEBIT CREDIT] [AMOUNT] [CURRENCY], with accounts and amount only where they make sense."""
+    """Parse the positional arguments [DEBIT CREDIT] [AMOUNT] [CURRENCY], refusing those that do not apply."""
     if has_target and words and not words[0].strip():
         raise click.UsageError(
             "AMOUNT is empty, as if a variable were not set: give one, or leave it out for all of it"
@@ -246,7 +246,7 @@ def _parse_words(words: Sequence[str], currency: str, *, has_target: bool, is_vo
 
 
 def _unit(client: Client, args: _TransferArgs, target: str) -> str:
-    """The currency in which to read the amount. Raises AmountError for a typo, ERU for EUR."""
+    """Return the currency in which to parse the amount. Raises AmountError for a mistyped one, such as ERU for EUR."""
     if not args.currency or args.currency not in money.EXPONENTS:
         found = _currency_of(client, args, target)
         if args.currency and found and args.currency != found:
@@ -256,16 +256,16 @@ def _unit(client: Client, args: _TransferArgs, target: str) -> str:
 
 
 def _currency_of(client: Client, args: _TransferArgs, target: str) -> str:
-    """The currency that decides how to read the amount: that of the target, or of the accounts.
+    """Look up the currency of the target transfer, or else of the accounts.
 
-    Empty if no amount is given, or if the target or account does not exist.
+    Return "" if no amount is given, or if the target or the accounts do not exist.
     """
     if args.amount is None:
         return ""
     if target:
         record = client.lookup_transfers([target])[0]
         return "" if record is None else record.currency
-    # One by one: whoever is limited to accounts of their own may not look up the credited one.
+    # Look up the accounts one at a time, because a limited token may not be allowed to read the credited account.
     accounts = (client.lookup_accounts([name])[0] for name in (args.debit_account, args.credit_account))
     return next((account.currency for account in accounts if account is not None), "")
 
@@ -276,9 +276,9 @@ def _unknown_currency(args: _TransferArgs, target: str) -> Rejected:
 
 
 def _send(settings: CliSettings, client: Client, event: Transfer, *, is_given: bool) -> int:
-    """is_given: whether the user chose the id."""
+    """Send the transfer, print its outcome and return the exit code. `is_given` says whether the user chose the id."""
     with guard_submission(settings, "transfer", event.id, is_given=is_given):
-        # A given id may be from an earlier run, whose attempt can still arrive.
+        # An id that the user chose may have been sent by an earlier run, whose request can still take effect.
         outcome = client.create_transfers([event], sent_before=is_given)[0]
         if outcome.is_ok:
             settings.mark_done(f"The transfer {event.id} is in the ledger.")
@@ -297,7 +297,7 @@ def _send(settings: CliSettings, client: Client, event: Transfer, *, is_given: b
 
 
 def _look_up(client: Client, transfer_id: str) -> TransferRecord | None:
-    """The transfer in the ledger. It has already happened, so an error here must not suggest otherwise."""
+    """Look up a transfer that was just made. If that fails, return None, because an error would suggest it was not."""
     try:
         return client.lookup_transfers([transfer_id])[0]
     except ClientError as error:

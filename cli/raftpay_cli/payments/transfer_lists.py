@@ -1,8 +1,7 @@
-"""`raftpay holds`: the holds that are open.
+"""The commands that list transfers: `raftpay holds`, `raftpay history` and `raftpay search`.
 
-`raftpay history ACCOUNT`: every transfer of an account with the balance after it.
-
-`raftpay search`: find transfers by their reference or metadata.
+`holds` lists the open holds, `history` an account's transfers with the balance after each, and `search` the transfers
+that have a given reference or metadata.
 """
 
 from collections.abc import Iterator
@@ -35,12 +34,12 @@ from raftpay_cli.times import in_zone, parse_period, period_options
 @click.option("--limit", type=click.IntRange(1), default=100, show_default=True, help="Show at most this many.")
 @pass_settings
 def holds(settings: CliSettings, account_id: str | None, limit: int) -> int:
-    """List the open holds, or those that debit or credit ACCOUNT. The one placed or changed last comes last."""
+    """List all open holds, or those that debit or credit ACCOUNT, in the order in which they were last changed."""
     with open_client(settings, follows_switch=True) as client:
         if account_id is not None and client.lookup_accounts([account_id]) == [None]:
             return report_not_found("account", account_id, settings)
         found, has_more = fetch_up_to(client.iter_open_holds, HoldsQuery(account_id or ""), limit)
-    # One that has changed meanwhile can be on two pages.
+    # Remove duplicates, because a hold that changed while we were paging can appear on two pages.
     records = [*{one.id: one for one in found}.values()]
     value = {"holds": [record_json(one) for one in records], "has_more": has_more}
     emit(value, is_json=settings.is_json, table=lambda: [_holds_table(records) if records else "No hold is open."])
@@ -63,8 +62,8 @@ HISTORY_LIMIT: Final = 50
 _CSV_COLUMNS: Final = ("time", "transfer", "with", "kind", "out", "in", "balance", "reference", "currency")
 _MORE: Final = "There are more than {}: narrow it down with --from, --to, --code, --direction, or raise --limit."
 
-# A change of an account: the balances after it, and its transfer. That is None if a pending one expired; or, with
-# --local, if the node restarted between two answers and does not have it again yet.
+# One line of an account's history: its balances after a change, and the transfer that caused it. The transfer is None
+# if a hold expired, or, with --local, if the node restarted between two queries and has not caught up yet.
 HistoryLine = tuple[BalanceRecord, TransferRecord | None]
 
 
@@ -137,7 +136,7 @@ def _page(client: Client, query: AccountQuery) -> Page[HistoryLine]:
     return Page([(change, found.get(change.transfer_id)) for change in page.items], page.cursor)
 
 
-def _line_json(line: HistoryLine) -> dict[str, Any]:  # Any: what json carries
+def _line_json(line: HistoryLine) -> dict[str, Any]:
     change, transfer = line
     return {
         "balances": msgspec.structs.asdict(change),
@@ -154,7 +153,7 @@ def _history_table(account: AccountRecord, lines: list[HistoryLine]) -> Table:
 
 
 def _cells(account: AccountRecord, line: HistoryLine, *, nothing: str = "") -> list[str]:
-    """Those from the transfer to its reference."""
+    """Return the cells of a history row: transfer id, counterparty, kind, out, in, balance and reference."""
     change, transfer = line
     after = format_amount(change.balance, account.currency)
     if transfer is None:
@@ -167,7 +166,7 @@ def _cells(account: AccountRecord, line: HistoryLine, *, nothing: str = "") -> l
 
 
 def _history_kind(transfer: TransferRecord) -> str:
-    """The kind of movement. A mere reservation must not read as money moved."""
+    """Describe the kind of a transfer, so that a hold, which only reserves money, is not mistaken for a payment."""
     if transfer.is_successor:
         return "pending, continued"
     if transfer.flags & TransferFlag.ADJUST:
@@ -222,7 +221,7 @@ def search(
 
 
 def _with_whole_holds(client: Client, records: list[TransferRecord]) -> list[TransferRecord]:
-    """The row of a hold that was adjusted reads as voided. Only a lookup tells that the hold goes on."""
+    """Replace each hold in the search results by its current state, because an adjusted hold's row looks voided."""
     holds = filter(None, client.lookup_transfers([*{one.hold_id for one in records if one.pending_status}]))
     whole = {hold.id: hold for hold in holds}
     found = {one.id: one for one in (whole.get(row.hold_id, row) if row.pending_status else row for row in records)}
@@ -230,7 +229,7 @@ def _with_whole_holds(client: Client, records: list[TransferRecord]) -> list[Tra
 
 
 def steps_table(records: list[TransferRecord]) -> Table:
-    """records: holds as a lookup gives them."""
+    """Return a table of transfers. Holds among `records` must be in their current state, as a lookup returns them."""
     shown = table("time (UTC)", "transfer", "from", "to", "amount", "details", right=["amount"], whole=["time (UTC)"])
     for one in records:
         day = f"value date {one.value_date}" if one.value_date else ""

@@ -1,1 +1,1 @@
-"""The commands that `raftpay --help` lists under "Recovery"."""
+"""Commands for backup, restore, failover and reconciliation. `raftpay --help` lists them under "Recovery"."""

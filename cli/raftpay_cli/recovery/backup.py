@@ -1,4 +1,4 @@
-"""`raftpay backup …`: take backups of a running cluster, list them, and prove that they can be restored."""
+"""The `raftpay backup` commands, which take, list, verify and expire the backups of a cluster."""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -34,20 +34,21 @@ identity_option = click.option(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BackupHealth:
-    """How the backup of one founding of a cluster is doing.
-
-    end: the last entry that can be restored. behind_s: None if no node says so. oldest_ns, newest_ns: the points in
-    time that can be restored. verified_ns: 0 for never. gaps: first and last entries of missing parts of the log.
-    """
+    """The state of the backup of one cluster (one bootstrap id), as `raftpay backup status` reports it."""
 
     cluster_id: str
     founding_id: int
+    # The index of the last log entry that can be restored.
     end: int
+    # How far the continuous backup lags behind the cluster, or None if no node reports that.
     behind_s: float | None
+    # The earliest and the latest point in time that can be restored.
     oldest_ns: int
     newest_ns: int
+    # When the backup was last verified, or 0 if it never was.
     verified_ns: int
     size_bytes: int
+    # The first and last index of each range of log entries that is missing from the backup.
     gaps: Sequence[tuple[int, int]]
 
 
@@ -59,10 +60,10 @@ def backup() -> None:
 @backup.command()
 @pass_settings
 def key(settings: CliSettings) -> int:
-    """Make the two key files of this cluster's backups, beside the cluster.toml.
+    """Create the two key files for this cluster's backups, beside the cluster.toml.
 
-    With backup.key nodes encrypt and sign backups, but cannot read them. With backup.identity you read them, and know
-    that nobody else has written them.
+    backup.key lets nodes encrypt and sign backups, but not read them. backup.identity lets you read the backups, and
+    verify that nobody else has written them.
     """
     config = settings.cluster()
     writes, reads = (config.path.with_name(name) for name in ("backup.key", "backup.identity"))
@@ -91,7 +92,7 @@ def now(settings: CliSettings, url: str, node: str | None) -> int:
     replaced, so backups of several nodes and clusters can share it. If the cluster.toml names a key ([backup] key), the
     backup is encrypted and signed.
     """
-    # Also with --address: only the file says whether the books may be written in the clear.
+    # Read the cluster file even with --address, because only the file says whether the backup must be encrypted.
     config = settings.cluster().backup
     key_file = None if config is None else config.key
     taken = back_up(
@@ -114,7 +115,7 @@ def now(settings: CliSettings, url: str, node: str | None) -> int:
 @identity_option
 @pass_settings
 def list_backups(settings: CliSettings, url: str, identity: Path | None) -> int:
-    """Show the backups of all clusters there, oldest first, and how far the log reaches that continues them."""
+    """List the backups of all clusters at the URL, oldest first, and the last log entry that each can restore."""
     histories = _histories(open_backups(url, identity), url)
     emit(
         [{**_history_json(one), "states": msgspec.to_builtins(one.states)} for one in histories],
@@ -150,9 +151,9 @@ def verify(settings: CliSettings, url: str, identity: Path | None, is_all: bool)
 @identity_option
 @pass_settings
 def status(settings: CliSettings, url: str, identity: Path | None) -> int:
-    """Show how far behind each backup is, to which points in time it can restore, its size, and when it was verified.
+    """Show each backup's lag, the times that it can restore, its size, and when it was last verified.
 
-    Exits with 1 if there is none, or if a part of the log is missing.
+    Exits with 1 if there is no backup, or if a part of the log is missing.
     """
     backups, behind_s = open_backups(url, identity), _behind_s(settings)
     found = [
@@ -179,10 +180,10 @@ def status(settings: CliSettings, url: str, identity: Path | None) -> int:
 @click.option("--dry-run", is_flag=True, help="Remove nothing, but say how much it would be.")
 @pass_settings
 def expire(settings: CliSettings, url: str, keep: str, dry_run: bool) -> int:
-    """Remove what only older points in time need, from the backups of the cluster in the cluster.toml.
+    """Delete the backup data that is only needed for older points in time, for the cluster in the cluster.toml.
 
-    Days are counted back from its newest backup, so the last one always stays. Sealed history stays too. It may run
-    beside the continuous backup, and be interrupted and run again.
+    Days are counted back from the cluster's newest backup, so the last backup always stays. Sealed history stays too.
+    The command may run during the continuous backup, and may be interrupted and run again.
     """
     if not DAYS.fullmatch(keep):
         raise click.BadParameter(f"found {keep!r}, expected {DAYS_FORM}", param_hint="'--keep'")
@@ -202,7 +203,7 @@ def expire(settings: CliSettings, url: str, keep: str, dry_run: bool) -> int:
 
 
 def _behind_s(settings: CliSettings) -> dict[int, float]:
-    """By founding, how far behind the continuous backup is, as far as a cluster is given and its nodes answer."""
+    """Return the lag of the continuous backup for each bootstrap id, or nothing if no cluster is given or answers."""
     try:
         nodes = [node.status for node in settings.view(timeout_s=TIMEOUT_S).nodes if node.status is not None]
     except ConfigError:
@@ -224,7 +225,7 @@ def _histories(backups: BackupRepository, url: str, *, is_whole: bool = True) ->
 
 
 def _problem(backups: BackupRepository, history: BackupHistory, *, is_all: bool) -> str:
-    """Why the books cannot be restored; "" if they can."""
+    """Rebuild the ledger from the backup as a test. Return why that failed, or "" if it succeeded."""
     if history.cut_off and history.states:
         return f"{history.cut_off}. Take a backup now: raftpay backup now"
     try:

@@ -1,4 +1,4 @@
-"""`raftpay reconcile`: what a recovery has lost, and how to bring it back without paying anybody twice."""
+"""The command `raftpay reconcile`, which lists the payments that a recovery has lost and can replay them safely."""
 
 import shlex
 import time
@@ -42,7 +42,7 @@ from raftpay_cli.recovery.recover import to_index_option, unapplied_tables
 from raftpay_cli.settings import CliSettings
 
 _SIZES: Final = WindowSizes()
-# Ids in a cell of the table; JSON has more of them.
+# How many ids a table cell shows. The JSON output lists more.
 _NAMED: Final = 3
 
 
@@ -102,14 +102,14 @@ _NAMED: Final = 3
 )
 @click.option("--skip", multiple=True, metavar="ID", help="With --apply: leave this out. Repeatable; 'PREFIX*' too.")
 @pass_settings
-def reconcile(settings: CliSettings, /, **options: Any) -> int:  # Any: the fields of _ReconcileArgs
+def reconcile(settings: CliSettings, /, **options: Any) -> int:  # The options are the fields of _ReconcileArgs.
     """List what a recovery has lost, and bring it back.
 
     Compares the ledger before and after the recovery. Exits with 1 if anything is still missing or differs.
 
-    Only --apply changes the new ledger. It makes again what is missing, in the old order, under the old ids and makers,
-    and stops before anything that would be refused. It is safe to interrupt and repeat. It requires an open ledger, and
-    a certificate of all roles.
+    Only --apply changes the new ledger. It replays what is missing in the original order, with the original ids and
+    authors, and stops before anything that would be refused. It is safe to interrupt and repeat. It requires an open
+    ledger, and a certificate with all roles.
 
     After a restore to an earlier point, nothing comes back until you name the mistakes. They are then left out, and so
     is every payment that may have depended on them.
@@ -168,7 +168,7 @@ def reconcile(settings: CliSettings, /, **options: Any) -> int:  # Any: the fiel
 
 @dataclass(frozen=True, slots=True)
 class _ReconcileArgs:
-    """The options. Raises UsageError if they do not go together."""
+    """The options of `raftpay reconcile`. The constructor raises UsageError for an invalid combination."""
 
     olds: tuple[str, ...]
     identity: Path | None
@@ -200,7 +200,7 @@ class _ReconcileArgs:
 
 
 def _about_refusals(args: _ReconcileArgs, count: int, options: Sequence[str]) -> Iterator[str]:
-    """No file can bring them back."""
+    """Yield advice on lost records of refused transfers, which only --apply can restore, not a payment file."""
     if count:
         yield f"Refused ids are missing ({count:,}): a repeat would be paid after all. --apply brings them back."
         named = [("--identity", args.identity), ("--founding", args.founding), ("--to-index", args.to_index)]
@@ -212,17 +212,18 @@ def _about_refusals(args: _ReconcileArgs, count: int, options: Sequence[str]) ->
 
 
 class _Recovered(NamedTuple):
-    """The new ledger. restored_to: see storage/marker_files.py."""
+    """The ledger as it is after the recovery, which is compared with the old ledger."""
 
     ledger: Client | Ledger
     ancestry: Ancestry
+    # The option that limited the restore, such as "--before ID", or "" if everything was restored.
     restored_to: str
 
 
 def _running(settings: CliSettings, opened: ExitStack) -> _Recovered:
     client = opened.enter_context(open_client(settings))
     status = client.status()
-    # A node that was rebuilt since does not know the point.
+    # Ask all nodes for the restore point, because a node that was rebuilt since the restore does not know it.
     points = (node.status.restored_to for node in settings.view(timeout_s=TIMEOUT_S).nodes if node.status is not None)
     ancestry = Ancestry(status.cluster_id, status.founding_id, status.ancestors, status.epoch)
     return _Recovered(client, ancestry, max([status.restored_to, *points]))
@@ -236,14 +237,14 @@ def _stopped(path: Path, opened: ExitStack) -> _Recovered:
 
 
 def _present_ns(new: Client | Ledger) -> int:
-    """Return the time by which holds expire and days end. A stopped node or an old release cannot tell its own."""
+    """Return the new ledger's current time, or this machine's if it is a stopped node or an old release."""
     if isinstance(new, Ledger):
         return max(new.time, time.time_ns())
     return new.clock().time if new.status().command_version >= SETTINGS_VERSION else time.time_ns()
 
 
 def _suspicion(now: _Recovered, old: RebuiltLedger, *, is_backup: bool) -> str:
-    """Why missing payments may have been left out on purpose; "" if nothing suggests that."""
+    """Return a reason to think that the missing payments were undone on purpose, or "" if there is none."""
     if now.restored_to:
         return f"This ledger was restored with {now.restored_to}"
     if is_backup:
@@ -256,7 +257,10 @@ def _suspicion(now: _Recovered, old: RebuiltLedger, *, is_backup: bool) -> str:
 def _mistake_filter(
     now: _Recovered, mistakes: Sequence[str], unaffected: Sequence[str], *, is_suspect: bool
 ) -> MistakeFilter | None:
-    """Raises ConfigError if the options would bring back the transfer that `restore --before` named."""
+    """Return the filter that keeps the named mistakes from being replayed, or None if nothing is to be left out.
+
+    Raises ConfigError if the options would replay the transfer that `restore --before` has undone.
+    """
     option, _, before = now.restored_to.partition(" ")
     if option != "--before":
         return MistakeFilter(mistakes, unaffected) if mistakes or is_suspect else None
@@ -280,7 +284,7 @@ def _name_the_mistakes(suspicion: str, files: ReportFiles | None) -> Iterator[st
 
 @contextmanager
 def _open_old_ledger(args: _ReconcileArgs, now: Ancestry) -> Iterator[RebuiltLedger]:
-    """The old ones. A backup target may have the new books too."""
+    """Rebuild the pre-recovery ledger from data directories or from a backup target, which may hold both ledgers."""
     olds, bootstrap_id = args.olds, now.epoch.origin_id if args.founding is None else parse_bootstrap_id(args.founding)
     if not any("://" in old for old in olds):
         with old_ledger_in([Path(old) for old in olds], now, to_index=args.to_index, say=say) as ledger:
@@ -299,7 +303,7 @@ def _open_old_ledger(args: _ReconcileArgs, now: Ancestry) -> Iterator[RebuiltLed
         yield replace(ledger, unapplied=tuple(events_in(entry for entry in entries if entry.index > ledger.index)))
 
 
-def _summary_json(found: ReconcileSummary) -> dict[str, Any]:  # Any: what json carries
+def _summary_json(found: ReconcileSummary) -> dict[str, Any]:
     return {
         "is_good": found.is_good,
         "transfers": {fate.name.lower(): asdict(tally) for fate, tally in found.transfers.items()},
@@ -327,7 +331,7 @@ def _tables(found: ReconcileSummary, gaps: Sequence[str]) -> Iterator[Table | st
 
 
 def _cluster_options(settings: CliSettings) -> list[str]:
-    """Without them a printed command would pay in whichever cluster the working directory has."""
+    """Return the options that select this cluster, so that a command we suggest cannot pay in a different one."""
     given = [("--config", settings.config), ("--certificate", settings.given_certificate)]
     addresses = [word for address in settings.given_addresses for word in ("--address", address)]
     return [*(word for option, path in given if path is not None for word in (option, str(path))), *addresses]

@@ -1,4 +1,4 @@
-"""`raftpay reconcile --apply`: shows the plan, carries it out, and says what is left."""
+"""Implements `raftpay reconcile --apply`: it shows the plan, replays the lost events, and reports what is left."""
 
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -27,7 +27,7 @@ from raftpay_cli.output import emit, is_confirmed, say, table
 from raftpay_cli.recovery.recover import unapplied_tables
 from raftpay_cli.settings import CliSettings
 
-# JSON has all of them.
+# How many items a table lists. The JSON output has all of them.
 _SHOWN: Final = 20
 _FIRST_LENGTH_MAX: Final = 48
 _PROGRESS_EVERY: Final = 50_000
@@ -49,7 +49,8 @@ def apply(
     *,
     gaps: Sequence[str],
 ) -> int:
-    """Return the exit code. `gaps` are sentences about what the old data cannot show."""
+    """Plan and replay the lost events, and return the exit code. `gaps` are warnings about what could not be
+    compared."""
     with tempfile.TemporaryFile() as kept:
         return _apply(settings, old, client, choices, mode, gaps=gaps, kept=kept)
 
@@ -88,7 +89,7 @@ def _apply(
             say("Nothing was changed.")
             return ExitCode.NOT_COMMITTED
         try:
-            # The plan that was shown holds while the ledger has no new event.
+            # Reuse the plan that the user saw only if the ledger has had no new event since. Otherwise plan again.
             ready = [read_spooled_plan(kept)] if client.changes_page("end").cursor == end else []
             refused = replay_plan(
                 lambda: _counted("Sent", ready.pop() if ready else make()),
@@ -131,7 +132,7 @@ def _counted(verb: str, items: Iterator[PlanItem]) -> Iterator[PlanItem]:
 
 def _result_json(
     plan: PlanSummary, rest: PlanSummary, dropped: PlanSummary, refused: Sequence[PlanItem]
-) -> dict[str, Any]:  # Any: what json carries
+) -> dict[str, Any]:
     missing = {*rest.ids, *dropped.ids}
     return {
         "is_good": not (rest.count or rest.left),

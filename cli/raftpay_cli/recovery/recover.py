@@ -1,6 +1,6 @@
-"""--to-index of `recover plan` and `reconcile`: the way past a log entry that cannot be applied.
+"""The `raftpay recover` commands, which start a new cluster from the surviving disks after a loss of quorum.
 
-`raftpay recover …`: goes on with the disks that are left when the majority is lost.
+The option --to-index, which stops before a log entry that cannot be applied, is shared with `raftpay reconcile`.
 """
 
 import shlex
@@ -58,7 +58,7 @@ def unapplied_tables(events: Sequence[LoggedEvent]) -> Iterator[Table | str]:
 
 
 _SIZES: Final = WindowSizes()
-# The plan has all of them.
+# How many in-doubt transfers the table lists. The plan file has all of them.
 _SHOWN: Final = 20
 
 
@@ -66,8 +66,8 @@ _SHOWN: Final = 20
 def recover() -> None:
     """Recover from quorum loss with the surviving disks.
 
-    While a majority of the disks exists, start their nodes instead, unless all of them stop at one log entry. Both
-    steps compare the disks with the backup: if it reaches further, use `raftpay restore`.
+    If a majority of the disks still exists, start their nodes instead, unless all of them stop at the same log entry.
+    Both `plan` and `apply` compare the disks with the backup. If the backup is more recent, use `raftpay restore`.
     """
 
 
@@ -135,20 +135,21 @@ def plan(
 def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | None, ignore_backup: bool) -> int:
     """Carry out a plan: fill the empty data directories of all nodes in the cluster.toml.
 
-    They get the ledger of the best disk, read-only until `raftpay open`. Refused while any node of the old cluster
-    answers, if its disks have changed since the plan, or if the backup may have payments that they lack.
+    The nodes get the ledger of the best surviving disk, and are read-only until `raftpay open`. The command is refused
+    while any node of the old cluster answers, if the old disks have changed since the plan was made, or if the backup
+    may have payments that the disks lack.
     """
     planned, config = read_plan(file), settings.cluster()
     old = {f"{name} of the old cluster": member.client for name, member in planned.found.members.items()}
     check_none_runs(old | {node.name: node.client for node in config.nodes.values()})
-    # The old cluster may have backed up more since the plan was made.
+    # Check the backups again, because the old cluster may have backed up more since the plan was made.
     checks = _checks(planned, [url, *(one.target for one in planned.backups), _configured(settings)], identity)
     for check in obstacles(checks):
         if check.reach is BackupReach.REPLACED or not ignore_backup:
             raise Rejected(f"nothing was written. {_describe_check(check, planned)}")
     found, override = planned.found, "" if ignore_backup else "--ignore-backup"
     for check in checks:
-        # Only a target that was ignored above cannot be opened.
+        # Opening a backup target can fail here only if --ignore-backup let it pass the check above.
         with suppress(ConfigError):
             if check.reach is not BackupReach.ABSENT:
                 disarm_for("raftpay recover", check.target, config.cluster_id, found.founding_id, override=override)
@@ -166,7 +167,7 @@ def apply(settings: CliSettings, file: Path, url: str | None, identity: Path | N
 
 
 def _configured(settings: CliSettings) -> str | None:
-    """The backup target of the cluster file. A plan needs no such file."""
+    """Return the backup target named in the cluster file, or None. Making a plan does not require a cluster file."""
     try:
         backup = settings.cluster().backup
     except ConfigError:
@@ -183,7 +184,7 @@ def _checks(made: RecoveryPlan, targets: Sequence[str | None], identity: Path | 
 
 
 def _describe_check(check: BackupCheck, made: RecoveryPlan) -> str:
-    """What was found at a target, and what to do."""
+    """Explain to the operator why a backup target blocks the recovery, and what to do about it."""
     restore = shlex.join(["raftpay", "restore", "--from", check.target])
     match check.reach:
         case BackupReach.FURTHER:
@@ -268,7 +269,7 @@ def _tables(made: RecoveryPlan) -> Iterator[Table | str]:
 
 
 def _describe_loss(made: RecoveryPlan) -> str:
-    """What the plan means for those who hold an answer of the old cluster."""
+    """Explain which acknowledged payments the recovered ledger may lack, and what to do about in-doubt transfers."""
     if made.complete_until:
         lost = (
             f"The recovered ledger will have every payment acknowledged up to {format_time(made.complete_until)}. Later "

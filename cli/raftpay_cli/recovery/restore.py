@@ -1,6 +1,6 @@
-"""Keeps an armed standby out of the way of `raftpay restore` and `raftpay recover apply`.
+"""The command `raftpay restore`, which fills the data directories of a new cluster from a backup.
 
-`raftpay restore`: a new cluster with the books of a backup.
+It also disarms a standby that could otherwise promote itself during a restore or `raftpay recover apply`.
 """
 
 import shlex
@@ -37,9 +37,10 @@ from raftpay_cli.times import parse_time_ns
 
 
 def disarm_for(command: str, url: str, cluster_id: str, bootstrap_id: int, *, override: str) -> None:
-    """Call this before a recovery of that founding writes anything. Raises Rejected, ConfigError.
+    """Cancel a standby's self-promotion. Call this before a recovery of the given cluster writes anything.
 
-    override: the option with which to go on although a standby may take over; "" if it was given.
+    Raises Rejected if a standby may take over all the same, and ConfigError. `override` is the option that lets the
+    operator continue despite that risk, or "" if the operator has already given it.
     """
     try:
         before = ArmingRecord(open_store(url), cluster_id).cancel(command)
@@ -96,8 +97,8 @@ def restore(
 ) -> int:
     """Fill the empty data directories of all nodes in the cluster file from a backup.
 
-    Without --copy this is a recovery: once you open the restored cluster, it replaces the original for good. For a test
-    or for staging, always use --copy.
+    Without --copy this is a recovery: once you open the restored cluster, it permanently replaces the original. For a
+    test or for staging, always use --copy.
 
     Everything that was backed up is restored, unless a point in time is given. The nodes may have other names and
     addresses than before, and there may be five instead of three; the cluster id stays.
@@ -157,10 +158,10 @@ def restore(
 
 
 def _disarm(url: str, config: ClusterConfig, history: BackupHistory, *, is_named: bool) -> None:
-    """With all nodes stopped, an armed standby would soon open the ledger that this restore is to replace."""
+    """Disarm any standby, which would otherwise promote itself while all nodes are stopped for the restore."""
     disarm = partial(disarm_for, "raftpay restore", cluster_id=config.cluster_id, bootstrap_id=history.bootstrap_id)
     disarm(url, override="" if is_named else f"--founding {history.bootstrap_id:x}")
-    # The backup may be a copy. The target itself need not be in reach of this machine.
+    # The URL may point to a copy of the backup, so also try the configured target, which may be unreachable from here.
     if config.backup is not None and config.backup.target != url:
         with suppress(ConfigError):
             disarm(config.backup.target, override="")
@@ -176,7 +177,7 @@ def _check_may_fill(config: ClusterConfig, *, would_pass_point: bool) -> None:
 
 
 def check_none_runs(addresses: Mapping[str, str]) -> None:
-    """Their directories may be on other machines, so empty ones here do not show that the old cluster has stopped."""
+    """Raise ConfigError if a node still answers. Empty local directories prove nothing, as nodes may run elsewhere."""
     listening = ask_all(addresses, is_listening)
     if running := [f"{name} ({addresses[name]})" for name, is_running in listening.items() if is_running]:
         raise ConfigError(
@@ -187,7 +188,7 @@ def check_none_runs(addresses: Mapping[str, str]) -> None:
 
 
 def _local_file(settings: CliSettings, backups: BackupRepository, folder: Path) -> str:
-    """The cluster file of a copy on this machine. It needs no other, if the backup is of one cluster."""
+    """Return the text of a cluster.toml for a local test copy. An existing file is needed only to choose a cluster."""
     if (folder / CONFIG_NAME).exists():
         raise ConfigError(f"{folder} has a cluster already. Name a new folder. Nothing was written")
     ids = sorted({history.cluster_id for history in backups.histories(is_whole=False)})
@@ -230,7 +231,7 @@ def _successor(history: BackupHistory) -> str:
 
 
 def _replacement_warning(history: BackupHistory) -> str:
-    """Which cluster a recovery ends."""
+    """Return the warning that tells the operator which cluster this restore will replace."""
     if history.successor:
         return (
             f"Warning: {_successor(history)} has taken over this ledger. Stop all its nodes for good before you open "
@@ -255,7 +256,7 @@ def _copy_advice(folder: Path | None) -> str:
 
 
 def _is_after(to_time: str | None, transfer: str | None) -> Callable[[Ledger], bool] | None:
-    """Whether a ledger is past the wanted point; None if that is not to be searched for."""
+    """Return a test for whether a ledger is past the --to-time or --before point, or None if neither was given."""
     if to_time is not None:
         time_ns = parse_time_ns(to_time)
         return lambda ledger: ledger.time > time_ns
@@ -279,8 +280,8 @@ def where_restored(config: ClusterConfig) -> str:
 
 
 def advice(restored: RestoreSummary, *, is_restored: bool, is_rewound: bool = False) -> str:
-    """is_rewound: the operator has chosen an earlier point."""
-    # Entry times are 0 in a ledger that has never had an account.
+    """Return the next steps after a restore. `is_rewound` means that the operator chose an earlier point in time."""
+    # The ledger time is 0 if the ledger has never had an account.
     after = f"after {format_time(restored.time)}" if restored.time else "since the cluster began"
     missing = (
         f"Payments made {after} are left out. Do not send them all again, which would repeat what you are undoing: "

@@ -1,6 +1,6 @@
-"""`raftpay standby rejoin`: a replaced cluster becomes the standby of the live ledger.
+"""The `raftpay standby` commands, which monitor a standby cluster and control switchover, failover and failback.
 
-`raftpay standby …`: a second cluster that follows the backup of the first.
+A standby is a second cluster that follows the continuous backup of the primary.
 """
 
 import time
@@ -21,7 +21,7 @@ from raftpay_cli.ledger_client import open_client
 from raftpay_cli.output import emit, format_duration, format_time, is_confirmed, key_value_table, say
 from raftpay_cli.settings import CliSettings
 
-# The live cluster may be taking its first backup, and each node restarts.
+# A rejoin needs at least this long: the live cluster may be taking its first backup, and each node restarts.
 _REJOIN_DEADLINE_S_MIN: Final = 60.0
 
 
@@ -39,7 +39,7 @@ def rejoin(settings: CliSettings, identity: Path | None) -> int:
     Run it once, with that site's file, while all its nodes run. Each node restores the backup, moves its old data into
     a folder aside-TIME, and goes on as a standby. Nothing is deleted. Safe to repeat; refused for the live ledger.
     """
-    # The other commands of `standby` run without the server's packages.
+    # Import late, so that the other `standby` commands work without the server's packages.
     from raftpay.admin.rejoin import SiteRejoin, has_rejoined  # noqa: PLC0415
     from raftpay.backup.keys import BackupKeys  # noqa: PLC0415
 
@@ -75,13 +75,13 @@ def _rejoin_facts(states: Mapping[str, RejoinState]) -> Iterator[tuple[str, str]
         yield f"old data of {name}", state.aside or "none"
 
 
-# A lease has to run out, and there may be a last few seconds of log to apply.
+# A takeover needs at least this long: the primary's lease must expire, and the last log entries must be applied.
 DEADLINE_S_MIN: Final = 60.0
 
 
 @click.group(cls=CliGroup)
 def standby() -> None:
-    """A second cluster that follows the first one by its backup, and can replace it."""
+    """Manage a standby: a second cluster that follows the first one's backup, and can replace it."""
 
 
 standby.add_command(rejoin)
@@ -102,8 +102,9 @@ def show_status(settings: CliSettings) -> int:
 def switch(settings: CliSettings, yes: bool) -> int:
     """Let the standby replace the cluster that it follows, without losing anything.
 
-    The first cluster closes its ledger for good, and the standby opens it once it has the last entry: writes stop for
-    about a second. Both must reach the backup target. Refused if the standby is not close behind.
+    The first cluster closes its ledger permanently, and the standby opens it once it has the last entry, so writes stop
+    for about a second. Both clusters must reach the backup target. The switch is refused if the standby lags too far
+    behind.
     """
     return _take_over(settings, accepts_loss=False, is_decided=yes)
 
@@ -114,9 +115,9 @@ def switch(settings: CliSettings, yes: bool) -> int:
 def promote(settings: CliSettings, accept_loss: bool) -> int:
     """Let the standby replace a cluster that is gone or cut off.
 
-    The standby opens with everything that was backed up, and the first cluster is closed for good. If that one has
-    `lease_s` in its file, it stops before the standby opens. Without a lease it takes payments for as long as it cannot
-    reach the backup target: make sure that it is down.
+    The standby opens with everything that was backed up, and the first cluster is closed permanently. If the first
+    cluster has `lease_s` in its file, it stops before the standby opens. Without a lease it takes payments for as long
+    as it cannot reach the backup target, so make sure that it is down.
     """
     if not accept_loss:
         raise click.UsageError(
@@ -146,8 +147,9 @@ def promote(settings: CliSettings, accept_loss: bool) -> int:
 def arm(settings: CliSettings, silence_s: float, admits: bool) -> int:
     """Let the standby promote itself, once, when the first cluster has gone silent.
 
-    That closes the first cluster for good, and may lose the payments of its last lease. It needs `lease_s` there. Run
-    `raftpay maintenance` before you stop the first cluster. Arming again replaces the options.
+    A promotion closes the first cluster permanently, and may lose the payments made during its last lease. The first
+    cluster needs `lease_s` in its file. Run `raftpay maintenance` before you stop the first cluster. Arming again
+    replaces the options.
     """
     return _set_arming(settings, silence_s, admits=admits)
 
@@ -177,7 +179,8 @@ def _take_over(settings: CliSettings, *, accepts_loss: bool, is_decided: bool) -
         before.epoch.is_open
         and before.epoch.number > 1
         and not before.epoch.is_copy
-        # After `standby rejoin` the file has no [standby]. Only a switch keeps the lineage.
+        # A rejoined standby has no [standby] section in its file, so also recognize a past switchover by the lineage,
+        # which it inherits from the other cluster.
         and (before.epoch.lineage != before.founding_id or settings.cluster().standby is not None)
     ):
         say("This cluster has taken over already; nothing was changed.")
@@ -191,7 +194,7 @@ def _take_over(settings: CliSettings, *, accepts_loss: bool, is_decided: bool) -
     with open_client(settings) as client:
         client.take_over(accepts_loss=accepts_loss, deadline_s=max(settings.deadline_s, DEADLINE_S_MIN))
         settings.mark_done("This cluster has taken over.")
-        # The leader's: other nodes may not know it yet.
+        # Read the new epoch from the leader, because other nodes may not know it yet.
         epoch = client.opening().epoch
     emit(msgspec.to_builtins(epoch), is_json=settings.is_json, table=lambda: [key_value_table(_epoch_facts(epoch))])
     if epoch.lineage == before.epoch.lineage:
@@ -207,14 +210,14 @@ def _take_over(settings: CliSettings, *, accepts_loss: bool, is_decided: bool) -
 
 
 def _is_recovered(settings: CliSettings, leader: NodeStatus) -> bool:
-    """Whether `raftpay recover` has filled the nodes of a standby's file. They follow nobody, but may be promoted."""
+    """Return whether `raftpay recover` has rebuilt this standby, which then follows nothing but may be promoted."""
     epoch = leader.epoch
     is_unopened = not (epoch.is_open or epoch.is_copy or epoch.is_ended)
     return is_unopened and leader.following is None and bool(settings.cluster_id() and settings.cluster().standby)
 
 
 def _consequence(leader: NodeStatus, *, accepts_loss: bool) -> str:
-    """Names the cluster that is ended."""
+    """Return the warning that names the primary cluster, which a takeover closes permanently."""
     following = _following(leader)
     last = f", last {format_duration(max(0, time.time() - following.time / 1e9))} ago" if following.time else ""
     message = (
@@ -232,7 +235,7 @@ def _epoch_facts(epoch: EpochInfo) -> Iterator[tuple[str, str]]:
 
 
 def _leader(settings: CliSettings) -> NodeStatus:
-    """Waits until the deadline for nodes that are starting or electing."""
+    """Return the leader's status, waiting until the deadline in case nodes are starting or holding an election."""
     end_s = time.monotonic() + settings.deadline_s
     while (leader := settings.view(timeout_s=ANSWER_TIMEOUT_S).leader) is None:
         if time.monotonic() >= end_s:
@@ -242,7 +245,7 @@ def _leader(settings: CliSettings) -> NodeStatus:
 
 
 def _following(leader: NodeStatus) -> FollowingInfo:
-    """Raises Rejected if this is no standby."""
+    """Return how far the standby has followed the primary. Raises Rejected if the cluster is not a standby."""
     if leader.following is None and leader.epoch.is_ended:
         raise Rejected(
             "this cluster is no standby: its ledger is closed for good. Once another cluster has taken over, "

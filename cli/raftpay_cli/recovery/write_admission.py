@@ -1,6 +1,7 @@
-"""`raftpay open`: opens a restored ledger.
+"""The commands that allow writes again after a recovery: `raftpay open` and `raftpay admit`.
 
-`raftpay admit`: lets all gateways take writes again after a loss.
+`open` makes a restored ledger writable. After a loss of data the gateways still refuse writes until `admit`, which
+gives the operator time to reconcile.
 """
 
 import time
@@ -27,16 +28,16 @@ _DUE_SHOWN = 20
     "--replace",
     "replaces",
     metavar="HEX",
-    help="The bootstrap id of the cluster to close for good, if it cannot be seen to be down.",
+    help="The bootstrap id of the cluster to close permanently, if it cannot be confirmed to be down.",
 )
 @pass_settings
 def open(settings: CliSettings, yes: bool, replaces: str | None) -> int:
     """Open a restored ledger for payments, after showing what that will do.
 
-    Until then the cluster answers queries but takes no payments, and no hold expires. Unless it is a test copy, opening
-    it closes the cluster that it was restored from for good. That one must have backed up nothing for 30 seconds, and
-    its hosts must report its nodes as down, or you must name it with --replace. Requires the role admin, and is
-    recorded in the ledger.
+    Until then the cluster answers queries but takes no payments, and no hold expires. Unless the ledger is a test copy,
+    opening it permanently closes the cluster that it was restored from. That cluster must have backed up nothing for 30
+    seconds, and its hosts must report its nodes as down; or else you must name it with --replace. Requires the role
+    admin, and is recorded in the ledger.
     """
     named = None if replaces is None else parse_bootstrap_id(replaces)
     with open_client(settings) as client:
@@ -59,7 +60,7 @@ def open(settings: CliSettings, yes: bool, replaces: str | None) -> int:
 
 
 def _consequence(found: Opening) -> str:
-    """What opening does to the other cluster."""
+    """Describe what opening this ledger does to the cluster that it was restored from."""
     other = found.predecessor
     if found.epoch.is_copy:
         return "This is a test copy: opening it affects no other cluster."
@@ -101,8 +102,8 @@ def admit(settings: CliSettings, yes: bool) -> int:
     """Let all gateways take writes again after a loss, without a restart.
 
     After a recovery that may have lost payments, gateways refuse writes as `restored`, unless they were started with
-    the new --lineage. Bring back what you can first, with `raftpay reconcile --apply`. Requires the role admin, and is
-    recorded in the ledger. It holds until the next loss.
+    the new --lineage. First bring back what you can with `raftpay reconcile --apply`. Requires the role admin, and is
+    recorded in the ledger. Writes stay admitted until the next loss.
     """
     with open_client(settings) as client:
         epoch = client.opening().epoch

@@ -1,1 +1,1 @@
-"""The commands that `raftpay --help` lists under "Testing"."""
+"""Commands that inject faults, benchmark and simulate a cluster. `raftpay --help` lists them under "Testing"."""

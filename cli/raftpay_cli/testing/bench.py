@@ -1,7 +1,4 @@
-"""What `raftpay bench` shows: the figures of each load, what a transfer cost the nodes, and what to know about them.
-
-`raftpay bench …`: what the cluster does for its clients, measured by raftpay.lab.bench.
-"""
+"""The `raftpay bench` commands, which run the benchmarks of raftpay.lab.bench, and print or compare their results."""
 
 import asyncio
 import os
@@ -33,9 +30,9 @@ from raftpay_cli.interrupts import stop_on_interrupt
 from raftpay_cli.output import emit, is_confirmed, say, table
 from raftpay_cli.settings import CliSettings
 
-# The bench was busy for so much of the time that it may have measured itself.
+# If the benchmark client used the CPU for more than this share of the time, it may have been the bottleneck.
 _BUSY_SHARE: Final = 0.9
-# Of a rate that was asked for: less was too much for the cluster.
+# If a run reaches less than this share of the requested rate, the cluster could not keep up.
 _KEPT_SHARE: Final = 0.98
 
 
@@ -59,7 +56,7 @@ def _latencies(result: BenchResult) -> Table:
 
 
 def _costs(result: BenchResult) -> Table:
-    """Of each transfer or account read, the warm-up included."""
+    """Return a table of the CPU time and bytes used per transfer or account read, including the warm-up."""
     columns = ["leader\nCPU µs", "followers\nCPU µs", "bench\nCPU µs", "sent\nbytes", "written\nbytes"]
     shown = table("for each transfer or read", *columns, right=columns)
     for run in result.runs:
@@ -77,7 +74,7 @@ def _costs(result: BenchResult) -> Table:
 
 
 def _mean(run: LoadResult, nodes: Sequence[NodeUse], used: Callable[[NodeUse], float]) -> float | None:
-    """What each of these nodes used for a transfer; None if there is no such node."""
+    """Return the mean use of a resource per transfer on these nodes, or None if there are no nodes or transfers."""
     return sum(map(used, nodes)) / len(nodes) / run.done_in_all if nodes and run.done_in_all else None
 
 
@@ -116,15 +113,15 @@ def _comparison_tables(found: Sequence[RunDifference], others: Sequence[str]) ->
 
 
 def _digits(value: float | None) -> str:
-    """With three digits, as far as they mean anything."""
+    """Format a measurement with about three significant digits, or as "-" if it is missing."""
     if value is None:
         return "-"
     return f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"
 
 
-# Connections of one process, with room for other files: the exact timers of a bench with a rate allow 1,024 in all.
+# Each payer may need a connection, and the exact timers that --rate uses allow only 1,024 open files in all.
 _PAYERS_MAX: Final = 500
-# Of history, ids and accounts, on a disk.
+# Roughly how much disk space one transfer takes, including history, ids and accounts.
 _TRANSFER_BYTES: Final = 100
 
 
@@ -258,8 +255,8 @@ def run(
 def compare(settings: CliSettings, before: Path, after: Path) -> int:
     """Compare two files of `raftpay bench --out`, and show which differences are noise.
 
-    Noise is what the scatter within both runs explains. Machines also change between two runs: repeat the first one,
-    and compare it with itself, before you believe a small difference.
+    A difference counts as noise if the scatter within the two runs explains it. Machines also vary between runs, so
+    repeat the first run and compare it with itself before you believe a small difference.
     """
     old, new = _read(before), _read(after)
     found, others = list(differences(old, new)), list(other_settings(old, new))
@@ -272,14 +269,14 @@ def compare(settings: CliSettings, before: Path, after: Path) -> int:
 
 
 def _resized(load: Load, batch: int | None, payers: int | None) -> Load:
-    """With the sizes that were asked for, where it has any."""
+    """Return the load with the requested batch size and number of payers, where those apply to it."""
     if load is LOADS["single"]:
         return load
     return replace(load, batch=(batch or load.batch) if load.batch > 1 else 1, payers=payers or load.payers)
 
 
 def _over_http(settings: CliSettings, load: Load, given: str | None) -> list[Load]:
-    """The same load at a gateway, if there is one that this caller can use."""
+    """Return an HTTP variant of the load in a list, or an empty list if no usable gateway is known."""
     url, certificate = given or "", settings.certificate()
     if given is None and settings.cluster_id() is not None:
         with suppress(OSError):
@@ -299,7 +296,7 @@ def _over_http(settings: CliSettings, load: Load, given: str | None) -> list[Loa
 
 
 def _check_out(out: Path) -> None:
-    """Before anything is sent. Raises ConfigError."""
+    """Raise ConfigError if the result file cannot be written, so that this is known before the benchmark runs."""
     if out.suffix != ".json":
         raise ConfigError(f"--out {out}: expected a name that ends in .json; the picture goes beside it")
     if not os.access(out.parent, os.W_OK):
@@ -312,9 +309,9 @@ async def _status(place: LoadTarget) -> NodeStatus:
 
 
 def _warning(found: NodeStatus, accounts: int, paying_s: float, rate: float | None) -> str:
-    """What the bench will do to these books, for somebody who may have meant another cluster.
+    """Describe what the benchmark will add to the ledger, in case the user meant a different cluster.
 
-    paying_s: how long it will make transfers.
+    `paying_s` is how long the benchmark will make transfers.
     """
     count = "as many transfers as it can" if rate is None else f"{rate:,g} transfers a second"
     transfers = f", and makes {count} between them for {paying_s:g} seconds" if paying_s else ""

@@ -1,4 +1,4 @@
-"""`raftpay demo`: shows the failover to a person, as tables and a picture. raftpay.lab.demo does the work."""
+"""The command `raftpay demo`, which runs the failover demo of raftpay.lab.demo and prints its tables and chart."""
 
 import contextlib
 import os
@@ -35,7 +35,7 @@ from raftpay_cli.output import console, emit, say, table
 from raftpay_cli.settings import CliSettings
 
 OUT_DEFAULT: Final = "demo-out"
-# If there is no terminal to measure.
+# The width of the chart if stdout is not a terminal.
 _PLOT_WIDTH: Final = 80
 _PLOT_WIDTH_MAX: Final = 132
 _PLOT_HEIGHT: Final = 10
@@ -96,14 +96,14 @@ def demo(settings: CliSettings, out: Path, payments: int, nodes: str, seed: int,
 
 @contextlib.contextmanager
 def interrupted_by_signals() -> Iterator[None]:
-    """Let SIGTERM and SIGHUP act like Ctrl-C, so that they leave nothing running either."""
+    """Make SIGTERM and SIGHUP act like Ctrl-C within the block, so that child processes are cleaned up."""
 
     def interrupt(_number: int, _frame: FrameType | None) -> None:
         os.kill(os.getpid(), signal.SIGINT)
 
-    # A script starts what runs in its background with SIGINT ignored, and then nothing would end it.
+    # Restore the SIGINT handler too: a shell script starts background jobs with SIGINT ignored.
     handlers = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: interrupt}
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as under nohup
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # Under nohup, SIGHUP stays ignored.
         handlers[signal.SIGHUP] = interrupt
     before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
     try:
@@ -115,7 +115,7 @@ def interrupted_by_signals() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _audience() -> Iterator[DemoListener]:
-    """Progress messages on stderr, with a progress bar if that is a terminal."""
+    """Yield a listener that prints the demo's progress on stderr, with a progress bar if stderr is a terminal."""
     screen = console(is_error=True)
     if not screen.is_terminal:
         yield DemoListener(say=say, paid=lambda _done, _total: None)
@@ -131,11 +131,8 @@ def _audience() -> Iterator[DemoListener]:
         yield DemoListener(say=lambda message: progress.console.print(Text(message)), paid=paid)
 
 
-# --- what a person sees
-
-
 def report_parts(result: DemoResult, out: Path) -> Iterator[Table | Text | str]:
-    """The whole report, part by part. out: the demo's folder, as the user named it."""
+    """Yield the parts of the demo's printed report. `out` is the demo's output folder, as the user typed it."""
     setting = result.setting
     yield Text(
         f"{setting.payments:,} payments through {setting.nodes} nodes, the leader killed on the way", style="bold"

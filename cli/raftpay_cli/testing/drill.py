@@ -1,4 +1,4 @@
-"""`raftpay drill …`: disasters on purpose, measured. raftpay.lab.drills does the work."""
+"""The `raftpay drill` commands, which run the disaster drills of raftpay.lab.drills and print their reports."""
 
 import getpass
 import os
@@ -53,10 +53,10 @@ from raftpay_cli.recovery.backup import identity_option
 from raftpay_cli.settings import CliSettings
 from raftpay_cli.testing.demo import interrupted_by_signals
 
-# Payments a second on a cluster in use.
+# How many payments per second a drill sends to a production cluster.
 _LIVE_PER_S: Final = 200
 _QUICK: Final = AutomationTimes(silence_s=SILENCE_S_MIN, lease_s=8, replace_after_s=8)
-# On a busy machine, a node may take half a minute to restart.
+# These timeouts are long because a node may take half a minute to restart on a busy machine.
 _GENEROUS: Final = AutomationTimes(silence_s=30, lease_s=15, replace_after_s=60)
 _OPERATOR: Final = "raftpay.drill.operator"
 
@@ -115,7 +115,7 @@ def operator_option(function: Callable[..., int]) -> Callable[..., int]:
 def _login() -> str:
     try:
         return os.environ.get("SUDO_USER") or getpass.getuser()
-    except (KeyError, OSError):  # A container's user may have no name.
+    except (KeyError, OSError):  # The user in a container may have no login name.
         return f"uid {os.getuid()}"
 
 
@@ -205,9 +205,10 @@ def gray(
 ) -> int:
     """Make a node sick without killing it, and time detection, diagnosis and healing.
 
-    Each case takes a minute on a new test cluster, which gets 200 single payments a second. The drill passes if within
-    30 s `raftpay doctor` names the node and the cause, and a payer's p50 is back within twice the calm one although the
-    node is still sick; and if no payment is lost, doubled or refused. Other work on this machine spoils the figures.
+    Each case takes a minute on a new test cluster, which gets 200 single payments a second. To pass, `raftpay doctor`
+    must name the node and the cause within 30 s. By then a payer's median latency must be back within twice its healthy
+    value, although the node is still sick. No payment may be lost, doubled or refused. Other work on this machine
+    spoils the figures.
     """
     options = GrayOptions(kinds or list(SICKNESSES), [role] if role else ROLES, int(nodes), calm, sick_s)
     scope = f"The {' or a '.join(options.roles)} falls sick: {', '.join(options.kinds)}"
@@ -224,11 +225,11 @@ def gray(
 def node(settings: CliSettings, payments: int, live: bool, out: Path | None) -> int:
     """Lose the leader's machine, and replace it.
 
-    Its disk is lost, too, and clients pay meanwhile.
+    The machine's disk is lost too, and clients keep paying meanwhile.
 
-    Without --live this happens to a cluster made for the drill. With it, to the cluster of your cluster.toml, while the
-    drill pays there in XTS, the currency for tests, between accounts of its own. The processes of `raftpay up` are
-    killed and started by the drill. On machines of your own it asks you to take the leader's away, and measures.
+    Without --live the drill uses a test cluster. With --live it uses the cluster of your cluster.toml, and pays there
+    in the test currency XTS, between its own accounts. The drill kills and starts the processes of `raftpay up` itself.
+    On your own machines it asks you to take the leader's machine away, and only measures.
     """
     drill_log = DrillLog("node", "The leader's machine is lost with its disk, and replaced", is_live=live)
     if not live:
@@ -314,9 +315,9 @@ def restore(
 @operator_option
 @pass_settings
 def quorum(settings: CliSettings, payments: int, out: Path | None) -> int:
-    """Lose most disks, and go on with the last.
+    """Lose a majority of the disks, and recover from the last one.
 
-    Of three nodes made for the drill two lose their disks under load. `raftpay recover` then starts a new cluster from
+    In a test cluster of three nodes, two lose their disks under load. `raftpay recover` then starts a new cluster from
     the third.
     """
     scope = "The majority of the disks is lost, and a new cluster starts from the last one"
@@ -339,11 +340,11 @@ def quorum(settings: CliSettings, payments: int, out: Path | None) -> int:
 def switch(settings: CliSettings, payments: int, live: bool, first: Path | None, out: Path | None) -> int:
     """Move payments to a standby cluster.
 
-    Nothing may be lost, and clients that know both clusters go on by themselves.
+    No payment may be lost, and clients that know both clusters must continue by themselves.
 
-    Without --live both clusters are made for the drill. With it, the standby of your cluster.toml takes over for good,
-    as with `raftpay standby switch`, while the drill pays in XTS, the currency for tests. The cluster named by --first
-    stays read-only for ever.
+    Without --live both clusters are made for the drill. With --live the standby of your cluster.toml takes over
+    permanently, as with `raftpay standby switch`, while the drill pays in the test currency XTS. The cluster named by
+    --first stays read-only for ever.
     """
     drill_log = DrillLog(
         "switch", "A standby takes over from the cluster that it follows, while clients pay", is_live=live
@@ -377,8 +378,8 @@ def switch(settings: CliSettings, payments: int, live: bool, first: Path | None,
 def promote(settings: CliSettings, payments: int, out: Path | None) -> int:
     """Lose a cluster that has a standby.
 
-    Both are made for the drill. The first one is lost under load, and the standby promoted; what had not reached the
-    backup is missing there, and sent again.
+    Both clusters are made for the drill. The first is lost under load, and the standby is promoted. Payments that had
+    not reached the backup are missing on the standby, and are sent again.
     """
     drill_log = DrillLog("promote", "A cluster is lost, and the standby that follows it is promoted", step=payments)
     return _run(settings, drill_log, out, lambda folder: drill_promote(folder, drill_log, say))
@@ -467,7 +468,7 @@ def harmless(settings: CliSettings, /, minutes: float, seed: int | None, out: Pa
 
 
 def _followed_by(standby: ClusterSurvey, primary: ClusterConfig, certificate: Path | None) -> int:
-    """The founding id of the primary. Raises ConfigError unless it is the cluster that the standby would end."""
+    """Return the primary's bootstrap id. Raises ConfigError unless the standby really follows that cluster."""
     addresses = {node.name: node.client for node in primary.nodes.values()}
     leader = survey_cluster(addresses, cluster_id=primary.cluster_id, certificate=certificate).leader
     if leader is None or standby.leader is None:
@@ -481,7 +482,7 @@ def _followed_by(standby: ClusterSurvey, primary: ClusterConfig, certificate: Pa
 
 
 def _live_node(view: ClusterSurvey, certificate: Path | None) -> LiveNode:
-    """A follower if there is one: the leader has most to do."""
+    """Choose the node to compare the backup with, preferring a follower because the leader is the busiest."""
     found = [(node.status.role == "leader", node.name, node.status, node.address) for node in view.nodes if node.status]
     if view.leader is None or not found:
         raise ConfigError("the cluster has no leader to compare the backup with: see `raftpay status`")
@@ -490,7 +491,7 @@ def _live_node(view: ClusterSurvey, certificate: Path | None) -> LiveNode:
 
 
 def _isolated(kinds: list[str] | None) -> list[str]:
-    """Give this process a network of its own if the faults need one. Returns those that are possible."""
+    """Move this process into its own network if the faults need that, and return the kinds of faults that can run."""
     if kinds is not None and {*kinds}.isdisjoint(ISOLATED_KINDS):
         return kinds
     try:

@@ -1,4 +1,4 @@
-"""`raftpay local …`: kills, stops, starts, pauses or slows nodes through the supervisor that owns the processes."""
+"""The `raftpay local` commands, which ask the supervisor of `raftpay up` to kill, stop, start, pause or slow a node."""
 
 import os
 from collections.abc import Callable
@@ -50,7 +50,7 @@ def _send_order(settings: CliSettings, data: Path | None, order: ControlRequest)
 
 
 def _severity_option(flag: str, field: str, help_line: str) -> Callable[[Callable[..., int]], Callable[..., int]]:
-    """An option whose value may be left out."""
+    """Return an option for the severity of a slowdown. Given without a value, it uses a typical severity."""
     usual, unit = getattr(USUAL, field), field.rpartition("_")[2].upper()
     help_line += f"  [without {unit}: {usual}]"
     return click.option(flag, field, type=float, is_flag=False, flag_value=usual, metavar=f"[{unit}]", help=help_line)
@@ -72,9 +72,9 @@ def slow(
 ) -> int:
     """Make NODE sick while it runs: a slow disk, too little CPU, or slow or lossy links.
 
-    The options may be combined, and replace an earlier sickness of NODE. It lasts, also if NODE is restarted, until
-    `raftpay local cure NODE` or the end of `raftpay up`. Clients' connections are not slowed. It needs no root, and
-    cannot reach a node that `raftpay up` did not start.
+    The options may be combined, and replace any earlier sickness of NODE. The sickness survives a restart of NODE, and
+    lasts until `raftpay local cure NODE` or the end of `raftpay up`. Clients' connections are not slowed. The command
+    needs no root, and only affects nodes that `raftpay up` has started.
     """
     given = {field: value for field, value in severities.items() if value is not None}
     if not given:
@@ -85,7 +85,7 @@ def slow(
 
 
 def _add(action: Action, help_line: str) -> None:
-    """Adds a command that does one thing to one node; these commands differ only in their verb."""
+    """Register a subcommand that applies one action, such as "kill" or "pause", to one node."""
 
     @local.command(action, help=help_line)
     @click.argument("node")

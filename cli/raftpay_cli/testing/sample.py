@@ -1,4 +1,4 @@
-"""`raftpay sample`: sample files of accounts and payments. raftpay.payments.sample does the work."""
+"""The command `raftpay sample`, which writes sample files of accounts and payments with raftpay.payments.sample."""
 
 from pathlib import Path
 

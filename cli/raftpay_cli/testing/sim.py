@@ -1,4 +1,4 @@
-"""`raftpay sim`: run the simulator on one seed, on many, or for a time on all cores, and report the findings."""
+"""The command `raftpay sim`, which runs the deterministic simulator on one or many seeds and reports failures."""
 
 import os
 import sys
@@ -20,7 +20,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, key_value_table, say, table
 from raftpay_cli.settings import CliSettings
 
-# Beyond this the list would be too long.
+# List the fault and role pairs that never occurred only if there are at most this many.
 UNMET_NAMED_MAX = 12
 
 
@@ -73,9 +73,10 @@ def sim(
     """Simulate a cluster under faults, from a seed.
 
     Real nodes run in one process on simulated clocks, network and disks, while clients move money. The rules of Raft
-    are checked at every step, the clients' history at the end. The same seed gives the same run. Exits with 1 if a
-    promise was broken; then it prints which one, the last events, and the command that replays it with as few faults as
-    possible. Of many seeds, that is done for the first failure. docs/internals/testing.md says what is simulated.
+    are checked at every step, and the clients' history at the end. The same seed gives the same run. Exits with 1 if an
+    invariant was violated, and then prints the invariant, the last events, and a command that replays the failure with
+    as few faults as possible. With many seeds, only the first failure is explained. docs/internals/testing.md says what
+    is simulated.
     """
     first = int.from_bytes(os.urandom(5), "big") if seed is None else seed
     like = SimPlan(first, int(nodes), requests, faults, only, spares=not no_spares)
@@ -104,7 +105,7 @@ def _report_failure(outcome: SimOutcome) -> None:
 
 
 def _explain(outcome: SimOutcome) -> None:
-    """Report on stderr what a failed run broke, with the shortest run that still breaks it."""
+    """If the run violated an invariant, shrink it to the fewest faults that still do, and print that run on stderr."""
     if not outcome.violation:
         return
     say(f"seed {outcome.plan.seed} breaks a promise: {outcome.violation}\n  {outcome.what}")
@@ -118,7 +119,7 @@ def _explain(outcome: SimOutcome) -> None:
     say(f"replay: {shortest.plan.command()}")
 
 
-def _outcome_json(outcome: SimOutcome) -> dict[str, Any]:  # Any: what json carries
+def _outcome_json(outcome: SimOutcome) -> dict[str, Any]:
     return {
         "command": outcome.plan.command(),
         "violation": outcome.violation,
@@ -146,7 +147,7 @@ def _tables(outcome: SimOutcome) -> Iterator[Table | Text | str]:
 
 
 def _missed_pairs(tally: SeedTally, kinds: tuple[str, ...]) -> list[str]:
-    """The pairs of a fault and the role of the node it hits, "kill leader", that never occurred."""
+    """Return the combinations of fault and node role, such as "kill leader", that no run has exercised."""
     return [pair for pair in _pairs(kinds) if not tally.faults.get(pair)]
 
 
@@ -154,7 +155,7 @@ def _pairs(kinds: tuple[str, ...]) -> list[str]:
     return [f"{kind} {role}" for kind in kinds for role in ROLES if (kind, role) not in IMPOSSIBLE]
 
 
-def _tally_json(tally: SeedTally, kinds: tuple[str, ...]) -> dict[str, Any]:  # Any: what json carries
+def _tally_json(tally: SeedTally, kinds: tuple[str, ...]) -> dict[str, Any]:
     return {
         "seeds": tally.seeds,
         "failed": tally.failed,
@@ -172,7 +173,7 @@ def _tally_json(tally: SeedTally, kinds: tuple[str, ...]) -> dict[str, Any]:  # 
 
 
 def _counted(counts: RunCounts) -> list[tuple[str, str]]:
-    """The counts of one run or of many."""
+    """Return the event counters of one or many runs as pairs of a label and its text."""
     return [
         ("elections", f"{counts.elections:,}"),
         ("handovers", f"{counts.asides:,} by sick leaders"),
