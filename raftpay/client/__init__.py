@@ -1,7 +1,7 @@
-"""The client library: AsyncClient and its blocking twin Client. Programs import both from `raftpay` itself.
+"""The Python client library: AsyncClient, and the blocking Client. Programs import both from `raftpay` itself.
 
-It speaks the client protocol of raftpay.wire.rpc to any node, finds the leader, retries what is safe to retry, and
-reports whether anything else happened.
+The client speaks the protocol of raftpay.wire.rpc, finds the leader, and retries whatever is safe to retry. Every error
+says whether the request may have taken effect.
 """
 
 from raftpay.client.async_client import AsyncClient

@@ -1,4 +1,4 @@
-"""The methods of AsyncClient that are about the cluster: its nodes, its recovery and its access list."""
+"""The methods of AsyncClient that administer the cluster: node status, membership, recovery and access control."""
 
 import hashlib
 from collections.abc import Sequence
@@ -32,22 +32,22 @@ from raftpay.protocol import (
 
 class AdminMethods(ClientCore):
     async def state_digest(self, *, index: int | None = None, **aim: Unpack[Aim]) -> StateDigest:
-        """Return the digest of one node's whole state, to compare nodes: at equal indexes digests are equal.
+        """Return a digest of one node's whole state. Nodes that have applied the same log index have equal digests.
 
         index: the lowest log index that the node must have applied.
         """
         return await self._ask(Operations.state_digest, rows.DigestAt(index), **aim)
 
     async def status(self, **aim: Unpack[Aim]) -> NodeStatus:
-        """Return how a node sees itself and the cluster: the node at `address`, or any of the live ledger."""
+        """Return a node's view of itself and the cluster. Without `address`, any node of the live ledger answers."""
         return await self._ask(Operations.status, Request(), **aim)
 
     async def indicators(self, *, after_s: float = 0.0, **aim: Unpack[Aim]) -> Samples:
-        """Return a node's indicators, a sample for each second of the last 15 minutes, or those later than after_s."""
+        """Return a node's health indicators: one sample per second for the last 15 minutes, or only since `after_s`."""
         return await self._ask(Operations.indicators, rows.SamplesAfter(after_s), **aim)
 
     async def members(self, **aim: Unpack[Aim]) -> MemberList:
-        """Return the members of the cluster as a node sees them: the node at `address`, or a live one."""
+        """Return a node's list of the cluster's members. Without `address`, any node of the live ledger answers."""
         return await self._ask(Operations.members, Request(), **aim)
 
     async def add_member(
@@ -61,13 +61,14 @@ class AdminMethods(ClientCore):
         replaces: str = "",
         deadline_s: float | None = None,
     ) -> int:
-        """Add a node, with its two addresses. It receives the log, and votes once it has caught up.
+        """Add a node with its peer and client addresses. The node receives the log, and votes once it has caught up.
 
-        is_spare: it votes only in place of a voter that is gone. zone: where it stands.
-        replaces: it takes the place of this member, voter or spare, which the cluster then removes.
-        Returns the index of the log entry.
+        is_spare: if True, the node votes only in place of a voter that has failed.
+        zone: the zone in which the node runs.
+        replaces: the name of a voter or spare whose place the node takes. The cluster then removes that member.
 
-        If it may have happened, it is not retried but raises OutcomeUnknown: look at the members.
+        Returns the index of the log entry. If the change may have happened, the call is not retried but raises
+        OutcomeUnknown: check `members` before you repeat it.
         """
         request = rows.PlacedMember(name, peer, client, is_spare, zone, replaces)
         if not (is_spare or zone or replaces):
@@ -75,63 +76,68 @@ class AdminMethods(ClientCore):
         return (await self._ask(Operations.add_member, request, deadline_s=deadline_s)).index
 
     async def pause_automation(self, seconds: float, reason: str = "", *, deadline_s: float | None = None) -> None:
-        """Let no spare replace a voter for so long, at most 7 days; 0 ends the pause. Payments go on.
+        """Stop spares from replacing voters for `seconds`, at most 7 days. 0 ends the pause. Payments are not affected.
 
-        A standby learns of it only through the log. `raftpay maintenance` also tells it through the backup target.
+        A standby learns of the pause only through the log. `raftpay maintenance` also records it in the backup target.
         """
         await self._ask(Operations.pause_automation, rows.Pause(seconds, reason), deadline_s=deadline_s)
 
     async def remove_member(self, name: str, *, deadline_s: float | None = None) -> int:
-        """Remove a node, alive or dead; a leader hands over first. Returns and raises the same as add_member."""
+        """Remove a node, alive or dead. A leader first hands over leadership. Returns and raises like `add_member`."""
         return (await self._ask(Operations.remove_member, rows.MemberName(name), deadline_s=deadline_s)).index
 
     async def hand_over(self, name: str, *, deadline_s: float | None = None) -> int:
-        """Make that voter the leader and return its term. Safe to repeat. Raises Rejected if it cannot take over."""
+        """Make the voter `name` the leader, and return its term. Safe to repeat. Raises Rejected if it cannot lead."""
         return await self._ask(Operations.hand_over, rows.MemberName(name), deadline_s=deadline_s)
 
     async def finish_upgrade(self, *, deadline_s: float | None = None) -> int:
-        """End the hold of an upgrade for good, and return the command version. Safe to repeat.
+        """Finalize a held upgrade, which then cannot be rolled back, and return the command version. Safe to repeat.
 
         Raises Rejected if a member is down, or runs an older release.
         """
         return await self._ask(Operations.finish_upgrade, Request(), deadline_s=deadline_s)
 
     async def opening(self, *, deadline_s: float | None = None) -> Opening:
-        """Return what `open_books` will do."""
+        """Return a preview of what `open_books` would do: which holds expire, and which cluster is closed."""
         return await self._ask(Operations.opening, Request(), deadline_s=deadline_s)
 
     async def open_books(self, *, replaces: int | None = None, deadline_s: float | None = None) -> None:
-        """Open a restored ledger: from then on it takes writes, and holds that have fallen due expire.
+        """Open a restored ledger. From then on it accepts writes, and overdue holds expire.
 
-        Unless it is a test copy, that closes the cluster that it was restored from for good (`opening().predecessor`).
-        replaces: that cluster's bootstrap id; needed if it cannot be seen to be down.
+        Unless the ledger is a test copy, this permanently closes the cluster that it was restored from
+        (`opening().predecessor`).
+
+        replaces: the bootstrap id of that cluster. It is required if the cluster cannot be confirmed to be down.
         """
-        # Nodes of release 0.1 take no parameter.
+        # Send no parameter unless it is needed, because nodes of release 0.1 accept none.
         request = cast(OpenLedgerRequest, Request()) if replaces is None else OpenLedgerRequest(replaces)
         await self._ask(Operations.open_books, request, deadline_s=deadline_s)
 
     async def take_over(self, *, accepts_loss: bool = False, deadline_s: float | None = None) -> None:
-        """Let a standby replace the cluster that it follows, which becomes read-only for good.
+        """Make a standby take over from the cluster that it follows, which becomes permanently read-only.
 
-        accepts_loss: continue without what the other cluster has not backed up, because it is gone or cut off.
+        accepts_loss: pass True if the other cluster is down or unreachable. Whatever it has not backed up is then lost.
         """
         await self._ask(Operations.take_over, rows.TakeOver(accepts_loss), deadline_s=deadline_s)
 
     async def arm_standby(
         self, silence_s: float | None, *, admits: bool = False, deadline_s: float | None = None
     ) -> None:
-        """Let a standby promote itself after so long a silence of the cluster that it follows; None disarms it.
+        """Let a standby promote itself once the cluster that it follows is silent for `silence_s`. None disarms it.
 
-        admits: gateways then write before anybody has reconciled. Give this client only the standby's addresses.
+        Give this client only the standby's addresses.
+
+        admits: if True, gateways accept writes right after the promotion, before anybody has reconciled.
         """
         await self._ask(Operations.arm_standby, rows.ArmStandby(silence_s, admits), deadline_s=deadline_s)
 
     async def replay(self, steps: Sequence[Step], *, planned_at: int) -> tuple[int, bytes]:
-        """Bring back lost events, for `raftpay reconcile --apply`. Returns the time, and a number for each event."""
+        """Replay lost events for `raftpay reconcile --apply`. Returns the ledger time, and a result number per
+        event."""
         return await self._ask(Operations.replay, ReplayRequest([*steps], planned_at))
 
     async def admit_writes(self, *, deadline_s: float | None = None) -> None:
-        """Let all gateways take writes again after a loss, as `raftpay admit` does. Safe to repeat."""
+        """Let all gateways accept writes again after a loss of data, as `raftpay admit` does. Safe to repeat."""
         await self._ask(Operations.admit_writes, Request(), deadline_s=deadline_s)
 
     async def list_access(self, **how: Unpack[How]) -> list[AccessInfo]:
@@ -176,5 +182,5 @@ class AdminMethods(ClientCore):
         return token
 
     async def remove_access(self, name: str, *, deadline_s: float | None = None) -> None:
-        """Revoke a name's access for good, by token and by certificate. Open connections lose it at once."""
+        """Permanently revoke the token and all certificates of `name`. Its open connections lose access at once."""
         await self._ask(Operations.remove_access, rows.AccessName(name), deadline_s=deadline_s)

@@ -1,7 +1,8 @@
-"""Checks and encodes a caller's arguments before anything is sent. Each refusal is Rejected and names the field.
+"""Validates and encodes the arguments of client calls before anything is sent.
 
-Only what the wire cannot carry is refused here: wrong types, integers of more than 64 bits, invalid Unicode, too many
-events. Whether an amount or an id is valid is decided by the ledger and returned as a result.
+Only what the wire format cannot carry is refused here: wrong types, integers of more than 64 bits, invalid Unicode, too
+many events. Each refusal raises Rejected and names the field. The ledger decides whether an amount or an id is valid,
+and returns that as a result.
 """
 
 import re
@@ -23,7 +24,7 @@ from raftpay.ledger.system_rows import successors_max
 from raftpay.protocol import LookupRequest, Operation, Operations, RequestType
 from raftpay.wire.rpc import MESSAGE_BYTES_MAX
 
-# What a request adds to its events: the envelope and the headers of bin and array.
+# The most bytes that a request adds around its events: the RPC envelope and the msgpack headers.
 ENVELOPE_BYTES_MAX: Final = 128
 EVENTS_BYTES_MAX: Final = MESSAGE_BYTES_MAX - ENVELOPE_BYTES_MAX
 DEADLINE_S_MAX: Final = 86_400.0
@@ -38,24 +39,23 @@ _TIED: Final = int(TransferFlag.LINKED | TransferFlag.IMPORTED)
 _UNENCODABLE: Final = (ValueError, TypeError, OverflowError, RecursionError)
 _flags_of: Final = attrgetter("flags")
 _PLACE: Final = re.compile(r" - at `\$(?P<path>[^`]*)`$")
-# The type that msgspec found, in its own terms; ours names the Python type.
+# Matches the part of a msgspec error that names the type found. We replace it by the name of the Python type.
 _FOUND: Final = re.compile(r", got `[^`]*`")
 
 
 @dataclass(frozen=True, slots=True)
 class EventKind(Generic[Event, ResultKind]):
-    """The differences between the kinds of events.
+    """Describes how one kind of event (accounts, transfers or transactions) is encoded and sent."""
 
-    name: what callers name the list of them. imported: their flag IMPORTED. part_events: longer lists are split; fewer
-        only in simulations.
-    """
-
+    # The name of the list argument, such as "transfers", as error messages show it.
     name: str
-    operation: Operation[Any, Any]  # Any: the events are encoded here, and its lane reads the reply
+    operation: Operation[Any, Any]
     struct: type[Event]
     decoder: msgspec.msgpack.Decoder[list[Event]]
     results: ResultTable[ResultKind]
+    # The value of the IMPORTED flag for this kind of event, or 0 if it has none.
     imported: int
+    # A longer list of events is split into several requests. Only simulations and tests lower this limit.
     part_events: int = BATCH_EVENTS_MAX
 
 
@@ -78,7 +78,7 @@ TRANSFER_EVENTS: Final = EventKind(
 
 
 class _Named(Struct, array_like=True, frozen=True, gc=False):
-    """The first field of every event; the others are skipped."""
+    """Decodes only the id of an encoded event, which is its first field, and skips the rest."""
 
     id: str
 
@@ -87,21 +87,18 @@ _NAMES: Final = msgspec.msgpack.Decoder(list[_Named])
 
 
 class EventBatch(Struct, frozen=True, gc=False):
-    """Encoded events of one call that travel in one request; for a lookup, its ids.
+    """The encoded events of one call that travel in one request. For a lookup, it holds the encoded ids instead."""
 
-    body: the events one after another, without the header of their array.
-    count: the number of events.
-    is_alone: they must not share a request with the events of other calls.
-    more: what they count towards the limit of a request, besides their number.
-    """
-
+    # The encoded events one after another, without the header of their msgpack array.
     body: bytes
     count: int
+    # Whether these events must not share a request with the events of other calls.
     is_alone: bool
+    # The extra ledger rows that the events may create, which also count towards a request's limit.
     more: int = 0
 
     def ids(self) -> list[str]:
-        """The ids of its events. Decoded on demand, because they are needed only after a failure."""
+        """Return the ids of the events. They are decoded on demand, because they are needed only after a failure."""
         return [event.id for event in _NAMES.decode(join_events([self.body], self.count))]
 
 
@@ -114,7 +111,7 @@ def encode_events(kind: EventKind[Event, Any], events: Sequence[Event]) -> list[
     if type(events) is not list:
         events = listed(events, kind.name, kind.struct)
     if len(events) == 1 and type(events[0]) is kind.struct is Transfer:
-        # Most calls, and those in which every step counts. All that is unusual about them is left to the rest.
+        # This is a fast path for the most common call, a single plain transfer. Anything unusual falls through.
         try:
             packed = command_codec.pack_transfers(events)
         except _UNENCODABLE:
@@ -136,9 +133,9 @@ def encode_events(kind: EventKind[Event, Any], events: Sequence[Event]) -> list[
 def _encode_some(
     kind: EventKind[Event, Any], events: Sequence[Event], first: int, *, is_part: bool = False
 ) -> list[EventBatch]:
-    """Encode at most BATCH_EVENTS_MAX events, halving them if they are too long together.
+    """Encode at most BATCH_EVENTS_MAX events, splitting them in halves until each batch fits into a request.
 
-    first: position of their first event in the call. is_part: the call has others.
+    `first` is the position of the first event in the caller's list. `is_part` says that the list has further events.
     """
     if not events:
         return []
@@ -170,8 +167,8 @@ def _encode_some(
     ]
 
 
-def _split_point(kind: EventKind[Any, Any], events: Sequence[Any], first: int) -> int:  # Any: transfers
-    """Where to halve events that may enter too many rows: between two chains."""
+def _split_point(kind: EventKind[Any, Any], events: Sequence[Any], first: int) -> int:
+    """Return the index nearest the middle at which the transfers can be split without breaking a linked chain."""
     boundaries = [at for at, event in enumerate(events[:-1], 1) if not event.flags & _TIED]
     if not boundaries:
         raise Rejected(
@@ -184,17 +181,18 @@ def _split_point(kind: EventKind[Any, Any], events: Sequence[Any], first: int) -
 
 
 def _encode_checked(kind: EventKind[Any, Any], events: Sequence[Any], first: int) -> tuple[bytes, bool, bool, int]:
-    """Return the batch's body, whether they must stay in one request, whether they need it for themselves, and `more`.
+    """Validate and encode accounts or transfers, and return the body, `is_tied`, `is_alone` and `more` of their batch.
 
-    A chain that is left open would take in the next caller's events. An import is all of a request, or none.
-    Any: accounts or transfers.
+    Events are tied, and must stay in one request, if any is linked or imported. They need a request to themselves if
+    they are imports, which cannot be mixed with other events, or end in an open chain, which would capture the next
+    caller's events.
     """
     try:
         if kind.struct is Transfer and (packed := command_codec.pack_transfers(events)):
             body, all_flags, last_flags = packed
         else:
-            # A struct does not check its values when built. Decoding what will be sent does, with the server's own
-            # types, at 0.6 us an event.
+            # A Struct does not validate its values when built, so decode the encoded events with the server's own
+            # types. That costs 0.6 us per event.
             encoded = command_codec.encode_events(events)
             body, decoded = encoded[header_length(len(events)) :], kind.decoder.decode(encoded)
             all_flags, last_flags = reduce(or_, map(_flags_of, decoded)), decoded[-1].flags
@@ -213,15 +211,15 @@ def check_fields(struct: Struct, where: str = "") -> None:
         check_value(getattr(struct, field.name), field.type, f"{where}{field.name}")
 
 
-def check_value(value: object, expected: Any, where: str) -> None:  # Any: a type expression, as msgspec takes them
-    """Raise Rejected if it is not of the expected type."""
+def check_value(value: object, expected: Any, where: str) -> None:
+    """Raise Rejected, naming the field `where`, if the value does not have the expected type."""
     if isinstance(expected, type) and issubclass(expected, Struct):
         if type(value) is not expected:
             raise invalid(where, f"found {type(value).__name__}, expected {expected.__name__}")
         check_fields(value, f"{where}.")
         return
     if isinstance(value, list | tuple):
-        # On the wire a leg is an array, so msgspec would name its fields by number.
+        # Check nested Structs ourselves: they are encoded as arrays, so msgspec's errors would name fields by number.
         for index, item in enumerate(value):
             if isinstance(item, Struct):
                 check_fields(item, f"{where}[{index}].")
@@ -241,7 +239,7 @@ def check_value(value: object, expected: Any, where: str) -> None:  # Any: a typ
 
 
 def listed(items: Sequence[Item], name: str, kind: type[Item]) -> list[Item]:
-    """Return them as a list. Refuses text, which is a sequence too, and sets, which have no order."""
+    """Return a list or tuple as a list. Raise Rejected for anything else, such as a string or an unordered set."""
     if isinstance(items, list):
         return items
     if not isinstance(items, tuple):
@@ -249,7 +247,7 @@ def listed(items: Sequence[Item], name: str, kind: type[Item]) -> list[Item]:
     return list(items)
 
 
-def encode_params(operation: Operation[RequestType, Any], request: RequestType) -> Raw:  # Any: whatever it replies
+def encode_params(operation: Operation[RequestType, Any], request: RequestType) -> Raw:
     """Check and encode the parameters of an operation."""
     try:
         encoded = _ENCODER.encode(request)
@@ -257,7 +255,7 @@ def encode_params(operation: Operation[RequestType, Any], request: RequestType) 
     except (ValueError, TypeError, OverflowError, RecursionError):
         check_fields(request)
         raise
-    # A node hangs up on a longer message, which would leave the outcome in doubt.
+    # A node closes the connection on an oversized message, which would leave the outcome unknown.
     if len(encoded) > EVENTS_BYTES_MAX:
         raise Rejected(
             f"{operation.name}: the request has {len(encoded)} bytes, at most {EVENTS_BYTES_MAX} fit into a message",
@@ -266,30 +264,28 @@ def encode_params(operation: Operation[RequestType, Any], request: RequestType) 
     return Raw(encoded)
 
 
-def encode_ids(
-    operation: Operation[LookupRequest, Any], request: LookupRequest
-) -> EventBatch:  # Any: whatever it replies
-    """Check a lookup, and encode its ids."""
+def encode_ids(operation: Operation[LookupRequest, Any], request: LookupRequest) -> EventBatch:
+    """Validate a lookup request, and encode its ids as a batch that can share a request with other lookups."""
     encode_params(operation, request)
     count = len(request.ids)
     return EventBatch(_ENCODER.encode(request.ids)[header_length(count) :], count, is_alone=False)
 
 
 def header_length(count: int) -> int:
-    """Bytes of the header of a msgpack array of count elements."""
+    """Return the size in bytes of the header of a msgpack array with `count` elements."""
     return 1 if count < 16 else 3 if count < 65_536 else 5
 
 
 def join_events(bodies: Sequence[bytes], count: int) -> bytes:
-    """The msgpack array of the events of several batches, in order. count: of all events."""
+    """Join the bodies of several batches into one msgpack array. `count` is the total number of events."""
     header = (0x90 | count).to_bytes() if count < 16 else b"\xdc" + count.to_bytes(2)
     assert count <= BATCH_EVENTS_MAX
     return b"".join([header, *bodies])
 
 
 def check_deadline(deadline_s: float) -> float:
-    """Return it if it is a valid waiting time."""
-    if type(deadline_s) not in (int, float) or not 0 < deadline_s <= DEADLINE_S_MAX:  # also NaN
+    """Return `deadline_s` if it is a valid number of seconds, or else raise Rejected."""
+    if type(deadline_s) not in (int, float) or not 0 < deadline_s <= DEADLINE_S_MAX:  # The comparison also rejects NaN.
         raise invalid("deadline_s", f"found {deadline_s!r}, expected seconds, above 0 and at most {DEADLINE_S_MAX:g}")
     return deadline_s
 
@@ -309,7 +305,7 @@ def check_address(address: str | None) -> str | None:
 
 
 def check_addresses(addresses: Sequence[str]) -> list[str]:
-    """Return them in order, without duplicates."""
+    """Validate a list of "host:port" addresses, and return them in order without duplicates."""
     if isinstance(addresses, str) or not addresses:
         raise invalid("addresses", f"found {addresses!r}, expected a list of at least one host:port")
     for address in addresses:

@@ -1,6 +1,6 @@
-"""The client for asyncio. Its methods are in writes.py, reads.py and admin.py, on top of core.py.
+"""AsyncClient, the asyncio client. It combines the methods in writes.py, reads.py, reports.py and admin.py.
 
-The blocking twin in sync_client.py runs this one on its own loop.
+core.py has what those methods share. The blocking Client in sync_client.py runs an AsyncClient on its own event loop.
 """
 
 from raftpay.client.admin import AdminMethods

@@ -1,6 +1,7 @@
-"""Carries one request through its attempts: send, wait, do what the effort decides. The only place that pauses.
+"""The client's retry loop: it sends a request, waits for the reply, and retries as the request's RetryState decides.
 
-Used by the client's calls and lanes; routing.py decides what a reply or a failure means.
+routing.py decides what a reply or a failure means. This module does the I/O, and is the only one that pauses between
+attempts.
 """
 
 import asyncio
@@ -12,11 +13,11 @@ from raftpay.client.live_ledger import COPY_SKIP_REASON
 from raftpay.client.routing import Decision, GiveUp, Retry, RetryState, Router
 from raftpay.wire.rpc import Params, RpcError, RpcResponse
 
-# Params are built for each attempt: a shared request drops events whose callers gave up.
+# Builds the parameters anew for each attempt, because a shared request drops the events of callers that gave up.
 MakeParams = Callable[[], Params]
-# A connection, and the number of a request on it.
+# Identifies a sent request by its connection and its message id.
 Sent = tuple[Connection, int]
-# What a cluster does whether or not it has the live ledger, and what is meant for one that does not have it yet.
+# Any cluster answers these methods, even one without the live ledger, so the client must look for the live one.
 _OF_ANY_CLUSTER: Final = (
     "status",
     "members",
@@ -26,11 +27,12 @@ _OF_ANY_CLUSTER: Final = (
     "hand_over",
     "finish_upgrade",
 )
+# These methods are meant for a cluster that does not have the live ledger yet, so it is never skipped.
 _OPENING: Final = ("opening", "open_books", "take_over")
 
 
 def try_send(connection: Connection | None, retry_state: RetryState, params: Params, on_reply: OnReply) -> Sent | None:
-    """Send at once if there is an open connection; else do nothing and return None."""
+    """Send the request immediately if `connection` is open. Otherwise send nothing and return None."""
     if connection is None:
         return None
     try:
@@ -44,10 +46,10 @@ def try_send(connection: Connection | None, retry_state: RetryState, params: Par
 async def send_with_retries(
     connections: ConnectionPool, retry_state: RetryState, make_params: MakeParams, reply: ReplyOrError | None = None
 ) -> RpcResponse:
-    """Return the successful response, after as many attempts as it takes; the caller sets the time limit.
+    """Send a request, retrying until it succeeds, and return the response. The caller must set the time limit.
 
-    ending: the result of the first attempt, if there was one already.
-    Raises NotCommitted, OutcomeUnknown or Rejected if another attempt would be wrong.
+    `reply` is the result of a first attempt that the caller has already made, if any. Raises NotCommitted,
+    OutcomeUnknown or Rejected if another attempt would be unsafe or useless.
     """
     retry_state.begin()
     try:
@@ -78,7 +80,7 @@ async def _pause(retry_state: RetryState, retry: Retry) -> None:
 
 
 async def _is_found_within(router: Router, seconds: float) -> bool:
-    """Wait for so long, or until a leader has answered another effort."""
+    """Wait up to `seconds` for another request to find the leader, and return whether one did."""
     loop = asyncio.get_running_loop()
     over: asyncio.Future[None] = loop.create_future()
 
@@ -97,7 +99,7 @@ async def _is_found_within(router: Router, seconds: float) -> bool:
 
 
 def next_step(retry_state: RetryState, reply: ReplyOrError) -> RpcResponse | Decision:
-    """Tell the effort how its attempt ended, and return what to do next."""
+    """Record how an attempt ended, and return the response if it succeeded, or else whether to retry or give up."""
     if isinstance(reply, ConnectionError):
         return retry_state.lost(str(reply))
     if reply.error is not None:

@@ -1,17 +1,15 @@
-"""Combines the events of concurrent calls: those that wait while requests are in flight share the next one.
+"""Batches the events or lookups of concurrent calls: calls that queue while requests are in flight share the next one.
 
-One lane for each method that creates; batchers.py has those of lookups. A call's events stay together, so its chains
-do. It travels alone if it would affect its neighbours: with an open chain, or with IMPORTED events. Each call has its
-own deadline; a shared request continues as long as one of its calls is waiting. If a node rejects a shared request, its
-calls are sent again one by one, so that none is refused for another's events.
-
-A part of a long list may be sent ahead, while the part before it is on its way. It names that request, and the node
-keeps their order. If it fails, it is sent again only when the part before it has its results.
-
-Combines the lookups of concurrent callers, as batchers.py combines their events.
-
-A lookup stays linearizable: the calls of a request are fixed before its first attempt, so each is answered from a
-request that was sent after the call began. Only lookups of the same kind and with the same `read` share one.
+There is one batcher for each kind of event, and one for each kind of lookup and `read` mode.
+1. A call's events stay together, and so do its linked chains. A call travels alone if it would affect other calls,
+   because it has an open chain or IMPORTED events.
+2. Each call has its own deadline. A shared request is retried as long as one of its calls is waiting.
+3. If a node rejects a shared request, its calls are sent again one by one, so that none is refused for another's
+   events.
+4. A part of a long list may be pipelined behind the previous part. It names that part's request, and the node keeps
+   their order. If it fails, it is sent again only after the previous part has its results.
+5. Lookups stay linearizable: the calls of a request are fixed before its first attempt, so each call is answered from a
+   request that was sent after the call began.
 """
 
 import asyncio
@@ -37,39 +35,37 @@ from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.protocol import LookupRequest, Operation, Read
 from raftpay.wire.rpc import RpcResponse, decode_value
 
-# Two: the next request travels while the cluster works on the first. More would only make each of them smaller.
+# With two requests in flight, the next travels while the cluster works on the first. More would only shrink batches.
 REQUESTS_IN_FLIGHT_MAX: Final = 2
-# In the queue; beyond it, calls are refused at once.
+# If more events than this are queued, new calls are refused at once.
 WAITING_EVENTS_MAX: Final = 1_000_000
-# Calls are searched for passed deadlines no more often than this, because there may be very many.
+# Scan for calls past their deadline at most this often, because there may be very many calls.
 EXPIRE_EVERY_S: Final = 0.01
-# Of LingerBatcher: how long calls wait, and how many events are too many for that.
+# LingerBatcher delays calls for at most LINGER_S, and not at all once LINGER_EVENTS_MAX events are queued.
 LINGER_S: Final = 0.008
 LINGER_EVENTS_MAX: Final = 256
 
-# The time of the first of one call's events, and their result numbers. Any: those of transactions also have receipts.
+# The results of one call: the timestamp of its first event, its result numbers, and, for transactions, the receipts.
 CallResults = tuple[Any, ...]
-# Where each call's events start and end in a request.
+# The start and end position of each call's events within a shared request.
 Spans = Iterable[tuple[int, int]]
-# What a lane gives each of its calls.
+# The type of the results that a batcher returns for one call.
 ResultsT = TypeVar("ResultsT")
 _ARRAY_OF_ONE: Final = join_events((), 1)
 _count_of: Final = attrgetter("batch.count")
 
 
 class BatchedCall(Struct, eq=False):
-    """One caller waiting for the results of its events.
-
-    is_alone: it must not share a request: because of its flags, or because a node rejected the request that it shared.
-    ends_s: when its deadline has passed, on the loop's clock.
-    shared: the request that carries it; None while it is queued.
-    """
+    """One call in a batcher, whose caller is waiting for the results of its events."""
 
     batch: EventBatch
+    # Whether the call needs its own request, because of its flags or because a shared request was rejected.
     is_alone: bool
     deadline_s: float
+    # When the call's deadline expires, on the event loop's clock.
     ends_s: float
-    done: asyncio.Future[Any]  # Any: its lane's Share
+    done: asyncio.Future[Any]  # Resolves to the call's results.
+    # The request that carries the call, or None while the call is queued.
     shared: "SharedRequest | None" = None
 
     def fail(self, error: ClientError) -> None:
@@ -78,25 +74,24 @@ class BatchedCall(Struct, eq=False):
 
 
 class SharedRequest(Struct, eq=False):
-    """Calls that travel together, and the effort that carries them.
+    """One request that carries the events of one or more calls, with its retry state."""
 
-    calls: all of them until the next attempt, which drops those that gave up. The reply matches what was sent last.
-    waiting_count: calls whose callers are still waiting.
-    task: set once it takes more than one attempt on an open connection. sent: that first attempt.
-    turn: only if it was sent ahead; done once the request before it has its results.
-    """
-
+    # The calls in the latest attempt, which the reply will match. A retry drops calls whose callers gave up.
     calls: list[BatchedCall]
     retry_state: RetryState
+    # The number of calls whose callers are still waiting.
     waiting_count: int
     event_count: int = 0
+    # The task that retries the request. It is None if one attempt on an open connection is enough.
     task: asyncio.Task[None] | None = None
+    # The first attempt, if it could be sent at once on an open connection.
     sent: Sent | None = None
+    # Set only for a pipelined request. It resolves once the previous request has its results.
     turn: asyncio.Future[None] | None = None
     _ids: frozenset[str] | None = None
 
     def joined(self) -> bytes:
-        """The events for the next attempt. Raises ClientError, which nobody is told, if all callers have given up."""
+        """Return the encoded events for the next attempt. Raises ClientError to stop retries if all callers gave up."""
         if len(self.calls) == 1 and (call := self.calls[0]).batch.count == 1 and not call.done.done():
             self.event_count = 1
             return _ARRAY_OF_ONE + call.batch.body
@@ -107,7 +102,7 @@ class SharedRequest(Struct, eq=False):
                 bodies.append(call.batch.body)
         if len(bodies) < len(self.calls):
             if self.retry_state.may_have_happened:
-                self.ids()  # Kept, with those of the calls that are dropped.
+                self.ids()  # Cache the ids now, so that they include those of the calls about to be dropped.
             if not bodies:
                 raise self.retry_state.closed()
             self.calls = self.waited_for()
@@ -118,16 +113,16 @@ class SharedRequest(Struct, eq=False):
         return [call for call in self.calls if not call.done.done()]
 
     def ids(self) -> frozenset[str]:
-        """Ids of all events that have travelled in it."""
+        """Return the ids of all events that this request has carried in any attempt."""
         if self._ids is None:
             self._ids = frozenset(id_ for call in self.calls for id_ in call.batch.ids())
         return self._ids
 
 
 def take_together(queue: deque[BatchedCall], size_bytes_max: int = EVENTS_BYTES_MAX) -> list[BatchedCall]:
-    """Take from the front of the queue the calls that may share a request: at least one, none if the queue is empty.
+    """Pop as many calls from the front of the queue as may share one request, dropping calls that nobody awaits.
 
-    Calls that nobody waits for any more are dropped.
+    The result is empty only if no awaited call is queued.
     """
     taken: list[BatchedCall] = []
     count = size_bytes = 0
@@ -148,20 +143,20 @@ def take_together(queue: deque[BatchedCall], size_bytes_max: int = EVENTS_BYTES_
 
 
 class Batcher(ABC, Generic[ResultsT]):
-    """The queue and the requests in flight of one operation.
+    """Queues the calls of one operation, and sends them in shared requests.
 
-    doubts: receives what was sent and not answered.
+    The ids of events that were sent but not answered are added to `in_doubt`.
     """
 
     _requests_max = REQUESTS_IN_FLIGHT_MAX
     _size_bytes_max = EVENTS_BYTES_MAX
     _wants_leader, _is_local = True, False
-    # For a call that was never sent.
+    # The advice in the error for a call that was never sent.
     _advice = SEND_AGAIN
 
     def __init__(
         self,
-        operation: Operation[Any, Any],  # Any: the subclass encodes and decodes
+        operation: Operation[Any, Any],
         connections: ConnectionPool,
         router: Router,
         in_doubt: InDoubtIds,
@@ -172,28 +167,28 @@ class Batcher(ABC, Generic[ResultsT]):
         self._in_doubt = in_doubt
         self._loop = asyncio.get_running_loop()
         self._queue: deque[BatchedCall] = deque()
-        # Events of queued calls that are still waited for.
+        # The number of events in queued calls whose callers are still waiting.
         self._waiting_events = 0
-        # In the order of sending, so that a seed of the simulator always runs the same way.
+        # A dict, not a set, keeps the requests in the order of sending, so that simulations are deterministic.
         self._in_flight: dict[SharedRequest, None] = {}
-        # All calls, and one timer for their deadlines: it is due no later than the first of them.
+        # All unfinished calls. One timer serves their deadlines, and fires no later than the earliest of them.
         self._calls: dict[BatchedCall, None] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_s = inf
         self._is_flush_due = False
-        # The last request carried one call and nothing waited: a lone caller need not wait for company.
+        # True if the last request had one call and nothing was queued. The next call is then sent without waiting.
         self._has_single_caller = False
 
     @abstractmethod
     def _params(self, joined: bytes) -> Sequence[object]:
-        """The parameters of a request with these events, a msgpack array."""
+        """Return the parameters of a request that carries `joined`, a msgpack array of events or ids."""
 
     @abstractmethod
     def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[ResultsT]:
-        """The results of these spans of `count` events. Raises ProtocolError."""
+        """Decode the response for `count` events, and return the results for each span. Raises ProtocolError."""
 
     def send(self, batch: EventBatch, deadline_s: float) -> BatchedCall:
-        """Begin a call, which `finish` or `drop` must end. Raises NotCommitted if too many are waiting."""
+        """Start a call, which the caller must end with `finish` or `drop`. Raises NotCommitted if the queue is full."""
         if self._waiting_events + batch.count > WAITING_EVENTS_MAX:
             raise NotCommitted(
                 f"{self._method}: {self._waiting_events} events are waiting in this client already, and the limit is "
@@ -210,9 +205,9 @@ class Batcher(ABC, Generic[ResultsT]):
         return call
 
     def send_ahead(self, batch: EventBatch, deadline_s: float, before: BatchedCall) -> BatchedCall | None:
-        """Begin a call that takes effect only after another. `finish` it only if that one has succeeded.
+        """Pipeline a call so that it takes effect only after the call `before`. `finish` it only if `before` succeeds.
 
-        Returns None, with nothing done, unless the other call is on its first attempt and has the lane for itself.
+        Returns None and sends nothing, unless `before` is on its first attempt and is the batcher's only work.
         """
         last = before.shared
         if last is None or last.sent is None or last.task is not None or self._queue or list(self._in_flight) != [last]:
@@ -224,7 +219,7 @@ class Batcher(ABC, Generic[ResultsT]):
         return call
 
     async def finish(self, call: BatchedCall) -> ResultsT:
-        """Return the results of a call's events once they are known. Raises ClientError."""
+        """Wait for the results of a call's events, and return them. Raises ClientError."""
         if call.shared is not None and call.shared.turn is not None and not call.shared.turn.done():
             call.shared.turn.set_result(None)
         try:
@@ -235,11 +230,13 @@ class Batcher(ABC, Generic[ResultsT]):
             raise
         finally:
             del self._calls[call]
-            call.shared = None  # A cycle would keep the events until the next garbage collection.
-            del call  # It has the error, whose traceback would keep it.
+            # Break the reference cycle, which would keep the events alive until the next collection.
+            call.shared = None
+            # The call holds the exception, whose traceback holds this frame. Deleting the call breaks that cycle.
+            del call
 
     def drop(self, call: BatchedCall) -> None:
-        """End a call without waiting for it."""
+        """Abandon a call without waiting for its results."""
         call.done.cancel()
         self._leave(call)
         del self._calls[call]
@@ -256,17 +253,17 @@ class Batcher(ABC, Generic[ResultsT]):
         return call
 
     def is_in_flight(self, ids: list[str]) -> bool:
-        """Whether any of these ids is in a request, of any call, that may have happened."""
-        in_flight = list(self._in_flight)  # The blocking client asks from its caller's thread.
+        """Return whether any of these ids is in an unfinished request that may already have taken effect."""
+        in_flight = list(self._in_flight)  # Copy the dict, because the blocking client calls this from another thread.
         return any(shared.retry_state.may_have_happened and not shared.ids().isdisjoint(ids) for shared in in_flight)
 
     def mark_all_in_doubt(self) -> None:
-        """The calls go on in another process, or on a loop that is gone: this client will not learn their results."""
+        """Mark all unfinished calls as in doubt, because after a fork or a closed loop their results never arrive."""
         for call in list(self._calls):
             self._in_doubt.add(call.batch.ids())
 
     async def close(self) -> None:
-        """Fail every waiting call, saying truthfully whether it may have happened."""
+        """Fail every waiting call, with an error that says whether the call may have taken effect."""
         self._set_timer(inf)
         tasks = [shared.task for shared in self._in_flight if shared.task is not None]
         for call in self._queue:
@@ -277,7 +274,8 @@ class Batcher(ABC, Generic[ResultsT]):
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _flush_soon(self) -> None:
-        """Send after everything that is ready to run has run, so that tasks that woke together share a request."""
+        """Schedule a flush for after the callbacks that are ready now, so that tasks that woke together share a
+        request."""
         if len(self._in_flight) < self._requests_max:
             self._is_flush_due = True
             self._loop.call_soon(self._flush)
@@ -310,7 +308,8 @@ class Batcher(ABC, Generic[ResultsT]):
             shared.task = self._loop.create_task(self._carry(shared, None))
 
     def _first_attempt_ended(self, shared: SharedRequest, reply: ReplyOrError) -> None:
-        """The common case, which needs no task: one successful attempt on an open connection."""
+        """Handle the reply to a first attempt. Success, the common case, needs no task; a failure starts a
+        retry task."""
         if shared not in self._in_flight:
             return
         if isinstance(reply, RpcResponse) and reply.error is None:
@@ -341,17 +340,17 @@ class Batcher(ABC, Generic[ResultsT]):
             self._end(shared)
 
     def _fail(self, shared: SharedRequest, error: ClientError) -> None:
-        """Each caller gets its own exception, because a traceback belongs to one task."""
+        """Fail all calls of a request. Each gets its own copy of the error, because a traceback belongs to one task."""
         if shared.retry_state.may_have_happened:
-            # At once: another call with one of these ids may wake up before these callers do.
+            # Record the ids first, because another call with one of these ids may run before these callers wake up.
             self._in_doubt.add(shared.ids())
         for call in shared.calls:
             call.fail(copy(error))
 
     def _split(self, shared: SharedRequest) -> None:
-        """A node rejected the last attempt as a whole: find out whose events it objected to."""
+        """Requeue the calls of a rejected shared request to be sent one by one, so that only the invalid call fails."""
         if shared.retry_state.may_have_happened:
-            # An earlier attempt got no answer, which the efforts of the single calls will not know.
+            # An earlier attempt got no answer. Record the ids, because the new requests will not know of that attempt.
             self._in_doubt.add(shared.ids())
         for call in reversed(shared.waited_for()):
             call.is_alone = True
@@ -385,7 +384,7 @@ class Batcher(ABC, Generic[ResultsT]):
         self._timer = None if due_s == inf else self._loop.call_at(due_s, self._expire_due)
 
     def _expire_due(self) -> None:
-        # A timer may fire a little early.
+        # A timer may fire slightly early, so treat its due time as reached.
         now_s, next_s = max(self._loop.time(), self._timer_due_s), inf
         for call in self._calls:
             if call.ends_s <= now_s:
@@ -407,9 +406,9 @@ class Batcher(ABC, Generic[ResultsT]):
         )
 
     def _leave(self, call: BatchedCall) -> None:
-        """The caller has gone without its results. A queued call is dropped when its turn comes."""
+        """Clean up after a caller that gave up without results. A queued call is removed when it reaches the front."""
         if call.done.done() and not call.done.cancelled():
-            # Marks it as read: a caller cancelled at the moment of its deadline leaves an exception behind.
+            # Retrieve any exception, or asyncio would log it: a caller can be cancelled just as its deadline expires.
             call.done.exception()
         shared = call.shared
         if shared is None:
@@ -428,7 +427,7 @@ class Batcher(ABC, Generic[ResultsT]):
 
 
 class EventBatcher(Batcher[CallResults]):
-    """The lane of create_accounts or create_transfers."""
+    """The batcher for create_accounts or create_transfers."""
 
     def _params(self, joined: bytes) -> Sequence[object]:
         return (joined,)
@@ -443,8 +442,10 @@ class EventBatcher(Batcher[CallResults]):
 
 
 class LingerBatcher(EventBatcher):
-    """For a gateway, whose calls trickle in and would make many small commands. While a request is in flight, a few
-    calls wait for its answer, but no longer than LINGER_S: on a long link they go on their own.
+    """A batcher that briefly delays calls to form larger batches, for a gateway, whose calls arrive one at a time.
+
+    While a request is in flight, new calls wait for its reply, but at most LINGER_S, so a slow link adds little
+    latency.
     """
 
     _linger_timer: asyncio.TimerHandle | None = None
@@ -462,17 +463,18 @@ class LingerBatcher(EventBatcher):
         super()._flush()
 
 
-# Of the ids in a shared request: about 100 UUIDs. It fits the lowest message_bytes_max that a node can have, and more
-# would gain little. A longer lookup travels alone.
+# The most bytes of ids in a shared lookup, about 100 UUIDs. This fits the lowest message_bytes_max that a node can
+# have, and more would gain little. A larger lookup travels alone.
 SHARED_BYTES_MAX: Final = 4096 - ENVELOPE_BYTES_MAX
-# Of one client. Each value of `read` takes its own, and a program may compute those.
+# A client keeps at most this many lookup batchers. Each value of `read` needs its own, and a program may use many.
 LOOKUP_BATCHERS_MAX: Final = 16
 
 
-class LookupBatcher(Batcher[list[Any]]):  # Any: the records of its operation
-    """The lookups of one operation with one `read`."""
+class LookupBatcher(Batcher[list[Any]]):
+    """Batches concurrent lookups by id that have the same operation and the same `read` mode."""
 
-    # More than for events: these requests may go to different nodes, and a silent one must not hold up all lookups.
+    # Allow more requests in flight than for writes: lookups go to several nodes, and a silent one must not block them
+    # all.
     _requests_max = 8
     _size_bytes_max = SHARED_BYTES_MAX
     _advice = ASK_AGAIN

@@ -1,9 +1,8 @@
-"""Reads the ledger's events for both clients: page by page, from a follower, waiting at the end.
+"""Reads the ledger's change stream page by page, preferably from a follower, and long-polls at its end.
 
-A long wait is a series of short ones on the node, so that a node that was cut off is soon noticed. Callers that wait at
-the same cursor share one request, so a thousand of them cost the node as much as one.
-
-A reader's place in the change stream, kept in a file. For `raftpay tail` and the relay.
+A long wait is made of several short polls, so that a partitioned node is noticed soon. Callers that wait at the same
+cursor share one request, so a thousand of them cost the node as much as one. The module also saves a reader's cursor in
+a file, for `raftpay tail` and the relay.
 """
 
 import asyncio
@@ -27,22 +26,22 @@ from raftpay.wire.rpc import decode_value
 
 PAGE_EVENTS: Final = 1000
 WAIT_S_MAX: Final = 2.0
-# A reader that has reached the end asks again no sooner than this, so a busy ledger gives it pages and not single
-# events. The longer pause is for a token that saw none of them.
+# A reader at the end of the stream pauses before it polls again, so that a busy ledger returns pages instead of single
+# events. The longer pause applies if the reader's token could see none of the last page's events.
 PAUSE_S: Final = 0.02
 EMPTY_PAUSE_S: Final = 0.1
-# Of each call of the iterators.
+# How long each long poll lasts while an iterator follows the stream.
 _FOLLOW_S: Final = 60.0
 
 
 def check_wait(wait_s: float) -> float:
-    if type(wait_s) not in (int, float) or not 0 <= wait_s <= DEADLINE_S_MAX:  # also NaN
+    if type(wait_s) not in (int, float) or not 0 <= wait_s <= DEADLINE_S_MAX:  # The comparison also rejects NaN.
         raise invalid("wait_s", f"found {wait_s!r}, expected seconds, 0 to {DEADLINE_S_MAX:g}")
     return wait_s
 
 
 def without_internal(changes: Iterable[Change]) -> list[Change]:
-    """The others. The last one that is left of a chain ends it."""
+    """Filter out raftpay's internal events. If one of them ended a linked chain, the last event kept now ends it."""
     kept: list[Change] = []
     for change in changes:
         if not change.is_internal:
@@ -74,31 +73,31 @@ async def async_changes_of(
 
 
 class ChangeStreamReader:
-    """A client's requests for events, on one event loop."""
+    """Fetches pages of the change stream for one client, on one event loop."""
 
     def __init__(self, connections: ConnectionPool, router: Router, discovery: NodeDiscovery) -> None:
         self._connections, self._router, self._discovery = connections, router, discovery
         self._loop = asyncio.get_running_loop()
-        # The node that answered last. Another one may be behind it.
+        # The node that answered last. We stay with it, because another node may lag behind it.
         self._source = ""
-        # The last cursor that was at the end, and when to ask about it.
+        # The last cursor that was at the end of the stream, and the earliest time to poll it again.
         self._end = "", 0.0
-        # Waiting requests, by all that distinguishes them.
+        # The long polls in progress, keyed by their parameters, so that identical polls share one request.
         self._waiting: dict[object, asyncio.Task[ChangePage | ClientError]] = {}
 
     async def close(self) -> None:
-        """After the connections, whose end the requests notice."""
+        """Wait for the long polls to end. Close the connections first, because that is what ends them."""
         await asyncio.gather(*self._waiting.values(), return_exceptions=True)
 
     async def page(
         self, request: PackedChangesRequest, *, wait_s: float, deadline_s: float, address: str | None, internal: bool
     ) -> ChangePage:
-        """The next events; none only at the end of the wait. Raises ClientError."""
+        """Return the next page of events, which is empty only if none arrived within `wait_s`. Raises ClientError."""
         encode_params(Operations.packed_changes, request)
         end_s = self._loop.time() + check_wait(wait_s)
         while True:
             left_s = end_s - self._loop.time()
-            # "end" means the moment of this very call.
+            # Never share a poll for "end", because that cursor means the moment of this particular call.
             if left_s > 0 and request.after != "end":
                 page = await self._wait(replace(request, wait_s=min(left_s, WAIT_S_MAX)), deadline_s, address)
             else:
@@ -113,7 +112,7 @@ class ChangeStreamReader:
     async def _wait(
         self, request: PackedChangesRequest, deadline_s: float, address: str | None
     ) -> ChangePage | ClientError:
-        # Only waits that are about equally long are shared, so none ends much too late.
+        # Share only polls with about the same wait, so that no caller waits much longer than it asked.
         key = replace(request, wait_s=round(request.wait_s, 1)), deadline_s, address
         task = self._waiting.get(key)
         if task is None or task.done():
@@ -134,10 +133,10 @@ class ChangeStreamReader:
         end_s = self._loop.time() + request.wait_s
 
         def params() -> ChangesRequest:
-            """A node that takes over waits only for the rest of the time."""
+            """Build the request for the next attempt, which waits only for the time that remains."""
             retry_state.wait_s = max(0.0, min(request.wait_s, end_s - self._loop.time()))
             if retry_state.chosen_method == retry_state.method:
-                # An older release knows no `rewinds`: a loss ends all its cursors.
+                # An older release does not support `rewinds`: there, a restore with loss invalidates all cursors.
                 return ChangesRequest(request.after, request.limit, retry_state.wait_s, read=request.read)
             return replace(request, wait_s=retry_state.wait_s)
 
@@ -166,7 +165,7 @@ class ChangeStreamReader:
 
 
 def saved_cursor(path: Path) -> str:
-    """Returns "" if there is no file. Raises ConfigError."""
+    """Return the cursor saved in the file, or "" if the file does not exist. Raises ConfigError."""
     try:
         cursor = path.read_text(errors="replace").strip()
     except FileNotFoundError:
@@ -179,7 +178,7 @@ def saved_cursor(path: Path) -> str:
 
 
 def save_cursor(path: Path, cursor: str) -> None:
-    """A crash leaves the old cursor or the new one. Raises ConfigError."""
+    """Save the cursor atomically, so that a crash leaves either the old or the new one. Raises ConfigError."""
     try:
         with replace_atomically(path) as file:
             file.write(f"{cursor}\n".encode())

@@ -1,8 +1,10 @@
-"""One connection to one node, and the set of connections that a client keeps. Moves bytes; decides no retries.
+"""The client's connection to one node, and its pool of connections. Retries are decided elsewhere (routing.py).
 
 Responses are matched by message id, so they may arrive in any order. A connection that receives nothing for
-`silence_s_max` while responses are due counts as lost: a stopped process keeps its sockets open for ever. The silence
-is reported before that, because other nodes may know what it means (leader_probe.py).
+`silence_s_max` while responses are due counts as lost, because a stopped process keeps its sockets open for ever. The
+silence is reported earlier, so that leader_probe.py can ask the other nodes about it.
+
+Each connection begins with a greeting, a handshake in which the node says which ledger it serves (see live_ledger.py).
 """
 
 import asyncio
@@ -19,71 +21,68 @@ from raftpay.wire.sockets import dial
 from raftpay.wire.tls import OutgoingTls
 
 CONNECT_TIMEOUT_S: Final = 1.0
-# Of a response: the events of the longest chain, each with the most metadata.
+# The size limit of a response. It allows for the events of the longest chain, each with the most metadata.
 ANSWER_BYTES_MAX: Final = 128 * 1024 * 1024
 UNANSWERED_MAX: Final = 1024
-# So often a client with several addresses asks for new members, and whether another cluster has taken over.
+# How often a client with several addresses asks the nodes for new members, and whether a standby has taken over.
 GREET_EVERY_S: Final = 5.0
-# So long a request waits for other clusters to answer, and so long their answers then stand.
+# How long a search for the live ledger waits for other clusters to answer, and how long its result is then reused.
 SEARCH_S: Final = 0.75
 
-# How a sent request ended: its response, or the loss of the connection. Called exactly once.
+# The result of a sent request is its response, or the loss of the connection. OnReply gets it exactly once.
 ReplyOrError = RpcResponse | ConnectionError
 OnReply = Callable[[ReplyOrError], None]
 
 
 class TokenRefusedError(ConnectionError):
-    """A node says that the token is not valid, or missing. Asking another one would not help."""
+    """A node has refused the client's token as invalid or missing. Trying another node would not help."""
 
 
 @dataclass(frozen=True, slots=True)
 class SilenceTimeouts:
-    """How long a node may be silent while a response is due.
+    """Says how long a node may be silent while a response is due, and whom to notify about the silence."""
 
-    silence_s_max: after this the connection counts as lost.
-    suspicion_s: after this, and again after each further interval, on_silence is called with the connection.
-    """
-
+    # After this much silence the connection counts as lost.
     silence_s_max: float
+    # `on_silence` is called with the connection after each interval of this length without data.
     suspicion_s: float
     on_silence: Callable[["Connection"], None]
 
 
 class Connection(asyncio.Protocol):
-    """The protocol of one TCP connection. Created by Connections, used only from its event loop."""
+    """One TCP connection to a node. ConnectionPool creates it, and it may be used only from its event loop."""
 
     def __init__(self, address: str, timeouts: SilenceTimeouts) -> None:
         self.address: Final = address
         self._loop = asyncio.get_running_loop()
         self._timeouts = timeouts
         self._decoder = RpcDecoder(ANSWER_BYTES_MAX)
-        # Set by connection_made, which comes first.
+        # `connection_made` sets the transport before any other method is called.
         self._transport: asyncio.Transport
         self._last_id = 0
         self._coalesced: list[bytes] = []
-        # Requests without a response. If the caller gave up, they stay until the response comes or the connection
-        # closes.
+        # The callbacks of unanswered requests, by message id. Even if its caller gave up, a request stays here until
+        # its response arrives or the connection closes.
         self._unanswered: dict[int, OnReply] = {}
-        # Those of them that the node may still hold back, with the timers that make them due.
+        # The long polls that the node may still delay on purpose, each with a timer after which its response is due.
         self._held: dict[int, asyncio.TimerHandle] = {}
-        # Last time that bytes arrived, or that the oldest pending response became due, on the loop's clock.
+        # The loop time at which bytes last arrived, or at which the oldest pending response became due.
         self._heard_at = 0.0
         self._watchdog: asyncio.TimerHandle | None = None
-        # What the node said about the connection itself (message id 0) before closing it.
+        # Why the connection is closing: our own reason, or the error that the node sent with message id 0.
         self._close_reason = ""
         self.is_open = False
-        # The node's latest greeting.
+        # The node's latest handshake reply, which says which ledger it serves.
         self.epoch = Welcome(is_open=False)
         self.closed: Final[asyncio.Future[None]] = self._loop.create_future()
 
     def request(
         self, method: str, params: Params, on_reply: OnReply, wait_s: float = 0.0, *, coalesces: bool = False
     ) -> int:
-        """Send a request and return its number; on_reply is called with its result.
+        """Send a request and return its message id. `on_reply` is later called with the response or the error.
 
-        wait_s: its response is due only after this time.
-        gathers: for a query. It leaves at the end of this turn of the loop, in one write with the others.
-        Raises ConnectionError if nothing was sent.
+        For a long poll, the response is due only after `wait_s`. With `coalesces`, the request is written at the end of
+        this loop iteration, in one write with other such requests. Raises ConnectionError if nothing was sent.
         """
         if not self.is_open:
             raise ConnectionError("the connection is closed")
@@ -110,7 +109,7 @@ class Connection(asyncio.Protocol):
             self._transport.write(b"".join(coalesced))
 
     def _expect(self) -> None:
-        """A response is about to be due."""
+        """Start timing the node's silence, unless a response is already due on this connection."""
         if len(self._unanswered) == len(self._held):
             self._heard_at = self._loop.time()
             if self._watchdog is None:
@@ -121,40 +120,39 @@ class Connection(asyncio.Protocol):
         del self._held[number]
 
     def ask(self, method: str, params: Params, wait_s: float = 0.0) -> asyncio.Future[ReplyOrError]:
-        """Like `request`, for callers that await the result."""
+        """Send a request like `request`, but return a future for its result instead of taking a callback."""
         future: asyncio.Future[ReplyOrError] = self._loop.create_future()
 
         def on_reply(reply: ReplyOrError) -> None:
-            # A caller that gave up has cancelled it.
+            # The future is already cancelled if its caller gave up.
             if not future.done():
                 future.set_result(reply)
 
         self.request(method, params, on_reply, wait_s)
         return future
 
-    def tell(
-        self, operation: Operation[RequestType, Any], request: RequestType
-    ) -> None:  # Any: nobody waits for the reply
-        """Send something before all later requests. If that is not possible, the connection is closed."""
+    def tell(self, operation: Operation[RequestType, Any], request: RequestType) -> None:
+        """Send a request ahead of all later ones, and ignore its reply. Close the connection if it cannot be sent."""
         try:
             self.request(operation.name, request, lambda _: None)
         except ConnectionError as error:
             self.abort(str(error))
 
     async def log_in(self, token: str) -> None:
-        """Show a token. Raises like `_begin`."""
+        """Authenticate this connection with a token. Raises the same errors as `_begin`."""
         await self._begin(Operations.log_in, Token(token))
 
     async def greet(self, lineage: int | None) -> Welcome:
-        """Say which lineage the client knows, and learn about the node's. Raises like `_begin`."""
+        """Send the ledger lineage that the client knows, and return the node's handshake reply. Raises like
+        `_begin`."""
         self.epoch = await self._begin(Operations.greet, Greeting(lineage))
         return self.epoch
 
     async def _begin(self, operation: Operation[RequestType, Reply], request: RequestType) -> Reply:
-        """Ask for something without which the connection is of no use.
+        """Send a handshake request and return its reply. If it fails, close the connection, which is useless without
+        it.
 
-        Raises TokenRefusedError if the node does not know the client, ConnectionError or ProtocolError if it cannot
-        tell.
+        Raises TokenRefusedError if the node refuses the client's token, and ConnectionError or ProtocolError otherwise.
         """
         try:
             reply = await self.ask(operation.name, request)
@@ -169,17 +167,17 @@ class Connection(asyncio.Protocol):
 
     @property
     def peer(self) -> object:
-        """The node's IP address and port, by whatever name it was reached."""
+        """The node's IP address and port, which identify it whatever host name was used to reach it."""
         return self._transport.get_extra_info("peername")
 
     def abort(self, why: str = "") -> None:
-        """Close at once; unanswered requests are lost."""
+        """Close the connection immediately. Its unanswered requests fail with ConnectionError."""
         self.is_open = False
         self._close_reason = self._close_reason or why
         self._transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # A cast, because uvloop's transports do not inherit from asyncio's.
+        # The cast is needed because uvloop's transports do not inherit from asyncio's.
         self._transport = cast(asyncio.Transport, transport)
         self.is_open = True
 
@@ -219,7 +217,7 @@ class Connection(asyncio.Protocol):
         on_reply(message)
 
     def _watch(self) -> None:
-        """Check whether the silence has lasted too long, and schedule the next check."""
+        """Check whether the node has been silent for too long, and schedule the next check."""
         self._watchdog = None
         if len(self._unanswered) == len(self._held):
             return
@@ -237,7 +235,7 @@ class Connection(asyncio.Protocol):
 
 
 class ConnectionPool:
-    """One connection per address, opened on first use and again after a loss."""
+    """Keeps one connection per node address, opened on first use and reopened after a loss."""
 
     def __init__(
         self,
@@ -246,23 +244,25 @@ class ConnectionPool:
         known: KnownLedger,
         given: Sequence[str],
     ) -> None:
-        """secure: returns how to secure the next connection; None without TLS. given: the caller's addresses."""
+        """`secure` returns the TLS settings for a new connection (None without TLS). `given` are the user's
+        addresses."""
         self._timeouts, self._secure, self._given = timeouts, secure, given
         self._open: dict[str, Connection] = {}
         self._opening: dict[str, asyncio.Task[Connection | OSError]] = {}
-        # As long as it has no lineage, there is a greeting before each request.
+        # Which ledger the client works with. Until its lineage is known, every request is preceded by a handshake.
         self.known: Final = known
         self.is_closed = False
-        # Called after each greeting.
+        # Called after each handshake, so that the router can follow changes of membership.
         self.on_greeting: Callable[[], None] = lambda: None
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
-        # The greetings that the search for the live ledger awaits, and until when.
-        self._search: list[asyncio.Future[Any]] = []  # Any: only their ends matter
+        # The handshakes that the current search for the live ledger awaits. `_search_end_s` is when it gives up.
+        self._search: list[asyncio.Future[Any]] = []
         self._search_end_s = float("-inf")
 
     def ready(self, address: str) -> Connection | None:
-        """The connection to this address if it can be used at once."""
+        """Return the connection to this address if it can be used at once, without dialling or a check, or else
+        None."""
         connection = self._greeted(address)
         return None if connection is None or self._is_suspect(connection.epoch) else connection
 
@@ -278,20 +278,21 @@ class ConnectionPool:
         if connection is not None:
             return connection
         task = self._begin_dial(address)
-        # Many efforts wait for the same dial; a cancelled one must not cancel it for the others.
+        # Many requests may wait for the same dial. Unlike `await`, asyncio.wait does not cancel it if one is cancelled.
         await asyncio.wait({task})
         if task.cancelled():
             raise ConnectionError("the client was closed")
         dialled = task.result()
         if isinstance(dialled, OSError):
-            # Its own exception for each effort, because a traceback belongs to one task.
+            # Raise a copy for each waiting request, because a traceback belongs to one task.
             raise type(dialled)(*dialled.args)
         return dialled
 
     async def skip_reason(self, connection: Connection, *, any_would_answer: bool) -> str:
-        """Why a request should go to another cluster than this node's (live_ledger.py); "" if it should not.
+        """Return why a request should skip this node for one of another cluster, or "" if it should not.
 
-        any_would_answer: even a standby or a closed cluster would not refuse the request.
+        `any_would_answer` means that even a standby or a closed cluster would answer the request instead of refusing
+        it.
         """
         clusters, node = self.known.clusters, connection.epoch
         if clusters.is_replaced(node) or not (self._is_suspect(node) or (any_would_answer and self._has_others(node))):
@@ -305,7 +306,7 @@ class ConnectionPool:
         return why
 
     def _has_others(self, node: Welcome) -> bool:
-        """Whether some address may lead to another cluster than this node's."""
+        """Return whether any known address may belong to a different cluster than this node."""
         known = {*node.members, *self.known.clusters.former}
         return len(self._given) > 1 and not node.is_copy and not known.issuperset(self._addresses())
 
@@ -319,7 +320,7 @@ class ConnectionPool:
         return [connection.epoch for connection in self._open.values() if connection.is_open]
 
     async def _search_live(self) -> None:
-        """Greet all nodes, until one has the live ledger."""
+        """Send a handshake to all known nodes, and wait until one reports the live ledger or the search times out."""
         if self._loop.time() > self._search_end_s + SEARCH_S:
             self._search = [self._greet_again(address) for address in self._addresses()]
             self._search_end_s = self._loop.time() + SEARCH_S
@@ -330,7 +331,7 @@ class ConnectionPool:
             await asyncio.wait(awaited, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
 
     def _greet_periodically(self, turn: int) -> None:
-        """Greet the connected nodes, and one that is in no cluster of theirs."""
+        """Repeat the handshake with the connected nodes, and with one address outside their clusters, taken in turn."""
         self._timer = self._loop.call_later(GREET_EVERY_S, self._greet_periodically, turn + 1)
         connected = [address for address, connection in self._open.items() if connection.is_open]
         covered = {*connected, *(member for node in self._greetings() for member in node.members)}
@@ -338,8 +339,12 @@ class ConnectionPool:
         for address in connected + ([others[turn % len(others)]] if others else []):
             self._greet_again(address)
 
-    def _greet_again(self, address: str) -> asyncio.Future[Any]:  # Any: only its end matters
-        """It has no time limit of its own, which would close a connection that has payments in flight."""
+    def _greet_again(self, address: str) -> asyncio.Future[Any]:
+        """Repeat the handshake with a node, dialling it if necessary, and return a future for its completion.
+
+        On an open connection it has no timeout, because a timeout would close a connection that may have payments in
+        flight.
+        """
         connection = self._open.get(address)
         if not self.is_closed and (connection is None or not connection.is_open):
             return self._begin_dial(address)
@@ -359,7 +364,7 @@ class ConnectionPool:
         return done
 
     async def try_adopt_copy(self, connection: Connection) -> bool:
-        """Accept the copy that this node serves if all given addresses belong to it. Raises OSError."""
+        """Accept this node's test copy as the client's ledger if all given addresses belong to it. Raises OSError."""
         copy = connection.epoch.lineage
         if self.known.lineage is None:
             greetings = await self._greet_all()
@@ -370,24 +375,25 @@ class ConnectionPool:
                 self.known.copy = copy
         if self.known.is_foreign_copy(connection.epoch):
             return False
-        # Learns the lineage.
+        # Repeat the handshake, so that the client now adopts the copy's lineage.
         await self.connect(connection.address)
         return True
 
     async def _greet_all(self) -> dict[str, EpochInfo]:
-        """The greetings of all nodes that answer, by address."""
+        """Connect to all given addresses, and return the handshake replies of the nodes that answer, by address."""
         if not self.is_closed:
             await asyncio.wait([self._begin_dial(address) for address in self._given])
         return {address: connection.epoch for address, connection in self._open.items() if connection.is_open}
 
     async def _members(self, connection: Connection) -> set[str]:
-        """The client addresses of this node's cluster, which vouch for nodes that are down."""
+        """Return the client addresses of this node's cluster, which show where unreachable addresses belong."""
         reply = await connection.ask(Operations.members.name, Request())
         if isinstance(reply, RpcResponse) and reply.error is None:
             with contextlib.suppress(ProtocolError):
                 listed = decode_value(Operations.members.reply_decoder, reply.result)
                 addresses = {member.client for member in listed.members}
-                # Otherwise they may be the original's, taken from its cluster file.
+                # Trust the list only if it includes this node. Otherwise it may be the original cluster's, from a
+                # copied file.
                 if connection.address in addresses:
                     return addresses
         return set()
@@ -419,12 +425,13 @@ class ConnectionPool:
         return connection
 
     async def _greet(self, connection: Connection) -> None:
-        """Every node has to know the client's lineage: also a standby that it met first, and that may take over."""
+        """Do the handshake. Every node must know the client's lineage, even a standby, because it may take over
+        later."""
         announced = self.known.lineage
         epoch = await connection.greet(announced)
         self._meet(connection)
         if announced != self.known.lineage:
-            # Learned meanwhile from another node.
+            # The client has meanwhile learned its lineage from another node, so tell this node too.
             await connection.greet(self.known.lineage)
         elif not self._is_suspect(epoch):
             self._learn_lineage(connection)
@@ -439,7 +446,7 @@ class ConnectionPool:
 
     def _meet(self, connection: Connection) -> None:
         self.known.roles = frozenset(connection.epoch.roles)
-        # Whoever gives one address means that node, or a proxy.
+        # A user who gives a single address wants exactly that node or proxy, so do not track other members.
         if len(self._given) > 1 and connection.epoch.founding_id:
             self.known.clusters.meet(connection.address, connection.epoch)
             self.on_greeting()

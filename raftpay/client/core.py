@@ -1,10 +1,6 @@
-"""The keyword arguments that the queries of both clients share.
+"""The base of AsyncClient: its settings, its per-loop session, the query options, and the code that sends a request.
 
-What a client has on one event loop in one process. core.py makes a new one after a fork.
-
-What all methods of AsyncClient share: its settings, its session, and the way a request is sent.
-
-routing.py decides whether a request is retried and where it goes, batchers.py how events share requests.
+routing.py decides where a request goes and whether it is retried. batchers.py lets concurrent calls share requests.
 """
 
 import asyncio
@@ -58,7 +54,7 @@ from raftpay.wire.tls import client_tls
 
 
 class Aim(TypedDict, total=False):
-    """Options of every query.
+    """The keyword options that every query accepts.
 
     address: ask only this node, and only once.
     deadline_s: the deadline of this call, instead of the client's.
@@ -69,25 +65,26 @@ class Aim(TypedDict, total=False):
 
 
 class How(Aim, total=False):
-    """Options of queries about the ledger, besides `address` and `deadline_s`.
+    """The keyword options of queries about the ledger: `read`, in addition to `address` and `deadline_s`.
 
     read: "linearizable" (the default) sees every write that was acknowledged before the call. A number of seconds
-        allows an answer that is at most so old, which a nearby node can usually give without asking the leader.
-        "local" returns what one node knows, however old.
+        allows an answer that is at most that old, which a nearby node can usually give without asking the leader.
+        "local" returns what one node knows, however stale.
     """
 
     read: Read
 
 
-# A follower takes about as long to notice that its leader is gone.
+# Probe for a new leader after this much silence. A follower takes about as long to notice that its leader is gone.
 SUSPICION_S: Final = 0.4
 QUERIES_IN_FLIGHT_MAX: Final = 64
 
 
 class ClientSession:
-    """A client's state on one event loop in one process: connections, and a lane for each kind of event.
+    """A client's connections and batchers on one event loop in one process. After a fork the client makes a new one.
 
-    The loop keeps it alive, so it must not refer to the client, or a dropped client would never be collected.
+    The loop keeps the session alive, so the session must not refer to the client, or a dropped client would never be
+    collected.
     """
 
     def __init__(
@@ -98,7 +95,7 @@ class ClientSession:
         *,
         silence_s_max: float,
         zone: str,
-        creations: Iterable[EventCreation[Any, Any]],  # Any: differs between the kinds of events
+        creations: Iterable[EventCreation[Any, Any]],
     ) -> None:
         self.loop: Final = asyncio.get_running_loop()
         self.process: Final = os.getpid()
@@ -115,10 +112,10 @@ class ClientSession:
             creation.kind.name: creation.batcher(creation.kind.operation, self.connections, router, creation.in_doubt)
             for creation in creations
         }
-        # By method and `read`.
+        # The lookup batchers, by method name and `read` mode.
         self.lookups: Final[dict[tuple[str, Read], LookupBatcher]] = {}
         self.query_slots: Final = asyncio.Semaphore(QUERIES_IN_FLIGHT_MAX)
-        # Weakly: finalizers are global, and would keep the loop and all that it refers to.
+        # Refer to the session weakly: finalizers are global, and would keep the loop and all its objects alive.
         self.finalizer: Final = weakref.finalize(client, _close_soon, weakref.ref(self))
         self.finalizer.atexit = False
 
@@ -133,7 +130,7 @@ class ClientSession:
         await self.tail.close()
 
     def close_soon(self) -> None:
-        """Close it from any thread, without waiting."""
+        """Schedule closing the session on its event loop, without waiting. This is safe to call from any thread."""
 
         def begin() -> None:
             self._closing = self.loop.create_task(self.close())
@@ -141,7 +138,7 @@ class ClientSession:
         if self.process != os.getpid():
             _inherited.append(self)
             return
-        with contextlib.suppress(RuntimeError):  # the loop is closed
+        with contextlib.suppress(RuntimeError):  # RuntimeError means that the loop is already closed.
             self.loop.call_soon_threadsafe(begin)
 
 
@@ -150,7 +147,8 @@ def _close_soon(reference: weakref.ref[ClientSession]) -> None:
         session.close_soon()
 
 
-# Sessions of a parent process. Freeing them would take the parent's sockets out of the epoll instance that both share.
+# Sessions inherited through a fork are kept alive here. Freeing them would remove the parent's sockets from the epoll
+# instance that both processes share.
 _inherited: Final[list[ClientSession]] = []
 
 
@@ -160,6 +158,8 @@ CLOSED: Final = "this client is closed: make a new one"
 
 
 class ClientCore:
+    """The base class of AsyncClient, which holds its settings and session, and sends its requests."""
+
     def __init__(
         self,
         addresses: Sequence[str],
@@ -186,13 +186,13 @@ class ClientCore:
             self._secure()
         shared = self._open_session, self._deadline_s
         refusals = partial(self._look_up, Operations.lookup_refusals, read="linearizable")
-        # The blocking twin uses it, too.
+        # These are not private, because the blocking Client uses them too.
         self.account_creation: Final = EventCreation(ACCOUNT_EVENTS, *shared)
         self.transfer_creation: Final = EventCreation(TRANSFER_EVENTS, *shared, partial(add_reasons, refusals))
         self.transaction_creation: Final = TransactionCreation(*shared)
-        # Acts (method and parameters) that were sent and may have happened.
+        # The administrative actions (method and parameters) that were sent and may have taken effect.
         self._in_doubt: Final = InDoubtIds()
-        # Created by the first call, which also ties the client to its event loop.
+        # The first call creates the session, which ties the client to that call's event loop.
         self._session: ClientSession | None = None
         self._is_closed = False
 
@@ -206,7 +206,8 @@ class ClientCore:
         await self.close()
 
     async def close(self) -> None:
-        """Close the connections. Calls in progress raise NotCommitted or OutcomeUnknown, whichever is true."""
+        """Close the connections. Calls in progress raise NotCommitted, or OutcomeUnknown if they may have taken
+        effect."""
         self._is_closed = True
         await self._disconnect()
 
@@ -266,7 +267,7 @@ class ClientCore:
         batcher = session.lookups.get(key)
         if batcher is None and len(session.lookups) < LOOKUP_BATCHERS_MAX:
             batcher = session.lookups[key] = LookupBatcher(operation, session.connections, self._router, request.read)
-        # An empty lookup asks something else: whether there is a leader.
+        # Some lookups cannot be batched. An empty one is sent alone because it tests whether there is a leader.
         if batcher is None or address is not None or not 0 < len(batch.body) <= SHARED_BYTES_MAX:
             return await self._ask(operation, request, read=read, address=address, deadline_s=deadline_s)
         deadline_s = check_deadline(self._deadline(deadline_s))
@@ -284,14 +285,17 @@ class ClientCore:
         deadline_s: float | None = None,
         variant: tuple[str, msgspec.msgpack.Decoder[Reply]] | None = None,
     ) -> Reply:
-        """variant: the method for nodes that know it, and a decoder for the replies to both."""
+        """Send one unbatched request with retries, and return its decoded reply.
+
+        `variant` is an alternative method for nodes that support it, with a decoder for the replies to both methods.
+        """
         session = self._open_session()
         read = self._read if read is None else read
         if isinstance(request, ReadRequest):
             request = msgspec.structs.replace(request, read=read)
         params = encode_params(operation, request)
         deadline_s = check_deadline(self._deadline(deadline_s))
-        # Actions go to the leader, and so do queries about the books, unless any node may answer them.
+        # Actions go to the leader, and so do ledger queries, unless their `read` mode lets any node answer.
         wants_leader = operation.kind is RetryKind.ACT or (operation.is_about_books and read == "linearizable")
         if not wants_leader and address is None:
             session.discovery.refresh()
@@ -300,10 +304,10 @@ class ClientCore:
         )
         retry_state.is_local = read == "local"
         retry_state.faster_method, decoder = variant or ("", operation.reply_decoder)
-        # Whoever gives one address means that node, or a proxy.
+        # A user who gives a single address wants exactly that node or proxy, so do not try followers.
         has_choice = address is None and len(self._addresses) > 1 and deadline_s >= DEADLINE_S_MIN
         is_spread = isinstance(operation, Scan) and wants_leader and has_choice
-        # Identifies an action, which carries no id: equal actions have equal parameters.
+        # An action carries no id, so identify it by its method and parameters.
         act = [f"{operation.name} {bytes(params).hex()}"] if operation.kind is RetryKind.ACT else []
         if self._in_doubt.has_any(act):
             retry_state.mark_in_doubt()
@@ -313,7 +317,7 @@ class ClientCore:
                 if response is None or response.error is not None:
                     response = await send_with_retries(session.connections, retry_state, lambda: params, response)
                 if is_spread:
-                    # Only now, so that a program with a single query connects to a single node.
+                    # Discover the followers only now, so that a program with a single query connects to a single node.
                     session.discovery.refresh(for_followers=True)
             answer = decode_value(decoder, response.result)
         except TimeoutError:

@@ -1,8 +1,8 @@
-"""Creates accounts and transfers: one call over all its requests, and what may be said when it fails.
+"""Runs one call that creates accounts, transfers or transactions, and chooses a truthful error if it fails.
 
-NotCommitted and Rejected must be true of the event, not only of the call: they are raised only if no attempt of this
-client with the same id may have happened. The lane knows what became of one request, in_doubt.py what earlier calls left
-open.
+NotCommitted and Rejected promise that the events did not happen, not merely that this call had no effect. So they are
+raised only if no attempt of this client with the same ids may have taken effect. The batcher knows what became of the
+current request, and in_doubt.py remembers the unanswered attempts of earlier calls.
 """
 
 import asyncio
@@ -19,23 +19,22 @@ from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnkn
 from raftpay.ledger import QUERY_LIMIT_MAX, CreateTransferResult, Transfer
 from raftpay.ledger.results import STATE
 
-# What remains of a deadline that expires between two parts of a long list.
+# The time that a request still gets if the call's deadline expired just before it, such as between parts of a list.
 TIME_LEFT_S_MIN: Final = 0.001
 
 
 class HasBatchers(Protocol):
-    """A session."""
+    """The part of a client session that EventCreation needs: a batcher for each kind of event."""
 
     @property
     def batchers(self) -> Mapping[str, EventBatcher]: ...
 
 
 class EventCreation(Generic[Event, ResultKind]):
-    """Creates events of one kind for one client.
+    """Creates one kind of event (accounts, transfers or transactions) for one client.
 
-    open_session: raises Rejected if the client cannot be used. deadline_s: of calls that have none of their own.
-    explain: adds to outcomes that have refusals, within so many seconds.
-    doubts: events that were sent and may have happened.
+    `open_session` raises Rejected if the client cannot be used. `deadline_s` is the default deadline of a call.
+    `explain` adds the reasons for refusals to the outcomes, within the given number of seconds.
     """
 
     batcher: type[EventBatcher] = EventBatcher
@@ -48,6 +47,7 @@ class EventCreation(Generic[Event, ResultKind]):
         explain: Callable[[Outcomes[ResultKind], Sequence[Event], float], Awaitable[None]] | None = None,
     ) -> None:
         self.kind = kind
+        # The ids of events that were sent without an answer, and so may have taken effect.
         self.in_doubt: Final = InDoubtIds()
         self._open_session, self._deadline_s, self._explain = open_session, deadline_s, explain
         self._batcher: EventBatcher | None = None
@@ -57,7 +57,8 @@ class EventCreation(Generic[Event, ResultKind]):
     async def create(
         self, events: Sequence[Event], deadline_s: float | None, *, sent_before: bool = False
     ) -> Outcomes[ResultKind]:
-        """Return an Outcome for each event. Raises ClientError; sent_before: as for AsyncClient.create_transfers."""
+        """Send the events, and return an Outcome for each. Raises ClientError. See create_transfers for
+        `sent_before`."""
         call: BatchedCall | None = None
         try:
             self._batcher = batcher = self._open_session().batchers[self.kind.name]
@@ -73,7 +74,8 @@ class EventCreation(Generic[Event, ResultKind]):
             self.check_not_in_doubt(error, events, sent_before=sent_before)
             raise
         finally:
-            call = None  # It has the error, whose traceback would keep it.
+            # The call holds the exception, whose traceback holds this frame. Clearing it breaks that cycle.
+            call = None
         outcomes = self._outcomes(answers)
         if outcomes.are_ok:
             return outcomes
@@ -92,11 +94,11 @@ class EventCreation(Generic[Event, ResultKind]):
         return outcomes
 
     def mark_in_doubt(self, events: Sequence[Event]) -> None:
-        """These may have happened, and their caller has not been told."""
+        """Remember that these events may have taken effect without their caller learning the results."""
         self.in_doubt.add(_ids(events))
 
     def check_not_in_doubt(self, error: ClientError, events: Sequence[Event], *, sent_before: bool) -> None:
-        """Raise OutcomeUnknown instead of an error that is true of this call but perhaps not of its events."""
+        """Raise OutcomeUnknown in place of `error` if an earlier attempt with the same ids may have taken effect."""
         ids = _ids(events)
         is_in_flight = self._batcher is not None and self._batcher.is_in_flight(ids)
         if not (sent_before or is_in_flight or self.in_doubt.has_any(ids)):
@@ -111,9 +113,10 @@ class EventCreation(Generic[Event, ResultKind]):
     async def _send_in_parts(
         self, batcher: EventBatcher, batches: list[EventBatch], ends_s: float
     ) -> list[CallResults]:
-        """In their order, because events may build on earlier ones; two at a time where the lane can keep that.
+        """Send the batches of a long list in order, because events may depend on earlier ones, and pipeline if
+        possible.
 
-        The first goes alone: if it fails, the error is true of the whole list.
+        The first batch is sent alone, so that if it fails, its error is true of the whole list.
         """
         loop = asyncio.get_running_loop()
         answers: list[CallResults] = []
@@ -136,14 +139,14 @@ class EventCreation(Generic[Event, ResultKind]):
             if ahead is not None:
                 batcher.drop(ahead)
             if len(answers) < len(batches):
-                # Nobody is told these results.
+                # The caller never sees the results of the batches that succeeded, so their ids are now in doubt.
                 for batch, _ in zip(batches, answers, strict=False):
                     self.in_doubt.add(batch.ids())
         return answers
 
 
 def check_known(table: ResultTable[ResultKind], numbers: bytes) -> None:
-    """Raise OutcomeUnknown for a result of a later release."""
+    """Raise OutcomeUnknown if a result number is unknown to this client, because it comes from a later release."""
     if unknown := table.unknown_in(numbers):
         raise OutcomeUnknown(
             f"the node answered with result {unknown[0]}, which this release of the client does not know",
@@ -152,7 +155,7 @@ def check_known(table: ResultTable[ResultKind], numbers: bytes) -> None:
 
 
 def _ids(events: Sequence[Event]) -> list[str]:
-    """The ids of the caller's arguments, if they have any."""
+    """Return the ids of the events, skipping anything that is invalid, since the arguments may not be validated yet."""
     given = events if isinstance(events, list | tuple) else []
     return [id_ for event in given if isinstance(id_ := getattr(event, "id", None), str)]
 
@@ -163,7 +166,7 @@ async def add_reasons(
     transfers: Sequence[Transfer],
     left_s: float,
 ) -> None:
-    """Ask why the spent ids were refused. The outcomes are true without that, so a failure is no error."""
+    """Add to each `id_already_failed` outcome why its id was first refused. A failed lookup is ignored."""
     if CreateTransferResult.ID_ALREADY_FAILED not in outcomes.numbers:
         return
     clock = asyncio.get_running_loop().time

@@ -1,4 +1,4 @@
-"""New ids: UUIDv7, which sort by creation time. Thread-safe. And new tokens."""
+"""Generates ids for transfers and accounts (UUIDv7, which sort by creation time), and tokens for access control."""
 
 import os
 import secrets
@@ -6,7 +6,8 @@ import threading
 import time
 from typing import Final
 
-# RFC 9562, 5.7 and 6.2 method 2: 48 bits of milliseconds, then 74 bits that count up from a random start.
+# An id has 48 bits of milliseconds and a tail of 74 bits that counts up from a random start (RFC 9562, sections 5.7 and
+# 6.2, method 2).
 _TAIL_BITS: Final = 74
 _LOW_BITS: Final = 62
 _LOW_MASK: Final = (1 << _LOW_BITS) - 1
@@ -16,23 +17,24 @@ class IdSource:
     """Creates ids that are unique across processes and strictly increasing within this one. Thread-safe."""
 
     def __init__(self) -> None:
-        # Reentrant, because a signal handler or a finalizer may interrupt the thread that holds it.
+        # The lock is reentrant, because a signal handler or a finalizer may interrupt the thread that holds it.
         self._lock = threading.RLock()
-        # Of the last id. The tail starts in its lower half, so that counting up does not overflow.
+        # The time and tail of the last id. A new tail starts in the lower half of its range, to leave room to count up.
         self._milliseconds = 0
         self._tail = 0
         self._process = os.getpid()
 
     def new(self) -> str:
         if self._process != os.getpid():
-            # A fork copies the lock, perhaps held, and the tail: the child starts a random one of its own.
+            # A forked child inherits the lock, possibly held, and the tail. Replace the lock and force a new random
+            # tail.
             self._lock, self._tail = threading.RLock(), 1 << _TAIL_BITS
             self._process = os.getpid()
         with self._lock:
             now = time.time_ns() // 1_000_000
             milliseconds, tail = self._milliseconds, self._tail + 1 + int.from_bytes(os.urandom(4), "big")
             if now > milliseconds or tail >> _TAIL_BITS:
-                # Ids keep increasing if the clock is set back.
+                # Never go back in time, so that ids keep increasing even if the clock is set back.
                 milliseconds = max(now, milliseconds + 1)
                 tail = int.from_bytes(os.urandom(10), "big") >> (80 - _TAIL_BITS + 1)
             self._milliseconds, self._tail = milliseconds, tail
@@ -59,15 +61,15 @@ def new_id() -> str:
 
 
 class _AllAccounts(str):
-    """Equal to "", but not what an unset variable gives."""
+    """A marker string that equals "", but can be told from an empty string that was passed by accident."""
 
     __slots__ = ()
 
 
-# The default of `add_access`.
+# The default value of `accounts` in `add_access`, which grants a role for all accounts.
 ALL_ACCOUNTS: Final[str] = _AllAccounts()
 
 
 def new_token(name: str) -> str:
-    """A token for `add_access`. It begins with the name, by which nodes find its hash."""
+    """Return a new random token for `add_access`. It begins with `name`, by which nodes find its stored hash."""
     return f"{name}.{secrets.token_urlsafe(32)}"

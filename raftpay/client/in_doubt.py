@@ -1,23 +1,23 @@
-"""What this client has sent and cannot account for, so that no later error claims that it did not happen.
+"""Remembers the ids that a client sent without getting an answer, so that no later error claims they did not happen.
 
-A call that ends without an answer leaves its attempt behind: in the log of an unreachable node, or unread in the socket
-of a stopped one. It can take effect at any later time, even after that leader has been replaced and others have
-written. So neither a lookup that finds nothing nor a later successful write proves anything. Only the ledger's answer
-for the same id settles it, because an id takes effect, or is refused for good, once. Ids refused for good are forgotten
-here; those that took effect stay, so that nothing denies them later.
+An unanswered attempt may still sit in the log of an unreachable node, or unread in the socket of a stopped one. It can
+take effect at any later time, even after that leader has been replaced and others have written. So neither a lookup
+that finds nothing nor a later successful write proves anything. Only the ledger's answer for the same id settles it,
+because an id takes effect, or is permanently refused, exactly once. Permanently refused ids are forgotten here. Ids
+that took effect stay, so that no later error denies them.
 """
 
 from collections.abc import Iterable
 from typing import Final
 
-# Of 36 characters each, they take some 40 MB.
+# This many ids of 36 characters take about 40 MB.
 IN_DOUBT_IDS_MAX: Final = 262_144
 
 
 class InDoubtIds:
-    """Ids that were sent in an attempt that may have happened, or may still happen, as far as this client knows.
+    """The set of ids that this client has sent in attempts that may have taken effect, or still may.
 
-    ids_max: how many are kept. Beyond that the client has lost track, and doubts every id for the rest of its life.
+    If it grows beyond `ids_max`, it is discarded, and the client treats every id as in doubt from then on.
     """
 
     def __init__(self, ids_max: int = IN_DOUBT_IDS_MAX) -> None:
@@ -26,7 +26,7 @@ class InDoubtIds:
         self._has_lost_count = False
 
     def __bool__(self) -> bool:
-        """Whether there are any at all."""
+        """Return whether any id is in doubt."""
         return self._has_lost_count or bool(self._ids)
 
     def add(self, ids: Iterable[str]) -> None:
@@ -38,7 +38,7 @@ class InDoubtIds:
             self._ids.clear()
 
     def settle(self, ids: Iterable[str]) -> None:
-        """The ledger has refused these for good: no attempt, old or new, can take effect."""
+        """Forget ids that the ledger has refused permanently, because no attempt with them can take effect any more."""
         self._ids.difference_update(ids)
 
     def has_any(self, ids: Iterable[str]) -> bool:

@@ -1,9 +1,9 @@
-"""Asks the other nodes when one falls silent while a response is due: does the cluster have a new leader?
+"""Asks the other nodes whether there is a new leader when a node falls silent while a response is due.
 
-A killed process's connections break at once. Those of a stopped or unreachable one stay open and silent, and waiting
-until they count as lost would take seconds. So the other nodes are asked. The silent connection is closed only if
-another node says that it leads itself: a leader that is merely slow keeps its clients. So does a follower that a caller
-has asked by its address: that another node leads says nothing about it.
+The connections of a killed process break at once. Those of a stopped or unreachable process stay open, and waiting for
+their timeout would take seconds. The silent connection is closed only if another node says that it is the leader
+itself, so a leader that is merely slow keeps its clients. A follower that a caller has addressed directly is not given
+up either, because a leader elsewhere says nothing about its health.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ ANSWER_S_MAX: Final = 0.5
 
 
 class LeaderProbe:
-    """The inquiries in progress, one at a time per silent connection."""
+    """Runs the probes for a new leader, at most one at a time for each silent connection."""
 
     def __init__(self, connections: ConnectionPool, router: Router) -> None:
         self._connections = connections
@@ -50,7 +50,7 @@ class LeaderProbe:
                 return
 
     async def _status(self, address: str, silent: Connection) -> NodeStatus | None:
-        """The status of the node at this address; None if there is none, or if it is the silent node itself."""
+        """Return the status of the node at this address, or None if it does not answer or is the silent node itself."""
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
                 connection = await self._connections.connect(address)
@@ -68,6 +68,6 @@ class LeaderProbe:
 
 
 def _replaces(leader: NodeStatus, silent: Connection) -> bool:
-    """The leader of a standby or of a copy says nothing about the silent node."""
+    """Return whether this leader has replaced the silent node. The leader of a standby or a test copy has not."""
     epoch, own = leader.epoch, silent.epoch
     return leader.is_ready and epoch.is_copy == own.is_copy and (epoch.is_open or epoch.number == own.number)

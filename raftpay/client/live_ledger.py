@@ -1,18 +1,16 @@
-"""Which of the clusters at a client's addresses has the live ledger, and where their members are now.
+"""Decides which cluster holds the live ledger when a client's addresses lead to several, such as a primary and a
+standby.
 
-The gateway, the relay, the doctor and the commands all choose through this. It decides from what nodes say of
-themselves (server/authority.py); connection.py asks them. Rules:
-1. A cluster is replaced for good once a ledger that comes from it has been opened. It may never learn that itself.
-2. Of the others, the one with the best standing answers. A test copy replaces and outranks nobody.
-3. A list of members counts only if it has the address at which it was heard. Behind a tunnel, the same addresses may
-   lead to another ledger.
-
-Which ledger a client works with, when its addresses lead to more than one cluster.
-
-Decides from the nodes' greetings alone; connection.py collects them. Rules:
-1. The client's ledger is the first open one that it meets. Nodes refuse writes if payments may have been lost since.
-2. A copy (`restore --copy`) becomes the client's ledger only if all its addresses belong to that copy.
-3. A ledger that may not be the live one (live_ledger.py) counts only once no better one has been found.
+The gateway, the relay, the doctor and the commands all use these rules. They rely only on the nodes' handshake replies
+("greetings", see server/authority.py), which connection.py collects.
+1. A cluster is permanently replaced once a ledger that descends from it has been opened. It may never learn that
+   itself.
+2. Among the other clusters, the one with the best standing answers. A test copy never replaces or outranks a cluster.
+3. A member list counts only if it contains the address from which it came. Behind a tunnel, the same addresses may lead
+   to another ledger.
+4. A client's ledger is the first open one that it meets. Nodes refuse its writes if payments may have been lost since.
+5. A test copy (`restore --copy`) becomes a client's ledger only if all the client's addresses belong to that copy.
+6. A ledger that may not be the live one is accepted only after a search has found no better one.
 """
 
 from collections.abc import Iterable
@@ -23,12 +21,13 @@ from msgspec.structs import asdict
 from raftpay.protocol import EpochInfo, NodeStatus, Standing, Welcome
 
 _STANDINGS: Final = get_args(Standing)
-# Such a node may answer queries, or name its lineage, although the live ledger is elsewhere.
+# A node in one of these states may answer queries and handshakes although the live ledger is in another cluster.
 MAYBE_STALE: Final = ("unconfirmed", "unopened", "fenced")
 
 
 def standing_of(node: NodeStatus | Welcome) -> str:
-    """See `NodeStatus.standing`. Also for a node of an older release, which does not say."""
+    """Return the state of a node's ledger, such as "live" or "standby". For an older release, infer it from the
+    epoch."""
     epoch: EpochInfo = node.epoch if isinstance(node, NodeStatus) else node
     if node.standing in _STANDINGS:
         return node.standing
@@ -42,7 +41,7 @@ def standing_of(node: NodeStatus | Welcome) -> str:
 
 
 def greeting_of(status: NodeStatus) -> Welcome:
-    """What this node would say in a greeting, without its members."""
+    """Build the handshake reply that a node with this status would send, without the member list."""
     standing, epoch = standing_of(status), status.epoch
     return Welcome(
         **asdict(epoch) | {"is_open": epoch.is_open and standing != "leaderless"},
@@ -53,9 +52,9 @@ def greeting_of(status: NodeStatus) -> Welcome:
 
 
 def staleness_warning(leader: NodeStatus) -> str:
-    """Why the files of this leader's cluster may lack the latest payments; "" if nothing says so."""
+    """Return a warning if this leader's cluster may lack the latest payments because it is not live, or else ""."""
     standing = standing_of(leader)
-    # Without a refusal, a new leader is only about to look at the backup target.
+    # If the leader refuses no writes, it is merely newly elected and about to check the backup target.
     is_behind = standing in ("standby", "closed") or (standing in MAYBE_STALE and leader.refusal != "")
     return not_live_warning(standing) if is_behind else ""
 
@@ -65,15 +64,14 @@ def not_live_warning(standing: str) -> str:
 
 
 class KnownClusters:
-    """What the greetings so far have shown. Clients with the same addresses may share one.
-
-    members: the client addresses of all clusters. former: those that no member has any more.
-    """
+    """What the nodes' handshakes have revealed about the clusters. Clients with the same addresses may share one."""
 
     def __init__(self) -> None:
+        # The client addresses of the current members of all clusters.
         self.members: list[str] = []
+        # The addresses that used to belong to a member, but no longer do.
         self.former: set[str] = set()
-        # By bootstrap id: the greeting with the newest list of members.
+        # For each bootstrap id, the handshake reply that had the newest member list.
         self._newest: dict[int, Welcome] = {}
         self._replaced: set[int] = set()
 
@@ -96,18 +94,20 @@ class KnownClusters:
         return standing_of(node) == "live" and not node.is_copy and not self.is_replaced(node)
 
     def is_past(self, node: Welcome) -> bool:
-        """Whether it takes no payments, and the ledger has gone on elsewhere, from it or from its origin."""
+        """Return whether the node's cluster is obsolete: it is closed, replaced, or the standby of a replaced
+        cluster."""
         standing = standing_of(node)
         is_orphan = standing == "standby" and node.origin_id in self._replaced
         return standing == "closed" or is_orphan or (standing != "live" and self.is_replaced(node))
 
     def rank(self, node: Welcome) -> tuple[int, ...]:
-        """Sorts by rules 1 and 2, the best first. A node without a ledger comes last."""
+        """Return a sort key that puts the node most likely to have the live ledger first, and nodes without
+        data last."""
         is_empty = not node.founding_id and standing_of(node) == "leaderless"
         return is_empty, node.is_copy, self.is_replaced(node), _STANDINGS.index(standing_of(node)), -node.number
 
     def skip_reason(self, node: Welcome, others: Iterable[Welcome] = ()) -> str:
-        """Why this node should not be asked; "" if it may be. others: the nodes that answer at present."""
+        """Return why a request should not go to this node, or "". `others` are the nodes that currently answer."""
         if self.is_replaced(node):
             return "another cluster has taken over its ledger"
         better = _STANDINGS[: _STANDINGS.index(standing_of(node))]
@@ -125,17 +125,15 @@ COPY_SKIP_REASON: Final = (
 
 
 class KnownLedger:
-    """What a client remembers for its whole life, also in a forked child.
-
-    lineage: of its ledger; None until it has met an open one. A read-only one cannot have told it of a payment.
-    copy: the lineage of the copy to which all its addresses belong, once that is established.
-    roles: whose operations it may call, as of the last greeting; none if the node did not say.
-    """
+    """Records which ledger a client works with. It lasts for the client's whole life, even in a forked child."""
 
     def __init__(self, lineage: int | None = None) -> None:
-        """lineage: as the caller knows it, which may be that of a copy."""
+        """`lineage` is the ledger's lineage if the caller knows it from an earlier run. It may be a test copy's."""
+        # `lineage` is None until the client meets an open ledger, since a read-only one cannot have acknowledged a
+        # payment. `copy` is the lineage of the test copy that the client may use, if any.
         self.lineage = self.copy = lineage
         self.clusters = KnownClusters()
+        # The roles that the latest handshake granted to the client. It is empty if the node did not say.
         self.roles: frozenset[str] = frozenset()
 
     def meet(self, epoch: EpochInfo) -> None:

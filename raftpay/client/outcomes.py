@@ -1,4 +1,4 @@
-"""What the client's calls return, and how it is decoded. Values only: no sockets, no decisions."""
+"""Outcome and Outcomes, which the client's write calls return, and the tables that decode result numbers."""
 
 import re
 from bisect import bisect_right
@@ -36,7 +36,7 @@ class Outcome(Struct, Generic[OutcomeKind], frozen=True, gc=False):
 
     @property
     def is_ok(self) -> bool:
-        """Whether the event is in effect, through this request or an earlier one with the same id."""
+        """Whether the event is in effect, because of this request or an earlier one with the same id."""
         return self.result.is_ok
 
     def __bool__(self) -> bool:
@@ -44,7 +44,7 @@ class Outcome(Struct, Generic[OutcomeKind], frozen=True, gc=False):
 
 
 class ResultTable(Generic[ResultKind]):
-    """Result numbers as sent over the wire, and their meaning."""
+    """Maps the one-byte result numbers on the wire to the members of a result enum."""
 
     def __init__(self, kind: type[ResultKind]) -> None:
         self.members: Final[tuple[ResultKind, ...]] = tuple(sorted(kind, key=int))
@@ -54,11 +54,11 @@ class ResultTable(Generic[ResultKind]):
         self.refusal: Final = re.compile(b"[^%b]" % re.escape(self.ok))
 
     def refusal_of(self, number: int) -> ResultKind | None:
-        """None for 0, and for a number of a later release."""
+        """Return the refusal with this number, or None if the number is 0 or comes from a later release."""
         return self.members[number] if 0 < number < len(self.members) else None
 
     def unknown_in(self, numbers: bytes) -> bytes:
-        """The numbers that this release has no name for."""
+        """Return those of the result numbers that this release does not know."""
         return numbers.translate(None, self._known)
 
 
@@ -78,10 +78,10 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
     __slots__ = ("_parts", "_reasons", "_starts", "_table", "are_ok", "numbers")
 
     def __init__(self, table: ResultTable[ResultKind], parts: Sequence[tuple[int, bytes]]) -> None:
-        """parts: for each request that carried the events, the time of its first event and its result numbers."""
+        """`parts` has a pair for each request: the timestamp of its first event, and its result numbers."""
         self._table, self._parts = table, parts
         self._reasons: dict[int, ResultKind | None] = {}
-        # _starts: the position of each part's first event.
+        # `_starts` holds the position of each part's first event.
         if len(parts) == 1:
             self.numbers, self._starts = parts[0][1], [0]
         else:

@@ -1,11 +1,10 @@
-"""Spreads the queries that go through history over the followers, which leaves the leader's time to payments.
+"""Moves reads off the leader: it discovers nearby nodes and healthy followers, and sends history queries to followers.
 
-A follower answers only once it has all that the leader had committed, so such a query stays linearizable. It gets one
-attempt: if that fails, or the follower falls behind meanwhile, the query goes to the leader like any other.
+A follower answers only once it has everything that the leader had committed, so such a query stays linearizable. The
+follower gets one attempt. If that fails, or the follower falls behind meanwhile, the query goes to the leader.
 
-Learns which nodes stand in the client's own zone, which any node knows from its cluster file, and which follow.
-
-Until the first answer, and if there is no such node, all nodes count as equally near.
+A node is near if it is in the client's zone. Until the zones are known, or if no node is near, all nodes count as
+equal.
 """
 
 import asyncio
@@ -21,31 +20,33 @@ from raftpay.errors import ClientError, ProtocolError
 from raftpay.protocol import LookupRequest, Operations, Request, RetryKind
 from raftpay.wire.rpc import Params, RpcResponse, decode_value
 
-# A follower that has answered no query for so long is probed. Sooner than leader_probe.py takes a long query for silence.
+# Probe a follower that has answered no query for this long. That is sooner than leader_probe.py would mistake a long
+# query for a silent node.
 QUIET_S: Final = 0.15
-# One that needs longer than this to catch up with the leader lags.
+# A follower that needs longer than this to catch up with the leader is considered to lag, and is not used.
 LAG_S_MAX: Final = 0.5
-# A shorter deadline would leave no time to ask the leader afterwards.
+# Only queries with at least this deadline try a follower, so that there is time left to ask the leader afterwards.
 DEADLINE_S_MIN: Final = 2.0
 
 
 class FollowerReads:
-    """addresses: of those that are in use. One that fails stays out until the next `renew`."""
+    """Sends queries to the least busy follower, and stops using followers that fail or lag."""
 
     def __init__(self, connections: ConnectionPool, rng: random.Random) -> None:
         self._connections, self._rng = connections, rng
         self._loop = asyncio.get_running_loop()
+        # The followers in use. A follower that fails is left out until the next `renew`.
         self.addresses: list[str] = []
-        # By address: the queries under way, and the task that watches over them.
+        # For each follower's address, the queries that await its reply. `_watches` has the task that monitors them.
         self._waiting: dict[str, dict[asyncio.Future[ReplyOrError | None], None]] = {}
         self._watches: dict[str, asyncio.Task[None]] = {}
         self._have_answered: set[str] = set()
 
     async def renew(self, addresses: Sequence[str]) -> None:
-        """Use those of them that keep up."""
+        """Probe the followers at these addresses, and from now on use those that keep up with the leader."""
         are_current = await asyncio.gather(*map(self._is_current, addresses))
         self.addresses = [address for address, is_current in zip(addresses, are_current, strict=True) if is_current]
-        # So that clients with one query at a time do not all prefer the same.
+        # Shuffle, so that clients that send one query at a time do not all prefer the same follower.
         self._rng.shuffle(self.addresses)
 
     def avoid(self, address: str) -> None:
@@ -53,7 +54,7 @@ class FollowerReads:
             self.addresses.remove(address)
 
     async def ask(self, retry_state: RetryState, params: Params) -> RpcResponse | None:
-        """The answer of the least busy follower, or a rejection that any node would give; otherwise None."""
+        """Ask the least busy follower. Return its answer or a final rejection, or None if the leader must be asked."""
         connection = self._choose()
         if connection is None:
             return None
@@ -74,7 +75,7 @@ class FollowerReads:
             del waiting[answer]
         if isinstance(reply, RpcResponse) and (reply.error is None or is_final(reply.error)):
             self._have_answered.add(address)
-            # A node checks rights before it has caught up, so only the leader is sure to know the latest grant.
+            # Let the leader decide on "forbidden": a follower checks rights before it catches up, and may miss a grant.
             return None if reply.error is not None and reply.error.code == "forbidden" else reply
         self.avoid(address)
         return None
@@ -95,8 +96,9 @@ class FollowerReads:
         return None
 
     async def _watch(self, address: str) -> None:
-        """Gives up on a follower that neither answers nor passes a probe. A node answers the queries of a connection
-        in order, so the probe also fails behind a read that hangs on its disk.
+        """Monitor a follower while queries wait for it, and abandon them if it neither answers nor passes a probe.
+
+        A node answers a connection's queries in order, so the probe also fails if an earlier read hangs on the disk.
         """
         waiting = self._waiting[address]
         while waiting:
@@ -108,7 +110,7 @@ class FollowerReads:
         del self._watches[address]
 
     async def _is_current(self, address: str) -> bool:
-        """Whether it soon answers a linearizable lookup of nothing."""
+        """Return whether the follower keeps up, by checking that it answers an empty linearizable lookup in time."""
         try:
             connection = await self._connections.connect(address)
             async with asyncio.timeout(LAG_S_MAX):
@@ -123,13 +125,16 @@ def _settle(answer: asyncio.Future[ReplyOrError | None], reply: ReplyOrError | N
         answer.set_result(reply)
 
 
-# A near node that failed is tried again after this time.
+# How often the member list is refreshed. A nearby node that has failed is tried again after this time.
 REFRESH_EVERY_S: Final = 10.0
 DISCOVERY_TIMEOUT_S: Final = 5.0
 
 
 class NodeDiscovery:
-    """zone: the client's; "" if it has none. followers: those that are well, and as near as the leader."""
+    """Learns from the member list which nodes are in the client's zone, and which are healthy followers.
+
+    `zone` is "" if the client has none. If any node is in the zone, only followers in that zone are used.
+    """
 
     def __init__(self, zone: str, connections: ConnectionPool, router: Router) -> None:
         self._zone, self._connections, self._router = zone, connections, router
@@ -140,7 +145,7 @@ class NodeDiscovery:
         self._wants_followers = False
 
     def refresh(self, *, for_followers: bool = False) -> None:
-        """Ask which nodes are near, unless that was done a moment ago. Does not wait for the answer."""
+        """Start refreshing the member list in the background, unless that was done within REFRESH_EVERY_S."""
         self._wants_followers |= for_followers
         if (self._zone or for_followers) and self._loop.time() >= self._next_s:
             self._next_s = self._loop.time() + REFRESH_EVERY_S
@@ -148,12 +153,12 @@ class NodeDiscovery:
 
     async def _ask(self) -> None:
         retry_state = RetryState(Operations.members.name, RetryKind.QUESTION, self._router, wants_leader=False)
-        # What is known stays in use until the next look.
+        # If the refresh fails, keep using what is already known until the next refresh.
         with contextlib.suppress(ClientError, ProtocolError, TimeoutError):
             async with asyncio.timeout(DISCOVERY_TIMEOUT_S):
                 response = await send_with_retries(self._connections, retry_state, Request)
             listed = decode_value(Operations.members.reply_decoder, response.result)
-            # One that the others do not reach would be asked in vain, or keep the program waiting.
+            # Skip members that the cluster itself cannot reach, because asking them would fail or hang.
             members = [member for member in listed.members if member.connected]
             near = [member for member in members if self._zone and member.zone == self._zone]
             self._router.prefer([member.client for member in near])

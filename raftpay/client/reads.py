@@ -1,7 +1,4 @@
-"""Follows cursors: turns a query that returns pages into an iterator over all items. Used by both clients.
-
-The methods of AsyncClient that read the ledger.
-"""
+"""The methods of AsyncClient that read the ledger, and the iterators that follow a paged query's cursors."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -58,29 +55,33 @@ async def async_items_of(
 
 
 class ReadMethods(ClientCore):
+    """The part of AsyncClient that reads the ledger."""
+
     async def units(self, **how: Unpack[How]) -> dict[str, int]:
-        """Return the recorded decimals by code, as `to_minor` and `to_decimal` take them."""
+        """Return the recorded decimals of custom currencies by code, in the form that `to_minor` and
+        `to_decimal` take."""
         try:
             return await self._ask(Operations.units, ReadRequest(), **how)
         except Rejected as error:
             if error.code != "unsupported":
                 raise
-            return {}  # None can be recorded while a node runs an older release.
+            return {}  # No unit can have been recorded while a node runs an older release.
 
     async def lookup_accounts(self, ids: Sequence[str], **how: Unpack[How]) -> list[AccountRecord | None]:
-        """Return the account of each id, in order; None if there is none."""
+        """Return the account for each id, in order, with None for an id that has no account."""
         return await self._look_up(Operations.lookup_accounts, ids, **how)
 
     async def lookup_transfers(self, ids: Sequence[str], **how: Unpack[How]) -> list[TransferRecord | None]:
-        """Return the transfer of each id, in order; None if there is none."""
+        """Return the transfer for each id, in order, with None for an id that has no transfer."""
         return await self._look_up(Operations.lookup_transfers, ids, **how)
 
     async def lookup_transactions(self, ids: Sequence[str], **how: Unpack[How]) -> list[TransactionRecord | None]:
-        """Return the transaction of each id, in order; None if there is none, or it was refused."""
+        """Return the transaction for each id, in order, with None for an id that is unknown or was refused."""
         return await self._look_up(Operations.lookup_transactions, ids, **how)
 
     async def lookup_refusals(self, ids: Sequence[str], **how: Unpack[How]) -> list[int]:
-        """Return the number of the CreateTransferResult that spent each id, or 0 if none is known."""
+        """Return for each id the number of the CreateTransferResult that refused it permanently, or 0 if none
+        is known."""
         return await self._look_up(Operations.lookup_refusals, ids, **how)
 
     async def account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> Page[TransferRecord]:
@@ -123,7 +124,7 @@ class ReadMethods(ClientCore):
         return async_items_of(self.query_transfers, query, how)
 
     def iter_open_holds(self, query: HoldsQuery, **how: Unpack[How]) -> AsyncIterator[TransferRecord]:
-        """Yield all open holds, page by page. One that is adjusted or partly captured meanwhile may come twice."""
+        """Yield all open holds, page by page. A hold that is adjusted or partly captured meanwhile may appear twice."""
         return async_items_of(self.open_holds, query, how)
 
     def iter_accounts(self, query: AccountsQuery, **how: Unpack[How]) -> AsyncIterator[AccountRecord]:
@@ -169,7 +170,7 @@ class ReadMethods(ClientCore):
 
         wait_s: if there are none yet, wait up to this long for one, in addition to the deadline.
         """
-        # Waiting makes up for an answer that is a little old.
+        # A long poll may read slightly stale data, because it waits for newer events anyway.
         read = how.get("read", 1.0 if wait_s and after != "end" and self._read == "linearizable" else self._read)
         deadline_s = check_deadline(self._deadline(how.get("deadline_s")))
         request, address = (
@@ -180,5 +181,5 @@ class ReadMethods(ClientCore):
         return await tail.page(request, wait_s=wait_s, deadline_s=deadline_s, address=address, internal=internal)
 
     async def trial_balance(self, **how: Unpack[How]) -> TrialBalance:
-        """Return the totals over all accounts, a line per currency. Debits and credits must be equal."""
+        """Return the totals over all accounts, with one line per currency. Debits and credits must be equal."""
         return await self._ask(Operations.trial_balance, ReadRequest(), **how)

@@ -1,6 +1,7 @@
-"""A gateway's client. Concurrent writes of every kind are gathered, and each returns its record with its outcome.
+"""The client that the gateway uses. Each write returns the stored record with its outcome, which saves a lookup.
 
-The records come from the echo (protocol/replies.py). If the node sends none, the caller must look them up.
+Concurrent writes are delayed briefly to form larger batches. If a node returns no record (see protocol/replies.py), the
+caller must look it up.
 """
 
 from collections.abc import Sequence
@@ -37,7 +38,7 @@ from raftpay.protocol import AccountUpdate, ClosePeriodRequest, OperateRequest, 
 from raftpay.protocol.replies import RECORDS_SUFFIX, Record, ReturnedRecords
 from raftpay.wire.rpc import RpcResponse, decode_value
 
-# A record with the decimals of its units, or None.
+# A ledger record together with the decimals of its currencies, or None if the node returned no record.
 RecordWithUnits = tuple[Record, dict[str, int]] | None
 
 
@@ -62,7 +63,7 @@ class _ActionReply(Struct, Generic[Record], array_like=True, frozen=True):
 
 _ACCOUNT_ACTION_DECODER: Final = msgpack.Decoder(_ActionReply[AccountRecord], strict=False)
 _CLOSE_PERIOD_DECODER: Final = msgpack.Decoder(_ActionReply[PeriodLock], strict=False)
-_DECODERS: Final[dict[str, msgpack.Decoder[Any]]] = {  # Any: one of the above
+_DECODERS: Final[dict[str, msgpack.Decoder[Any]]] = {
     Operations.create_accounts.name: msgpack.Decoder(_CreateReply[AccountRecord], strict=False),
     Operations.create_transfers.name: msgpack.Decoder(_CreateReply[TransferRecord], strict=False),
     Operations.create_transactions.name: msgpack.Decoder(_TransactionReply, strict=False),
@@ -70,11 +71,12 @@ _DECODERS: Final[dict[str, msgpack.Decoder[Any]]] = {  # Any: one of the above
 
 
 class _RecordBatcher(LingerBatcher):
-    """Its answers have two more parts: the echo, and its item for the call's first event."""
+    """A batcher that asks for the stored records. Each result also has them, and the item for the call's first
+    event."""
 
     def _new_call(self, batch: EventBatch, deadline_s: float) -> BatchedCall:
         call = super()._new_call(batch, deadline_s)
-        # A long batch needs no echo, and would cost its neighbours theirs.
+        # Send a large batch alone: it needs no records, and sharing its request would deny them to the other calls.
         call.is_alone |= batch.count >= LINGER_EVENTS_MAX
         return call
 
@@ -118,14 +120,17 @@ class _TransactionsWithRecords(TransactionOutcomes):
         super().__init__(parts)
         self._returned = parts[0][3:] if len(self.numbers) == 1 else ()
 
-    def _outcome(self, *fields: Any) -> TransactionOutcome:  # Any: those of TransactionOutcome
+    def _outcome(self, *fields: Any) -> TransactionOutcome:
         return _OutcomeWithRecords(*fields, *self._returned)
 
 
 class RecordClient(AsyncClient):
-    """Its methods raise like those of AsyncClient. For a transaction use those, and then `returned_transaction`."""
+    """An AsyncClient whose extra write methods also return the stored record. They raise the usual client errors.
 
-    def __init__(self, addresses: Sequence[str], **options: Any) -> None:  # Any: as for AsyncClient
+    For a transaction, use the methods of AsyncClient, and pass the outcome to `returned_transaction`.
+    """
+
+    def __init__(self, addresses: Sequence[str], **options: Any) -> None:
         super().__init__(addresses, **options)
         accounts, transfers, transactions = self.account_creation, self.transfer_creation, self.transaction_creation
         accounts.batcher = transfers.batcher = transactions.batcher = _RecordBatcher
@@ -142,7 +147,7 @@ class RecordClient(AsyncClient):
     async def change_account(
         self, request: AccountUpdate | OperateRequest
     ) -> tuple[Outcome[OperatorResult], RecordWithUnits[AccountRecord]]:
-        # Any: the reply is that of the variant.
+        # The reply type is Any because it comes from the variant of the method that returns records.
         act: Operation[Any, Any] = (
             Operations.operate if isinstance(request, OperateRequest) else Operations.update_account
         )
@@ -156,8 +161,8 @@ class RecordClient(AsyncClient):
         ) else None
 
     async def lock_period(self, request: ClosePeriodRequest) -> PeriodLock:
-        """Every node that can close a period sends this echo."""
-        act: Operation[Any, Any] = Operations.close_period  # Any: as above
+        """Close an accounting period, and return the new lock. Every release that can close a period returns it."""
+        act: Operation[Any, Any] = Operations.close_period
         reply = await self._ask(act, request, variant=(act.name + RECORDS_SUFFIX, _CLOSE_PERIOD_DECODER))
         check_closed(request.through, reply.number)
         return cast(PeriodLock, reply.records.items[0])
@@ -173,7 +178,7 @@ class RecordClient(AsyncClient):
 
 
 def returned_transaction(sent: Transaction, outcome: TransactionOutcome) -> RecordWithUnits[TransactionRecord]:
-    """Its balances name no transfer."""
+    """Build a transaction's record from its outcome, or return None. The record's balances have no transfer ids."""
     if not isinstance(outcome, _OutcomeWithRecords) or outcome.records is None:
         return None
     records, item, time = outcome.records, outcome.item, outcome.timestamp
@@ -191,7 +196,10 @@ def returned_transaction(sent: Transaction, outcome: TransactionOutcome) -> Reco
 def _record_of(
     sent: Transfer, currency: str, time: int, by: str, leg_of: tuple[Transaction, int] | None = None
 ) -> TransferRecord:
-    """sent: new, and without flags. leg_of: its transaction, and its place there."""
+    """Build the record of a newly created transfer without flags from the transfer that was sent.
+
+    For a leg of a transaction, `leg_of` is that transaction and the leg's position in it.
+    """
     id_, flags, metadata, transaction_id = sent.id, 0, sent.metadata, ""
     if leg_of:
         whole, place = leg_of

@@ -1,6 +1,6 @@
-"""Adds up the parts in which nodes give a sum (ledger/query/report_queries.py). It does no I/O, so both clients use it.
+"""The methods of AsyncClient for finance and support: balance sums, value dates, period closing and a payment's steps.
 
-The methods of AsyncClient for finance and support: sums, value dates, the period lock, and a payment's steps.
+Nodes compute a large sum in parts (ledger/query/report_queries.py), which BalanceAggregator adds up for both clients.
 """
 
 import re
@@ -21,16 +21,20 @@ from raftpay.ledger.reports import GroupTotals, SumPart
 from raftpay.ledger.results import SettingResult
 from raftpay.protocol import BalancesRequest, LedgerClock, Operations
 
-# A position, and the last group of the page before in hex.
+# A cursor consists of a ledger position and, in hex, the name of the last group on the previous page.
 _CURSOR: Final = re.compile(r"([0-9a-f-]+)\.((?:[2-7][0-9a-f])+)")
 
 
 class BalanceAggregator:
-    """request: for the next part. It holds no more groups than a page and a part have. Raises Rejected."""
+    """Adds up the partial results of a balances query. The constructor raises Rejected for an invalid query.
+
+    It does no I/O, and never holds more groups than one page plus one part.
+    """
 
     def __init__(self, query: BalancesQuery) -> None:
         if not isinstance(query, BalancesQuery):
             raise invalid("query", f"found {type(query).__name__}, expected a BalancesQuery")
+        # The request that the caller must send to get the next part.
         self.request = BalancesRequest(query)
         if query.cursor:
             if (found := _CURSOR.fullmatch(str(query.cursor))) is None:
@@ -41,7 +45,7 @@ class BalanceAggregator:
         self._lines: dict[tuple[str, str], list[int]] = {}
 
     def take(self, part: SumPart) -> BalanceSheet | None:
-        """The answer, if that was the last part."""
+        """Add one part to the totals. Return the finished balance sheet if it was the last part, or else None."""
         query, until = replace(self.request.query, position=part.position), self.request.until
         for line in part.lines:
             self._lines[line[:2]] = list(map(add, line[2:], self._lines.get(line[:2], (0,) * 5)))
@@ -56,11 +60,13 @@ class BalanceAggregator:
 
 
 class ReportMethods(ClientCore):
-    async def balances(self, query: BalancesQuery, **how: Unpack[How]) -> BalanceSheet:
-        """Return the sums over the accounts of a prefix, all at one instant.
+    """The part of AsyncClient that produces financial reports and closes accounting periods."""
 
-        A large sum takes several requests, and the deadline applies to each. Raises CursorLost if a restore has come
-        since the query's position or cursor.
+    async def balances(self, query: BalancesQuery, **how: Unpack[How]) -> BalanceSheet:
+        """Return the summed balances of the accounts with a given id prefix, all as of the same instant.
+
+        A large sum takes several requests, and the deadline applies to each. Raises CursorLost if the ledger has been
+        restored since the query's position or cursor was issued.
         """
         aggregator, sheet = BalanceAggregator(query), None
         while sheet is None:
@@ -68,26 +74,27 @@ class ReportMethods(ClientCore):
         return sheet
 
     async def value_transfers(self, query: ValueQuery, **how: Unpack[How]) -> Page[TransferRecord]:
-        """Return one page of an account's statement by value date. It can be empty although it has a cursor."""
+        """Return one page of an account's statement by value date. A page can be empty although more pages follow."""
         return await self._ask(Operations.value_transfers, rows.ValueDatesRequest(query), **how)
 
     async def related_transfers(self, transfer_id: str, **how: Unpack[How]) -> list[TransferRecord]:
-        """Return the first 256 steps of the payment that has this one: hold, changes, captures, void and refunds."""
+        """Return up to 256 steps of the payment that this transfer is part of: hold, changes, captures, void and
+        refunds."""
         return await self._ask(Operations.related_transfers, rows.RelatedRequest(transfer_id), **how)
 
     async def period(self, **how: Unpack[How]) -> PeriodLock:
-        """Return the last closed day, and the offset of the ledger's days."""
+        """Return the last day that is closed for accounting, and the UTC offset at which the ledger's days end."""
         try:
             return await self._ask(Operations.period, rows.ReadRequest(), **how)
         except Rejected as error:
             if error.code != "unsupported":
                 raise
-            return PeriodLock(None, 0)  # Neither can be set while a node runs an older release.
+            return PeriodLock(None, 0)  # No period or offset can be set while a node runs an older release.
 
     async def clock(self, **how: Unpack[How]) -> LedgerClock:
-        """Return the ledger's present time, and the offset of its days.
+        """Return the ledger's current time, and the UTC offset at which its days end.
 
-        Nodes before 0.5.0 do not tell their time. With those it is this machine's.
+        Nodes before 0.5.0 do not report their time, so with those this machine's time is returned.
         """
         try:
             return await self._ask(Operations.clock, rows.ReadRequest(), **how)
@@ -100,22 +107,25 @@ class ReportMethods(ClientCore):
     async def close_period(
         self, through: date, *, confirm: date, mid_month: bool = False, deadline_s: float | None = None
     ) -> None:
-        """Close all days up to and including one that is over. This cannot be undone. Safe to repeat.
+        """Close all days up to and including `through`, which must be over. This cannot be undone. Safe to repeat.
 
-        confirm: the same day again. mid_month: needed unless it is the last of its month. Raises Rejected.
+        confirm: the same day again, as a safeguard.
+        mid_month: must be True unless `through` is the last day of its month.
+
+        Raises Rejected.
         """
         request = period_end(through, confirm=confirm, mid_month=mid_month)
         check_closed(through, (await self._ask(Operations.close_period, request, deadline_s=deadline_s))[1])
 
     async def set_day_offset(self, minutes: int, *, deadline_s: float | None = None) -> None:
-        """Let days end at midnight of a zone so many minutes ahead of UTC. Raises Rejected once a period is closed."""
+        """Make the ledger's days end at midnight `minutes` ahead of UTC. Raises Rejected once a period is closed."""
         _, result = await self._ask(Operations.set_day_offset, rows.DayOffsetRequest(minutes), deadline_s=deadline_s)
         if result:
             raise invalid("minutes", "a period is closed, and another offset would change its figures")
 
 
 def period_end(through: date, *, confirm: date, mid_month: bool) -> rows.ClosePeriodRequest:
-    """Raises Rejected."""
+    """Validate the arguments for closing a period, and return the request. Raises Rejected."""
     if type(through) is not date:
         raise invalid("through", f"found {type(through).__name__}, expected a datetime.date")
     if confirm != through:
@@ -129,6 +139,6 @@ def period_end(through: date, *, confirm: date, mid_month: bool) -> rows.ClosePe
 def check_closed(through: date, result: int) -> None:
     if result == SettingResult.DAY_NOT_OVER:
         raise invalid("through", f"{through} is not over yet, by the ledger's clock and offset. Nothing was closed")
-    # If a later day is closed, so is this one.
+    # PERIOD_CLOSED counts as success: if a later day is already closed, so is this one.
     if result not in (SettingResult.DONE, SettingResult.PERIOD_CLOSED):
         raise invalid("through", f"found {through}, expected a day after 1970-01-01")

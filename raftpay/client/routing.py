@@ -1,13 +1,14 @@
-"""Decides where a request goes, and what a failed attempt means. No sockets, no clock, no waiting.
+"""Decides which node a request goes to, and what a failed attempt means. This module does no I/O and reads no clock.
 
-One Effort is one request over all its attempts; attempts.py carries out its decisions. Rules:
-1. What was never written to a socket did not happen. What was written and not answered may have happened.
-2. `Rejected` and `NotCommitted` are raised only if no attempt of the effort may have happened. in_doubt.py keeps track of
-   earlier efforts for the same events.
-3. A request is retried only if that cannot make it happen twice: queries, and events, which carry ids.
-4. Within one round every known node is asked at most once; between rounds there is a pause with jitter.
-5. What any node may answer goes to the near ones in turn, and to the others if those fail.
-6. While no leader is known, one effort of a client looks for it and the others follow. Otherwise each of hundreds of
+A RetryState tracks one request over all its attempts, and attempts.py carries out its decisions. The rules are:
+1. A request that was never written to a socket did not happen. One that was written but not answered may have happened.
+2. `Rejected` and `NotCommitted` are raised only if no attempt of the request may have happened. in_doubt.py tracks
+   earlier requests for the same events.
+3. A request is retried only if that cannot make it happen twice. That holds for queries, and for events, which have
+   ids.
+4. In each round every known node is asked at most once. Between rounds there is a pause with jitter.
+5. A request that any node may answer goes to the nearby nodes in turn, and to the others if those fail.
+6. While no leader is known, one request of a client searches for it and the others wait. Otherwise each of hundreds of
    calls would ask every node ten times a second, in the middle of an election.
 """
 
@@ -25,28 +26,29 @@ from raftpay.errors import BooksRestored, ClientError, CursorLost, NotCommitted,
 from raftpay.protocol import OPERATIONS, RetryKind, Welcome
 from raftpay.wire.rpc import RpcError, with_reason_and_field
 
-# Addresses that one client remembers: those it was given, and those that nodes have named.
+# The most addresses that a client remembers, counting those it was given and those that nodes have named.
 ADDRESSES_MAX: Final = 16
 RESTORED_ADVICE: Final = "Find out which payments are missing, then continue with a new client"
-# Another process may have sent the same ids: a client speaks only of its own attempts.
+# The advice speaks only of this client's attempts, because another process may have sent the same ids.
 SEND_AGAIN: Final = "No attempt of this client took effect. It is safe to send it again, with the same ids"
 ASK_AGAIN: Final = "A query changes nothing: it is safe to try again"
-# A node speaks only of the attempt that it refused.
+# A node that says "nothing was written" knows only the attempt that it refused, so the client rewords that phrase.
 _NOTHING_WRITTEN: Final = re.compile(r"([Nn])othing was (written|changed)")
 _UNKNOWN_FIELD: Final = re.compile(
     r"^\S+: (object contains unknown field|expected array of at most length|invalid enum value)"
 )
-# A new leader is elected within some 300 ms: the search must not add much to that.
+# The pauses of the leader search are short, because an election takes only about 300 ms.
 SEARCH_PAUSE_S: Final = 0.01
 SEARCH_PAUSE_S_MAX: Final = 0.1
-# After so many pauses it is an outage rather than an election, and they grow further.
+# After this many pauses the client assumes an outage rather than an election, and lets the pauses grow longer.
 ELECTION_PAUSES: Final = 10
 OUTAGE_PAUSE_S_MAX: Final = 0.3
-# Followers search by themselves after this time, unless the first effort pauses: a silent node may hold it up.
+# A request that waits for another's leader search starts its own after this time, since a silent node may block the
+# searcher. It keeps waiting if the searcher is merely pausing between rounds.
 FOLLOW_PAUSE_S: Final = 0.2
-# They do after so many pauses anyway, in case it fails for reasons of its own.
+# A waiting request searches for the leader itself after this many pauses, in case the searcher has its own problem.
 FOLLOW_PAUSES_MAX: Final = 8
-# For a node that is overloaded.
+# The first and the longest pause before retrying a node that is overloaded.
 BUSY_PAUSE_S: Final = 0.05
 BUSY_PAUSE_S_MAX: Final = 1.0
 
@@ -57,7 +59,7 @@ class _NextStep(Enum):
     NEVER = 3
 
 
-# What an error code means: whether the request may have happened, and what to do next. Unknown codes may mean anything.
+# For each error code: whether the request may have happened, and what to do next. Unknown codes assume the worst.
 _MEANINGS: Final[dict[str, tuple[bool, _NextStep]]] = {
     "not_leader": (False, _NextStep.ELSEWHERE),
     "unavailable": (False, _NextStep.ELSEWHERE),
@@ -74,7 +76,7 @@ _UNKNOWN_CODE: Final = (True, _NextStep.ELSEWHERE)
 
 
 class Retry(Struct, frozen=True):
-    """Try the effort's address again after pause_s seconds, or once the leader is found if that is being looked for."""
+    """The decision to try again after `pause_s` seconds, or, with `seeks_leader`, as soon as the leader is found."""
 
     pause_s: float
     seeks_leader: bool = False
@@ -88,36 +90,37 @@ Decision = Retry | GiveUp
 
 
 class Router:
-    """What one client knows of the cluster: the addresses, and which of them leads."""
+    """Holds what one client knows about the cluster: the nodes' addresses, and which of them is the leader."""
 
     def __init__(self, addresses: list[str], rng: random.Random) -> None:
         assert addresses, "checked where the client is made"
         self._addresses = addresses[:ADDRESSES_MAX]
         self._given: Final = addresses
-        # Asked only after all others.
+        # These addresses are tried only after all others.
         self._reserve: set[str] = set()
-        # Spreads the first guesses and local reads of many clients over the nodes.
+        # A random starting point spreads the first leader guesses and the local reads of many clients over the nodes.
         self._turn = rng.randrange(len(self._addresses))
         self.rng: Final = rng
-        # Asked first if any node may answer: those in the client's zone, as long as they answer (zones.py).
+        # The responsive nodes in the client's zone, which are tried first for requests that any node may answer.
         self.near: set[str] = set()
-        # The last to reply as leader, or to be named as leader; None once that proved wrong.
+        # The node that last replied as leader or was named as leader, or None once that has proved wrong.
         self.leader: str | None = None
-        # Efforts that have asked every node for the leader; the first one keeps asking.
+        # The requests that have asked every node without finding the leader. Only the first of them keeps asking.
         self._searchers: dict[RetryState, None] = {}
-        # Called once, when it is found.
+        # Callbacks that are each called once, when the leader is found.
         self.on_found: dict[Callable[[], None], None] = {}
-        # Efforts in progress that are for one node only, with its address.
+        # The requests in progress that may go to one particular node only, each with that node's address.
         self.pinned: dict[RetryState, str] = {}
 
     def fresh_copy(self) -> "Router":
-        """One with the same addresses and no efforts, for another loop or process."""
+        """Return a router with the same addresses but no requests in progress, for use in another loop or process."""
         router = Router(self._given, random.Random())
         router._addresses = list(self._addresses)
         return router
 
     def follow(self, clusters: KnownClusters) -> None:
-        """Use the present members. The caller's own choice comes first, as long as all of it is still there."""
+        """Update the addresses to the current members. The user's addresses are preferred while none has been
+        removed."""
         gone = clusters.former.intersection(self._given)
         self._addresses = [one for one in self._addresses if one not in clusters.former]
         for address in (*clusters.members, *self._given):
@@ -125,7 +128,7 @@ class Router:
         self._reserve = gone or set(clusters.members).difference(self._given)
 
     def first_seeker(self, retry_state: "RetryState") -> "RetryState":
-        """Count the effort among those looking for the leader, and return the first of them."""
+        """Register a request as searching for the leader, and return the first such request, which does the asking."""
         self._searchers.setdefault(retry_state)
         return next(iter(self._searchers))
 
@@ -133,7 +136,7 @@ class Router:
         self._searchers.pop(retry_state, None)
 
     def found_leader(self, address: str) -> None:
-        """It has just replied as leader."""
+        """Record that the node at this address has just replied as leader, and wake the requests that wait for one."""
         self.leader = address
         if self.on_found:
             waiting, self.on_found = self.on_found, {}
@@ -141,7 +144,8 @@ class Router:
                 resume()
 
     def choose(self, tried: Container[str], *, wants_leader: bool) -> str | None:
-        """The next address for a request that has tried those in `tried`, or None if it has tried all."""
+        """Return the next address for a request that has already tried those in `tried`, or None if it has
+        tried all."""
         if wants_leader and self.leader is not None and self.leader not in tried:
             return self.leader
         untried = [address for address in self._addresses if address not in tried]
@@ -154,31 +158,34 @@ class Router:
         return None
 
     def is_pinned_follower(self, address: str) -> bool:
-        """Whether a caller waits for this very node, which is not taken for the leader: no other can answer for it."""
+        """Return whether a request is pinned to this address although it is not the leader, so no other node can
+        answer."""
         return address != self.leader and address in self.pinned.values()
 
     def others(self, address: str) -> list[str]:
-        """All known addresses but this one."""
+        """Return all known addresses except the given one."""
         return [other for other in self._addresses if other != address]
 
     def accept_leader_hint(self, address: str | None, *, by: str) -> None:
-        """Believe a node about who leads, unless it names itself while saying that it does not lead."""
+        """Accept the hint of node `by` that `address` is the leader, unless the node names itself while denying it
+        leads."""
         if address is None or address == by or not self._learn(address):
             self._forget_leader(by)
         else:
             self.leader = address
 
     def _forget_leader(self, address: str) -> None:
-        """The node at this address does not lead."""
+        """Stop treating the node at this address as the leader."""
         if self.leader == address:
             self.leader = None
 
     def prefer(self, addresses: Sequence[str]) -> None:
-        """These are the near ones."""
+        """Set the addresses of the nearby nodes, which are preferred for requests that any node may answer."""
         self.near = {address for address in addresses if self._learn(address)}
 
     def failed(self, address: str) -> None:
-        """The node at this address cannot be reached, or does not answer."""
+        """Record that the node at this address is unreachable or silent, so it counts neither as leader nor as
+        nearby."""
         self._forget_leader(address)
         self.near.discard(address)
 
@@ -195,27 +202,27 @@ class Router:
 
 
 class RetryState:
-    """One request over all its attempts: where it goes next, and whether it may have happened.
+    """Tracks one request over all its attempts: where it goes next, and whether it may have taken effect.
 
-    aimed: the only address to ask; such a request is sent once, and that node's reply is final.
+    If `pinned` is an address, the request is sent only to that node, only once, and the node's reply is final.
     """
 
-    # How long a node may hold back its response.
+    # For a long poll, how long the node may delay its response on purpose.
     wait_s = 0.0
-    # A local read, which any cluster may answer.
+    # Whether this is a local read, which any cluster may answer, even a standby.
     is_local = False
-    # One that does the same, for the nodes that know it; and the method of the latest attempt.
+    # `faster_method` is an equivalent method that newer nodes support. `chosen_method` is the one last sent.
     faster_method = chosen_method = ""
-    # It ended because a node will never take the request as it is. A part of it may be acceptable.
+    # Whether a node has rejected the request as invalid. Some of the calls that share it may still be acceptable.
     is_rejected = False
-    # Asked since the last pause.
+    # The addresses that were tried in the current round.
     _tried: frozenset[str] = frozenset()
-    # Some node has understood the request, though it could not answer.
+    # Whether some node has understood the request, even though it could not answer it.
     _is_known = False
     _pauses = 0
-    # Every node has said that it does not lead, or was unreachable, and the next round has not begun.
+    # Whether all nodes have denied being leader or were unreachable, and the next round has not begun yet.
     _is_between_rounds = False
-    # The last problem, for the error that ends the effort.
+    # The most recent failure, which is quoted in the final error message.
     _problem = ""
     _skip_reason = ""
 
@@ -230,30 +237,32 @@ class RetryState:
         self._pinned = pinned
         # The address of the current or the next attempt.
         self.address: str = pinned or (wants_leader and router.leader) or self._any_address()
-        # An attempt was written and its response is awaited.
+        # Whether an attempt has been sent and is waiting for its response.
         self._is_open = False
-        # An attempt succeeded, or ended without a response, or with one that leaves the outcome open.
+        # Whether any attempt has succeeded, got no response, or got a response that leaves its outcome unknown.
         self._is_uncertain = False
-        # The latest reply said that its attempt had no effect.
+        # Whether the latest reply said that its attempt had no effect.
         self._was_refused = False
         self._attempts = 0
 
     @property
     def may_have_happened(self) -> bool:
-        """Whether any attempt has taken effect, or may have, or still may."""
+        """Whether any attempt of this write has taken effect, may have, or still may. It is always false for a
+        query."""
         return self._kind is not RetryKind.QUESTION and (self._is_open or self._is_uncertain)
 
     def method_for(self, node: Welcome) -> str:
-        """An older release names no standing, and knows no faster method."""
+        """Choose the method to send to this node. An older release, which reports no `standing`, lacks the
+        faster one."""
         self.chosen_method = (node.standing and self.faster_method) or self.method
         return self.chosen_method
 
     def mark_in_doubt(self) -> None:
-        """An earlier effort for the same action may have happened."""
+        """Record that an earlier request for the same action may have taken effect."""
         self._is_uncertain = True
 
     def begin(self) -> None:
-        """Attempts follow, and then `end`."""
+        """Register the request with the router before its attempts. Call `end` after the last attempt."""
         if self._pinned is not None:
             self.router.pinned[self] = self._pinned
 
@@ -267,7 +276,7 @@ class RetryState:
             self.router.found_leader(self.address)
 
     def unreachable(self, why: str) -> Decision:
-        """No connection: nothing was sent."""
+        """Record that the node could not be reached, so nothing was sent, and decide what to do next."""
         self._problem = f"{self.address}: {why}"
         self.router.failed(self.address)
         if self._pinned is not None:
@@ -275,13 +284,13 @@ class RetryState:
         return self._elsewhere()
 
     def skip_node(self, why: str) -> Decision:
-        """The node serves the wrong ledger (live_ledger.py, live_ledger.py). Nothing was sent."""
+        """Move on to another node without sending anything, because this node serves the wrong ledger."""
         self._skip_reason = f"{self.address} was skipped: {why}"
         self.router.failed(self.address)
         return self._elsewhere()
 
     def lost(self, why: str) -> Decision:
-        """It was sent, but no valid response came."""
+        """Record that an attempt was sent but got no valid response, and decide what to do next."""
         self._is_open = False
         self._is_uncertain = True
         self._problem = f"{self.address}: {why}"
@@ -291,21 +300,21 @@ class RetryState:
         return self._elsewhere()
 
     def refused(self, error: RpcError) -> Decision:
-        """The node replied with an error."""
+        """Record that the node replied with an error, and decide what to do next."""
         is_uncertain, then = _MEANINGS.get(error.code, _UNKNOWN_CODE)
         self._is_open = False
         self._is_uncertain = self._is_uncertain or is_uncertain
         self._was_refused = not is_uncertain
         message = _reword_for_attempt(error.message)
         if error.code != "not_leader" or not self._problem:
-            # What the leader says matters more than that others do not lead.
+            # Keep an earlier error in preference to "not_leader", because the leader's own error says more.
             self._problem = f"{self.address}: {error.code}: {message}"
         if error.code == "not_leader":
             self.router.accept_leader_hint(error.leader, by=self.address)
         if not _is_too_new(error):
             self._is_known = True
         elif self._kind is RetryKind.QUESTION and not self.is_pinned and (self._is_known or not self._pauses):
-            # During an upgrade another node may know it: ask each once, and wait for one that does.
+            # During a rolling upgrade another node may support the query. Ask each once, and keep trying if one does.
             return self._elsewhere()
         if then is _NextStep.NEVER:
             text, is_restored = f"{self.method}: {error.code}: {message}", error.code == "restored"
@@ -332,32 +341,34 @@ class RetryState:
                 f"{self.address} runs a release that lacks this feature: upgrade all nodes first ({text.split(';')[0]})"
             )
             return Rejected(text, code="unsupported")
-        # As the caller knows it.
+        # Rename the field from the protocol's "events" to the caller's argument, such as "transfers".
         field = re.sub("^events", self.method.removeprefix("create_"), error.field)
         if isinstance(error.rewind, tuple):
             return CursorLost(text, field=field, rewind_to=error.rewind[0], sequence=error.rewind[1])
         return (CursorLost if error.reason == CursorLost.code else Rejected)(text, code=error.reason, field=field)
 
     def failed_ahead(self, error: RpcError | None) -> None:
-        """An attempt that was to follow another request was refused, or lost if there is no error.
+        """Record that a pipelined attempt was refused, or was lost if `error` is None.
 
-        That decides nothing: the other request may be the reason, or a node too old to know `after`.
+        No decision follows from that, because the cause may be the preceding request, or a node too old to support
+        pipelining.
         """
         self._is_open = False
         self._is_uncertain = error is None or _MEANINGS.get(error.code, _UNKNOWN_CODE)[0]
 
     def not_understood(self, why: str) -> ClientError:
-        """The node did it, but this release cannot read the response: asking again would not help."""
+        """Return the error for a response that this release cannot decode. The node succeeded, so a retry is
+        useless."""
         self._is_uncertain = True
         self._problem = f"{self.address}: {why}"
         return self._give_up().error
 
     def out_of_time(self, deadline_s: float) -> ClientError:
-        """The error for a caller whose deadline has expired."""
+        """Return the error for a caller whose deadline has expired."""
         return self._give_up(f"no answer within {deadline_s:g} s").error
 
     def closed(self) -> ClientError:
-        """The error for a caller whose client was closed."""
+        """Return the error for a caller whose client was closed."""
         return self._give_up("the client was closed").error
 
     def _give_up(self, reason: str = "") -> GiveUp:
@@ -393,7 +404,8 @@ class RetryState:
         return Retry(pause_s, seeks_leader=self._wants_leader)
 
     def try_extend_pause(self) -> bool:
-        """A pause of the search is over. Returns whether to add another, because the first effort does the asking."""
+        """After a pause in the leader search, return whether to pause again because another request does the
+        searching."""
         first = self.router.first_seeker(self)
         if first is self or not first._is_between_rounds or self._pauses % FOLLOW_PAUSES_MAX == 0:
             return False
@@ -401,17 +413,17 @@ class RetryState:
         return True
 
     def resume(self) -> None:
-        """The pause is over: start with the leader if it has been found meanwhile."""
+        """End the pause between rounds, and go to the leader next if it has been found meanwhile."""
         self._is_between_rounds = False
         self.address = self.router.leader or self.address
 
     def end(self) -> None:
-        """There will be no more attempts."""
+        """Unregister the request from the router, because it will make no more attempts."""
         self.router.stop_seeking(self)
         self.router.pinned.pop(self, None)
 
     def _pause(self, first_s: float, longest_s: float) -> float:
-        """Doubles from round to round, with jitter, so that many clients do not return at the same moment."""
+        """Return the next pause, with exponential backoff and jitter so that many clients do not retry in step."""
         pause_s = min(longest_s, first_s * 2.0 ** min(self._pauses, 16))
         self._pauses += 1
         return pause_s * self.router.rng.uniform(0.5, 1.0)
@@ -423,15 +435,15 @@ class RetryState:
 
 
 def is_final(error: RpcError) -> bool:
-    """Whether another node would refuse the request too."""
+    """Return whether every other node would refuse the request with this error too."""
     return _MEANINGS.get(error.code, _UNKNOWN_CODE)[1] is _NextStep.NEVER and not _is_too_new(error)
 
 
 def _is_too_new(error: RpcError) -> bool:
-    """Whether the node does not know the method, or a field that this client has checked."""
+    """Return whether the error shows that the node's release is too old for the method or for one of its fields."""
     return error.code == "method_not_found" or (error.code == "invalid" and bool(_UNKNOWN_FIELD.search(error.message)))
 
 
 def _reword_for_attempt(message: str) -> str:
-    """A node's message, reworded so that it is not read as a verdict on the payment."""
+    """Reword a node's "nothing was written", which is true of one attempt, so it is not read as true of the payment."""
     return _NOTHING_WRITTEN.sub(lambda said: f"{'That' if said[1] == 'N' else 'that'} attempt was refused", message)

@@ -1,13 +1,11 @@
-"""How a caller of the blocking client waits for the client's thread: a greenlet must let the other greenlets run.
+"""The background thread of the blocking Client, which runs an AsyncClient's calls, and the ways to wait for it.
 
-The background thread of a blocking client in one process: it runs the calls of an AsyncClient on its own loop.
-
-Rules:
-1. No caller takes a lock. A signal handler or a finalizer can interrupt the holder, and a fork copies it locked.
-2. Every wait has a limit, so a call ends even if the thread is stuck.
-3. A fork happens while the thread rests between two callbacks: OpenSSL's locks would stay locked in the child.
-4. A child never touches or frees its parent's loop. Both share one epoll instance, and the sockets.
-5. No thread runs while the interpreter is finalized: it could crash a process whose payments were made.
+A caller under gevent or eventlet waits in a way that lets other greenlets run. The rules are:
+1. No caller takes a lock. A signal handler or a finalizer could interrupt its holder, and a fork would copy it locked.
+2. Every wait has a time limit, so a call ends even if the thread is stuck.
+3. During a fork the thread pauses between two callbacks. Otherwise OpenSSL's locks could stay locked in the child.
+4. A child process never touches or frees its parent's loop, because both share one epoll instance and the sockets.
+5. No thread runs while the interpreter is finalized, because it could crash a process whose payments were made.
 """
 
 import asyncio
@@ -30,20 +28,20 @@ POLL_S_MAX: Final = 0.05
 
 
 class Waiter(Protocol):
-    """Used once. It belongs to the thread or greenlet that made it."""
+    """A single-use signal, on which only the thread or greenlet that created it may wait."""
 
     def wake(self) -> None:
-        """End the wait, from any thread."""
+        """Wake the waiter. This may be called from any thread."""
 
     def wait(self, timeout_s: float) -> bool:
-        """Return False if the time ran out."""
+        """Block until `wake` is called, and return True, or return False after the timeout."""
 
 
 def new_waiter() -> Waiter:
     library = patched_by()
     if not library:
         return ThreadWaiter()
-    # A signal handler may run in the hub, which has no greenlet to switch to.
+    # A signal handler may run in the gevent or eventlet hub, which cannot yield, so there we block the thread.
     current = sys.modules["greenlet"].getcurrent()
     if library == "gevent":
         return ThreadWaiter() if current is sys.modules["gevent"].get_hub() else _GeventWaiter()
@@ -51,7 +49,7 @@ def new_waiter() -> Waiter:
 
 
 class ThreadWaiter:
-    """Blocks the whole thread. Signals interrupt it."""
+    """A waiter that blocks the whole thread on a lock. Signals can interrupt the wait."""
 
     __slots__ = ("_lock",)
 
@@ -78,7 +76,7 @@ class _GeventWaiter:
 
 
 class _EventletWaiter:
-    """Polls: another thread can wake eventlet's hub only through a file, and one for each call would use them up."""
+    """A waiter that polls, because waking eventlet's hub from another thread would cost a file descriptor per call."""
 
     def __init__(self) -> None:
         self._is_woken = False
@@ -94,9 +92,9 @@ class _EventletWaiter:
 
 
 CLOSE_TIMEOUT_S: Final = 5.0
-# The loop enforces a call's deadline. If it has not done so this much later, the caller stops waiting.
+# The event loop enforces a call's deadline. If it has not done so after this grace period, the caller stops waiting.
 GRACE_S: Final = 2.0
-# How long a fork waits for the threads to rest, and they for the fork.
+# How long a fork waits for the client threads to pause, and how long they wait for the fork to finish.
 FORK_TIMEOUT_S: Final = 1.0
 
 T = TypeVar("T")
@@ -105,25 +103,25 @@ ClientCall = Callable[[AsyncClient], Coroutine[object, object, T]]
 
 class _Job(Protocol):
     def start(self) -> None:
-        """Called on the loop."""
+        """Start the job. This is called on the event loop's thread."""
 
     def refuse(self, error: ClientError) -> None:
-        """Called instead, from any thread."""
+        """Fail the job instead of starting it. This may be called from any thread."""
 
 
 class LoopRunner:
-    """The thread starts with the first call, and again with the first one after it has ended."""
+    """Runs an AsyncClient on an event loop in a background thread, which is started, or restarted, on demand."""
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
         self._process: Final = os.getpid()
-        # None ends the thread.
+        # The jobs that wait for the thread. A None in the queue tells the thread to exit.
         self._inbox: deque[_Job | None] = deque()
-        # Held by the thread, which looks at the inbox again after releasing it. Nobody waits for it.
+        # The running thread holds this lock, and checks the inbox again after releasing it. Nobody ever blocks on it.
         self._claim = real_lock()
         self._thread_id = 0
         self._join: Join = lambda _: None
-        # Set while the loop takes jobs.
+        # The event loop while it accepts jobs, and None otherwise.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stopping: asyncio.Future[None]
         self._is_closed = False
@@ -146,7 +144,7 @@ class LoopRunner:
             return job.wait(deadline_s + GRACE_S)
         finally:
             if not job.has_ended:
-                # Interrupted: nobody is left to read the result.
+                # The caller was interrupted, so nobody will read the result.
                 job.is_abandoned = True
                 self._call_soon(job.cancel)
             if _exiting:
@@ -154,7 +152,7 @@ class LoopRunner:
                 self.join()
 
     def close(self) -> None:
-        """Refuse further calls, and let the thread end. Does not wait, so a finalizer may call it."""
+        """Refuse further calls, and tell the thread to exit. This does not wait, so a finalizer may call it."""
         self._is_closed = True
         self.stop()
 
@@ -182,7 +180,7 @@ class LoopRunner:
             try:
                 loop.call_soon_threadsafe(callback)
             except RuntimeError:
-                return  # It has been closed meanwhile.
+                return  # The loop was closed in the meantime.
 
     def _refuse_all(self, problem: str = "") -> None:
         with contextlib.suppress(IndexError):
@@ -190,7 +188,7 @@ class LoopRunner:
                 if (job := self._inbox.popleft()) is not None:
                     job.refuse(NotCommitted(problem, SEND_AGAIN) if problem else Rejected(CLOSED, code="usage"))
 
-    # ---- in the thread ----------------------------------------------------------------------------------------------
+    # The methods below run in the background thread.
 
     def _work(self, join: Join) -> None:
         while self._inbox and self._claim.acquire(blocking=False):
@@ -226,17 +224,18 @@ class LoopRunner:
             try:
                 job = self._inbox.popleft()
             except IndexError:
-                return  # Refused by a caller that could not start a thread.
+                return  # A caller that could not start a thread has emptied the inbox.
             if job is None:
                 self._loop = None
-                # Calls that were started just now take their first step before the connections close.
+                # Stop in the next iteration, so that calls started just now take their first step before the
+                # connections close.
                 asyncio.get_running_loop().call_soon(self._stopping.set_result, None)
             else:
                 job.start()
 
 
 class _CrossThreadCall(Generic[T]):
-    """A call on its way from a thread to the loop and back. Half the cost of asyncio.run_coroutine_threadsafe."""
+    """Passes one call to the event loop and its result back, at half the cost of asyncio.run_coroutine_threadsafe."""
 
     __slots__ = ("_call", "_client", "_error", "_task", "_value", "_waiter", "has_ended", "is_abandoned")
 
@@ -252,7 +251,7 @@ class _CrossThreadCall(Generic[T]):
             return
         try:
             self._task = asyncio.get_running_loop().create_task(self._call(self._client))
-        except TypeError as error:  # the arguments do not fit the method
+        except TypeError as error:  # The caller's arguments do not match the method's signature.
             self.refuse(error)
         else:
             self._task.add_done_callback(self._end)
@@ -280,7 +279,7 @@ class _CrossThreadCall(Generic[T]):
         try:
             raise self._error
         finally:
-            # A cycle through the traceback would keep a dropped client until the next garbage collection.
+            # Break the cycle through the traceback, which would keep a dropped client alive until the next collection.
             self._error = None
 
 
@@ -289,7 +288,7 @@ def _unknown(problem: str) -> OutcomeUnknown:
 
 
 class _ForkPause:
-    """Holds a thread between two callbacks while another thread forks."""
+    """A job that blocks a client's thread between two callbacks while another thread forks."""
 
     def __init__(self) -> None:
         self.begun, self.over = ThreadWaiter(), ThreadWaiter()
@@ -302,11 +301,12 @@ class _ForkPause:
         self.begun.wake()
 
 
-# Those whose thread runs. A forked child keeps its parent's here for ever (rule 4).
+# The runners whose thread is running. A forked child keeps its parent's runners here, so that it never frees their
+# loops.
 _running: Final[dict[LoopRunner, None]] = {}
-# By the thread that is forking.
+# The pauses in effect, by the id of the thread that is forking.
 _fork_pauses: Final[dict[int, list[_ForkPause]]] = {}
-# The thread that runs the atexit handlers, once ours has run.
+# Once our atexit handler has run, this holds the id of the thread that runs the atexit handlers.
 _exiting: Final[set[int]] = set()
 
 

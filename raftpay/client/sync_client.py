@@ -1,7 +1,7 @@
-"""The blocking client: the same methods as AsyncClient, for programs without an event loop.
+"""The blocking Client, which offers the methods of AsyncClient to programs without an event loop.
 
-It hands each call to an AsyncClient in a background thread (runner.py). Calls from several threads share requests, as
-those from several tasks do. Nothing is decided here.
+It passes each call to an AsyncClient in a background thread (runner.py). Calls from several threads share requests, as
+calls from several tasks do. All routing and retry decisions are made by the AsyncClient.
 """
 
 import os
@@ -48,7 +48,7 @@ T = TypeVar("T")
 def _blocking(
     method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate["Client", P], T]:
-    """The same method for callers that block."""
+    """Wrap a method of AsyncClient as a blocking method of Client."""
 
     def call(client: "Client", /, *args: P.args, **options: P.kwargs) -> T:
         deadline_s = cast(float | None, options.get("deadline_s"))
@@ -62,7 +62,7 @@ def _blocking(
 def _transacting(
     method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate["Client", P], T]:
-    """The same for a method that makes one transaction, whose id is its first argument."""
+    """Wrap an AsyncClient method that makes one transaction, whose id is its first argument, as a blocking method."""
 
     def call(client: "Client", /, *args: P.args, **options: P.kwargs) -> T:
         return client._create(
@@ -107,7 +107,7 @@ class Client:
             read=read,
             lineage=lineage,
         )
-        # By process id: a fork copies no threads.
+        # There is one runner per process id, because a forked child does not inherit threads.
         self._runners: Final[dict[int, LoopRunner]] = {}
         self._is_closed = False
         weakref.finalize(self, _close_own, self._runners).atexit = False
@@ -129,7 +129,7 @@ class Client:
     def create_accounts(
         self, accounts: Sequence[Account], *, deadline_s: float | None = None, sent_before: bool = False
     ) -> Outcomes[CreateAccountResult]:
-        """Open accounts. Returns one Outcome for each, in order; sending the same again gives `exists`."""
+        """Open accounts, and return one Outcome for each, in order. Sending the same accounts again gives `exists`."""
         return self._create(
             self._client.account_creation,
             accounts,
@@ -141,7 +141,8 @@ class Client:
     def create_transfers(
         self, transfers: Sequence[Transfer], *, deadline_s: float | None = None, sent_before: bool = False
     ) -> Outcomes[CreateTransferResult]:
-        """Move money. Returns one Outcome for each transfer, in order; sending the same again gives `exists`."""
+        """Make transfers, and return one Outcome for each, in order. Sending the same transfers again gives
+        `exists`."""
         return self._create(
             self._client.transfer_creation,
             transfers,
@@ -165,7 +166,7 @@ class Client:
     def create_transactions(
         self, transactions: Sequence[Transaction], *, deadline_s: float | None = None, sent_before: bool = False
     ) -> TransactionOutcomes:
-        """Make transactions, in order. Of each, all legs take effect or none."""
+        """Make transactions, in order. In each transaction, either all legs take effect or none does."""
         return self._create(
             self._client.transaction_creation,
             transactions,
@@ -189,7 +190,7 @@ class Client:
         deadline_s: float | None = None,
         sent_before: bool = False,
     ) -> TransactionOutcome:
-        """Undo all legs of the transaction `target_id`, or none, with a new transaction that has the first id."""
+        """Undo all legs of the transaction `target_id` atomically, with a new transaction named `transaction_id`."""
         reversal = Transaction(transaction_id, metadata=metadata, reverses=target_id)
         return self.create_transaction(reversal, deadline_s=deadline_s, sent_before=sent_before)
 
@@ -206,7 +207,7 @@ class Client:
         return items_of(self.query_transfers, query, how)
 
     def iter_open_holds(self, query: HoldsQuery, **how: Unpack[How]) -> Iterator[TransferRecord]:
-        """Yield all open holds, page by page. One that is adjusted or partly captured meanwhile may come twice."""
+        """Yield all open holds, page by page. A hold that is adjusted or partly captured meanwhile may appear twice."""
         return items_of(self.open_holds, query, how)
 
     def iter_accounts(self, query: AccountsQuery, **how: Unpack[How]) -> Iterator[AccountRecord]:
@@ -232,7 +233,8 @@ class Client:
     close_account = _transacting(AsyncClient.close_account)
 
     def balances(self, query: BalancesQuery, **how: Unpack[How]) -> BalanceSheet:
-        """Return the sums over the accounts of a prefix, all at one instant. The deadline applies to each request."""
+        """Return the summed balances of the accounts with an id prefix, as of one instant. Each request has a
+        deadline."""
         aggregator, sheet = BalanceAggregator(query), None
         while sheet is None:
             part = self._run(
@@ -291,14 +293,14 @@ class Client:
         *,
         sent_before: bool,
     ) -> T:
-        """Like `_run`, but truthful about the events if the async client is not asked, or not heard."""
+        """Run a write like `_run`, but keep its errors truthful if it never reaches the thread, or is interrupted."""
         try:
             return self._run(call, deadline_s)
         except (NotCommitted, Rejected) as error:
             creation.check_not_in_doubt(error, events, sent_before=sent_before)
             raise
         except BaseException:
-            # Also Ctrl-C, gevent.Timeout, or a time limit of Celery.
+            # The result is lost, for example to Ctrl-C, gevent.Timeout or a Celery time limit.
             creation.mark_in_doubt(events)
             raise
 

@@ -1,6 +1,6 @@
-"""Transactions in the client: their encoding, their lane, and their outcomes. The rest is as for transfers.
+"""Client support for transactions: their encoding, batching and outcomes. The rest works as it does for transfers.
 
-The transactions that end the holds of another one, and that close an account. writes.py sends them.
+The module also builds the transactions that post or void the holds of another transaction, or close an account.
 """
 
 import asyncio
@@ -54,9 +54,10 @@ TRANSACTION_EVENTS: Final = EventKind(
 class TransactionOutcome(Outcome[CreateTransferResult], frozen=True, gc=False):
     """The result of a transaction. It is true if all legs are in effect, and false if none is.
 
-    timestamp: when it took effect, also for `exists`; 0 if it was refused.
-    legs: what each one moved. balances: of their accounts right after it, by id. A retry gets the same.
-    leg, condition: the index of the one that it was refused for, if any.
+    timestamp: when the transaction took effect, even if the result is `exists`; 0 if it was refused.
+    legs: the amount that each leg moved. A retry gets the same values.
+    balances: the balances of the legs' accounts right after the transaction, by account id. A retry gets the same.
+    leg, condition: the index of the leg or condition that caused the refusal, if any.
     """
 
     legs: tuple[MovedLeg, ...] = ()
@@ -66,7 +67,7 @@ class TransactionOutcome(Outcome[CreateTransferResult], frozen=True, gc=False):
 
 
 class TransactionOutcomes(Outcomes[CreateTransferResult]):
-    """Outcomes whose items are of the type TransactionOutcome."""
+    """A sequence of one TransactionOutcome per transaction sent, in order."""
 
     __slots__ = ("_receipts",)
 
@@ -81,7 +82,7 @@ class TransactionOutcomes(Outcomes[CreateTransferResult]):
     @overload
     def __getitem__(self, index: int) -> TransactionOutcome: ...
     @overload
-    def __getitem__(self, index: slice) -> list[Any]: ...  # Any: lists are invariant
+    def __getitem__(self, index: slice) -> list[Any]: ...  # Any is needed because lists are invariant.
     def __getitem__(self, index: int | slice) -> TransactionOutcome | list[Any]:
         if isinstance(index, slice):
             return [self[position] for position in range(*index.indices(len(self)))]
@@ -97,7 +98,7 @@ class TransactionOutcomes(Outcomes[CreateTransferResult]):
             receipt.condition,
         )
 
-    def _outcome(self, *fields: Any) -> TransactionOutcome:  # Any: its fields
+    def _outcome(self, *fields: Any) -> TransactionOutcome:
         return TransactionOutcome(*fields)
 
     def __iter__(self) -> Iterator[TransactionOutcome]:
@@ -129,7 +130,7 @@ def _encode_transactions(_kind: object, events: Sequence[Transaction]) -> list[E
 
 
 def _batches(events: Sequence[Transaction], first: int) -> list[EventBatch]:
-    """Halves them until they fit into requests. first: the position of the first one in the call."""
+    """Encode transactions, splitting the list until each batch fits a request. `first` is their offset in the call."""
     try:
         encoded = encode_transactions(events)
         weight, flags = scan_transactions(encoded)
@@ -152,7 +153,7 @@ def _batches(events: Sequence[Transaction], first: int) -> list[EventBatch]:
 
 
 def closing_legs(transaction_id: str, *, account_id: str, credit_account: str) -> list[Transfer]:
-    """The payout is not forced, so a frozen account keeps its money."""
+    """Return the legs that pay out an account's balance and close it. A frozen account refuses the unforced payout."""
     return [
         Transfer("", account_id, credit_account, None, flags=TAKE_REST),
         Transfer("", account_id, credit_account, 0, flags=PENDING | TransferFlag.CLOSING_DEBIT.value),
@@ -168,9 +169,11 @@ async def end_holds(
     *,
     sent_before: bool,
 ) -> TransactionOutcome:
-    """asked: has one leg, whose target is a transaction. It is sent with such a leg for each open hold of that.
+    """Post or void all open holds of a transaction.
 
-    A retry finds no hold open, and names them all. If the first attempt had named fewer, it then names those.
+    `request` has a single leg, whose target is that transaction, and the leg is repeated for each open hold. A retry
+    finds no open hold, so it names all holds. If the first attempt had named fewer, a second attempt names exactly
+    those.
     """
     clock, (leg,) = asyncio.get_running_loop().time, request.legs
     ends_s = clock() + check_deadline(deadline_s)
@@ -182,7 +185,8 @@ async def end_holds(
         except (NotCommitted, Rejected) as error:
             creation.check_not_in_doubt(error, [request], sent_before=sent_before or is_taken)
             raise
-        # Without such a transaction the leg goes as it is: it ends a hold of that id, or its refusal is remembered.
+        # If the target is not a transaction, send the leg as it is. It then ends a hold with that id, or the ledger
+        # records its refusal.
         legs = [_leg_for_hold(leg, hold) for hold in _holds(*found)] or [replace(leg, flags=leg.flags & ~FORCED)]
         event = replace(request, legs=legs)
         outcomes = await creation.create(
@@ -197,7 +201,10 @@ async def end_holds(
 
 
 def _holds(target: TransactionRecord | None, earlier: TransactionRecord | None = None) -> Sequence[TransferRecord]:
-    """The open ones, or else those that an earlier attempt has ended, or else legs for which the refusal says why."""
+    """Choose the legs to post or void: the open holds, or else the holds that an earlier attempt has ended.
+
+    If there are neither, return other legs, so that the ledger's refusal explains what is wrong.
+    """
     legs, ended = target.legs if target else [], {leg.hold_id for leg in earlier.legs} if earlier else set()
     return (
         [leg for leg in legs if leg.pending_status == "pending"]
@@ -208,6 +215,6 @@ def _holds(target: TransactionRecord | None, earlier: TransactionRecord | None =
 
 
 def _leg_for_hold(leg: Transfer, hold: TransferRecord) -> Transfer:
-    # To force the post of a closing hold would close its account for good.
+    # Never force a hold with a closing flag, because posting it would close its account permanently.
     is_closing = hold.flags & (TransferFlag.CLOSING_DEBIT | TransferFlag.CLOSING_CREDIT)
     return replace(leg, target_id=hold.id, flags=leg.flags & ~FORCED if is_closing else leg.flags)

@@ -1,4 +1,4 @@
-"""The methods of AsyncClient that change the ledger."""
+"""The methods of AsyncClient that write to the ledger: accounts, transfers, transactions and currency units."""
 
 from collections.abc import Mapping, Sequence
 from datetime import date
@@ -32,9 +32,10 @@ class WriteMethods(ClientCore):
     async def create_accounts(
         self, accounts: Sequence[Account], *, deadline_s: float | None = None, sent_before: bool = False
     ) -> Outcomes[CreateAccountResult]:
-        """Open accounts. Returns one Outcome for each, in order; sending the same again gives `exists`.
+        """Open accounts, and return one Outcome for each, in order. Sending the same accounts again gives `exists`.
 
-        More than 8,190 are sent in several requests, which keep their order.
+        More than 8,190 accounts are sent in several requests, which keep their order.
+
         sent_before: as for create_transfers.
         """
         return await self.account_creation.create(accounts, deadline_s, sent_before=sent_before)
@@ -42,10 +43,11 @@ class WriteMethods(ClientCore):
     async def create_transfers(
         self, transfers: Sequence[Transfer], *, deadline_s: float | None = None, sent_before: bool = False
     ) -> Outcomes[CreateTransferResult]:
-        """Move money. Returns one Outcome for each transfer, in order; sending the same again gives `exists`.
+        """Make transfers, and return one Outcome for each, in order. Sending the same transfers again gives `exists`.
 
-        More than 8,190 are sent in several requests, which keep their order: each transfer can build on those before
-        it. If any are LINKED or IMPORTED, such a list is Rejected, because these flags apply within one request.
+        More than 8,190 transfers are sent in several requests, which keep their order, so each transfer can build on
+        those before it. Such a long list is Rejected if any transfer is LINKED or IMPORTED, because these flags apply
+        within one request.
 
         sent_before: pass True if another process or an earlier run may have sent some of these ids, as when a task
             is retried. The call then raises OutcomeUnknown instead of NotCommitted or Rejected.
@@ -67,7 +69,7 @@ class WriteMethods(ClientCore):
     async def create_transactions(
         self, transactions: Sequence[Transaction], *, deadline_s: float | None = None, sent_before: bool = False
     ) -> TransactionOutcomes:
-        """Make transactions, in order. Of each, all legs take effect or none; sending it again gives the same answer.
+        """Make transactions, in order. In each, either all legs take effect or none does. A retry gets the same answer.
 
         sent_before: as for create_transfers.
         """
@@ -89,7 +91,7 @@ class WriteMethods(ClientCore):
         deadline_s: float | None = None,
         sent_before: bool = False,
     ) -> TransactionOutcome:
-        """Undo all legs of the transaction `target_id`, or none, with a new transaction that has the first id."""
+        """Undo all legs of the transaction `target_id` atomically, with a new transaction named `transaction_id`."""
         reversal = Transaction(transaction_id, metadata=metadata, reverses=target_id)
         return await self.create_transaction(reversal, deadline_s=deadline_s, sent_before=sent_before)
 
@@ -104,9 +106,11 @@ class WriteMethods(ClientCore):
         deadline_s: float | None = None,
         sent_before: bool = False,
     ) -> TransactionOutcome:
-        """Capture all that the open holds of the transaction `target_id` reserve, with a new transaction.
+        """Capture all open holds of the transaction `target_id` in full, with a new transaction.
 
-        A limited token captures only the legs that it can see. forced: even if an account is frozen.
+        A token that is limited to some accounts captures only the legs that it can see.
+
+        forced: if True, capture even if an account is frozen.
         """
         flags = POST | FORCED if forced else POST
         leg = Transfer("", "", "", None, flags=flags, target_id=target_id, value_date=value_date)
@@ -123,7 +127,7 @@ class WriteMethods(ClientCore):
         deadline_s: float | None = None,
         sent_before: bool = False,
     ) -> TransactionOutcome:
-        """Release the open holds of the transaction `target_id`, with a new transaction. What was captured stays."""
+        """Release the open holds of the transaction `target_id`, with a new transaction. Captured amounts stay paid."""
         leg = Transfer("", "", "", None, flags=VOID, target_id=target_id)
         return await self._end_holds(
             Transaction(transaction_id, [leg], [], metadata), deadline_s, sent_before=sent_before
@@ -147,9 +151,10 @@ class WriteMethods(ClientCore):
         deadline_s: float | None = None,
         sent_before: bool = False,
     ) -> TransactionOutcome:
-        """Pay an account's balance to `credit_account`, and close it for good. Needs the right to force.
+        """Pay an account's balance to `credit_account`, and close the account permanently. Needs the right `force`.
 
-        It is one transaction, whose first leg is the payout. An overdrawn account, or one with open holds, is refused.
+        Both happen in one transaction, whose first leg is the payout. An overdrawn account, or one with open holds, is
+        refused.
         """
         legs = closing_legs(transaction_id, account_id=account_id, credit_account=credit_account)
         return await self.create_transaction(
@@ -175,14 +180,15 @@ class WriteMethods(ClientCore):
     ) -> Outcome[OperatorResult]:
         """Freeze or unfreeze an account, or change its overdraft limit (minor units).
 
-        An action carries no id. If it may have happened, it is not retried but raises OutcomeUnknown at once: a retry
-        could overtake a later action. Look at the account before sending it again.
+        An action carries no id. So if it may have happened, the call is not retried but raises OutcomeUnknown at once,
+        because a retry could overtake a later action. Look up the account before you send the action again.
         """
         request = rows.OperateRequest(action, account_id, overdraft_limit)
         return _operator_outcome(await self._ask(Operations.operate, request, deadline_s=deadline_s))
 
     async def set_unit(self, code: str, decimals: int, *, deadline_s: float | None = None) -> None:
-        """Record the decimals, 0 to 18, of a unit such as USDC. Safe to repeat. Raises Rejected if it has others."""
+        """Record the decimals (0 to 18) of a unit such as USDC. Safe to repeat. Raises Rejected if they would
+        change."""
         _, refusal = await self._ask(Operations.set_unit, rows.NewUnit(code, decimals), deadline_s=deadline_s)
         if refusal == SettingResult.CONFLICT:
             raise invalid("decimals", f"{code} has others, which never change: see `raftpay unit list`")
