@@ -1,5 +1,5 @@
-"""The HTTP gateway, `raftpay serve`: a client of the cluster, without state or rights of its own.
+"""The HTTP gateway, `raftpay serve`. It is a client of the cluster, and has no state or rights of its own.
 
-routes.py declares what a route is, api/ has the routes, openapi.py describes them. gateway.py takes a request through
-the door (authentication.py) to its route; server.py has the sockets and the processes.
+server.py owns the sockets and worker processes. gateway.py authenticates each request (authentication.py) and passes it
+to its route. routes.py defines how routes are declared, api/ declares them, and openapi.py documents them.
 """

@@ -1,18 +1,15 @@
-"""Who may come in. With TLS the nodes judge each token; without it they serve everybody on this machine.
+"""Authenticates HTTP callers: bearer tokens, login throttling, callers behind proxies, and protection without TLS.
 
-So without TLS the danger is a web page in a browser on this machine. It cannot hide where it comes from: `Origin`
-names it, and if it has pointed its own name at 127.0.0.1, `Host` does. With tokens neither matters, because a browser
-adds no token by itself.
+Without TLS there are no tokens, and the nodes serve everybody on this machine. The danger is then a web page in a local
+browser. `Origin` reveals such a page, and `Host` reveals one that has pointed its own name at 127.0.0.1. With tokens
+neither header matters, because a browser adds no token by itself.
 
-What a request's headers say about the proxies that it has passed.
-
-Decides when a new token is shown to the nodes. Each try costs them a TLS handshake, which they ration.
-
-Only the nodes can tell a right token from a wrong one, and behind a proxy both may come from one address. So:
-1. No token is refused without a try. Wrong ones are limited by time: each makes the next suspect try wait.
-2. A try is suspect if its address has sent a wrong token lately. Others do not wait for it.
-3. Addresses take turns, and so do the names with which the tokens of one address begin. A thousand requests with one
-   revoked token have one place in the line.
+With TLS only the nodes can validate a token, and each try costs them a TLS handshake, which they ration. Behind a
+proxy, right and wrong tokens may come from one address. So logins follow these rules:
+1. No token is refused without a try. Wrong tokens are limited by time: each one delays the next suspect try.
+2. A try is suspect if its address has sent a wrong token recently. Other tries do not wait for it.
+3. Addresses take turns, and so do the token names within one address. A thousand requests with one revoked token take a
+   single place in the queue.
 """
 
 import asyncio
@@ -62,7 +59,7 @@ def check_local(request: web.BaseRequest) -> None:
         )
     origin = request.headers.get("Origin")
     is_foreign = origin is not None and origin.lower() != f"{request.scheme}://{host}"
-    # Images and scripts are fetched without an Origin. A link that somebody follows is harmless.
+    # Browsers fetch images and scripts without an Origin, so check Sec-Fetch-Site too. Following a link is harmless.
     is_embedded = request.headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin")
     if is_foreign or (is_embedded and request.headers.get("Sec-Fetch-Mode") != "navigate"):
         raise problem("foreign_page", "a page of another origin may not use this gateway: call it from your server")
@@ -85,7 +82,7 @@ _WARN_EVERY_S: Final = 60.0
 
 
 def check_network(text: str) -> Network:
-    """Raises ConfigError."""
+    """Parse a value of --trusted-proxy as an IP address or network. Raises ConfigError."""
     try:
         return ip_network(text)
     except ValueError as error:
@@ -94,12 +91,12 @@ def check_network(text: str) -> Network:
 
 
 def source_of(request: web.BaseRequest, trusted: Sequence[Network]) -> str:
-    """The caller's address: the last hop that is no trusted proxy. The caller may have made up those before it."""
+    """Return the caller's address, which is the last hop that is not a trusted proxy. Earlier hops may be forged."""
     source = _try_address(request.remote or "")
     hops = ",".join(request.headers.getall("X-Forwarded-For", ())).rsplit(",", _HOPS_MAX)
     while source and hops and any(source in network for network in trusted) and (hop := _try_address(hops.pop())):
         source = hop
-    # One IPv6 host commonly has a whole /64.
+    # Treat a whole IPv6 /64 as one caller, because a single host commonly owns one.
     return str(IPv6Network((int(source), 64), strict=False) if isinstance(source, IPv6Address) else source)
 
 
@@ -113,13 +110,13 @@ def _try_address(text: str) -> IPv4Address | IPv6Address | None:
 
 
 class ExposureWarning:
-    """A gateway without tokens trusts this machine, and a proxy makes the whole network look like this machine."""
+    """Logs a warning if a gateway without tokens seems to be behind a proxy, which would expose it to the network."""
 
     def __init__(self) -> None:
         self._next_s = 0.0
 
     def look_at(self, request: web.BaseRequest) -> None:
-        # nginx adds no header by default, but it speaks HTTP/1.0.
+        # By default nginx adds no forwarding header, but it gives itself away by speaking HTTP/1.0.
         headers, sign = request.headers, "HTTP/1.0" if request.version == HttpVersion10 else ""
         for name in _PROXY_HEADERS:
             if name in headers:
@@ -136,25 +133,28 @@ class ExposureWarning:
 
 _AT_ONCE: Final = 4
 _REMEMBERED_MAX: Final = 10_000
-# For so long a throttled address gets the same answer for the same token. Not longer: it may be about to be granted.
+# A throttled address gets a cached refusal of the same token for this long. It is short, since the token may be granted
+# soon.
 _RETRY_AFTER_S: Final = 1
 
 
 class Logins:
-    """try_token: raises Rejected for a wrong one. accepted: those that the nodes took, and have not refused since."""
+    """Validates new tokens with the nodes, and throttles wrong ones. `try_token` raises Rejected for a wrong token."""
 
     def __init__(self, limits: Limits, try_token: Callable[[str], Awaitable[None]]) -> None:
         self._limits, self._try_token = limits, try_token
+        # The tokens that the nodes have accepted, and have not refused since.
         self.accepted: Final[set[str]] = set()
-        # When each address's period ends, and its failures in it.
+        # For each address, when its current counting period ends, and how many logins have failed in that period.
         self._failures: OrderedDict[str, tuple[float, int]] = OrderedDict()
-        # When the last try of each wrong token began, and what the node said.
+        # For each wrong token, when its last try began, and the node's error message.
         self._refusals: OrderedDict[str, tuple[float, str]] = OrderedDict()
         self._queues: WeakValueDictionary[tuple[str, ...], asyncio.Semaphore] = WeakValueDictionary()
         self._paused_until_s = 0.0
 
     async def check(self, token: str, source: str) -> None:
-        """source: the caller's address. Raises ProblemError or ClientError."""
+        """Return once the nodes have accepted the token from the address `source`. Raises ProblemError or
+        ClientError."""
         arrived_s = time.monotonic()
         async with contextlib.AsyncExitStack() as places:
 
@@ -178,7 +178,8 @@ class Logins:
                 await self._try(token, source)
 
     def _is_accepted(self, token: str, source: str, arrived_s: float) -> bool:
-        """False if it needs a try. Raises ProblemError if another request's try has shown it to be wrong."""
+        """Return whether the token is known to be valid. Raises ProblemError if a recent try has shown it to be
+        wrong."""
         if token in self.accepted:
             return True
         tried_s, why = self._refusals.get(token, (0.0, ""))
@@ -206,7 +207,7 @@ class Logins:
         return self._failures_of(source) >= self._limits.failed_logins_max
 
     def _refusal(self, source: str, why: str) -> ProblemError:
-        """Counts it."""
+        """Count a failed login from this address, and return its error: 401, or 429 once there were too many."""
         count = self._failures_of(source)
         ends_s = self._failures.pop(source)[0] if count else time.monotonic() + self._limits.failed_logins_s
         self._failures[source] = ends_s, count + 1

@@ -1,8 +1,8 @@
-"""The native clients of a gateway. It has no rights of its own: each token gets its own clients, and the nodes judge.
+"""The pool of raftpay clients in a gateway. Each token gets its own clients, so the nodes enforce all rights.
 
-A native client stops writing after a restore that may have lost payments, because it remembers the lineage of its
-ledger. A gateway would forget that in a restart, so it never learns one: a write is for the lineage that its caller
-names, or else for the one that the operator gave, with --lineage or `raftpay admit`.
+A ledger's lineage is a number that changes with every restore that may have lost payments. An ordinary client remembers
+it, and stops writing when it changes. A gateway would forget it in a restart, so it never learns one by itself. A write
+is for the lineage that its caller names, or else for the one that the operator gave with --lineage or `raftpay admit`.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from raftpay.gateway.limits import Limits
 from raftpay.gateway.problems import ProblemError, problem
 from raftpay.gateway.routes import LINEAGE
 
-# So that made-up lineages cannot push out the clients of other tokens.
+# Limit the clients per token, so that a caller who makes up lineages cannot evict the clients of other tokens.
 _OF_ONE_TOKEN_MAX: Final = 4
 
 
@@ -33,69 +33,72 @@ def restored_problem(known: int) -> ProblemError:
 
 
 class AdmittedLineage:
-    """lineage: that writes are for, unless their callers name another."""
+    """Tracks the ledger lineage that the operator has admitted, which applies to writes that name no other."""
 
     def __init__(self, lineage: int) -> None:
         self.lineage, self._epoch_number = lineage, 0
 
     async def look(self, reader: RecordClient) -> int:
-        """Follows `raftpay admit`, and returns the lineage. Raises ClientError."""
+        """Ask the cluster whether `raftpay admit` has admitted a new lineage, and return the current one. Raises
+        ClientError."""
         status = await reader.status()
         if status.epoch.is_admitted is False and not status.is_ready and status.leader_address:
-            status = await reader.status(address=status.leader_address)  # A follower may not know it yet.
+            # A follower may not have seen the admission yet.
+            status = await reader.status(address=status.leader_address)
         epoch = status.epoch
-        # Never back to an old site that has returned.
+        # Never go back to an earlier epoch, which a replaced cluster would report when it comes back online.
         if epoch.is_open and epoch.lineage and epoch.is_admitted and epoch.number >= self._epoch_number:
             self.lineage, self._epoch_number = epoch.lineage, epoch.number
         return self.lineage
 
 
 class ClientPool:
-    """nodes_ca: None for a cluster without TLS, whose one token is ""."""
+    """A cache of clients for each token. Without TLS, `nodes_ca` is None and the only token is ""."""
 
     def __init__(self, addresses: Sequence[str], nodes_ca: Path | None, limits: Limits) -> None:
         self._addresses, self._nodes_ca, self._limits = addresses, nodes_ca, limits
-        # By token and lineage (None for reading), the least recently used first.
+        # The clients by token and lineage (None for reads), with the least recently used first.
         self._clients: OrderedDict[tuple[str, int | None], RecordClient] = OrderedDict()
-        # The requests in progress on each, and those that are to be closed after their last.
+        # `_uses` counts the requests in progress on each client. A client in `_dropped` is closed after its last
+        # request.
         self._uses: dict[RecordClient, int] = {}
         self._dropped: set[RecordClient] = set()
         self._closing: set[asyncio.Task[None]] = set()
-        # A new client must find the nodes, even if all that the gateway began with have been replaced.
+        # All clients share this, so that a new one finds the nodes even after all the original members were replaced.
         self._clusters = KnownClusters()
         self.logins: Final = Logins(limits, self._try_token)
         if nodes_ca is None:
             self.logins.accepted.add("")
 
     def try_get(self, token: str, lineage: int | None) -> RecordClient | None:
-        """The client that `reader` or `writer` has returned before, if it is still there."""
+        """Return the cached client for this token and lineage, or None if there is none."""
         client = self._clients.get((token, lineage))
         if client is not None:
             self._clients.move_to_end((token, lineage))
         return client
 
     def reader(self, token: str) -> RecordClient:
-        """token: one that `logins` has accepted."""
+        """Return the client for reads with this token, which `logins` must have accepted already."""
         return self.try_get(token, None) or self._keep(token, None, self._new(token, None))
 
     async def writer(self, token: str, lineage: int, *, reader: RecordClient) -> RecordClient:
-        """Raises ProblemError or ClientError."""
+        """Return the client for writes with this token to the given lineage. Raises ProblemError or ClientError."""
         if client := self.try_get(token, lineage):
             return client
-        # The nodes would refuse as well. This spares them a connection for each number that a caller makes up.
+        # The nodes would refuse a wrong lineage too, but checking here saves a connection for each made-up number.
         status = await reader.status()
         if standing_of(status) == "live" and status.epoch.lineage != lineage:
             raise restored_problem(lineage)
         return self.try_get(token, lineage) or self._keep(token, lineage, self._new(token, lineage))
 
     def forget(self, token: str) -> None:
-        """The nodes no longer accept it."""
+        """Drop a token and close its clients, because the nodes no longer accept it."""
         self.logins.accepted.discard(token)
         for key in [key for key in self._clients if key[0] == token]:
             self._drop(self._clients.pop(key))
 
     def hold(self, client: RecordClient) -> None:
-        """Keeps it open until `release`."""
+        """Keep the client open, even if it is evicted from the cache, until `release` is called."""
         self._uses[client] = self._uses.get(client, 0) + 1
 
     def release(self, client: RecordClient) -> None:

@@ -1,4 +1,5 @@
-"""One doctor for all who watch with the same token, so that more dashboards cost the nodes nothing."""
+"""Shares cluster health checks among all callers with the same token, so that more dashboards add no load on
+the nodes."""
 
 import asyncio
 import time
@@ -29,7 +30,7 @@ class DoctorCache:
         self._cached: dict[AsyncClient, _CachedExamination] = {}
 
     async def examine(self, client: AsyncClient) -> Examination:
-        """Raises ClientError."""
+        """Return the observed nodes and their diagnosis, reusing a running or very recent check. Raises ClientError."""
         now, cached = time.monotonic(), self._cached.get(client)
         if cached is None or (cached.task.done() and now - cached.begun_at > _FRESH_S):
             self._cached = {one: last for one, last in self._cached.items() if now - last.begun_at < _KEPT_S}
@@ -43,6 +44,6 @@ class DoctorCache:
 async def _examine(doctor: Doctor, client: AsyncClient) -> Examination:
     diagnosis = await doctor.examine()
     if any(node.refusal for node in doctor.nodes):
-        # Raises if the token was revoked. The doctor would report nodes that do not answer.
+        # This call raises if the token was revoked, which the doctor would misreport as nodes that do not answer.
         await client.status()
     return doctor.nodes, diagnosis

@@ -1,8 +1,9 @@
-"""One tail of the change stream for all readers with the same token, so that more readers cost the nodes nothing.
+"""Shares one subscription to the change stream among all readers with a token, so more readers add no load on nodes.
 
-The tail's latest pages stay in memory, encoded once. A reader whose cursor is among them is served from there. One
-that is further behind reads from the nodes until it has caught up, and shares those pages with readers at the same
-cursor. Nothing is queued for a reader, so a slow one holds no memory and delays nobody.
+A task called the tail follows the stream, and keeps its latest pages in memory, encoded once. A reader whose cursor is
+among them is served from there. A reader that is further behind reads from the nodes until it has caught up, and shares
+those pages with readers at the same cursor. Nothing is queued per reader, so a slow one holds no memory and delays
+nobody.
 """
 
 import asyncio
@@ -20,14 +21,14 @@ from raftpay.ledger import Change, ChangePage, Loss
 
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
 OLDER_PAGES_MAX: Final = 16
-# A reader hears something at least this often, and a revoked token is noticed as soon.
+# Each reader gets a page, possibly empty, at least this often. A revoked token is noticed within the same time.
 HEARTBEAT_S: Final = 2.0
 _LINGER_S: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class EncodedPage:
-    """A ChangePage, with the JSON of each event in `bodies`."""
+    """A page of the change stream, together with the JSON encoding of each event in `bodies`."""
 
     changes: Sequence[Change]
     bodies: Sequence[bytes]
@@ -42,15 +43,15 @@ class _Feed:
         self._client, self._encoder = client, encoder
         self._page = partial(client.changes_page, rewinds=rewinds)
         self._loop = asyncio.get_running_loop()
-        # What follows each cursor that the tail has passed: a page, from which event on.
+        # For each recent cursor, the cached page that follows it, and the offset of the next event in that page.
         self._after: dict[str, tuple[EncodedPage, int]] = {}
-        # The cursors and the bytes of each of those pages.
+        # The cursors and the size in bytes of each cached page, oldest first, for eviction.
         self._pages: deque[tuple[list[str], int]] = deque()
         self._kept_bytes = 0
-        # Pages behind the tail by their cursor, and those of them that have arrived.
+        # The fetches of pages that are older than the cache, by cursor. `_older_kept` lists those that have finished.
         self._older: dict[str, asyncio.Task[EncodedPage]] = {}
         self._older_kept: deque[str] = deque()
-        # What a reader gets where the tail is.
+        # The empty page that a reader gets once it has caught up with the end of the stream.
         self._end = EncodedPage((), (), "", is_end=True)
         self._step = asyncio.Event()
         self._failure: ClientError | None = None
@@ -68,7 +69,7 @@ class _Feed:
                 self._reach(page)
                 self._wake()
         except CursorLost:
-            return  # Each reader hears of it by its own cursor, which may have survived.
+            return  # Just end the feed. Each reader finds out from its own cursor, which may have survived the restore.
         except ClientError as error:
             self._failure = error
 
@@ -89,7 +90,7 @@ class _Feed:
         events = await self._encoded(page)
         cursors = [self._end.cursor, *(one.cursor for one in page.items if one.cursor != page.cursor)]
         self._after.update((cursor, (events, offset)) for offset, cursor in enumerate(cursors))
-        # Pages in which a token sees nothing take memory too.
+        # Add a fixed overhead, because a page in which the token may see no event takes memory too.
         size = sum(map(len, events.bodies)) + 1024
         self._pages.append((cursors, size))
         self._kept_bytes += size
@@ -100,12 +101,13 @@ class _Feed:
                 del self._after[cursor]
 
     async def wait_step(self, cursor: str) -> None:
-        """Until the tail has read once more, unless it has passed the cursor or ended."""
+        """Wait until the feed has polled the ledger once more, unless it already has events after `cursor` or has
+        ended."""
         if cursor not in self._after and not self.tail.done():
             await self._step.wait()
 
     async def read(self, after: str) -> EncodedPage:
-        """What follows the cursor now; nothing at the end. Raises ClientError."""
+        """Return the events that follow the cursor, or an empty page at the end of the stream. Raises ClientError."""
         self._read_at = self._loop.time()
         if not self._end.cursor:
             await self.wait_step(after)
@@ -126,7 +128,7 @@ class _Feed:
         return await self._encoded(await self._page(after))
 
     def _trim(self, after: str) -> None:
-        """Only a page before the end is the same when it is read again."""
+        """Cache a fetched older page, unless it failed or reached the end of the stream, where it could still grow."""
         task = self._older[after]
         if task.cancelled() or task.exception() or task.result().is_end:
             del self._older[after]
@@ -137,7 +139,7 @@ class _Feed:
 
 
 class Feeds:
-    """The feeds of one gateway, by client and `rewinds`. One ends a while after its last reader."""
+    """Holds a gateway's change feeds, one per client and `rewinds` value. A feed ends soon after its last reader."""
 
     def __init__(self) -> None:
         self._feeds: dict[tuple[AsyncClient, bool], _Feed] = {}
@@ -145,7 +147,8 @@ class Feeds:
         self.encoder: Final = ChangeEncoder()
 
     async def follow(self, client: AsyncClient, after: str, *, rewinds: bool = False) -> AsyncGenerator[EncodedPage]:
-        """The events after a cursor or "start"; at the end none, every few seconds. Raises ClientError."""
+        """Yield the pages after a cursor or "start", with an empty page every few seconds when idle. Raises
+        ClientError."""
         while not self.is_ended:
             feed = self._feed(client, rewinds=rewinds)
             events = await feed.read(after)

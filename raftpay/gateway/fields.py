@@ -1,4 +1,5 @@
-"""The JSON forms of single values. Amounts are strings, because JavaScript's numbers end at 2^53."""
+"""The types of single values in the HTTP API. Amounts are strings, because JavaScript's numbers lose digits
+above 2^53."""
 
 from datetime import date
 from typing import Annotated, Final, Literal
@@ -16,17 +17,18 @@ from raftpay.ledger.types import (
 )
 
 Id = Annotated[str, Meta(pattern=rf"^[!-~]{{1,{ID_LENGTH_MAX}}}\Z")]
-# Of the ledger's record of acts, its two accounts, and the successors of holds. With a space, nobody can write there.
+# Matches the ids that the ledger makes itself: for audit events, their two accounts, and the rows that continue a hold.
+# They contain a space, so no caller can create such an id.
 OWN_IDS: Final = f"(act|raftpay) [0-9a-z]{{1,20}}|[!-~]{{1,{ID_LENGTH_MAX}}} [0-9]{{1,20}}"
 ShownId = Annotated[str, Meta(pattern=rf"^([!-~]{{1,{ID_LENGTH_MAX}}}|{OWN_IDS})\Z")]
 Amount = Annotated[str, Meta(pattern=r"^(0|[1-9][0-9]{0,18})\Z", description="Minor units.", examples=["1234"])]
 SignedAmount = Annotated[str, Meta(pattern=r"^(0|-?[1-9][0-9]{0,18})\Z", description="Minor units.")]
 Currency = Annotated[str, Meta(pattern=rf"^[A-Z0-9._-]{{1,{CURRENCY_LENGTH_MAX}}}\Z", examples=["EUR"])]
-# For JSON, 7.0 is an integer too.
+# This integer type is declared as a float, because JSON Schema counts 7.0 as an integer too.
 Whole = Annotated[float, Meta(multiple_of=1, extra_json_schema={"type": "integer"})]
 Code = Annotated[Whole, Meta(ge=0, le=CODE_MAX, description="A category of your own.")]
 Reference = Annotated[str, Meta(max_length=REFERENCE_LENGTH_MAX)]
-# Generated clients send the declared default of a filter, which is empty.
+# A filter may be empty, because generated clients send its declared default, which is "".
 CurrencyFilter = Annotated[str, Meta(pattern=rf"^[A-Z0-9._-]{{0,{CURRENCY_LENGTH_MAX}}}\Z", examples=["EUR"])]
 Key = Annotated[str, Meta(min_length=1, max_length=METADATA_KEY_LENGTH_MAX)]
 Value = Annotated[str, Meta(max_length=METADATA_VALUE_LENGTH_MAX)]

@@ -1,4 +1,4 @@
-"""Takes a request through the door to its route, and turns every ending into a reply. server.py calls it."""
+"""The request handler of the gateway: it authenticates a request, calls its route, and turns any error into a reply."""
 
 import contextlib
 import logging
@@ -33,28 +33,29 @@ from raftpay.wire.fair_share import FairShare
 
 _log: Final = logging.getLogger("raftpay.gateway")
 _encode: Final = msgspec.json.Encoder().encode
-# Well within the 10 s for which Prometheus waits.
+# How long /metrics waits for the cluster. This is well within the 10 s for which Prometheus waits.
 _SCRAPE_S_MAX: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
 class GatewayOptions:
-    """addresses: of the nodes' client ports. nodes_ca: their CA; None for a cluster without TLS.
+    """The configuration of a gateway."""
 
-    lineage: the one that writes are for, unless their callers name another or `raftpay admit` has.
-    prefix: the path before /v1 at a proxy. trusted_proxies: whose X-Forwarded-For counts.
-    """
-
+    # The "host:port" addresses of the nodes' client ports.
     addresses: Sequence[str]
+    # The CA certificate that signs the nodes' certificates, or None for a cluster without TLS.
     nodes_ca: Path | None = None
+    # The ledger lineage that writes are for, unless the caller or `raftpay admit` names another.
     lineage: int = 0
     limits: Limits = field(default_factory=Limits)
+    # The path that a proxy puts before /v1, such as "/ledger".
     prefix: str = ""
+    # The proxies whose X-Forwarded-For header is believed.
     trusted_proxies: Sequence[Network] = ()
 
 
 class Gateway:
-    """One worker's handler of requests. more_routes: besides the API's; `raftpay up` adds those for testers."""
+    """Handles the HTTP requests of one worker. `raftpay up` passes `more_routes` for the dashboard's test buttons."""
 
     def __init__(
         self, options: GatewayOptions, more_routes: Sequence[Route] = (), counts: RequestCounts | None = None
@@ -67,9 +68,10 @@ class Gateway:
         more_paths = [route.path for route in more_routes]
         self._site = StaticSite(has_tokens=self.has_tokens, more_paths=more_paths, prefix=options.prefix)
         self._paths = RouteTable((*ROUTES, *more_routes))
-        # By token.
+        # These track each token's share of the requests in progress, of request bodies, and of unread replies.
         self._requests, self._body_bytes, self._unread_bytes = FairShare(), FairShare(), FairShare()
-        # Requests whose token is not accepted yet, by address. Four addresses can fill it, so it is a limit of its own.
+        # Counts the requests whose token is not validated yet, by address. It is a separate limit, because four
+        # addresses can exhaust it.
         self._unauthenticated = FairShare()
         self.connections: Final = ConnectionsByToken()
         self._admission, self._exposure = AdmittedLineage(options.lineage), ExposureWarning()
@@ -82,7 +84,7 @@ class Gateway:
             found = error if isinstance(error, ProblemError) else _fault(request)
             code = found.problem.code
             reply = try_outage_event(request, path, found.problem) or reply_of(found)
-            del found  # Its traceback would keep this frame, and the body.
+            del found  # The error's traceback would keep this frame, and so the request body, alive.
         finally:
             self._counts.add(request.method, path, code, time.monotonic() - began_s)
         if self._feeds.is_ended:
@@ -94,7 +96,7 @@ class Gateway:
         return self._requests.total + self._unauthenticated.total > 0
 
     def end_streams(self) -> None:
-        """Also ends long polls, and each connection after its next reply."""
+        """Begin a shutdown: end event streams and long polls, and close each connection after its next reply."""
         self._feeds.end()
 
     async def close(self) -> None:
@@ -121,7 +123,7 @@ class Gateway:
         is_write = route.method != "GET" and route.writes_ledger
         lineage = request_parser.lineage_of(request, self._admission.lineage) if is_write else None
         try:
-            # Before the body is read, so that strangers cannot fill the memory.
+            # Validate the token before reading the body, so that unauthenticated callers cannot fill the memory.
             if token not in self._clients.logins.accepted:
                 await self._log_in(request, token)
             if has_tokens and request.transport is not None:
@@ -193,7 +195,7 @@ class Gateway:
             clients.release(call.client)
 
     async def _metrics(self, request: web.BaseRequest, token: str) -> web.Response:
-        """This port may be public, so the counts take a token like /v1/activity."""
+        """Serve /metrics. It requires a token, like /v1/activity, because this port may be public."""
         try:
             if token not in self._clients.logins.accepted:
                 await self._log_in(request, token)
@@ -211,7 +213,7 @@ class Gateway:
         return web.Response(body=text.encode(), headers={"Content-Type": CONTENT_TYPE, **HEADERS})
 
     async def _write(self, call: ApiCall, handle: Callable[[], Awaitable[object]], token: str, lineage: int) -> object:
-        """A write that names no lineage is repeated, under the same ids, for one that has been admitted since."""
+        """Run a write. If it names no lineage and is refused after a restore, retry it for a newly admitted lineage."""
         try:
             await self._use_writer(call, token, lineage)
             return await handle()
@@ -241,12 +243,12 @@ class Gateway:
         call.client = client
 
     def _reserve(self, call: ApiCall, route: Route) -> int:
-        """Counts the body as held, and returns the most bytes that it can have."""
+        """Reserve memory for the request body against the token's share, and return the number of bytes reserved."""
         limits, request = call.limits, call.request
         length = request_parser.length_of(
             request, route, limits.bulk_bytes_max if route.is_bulk else limits.body_bytes_max
         )
-        # Small requests go on while large ones are turned away.
+        # Give bulk requests a lower limit, so that small requests still succeed when large ones are turned away.
         bytes_max = limits.held_bytes_max - (limits.bulk_bytes_max if route.is_bulk else 0)
         if not self._body_bytes.has_room(call.token, length, bytes_max):
             raise _busy()
@@ -254,7 +256,7 @@ class Gateway:
         return length
 
     async def _read(self, request: web.BaseRequest, route: Route, length: int, *, has_query: bool) -> dict[str, object]:
-        """The handler's arguments. length: the most that the body can have."""
+        """Parse the key, query and body of a request into the handler's arguments. The body may have `length` bytes."""
         given: dict[str, object] = {}
         if "key" in route.types:
             given["key"] = request_parser.key_of(request)

@@ -1,4 +1,5 @@
-"""What several routes are asked alike, and how they read back what they have created."""
+"""What the route handlers in api/ share: base types for bodies and query parameters, and functions that build
+replies."""
 
 from collections.abc import Awaitable, Callable
 from typing import Annotated, TypeVar
@@ -20,7 +21,7 @@ Record = TypeVar("Record")
 
 
 class ApiInput(Struct, frozen=True, forbid_unknown_fields=True, gc=False):
-    """A body or a query. A mistyped field is refused, never ignored."""
+    """The base of all request bodies and query parameters. An unknown field is refused, so a typo is never ignored."""
 
     def fields(self, **more: object) -> Fields:
         return structs.asdict(self) | more
@@ -51,7 +52,7 @@ class SearchParams(PageParams, frozen=True):
 
 
 def require_record(records: list[Record | None], what: str, id_: str) -> Record:
-    """The record of a lookup of one id."""
+    """Return the only record of a single-id lookup, or raise a 404 problem if it does not exist."""
     if records[0] is None:
         raise problem("not_found", f"there is no {what} {id_!r}, or your token may not see it")
     return records[0]
@@ -60,7 +61,7 @@ def require_record(records: list[Record | None], what: str, id_: str) -> Record:
 async def read_back(
     call: ApiCall, look_up: Callable[[list[str]], Awaitable[list[view_cache.Record | None]]], id_: str
 ) -> tuple[view_cache.Record, Units]:
-    """The record of an event that is in effect, with its units, if the node has sent no echo."""
+    """Look up the record and units of an event that was just accepted, for a node that did not return them itself."""
     try:
         (record,) = await look_up([id_])
         if record is None:
@@ -73,13 +74,13 @@ async def read_back(
 async def record_view(
     call: ApiCall, view: Callable[[view_cache.Record, Units], view_cache.View], record: view_cache.Record
 ) -> view_cache.View:
-    """The reply about one record, with the decimals of its unit."""
+    """Convert one ledger record to its JSON view, fetching the decimals of its currency if necessary."""
     return (await view_cache.views_of(call.client, view, [record]))[0]
 
 
 def check_outcome(call: ApiCall, outcome: Outcome[Result]) -> None:
-    """Sets the status of a reply to a creation, or raises its refusal."""
-    if outcome.result == 0:  # CREATED, of every kind
+    """Set status 201 for a new event, or the replay header for a repeated one. Raise ProblemError for a refusal."""
+    if outcome.result == 0:  # 0 is CREATED in every result enum.
         call.status = 201
     elif outcome.is_ok:
         call.headers[REPLAYED] = "true"
@@ -88,12 +89,12 @@ def check_outcome(call: ApiCall, outcome: Outcome[Result]) -> None:
 
 
 def _read_back_failed(why: object) -> ProblemError:
-    """A refusal here would be read as "it did not happen"."""
+    """Report a failed read-back as an unknown outcome, because any other error would suggest that the write failed."""
     return problem("outcome_unknown", f"it was accepted, but cannot be read back: {why}. Send the same request again")
 
 
 async def in_zone(call: ApiCall, zone: str, *texts: str) -> list[str]:
-    """Return these dates and times as the parameter `zone` means them."""
+    """Apply the parameter `zone` to dates and times that name no zone. For "ledger", this asks the cluster."""
     if zone == "utc" or not any(texts):
         return list(texts)
     minutes = (await call.client.period()).offset_minutes

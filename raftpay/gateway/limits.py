@@ -1,6 +1,6 @@
-"""The gateway's limits. Each holds for one worker. docs/guides/http.md states them.
+"""The resource limits of one gateway worker, and the fair sharing of its connections and CPU time among tokens.
 
-Shares a worker's connections and time by token, as a node does by name. Memory is shared with wire/fair_share.py.
+docs/guides/http.md states the limits. Memory is shared in the same way by wire/fair_share.py.
 """
 
 import asyncio
@@ -15,43 +15,44 @@ from raftpay.wire.fair_share import LoopTimeBudget
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """body_bytes_max: of one account, transfer or transaction. bulk_bytes_max: of a batch or an ISO 20022 message.
+    """The size, time and count limits that apply to each gateway worker."""
 
-    held_bytes_max: of the bodies of all requests in progress, and of unread replies.
-    body_s_max: for a body to arrive.
-    idle_s_max: for the head of the next request to arrive. Proxies commonly reuse a connection for 60 s.
-    deadline_s: for the cluster to answer. wait_s_max: of a long poll; the most that a caller may ask for.
-    connections_max: also of requests in progress, which may outlast their connections.
-    clients_max: native clients, each with a connection to some nodes: two for a token that reads and writes.
-    failed_logins_max: wrong tokens from one address within failed_logins_s that get 401, and not 429.
-    failed_login_pause_s: after a wrong token (authentication.py).
-    """
-
+    # The largest request body for a single account, transfer or transaction.
     body_bytes_max: int = 256 * 1024
+    # The largest request body for a batch or an ISO 20022 message.
     bulk_bytes_max: int = 8 * 1024 * 1024
+    # The most memory for the bodies of all requests in progress, and likewise for unread replies.
     held_bytes_max: int = 128 * 1024 * 1024
+    # How long a request body may take to arrive.
     body_s_max: float = 20.0
+    # How long a connection may wait for its next request. Proxies commonly reuse a connection for 60 s.
     idle_s_max: float = 75.0
+    # How long the cluster may take to answer.
     deadline_s: float = 10.0
+    # The longest wait that a long poll may ask for.
     wait_s_max: float = 60.0
+    # The most open connections, and also the most requests in progress, which may outlast their connections.
     connections_max: int = 10_000
+    # The most cached clients, each connected to some nodes. A token that reads and writes needs two.
     clients_max: int = 256
+    # An address gets 429 instead of 401 after this many wrong tokens within `failed_logins_s`.
     failed_logins_max: int = 10
     failed_logins_s: float = 60.0
+    # After a wrong token, the next login from an address with recent failures waits this long.
     failed_login_pause_s: float = 0.05
 
 
 Reply = TypeVar("Reply")
-# Of a token's waiting requests, so many are woken in each turn of the event loop.
+# At most this many of a token's waiting requests are woken in each iteration of the event loop.
 _WOKEN_MAX: Final = 64
 
 
 class ConnectionsByToken:
-    """The open connections, each counted for the token that used it last. Until then it is a stranger's, ""."""
+    """Tracks the open HTTP connections by the token that last used each. Unauthenticated ones count under ""."""
 
     def __init__(self) -> None:
         self._tokens: dict[asyncio.Transport, str] = {}
-        # The oldest first.
+        # The connections of each token, oldest first.
         self._of_token: dict[str, dict[asyncio.Transport, None]] = {}
 
     def __len__(self) -> int:
@@ -70,14 +71,14 @@ class ConnectionsByToken:
                 del self._of_token[token]
 
     def make_room(self) -> None:
-        """Closes the oldest connection of whoever has the most."""
+        """Close the oldest connection of the token that has the most connections."""
         most = max(self._of_token.values(), key=len)
         self.forget(oldest := next(iter(most)))
         oldest.abort()
 
 
 class TokenScheduler:
-    """Create it on the event loop."""
+    """Shares the event loop's CPU time fairly among tokens. It must be created on the running loop."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -85,8 +86,8 @@ class TokenScheduler:
         self._queues: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     @types.coroutine
-    def run(self, token: str, work: Coroutine[Any, None, Reply]) -> Generator[Any, None, Reply]:  # Any: futures
-        """Awaits the work, but continues it after each of its waits only when the token has time left."""
+    def run(self, token: str, work: Coroutine[Any, None, Reply]) -> Generator[Any, None, Reply]:
+        """Await the coroutine `work`, but resume it after each suspension only when its token has CPU time left."""
         turns, clock = self._turns, self._loop.time
         awaited: tuple[object, ...] = ()
         while True:

@@ -1,7 +1,7 @@
-"""A gateway's /metrics, in the text format of Prometheus. No label names an account, an id or a caller.
+"""The gateway's /metrics, in the text format of Prometheus. No label contains an account, an id or a caller.
 
-Any worker may get the scrape, so the counts are in shared memory. Each worker writes only its own part, and needs no
-lock; one that replaces it goes on from there.
+Any worker may receive the scrape, so the counters are in shared memory. Each worker writes only its own part, and needs
+no lock. A worker that replaces a dead one continues its counters.
 """
 
 import mmap
@@ -16,9 +16,9 @@ CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 _REQUESTS: Final = "raftpay_gateway_requests_total"
 _DURATION: Final = "raftpay_gateway_request_duration_seconds"
 _REACHES: Final = "raftpay_gateway_reaches_ledger"
-# Requests for changes wait on purpose, so their times are kept apart.
+# Requests for the change stream wait on purpose, so their durations are kept apart from other reads.
 _GROUPS: Final = ("read", "write", "changes")
-# "declined" stands for every result of the ledger; the nodes count those one by one.
+# "declined" covers all refusals by the ledger. The nodes' own metrics count them by result.
 _CODES: Final = ("ok", "declined", *KINDS)
 _EDGES_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 _BUCKETS: Final = (*map(str, _EDGES_S), "+Inf")
@@ -26,14 +26,15 @@ _CELLS: Final = {key: at for at, key in enumerate(product(_GROUPS, (*_CODES, *_B
 
 
 class RequestCounts:
-    """Create it before the workers are forked. worker: the number of this process, from 0."""
+    """Request counters and latency histograms in shared memory. Create them before the workers are forked."""
 
     def __init__(self, workers: int = 1) -> None:
         self._cells = memoryview(mmap.mmap(-1, 8 * len(_CELLS) * workers)).cast("d")
+        # The number of this worker process, from 0, which selects its part of the shared memory.
         self.worker = 0
 
     def add(self, method: str, path: str, code: str, seconds: float) -> None:
-        """A request has been answered. code: of its problem, or "ok"."""
+        """Count an answered API request and its duration. `code` is the code of its error, or "ok"."""
         if not path.startswith("/v1/"):
             return
         group = "write" if method not in ("GET", "HEAD") else "changes" if path.startswith("/v1/changes") else "read"

@@ -1,4 +1,4 @@
-"""The OpenAPI 3.1 document, made from the routes and their types."""
+"""Generates the gateway's OpenAPI 3.1 document from the routes and the types in their signatures."""
 
 import inspect
 from collections.abc import Sequence
@@ -12,7 +12,7 @@ from raftpay.gateway.fields import Id, ShownId
 from raftpay.gateway.problems import KINDS, PROBLEM_JSON, Problem
 from raftpay.gateway.routes import IDEMPOTENCY_KEY, JSON, LINEAGE, REPLAYED, Route
 
-Json = dict[str, Any]  # Any: whatever JSON can represent
+Json = dict[str, Any]
 
 _ABOUT: Final = """\
 A payments ledger.
@@ -55,7 +55,7 @@ def document(routes: Sequence[Route], *, has_tokens: bool, prefix: str = "") -> 
     whole = {
         "openapi": "3.1.0",
         "info": {"title": "raftpay", "version": raftpay.__version__, "description": _ABOUT},
-        # Relative to this document, so it also holds behind a proxy that removes a prefix.
+        # The server URL is relative to this document, so it also works behind a proxy that removes a path prefix.
         "servers": [{"url": prefix or "."}],
         "paths": paths,
         "security": [{"token": []}] if has_tokens else [],

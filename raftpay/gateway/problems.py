@@ -1,8 +1,8 @@
-"""Errors as RFC 9457 problems, which say whether it happened and how to retry.
+"""HTTP errors as RFC 9457 problem documents, which tell the caller whether the payment happened and how to retry.
 
-1. `happened` is about the payment, not about one request. A gateway cannot know what was sent through another one, so
-   only the ledger's answer for the id, or a request that no gateway would take, gives `no`.
-2. Only a refusal that has spent the id says `new_id`. Any other advice to change the id could pay twice.
+1. `happened` is about the payment, not about one request. A gateway cannot know what was sent through another gateway,
+   so it says `no` only if the ledger has refused the id, or if no gateway would accept the request.
+2. `retry` says `new_id` only if the refusal has used up the id. Any other advice to change the id could pay twice.
 """
 
 from collections.abc import Mapping
@@ -35,7 +35,7 @@ Retry = Annotated[
 
 
 class Problem(Struct, kw_only=True, omit_defaults=True):
-    """An error, as in RFC 9457."""
+    """An error reply in the format of RFC 9457, which also says whether the request took effect and how to retry."""
 
     title: str
     status: int
@@ -52,7 +52,7 @@ class Problem(Struct, kw_only=True, omit_defaults=True):
     )
 
 
-# The gateway's own errors: status, happened, retry.
+# For each of the gateway's own error codes: the HTTP status, and the values of `happened` and `retry`.
 KINDS: Final[dict[str, tuple[int, Happened, Retry]]] = {
     "malformed": (400, "no", "never"),
     "token": (401, "not_this_time", "never"),
@@ -76,7 +76,7 @@ KINDS: Final[dict[str, tuple[int, Happened, Retry]]] = {
 
 
 class ProblemError(RaftpayError):
-    """Ends a request with a problem."""
+    """The exception that a handler raises to answer its request with a problem document."""
 
     def __init__(self, problem: Problem, headers: Mapping[str, str] | None = None) -> None:
         super().__init__(problem.detail)
@@ -84,7 +84,7 @@ class ProblemError(RaftpayError):
 
 
 def problem(code: str, detail: str, *, field: str = "", headers: Mapping[str, str] | None = None) -> ProblemError:
-    """One of the gateway's own errors."""
+    """Build the error for one of the gateway's own codes, which are listed in KINDS."""
     status, happened, retry = KINDS[code]
     title = HTTPStatus(status).phrase
     return ProblemError(
@@ -94,12 +94,12 @@ def problem(code: str, detail: str, *, field: str = "", headers: Mapping[str, st
 
 
 def refusal(result: Result, *, reason: Result | None = None, field: str = "", spends_id: bool = True) -> Problem:
-    """The ledger's refusal. reason: why the id failed the first time."""
+    """Build the problem for a refusal by the ledger. `reason` is why the same id was refused the first time."""
     is_state = result.result_class is ResultClass.STATE
     status = HTTPStatus.CONFLICT if is_state else HTTPStatus.UNPROCESSABLE_ENTITY
-    # Something did take effect under this id, and may be the very payment that its sender means.
+    # The id was already used by an event that took effect, which may be the very payment that the caller means.
     is_taken = result.iso_reason == _DUPLICATION and not is_state
-    # The ledger has not judged this id. If the chain was sent before in another form, it may be in effect.
+    # The ledger has not examined this id. If the chain was sent before in another form, it may be in effect.
     is_unjudged = result.wire_name == "linked_event_failed"
     return Problem(
         title=status.phrase,
@@ -115,16 +115,16 @@ def refusal(result: Result, *, reason: Result | None = None, field: str = "", sp
 
 
 def _iso_reason(result: Result) -> str:
-    # Its code, "duplication", would read as paid.
+    # Give no ISO reason for `id_already_failed`, because its code, "duplication", would suggest that it was paid.
     return "" if result.wire_name == "id_already_failed" else result.iso_status_reason or ""
 
 
 def problem_of(error: ClientError) -> ProblemError:
-    """What a client's error means over HTTP."""
+    """Convert an error of the raftpay client to the matching HTTP problem."""
     if isinstance(error, OutcomeUnknown):
         if not isinstance(error.__cause__, Rejected):
             return problem("outcome_unknown", str(error))
-        # Sending it again would meet the same refusal for ever.
+        # Report the underlying rejection, because advice to send the request again would meet it for ever.
         refused = problem_of(error.__cause__)
         refused.problem.happened = "unknown"
         refused.problem.detail += ". An earlier attempt got no answer, and may have happened"

@@ -1,7 +1,4 @@
-"""The replies to requests, with their headers.
-
-Replies that are files of any length.
-"""
+"""Builds the gateway's HTTP replies: short replies, error replies, and streamed file downloads."""
 
 import contextlib
 import time
@@ -19,12 +16,12 @@ from raftpay.errors import ClientError, ConfigError, QueryError
 from raftpay.gateway.problems import PROBLEM_JSON, ProblemError, problem
 from raftpay.gateway.routes import HEADERS, ApiCall
 
-# What a socket commonly takes at once. A longer reply counts as held until its reader has it.
+# A socket commonly accepts this much at once. A longer reply counts against its token's memory until it is read.
 SHORT_BYTES: Final = 16 * 1024
 
 
 def reply_with(request: web.BaseRequest, body: bytes, status: int, headers: dict[str, str]) -> web.StreamResponse:
-    """body: short. headers: besides those of every reply. They contain no text of a caller."""
+    """Return a reply with a short body. `headers` are not escaped, so they must not contain any text from a caller."""
     if request.keep_alive and request.version == HttpVersion11 and request.method != "HEAD":
         return _ShortReply(b"%b%d\r\n\r\n%b" % (_head(int(time.time()), status, *headers.items()), len(body), body))
     return web.Response(body=body, status=status, headers={**HEADERS, **headers})
@@ -44,7 +41,7 @@ def reply_of(error: ProblemError) -> web.Response:
 
 
 def reply_to_other(method: str, methods: Iterable[str]) -> web.Response:
-    """To a method that is not among a path's own. Raises ProblemError unless it is OPTIONS, which probes use."""
+    """Answer a method that a path has no route for. OPTIONS, which health probes use, succeeds; others raise a 405."""
     allowed = ", ".join([*methods, "OPTIONS"])
     if method != "OPTIONS":
         raise problem("method", f"found {method}, expected {allowed}", headers={"Allow": allowed})
@@ -53,13 +50,13 @@ def reply_to_other(method: str, methods: Iterable[str]) -> web.Response:
 
 @lru_cache(maxsize=64)
 def _head(time_s: int, status: int, *headers: tuple[str, str]) -> bytes:
-    """Up to the value of Content-Length."""
+    """Return the encoded status line and headers of a reply, up to where the value of Content-Length follows."""
     fields = (*HEADERS.items(), *headers, ("Date", formatdate(time_s, usegmt=True)), ("Content-Length", ""))
     return "\r\n".join([f"HTTP/1.1 {status} {HTTPStatus(status).phrase}", *map(": ".join, fields)]).encode()
 
 
 class _ShortReply(web.StreamResponse):
-    """Ready-made, on a connection that stays open. web.Response would take a quarter of the time of a payment."""
+    """A pre-encoded reply for a keep-alive connection. web.Response would take a quarter of a payment's time."""
 
     keep_alive = True
 
@@ -80,19 +77,23 @@ class _ShortReply(web.StreamResponse):
             await request.writer.drain()
 
     async def write_eof(self, data: bytes = b"") -> None:
-        """All has been written."""
+        """Do nothing, because `prepare` has already written the whole reply."""
 
 
 CSV: Final = "text/csv; charset=utf-8"
 
 
 def mark_finality(call: ApiCall, finality: Finality) -> None:
-    """Say in a header whether the file has final figures, because its format has no place for that."""
+    """Say in a header whether a downloaded report is final, because the file format has no place for that."""
     call.headers["Raftpay-Final"] = "true" if finality.is_final else "false"
 
 
 async def download(call: ApiCall, media_type: str, pieces: AsyncGenerator[bytes]) -> web.StreamResponse:
-    """An error before the first piece is a problem. A later one cuts the connection, so that no file looks whole."""
+    """Stream a file to the caller.
+
+    An error before the first piece becomes an error reply. A later error aborts the connection, so that a partial file
+    never looks complete.
+    """
     async with contextlib.aclosing(pieces):
         try:
             first = await anext(pieces)

@@ -1,4 +1,4 @@
-"""Reads the parts of a request, strictly: what two programs could understand differently is refused."""
+"""Parses the id, headers, query and body of a request strictly, refusing what two programs could read differently."""
 
 import asyncio
 import json
@@ -19,7 +19,7 @@ _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])+)"')
 _PLACE: Final = re.compile(r"(?P<what>.*?)(?: - at (?:`key` in )?`\$\.?(?P<place>.*)`)?", re.DOTALL)
 _NAMED: Final = re.compile(r"(?:missing required|unknown) field `(.*)`", re.DOTALL)
 _KEY_END: Final = re.compile(rb'"\s*:')
-# In a query + stands for a space, so the offset of 2026-01-31+01:00 would be read as a time of day.
+# Finds an unescaped + before a UTC offset. In a query + means a space, so 2026-01-31+01:00 would be read as 1 a.m.
 _BARE_OFFSET: Final = re.compile(r"[?&](from|to|at)=[^&]*\+(?:0[0-9]|1[0-4])(?::?[0-9]{2})?(?:&|$)")
 _AMOUNTS: Final = ("amount", "overdraft_limit", "balance_min", "balance_max")
 _SHOWN_LENGTH_MAX: Final = 200
@@ -36,7 +36,7 @@ def check_id(text: str, field: str) -> str:
 
 
 def check_path_id(text: str, method: str) -> str:
-    """Every id that a list gives can be read."""
+    """Validate the id in a URL path. The ledger's internal ids, which listings can return, are allowed only for GET."""
     if " " not in text or not re.fullmatch(OWN_IDS, text):
         return check_id(text, "id")
     if method != "GET":
@@ -47,7 +47,7 @@ def check_path_id(text: str, method: str) -> str:
 
 
 def key_of(request: web.BaseRequest) -> str:
-    """The id of what a POST creates. It may be quoted, as in the IETF's draft."""
+    """Return the Idempotency-Key header, the id of what a POST creates. It may be quoted, as in the IETF draft."""
     given = request.headers.getall(IDEMPOTENCY_KEY, [])
     if len(given) != 1:
         raise problem(
@@ -70,7 +70,8 @@ def lineage_of(request: web.BaseRequest, default: int) -> int:
 
 
 def query_of(request: web.BaseRequest, kind: type[Query]) -> Query:
-    """An unknown parameter is refused: a mistyped filter would otherwise match everything."""
+    """Parse the query string into `kind`. Unknown parameters are refused, or a mistyped filter would match
+    everything."""
     if bare := _BARE_OFFSET.search(request.raw_path):
         detail = f"{bare[1]}: found a bare +. In a URL, write + as %2B before an offset, and T before a time of day"
         raise problem("field", detail, field=bare[1])
@@ -106,11 +107,12 @@ def _typed(text: str, kind: type) -> object:
 
 
 def length_of(request: web.BaseRequest, route: Route, bytes_max: int) -> int:
-    """The most that the body can take. Refuses what the headers show to be unacceptable, before it is read."""
+    """Check the content headers before the body is read, and return the largest size that the body can have."""
     given = request.headers.get("Content-Type", "")
     media_type, _, parameters = given.lower().partition(";")
     if media_type.strip() != route.takes:
-        # Also a guard: a foreign page can send forms and plain text without asking, but not these types.
+        # This also guards against CSRF: without a preflight, a foreign page can send forms and plain text, but not
+        # these types.
         detail = (
             f"found Content-Type {given[:80]!r}, expected {route.takes}. With curl: -H 'Content-Type: {route.takes}'"
         )
@@ -154,7 +156,7 @@ def _too_large(bytes_max: int) -> ProblemError:
     return problem("limit", f"the body has more than {bytes_max:,} bytes, the limit of this route: send less at once")
 
 
-def _check_unique_keys(pairs: list[tuple[str, Any]]) -> None:  # Any: not looked at
+def _check_unique_keys(pairs: list[tuple[str, Any]]) -> None:
     if len(dict(pairs)) < len(pairs):
         seen: set[str] = set()
         twice = next(name for name, _ in pairs if name in seen or seen.add(name))[:80]  # type: ignore[func-returns-value]
@@ -165,11 +167,12 @@ _check_keys: Final = json.JSONDecoder(object_pairs_hook=_check_unique_keys).deco
 _decode_keys: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-def decode_body(data: bytes, decoder: msgspec.json.Decoder[Any]) -> Any:  # Any: the route's type
-    """The types admit no unknown fields, so they also limit the depth."""
+def decode_body(data: bytes, decoder: msgspec.json.Decoder[Any]) -> Any:
+    """Decode a JSON body, refusing duplicate keys. The types allow no unknown fields, so they also limit the
+    nesting."""
     try:
         body = decoder.decode(data)
-        # No key stands twice if there are as many different ones as places where one may end.
+        # Skip the slow duplicate check for a small body that has as many distinct top-level keys as key delimiters.
         if len(data) > _SMALL_BYTES or len(_KEY_END.findall(data)) != len(_decode_keys(data)):
             _check_keys(data.decode())
     except msgspec.ValidationError as error:

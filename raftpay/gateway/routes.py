@@ -1,11 +1,12 @@
-"""What a route is. A handler's signature is its one declaration: decoding and the OpenAPI document follow from it.
+"""Declares routes, finds the route for a path, and defines ApiCall, the context that a handler receives.
+
+A handler's signature is its only declaration. Request decoding and the OpenAPI document both follow from it:
 
     @route("PUT", "/v1/accounts/{id}")
-    async def put_account(call: Call, body: NewAccount) -> AccountView:
+    async def put_account(call: ApiCall, body: NewAccount) -> AccountView:
 
-`query` and `body` are structs, `key` asks for an Idempotency-Key, and the docstring describes the operation.
-
-Finds a request's route by its path, in the forms in which callers and proxies send it.
+`query` and `body` are structs, a parameter `key` requires an Idempotency-Key header, and the docstring describes the
+operation.
 """
 
 import asyncio
@@ -31,7 +32,7 @@ XML: Final = "application/xml"
 LINEAGE: Final = "Raftpay-Lineage"
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 REPLAYED: Final = "Idempotent-Replayed"
-# Of every reply.
+# Every reply carries these headers.
 HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 _WRITE_S_MAX: Final = 60.0
 
@@ -39,40 +40,39 @@ Handler = Callable[..., Awaitable[object]]
 
 
 class HeadAnswered(Exception):
-    """Ends the handler of a HEAD request, once its reply has begun."""
+    """Raised to stop the handler of a HEAD request once the reply's headers have been sent."""
 
 
 class ApiCall(msgspec.Struct):
-    """One request that has passed the door.
-
-    id: from the path. client: for a GET one that reads, otherwise one whose writes the nodes refuse after a loss.
-    unread: the bytes of replies that their readers have not taken yet, by token.
-    status, headers: of the reply, if the handler returns a struct or bytes.
-    """
+    """One authenticated request, with everything that its handler needs to answer it."""
 
     request: web.BaseRequest
+    # The value of `{id}` in the path, or "" if the route has none.
     id: str
+    # The client for this token. For a write it is tied to a lineage, so nodes refuse it after a loss of data.
     client: RecordClient
     feeds: Feeds
     doctor_cache: DoctorCache
     limits: Limits
+    # For each token, the bytes of replies that were written but not yet read.
     unread: FairShare
     token: str
-    # The lineage that this gateway last knew to be admitted.
+    # The ledger lineage that the operator has admitted for writes, as far as this gateway knows.
     admitted_lineage: int
+    # The status and extra headers of the reply, which the handler may change.
     status: int = 200
     headers: dict[str, str] = {}
     _stream: web.StreamResponse | None = None
 
     @property
     def stream(self) -> web.StreamResponse:
-        """The reply that was begun."""
+        """The streamed reply that `begin` has started."""
         assert self._stream is not None
         return self._stream
 
     async def begin(self, media_type: str, length: int | None = None) -> None:
-        """Starts a reply that is long, or is sent in pieces. Raises HeadAnswered or ConnectionError."""
-        # Otherwise nginx holds the pieces back.
+        """Send the headers of a long or streamed reply. Raises HeadAnswered for a HEAD request, or ConnectionError."""
+        # Without X-Accel-Buffering, nginx would buffer a streamed reply.
         framing = {"X-Accel-Buffering": "no"} if length is None else {"Content-Length": str(length)}
         headers = {"Content-Type": media_type, **framing, **HEADERS, **self.headers}
         self._stream = web.StreamResponse(status=self.status, headers=headers)
@@ -82,11 +82,11 @@ class ApiCall(msgspec.Struct):
 
     @property
     def has_room(self) -> bool:
-        """False if this token has left its share of replies unread."""
+        """Whether this token's unread replies are still within its share of the memory."""
         return self.unread.has_room(self.token, 0, self.limits.held_bytes_max)
 
     async def write(self, piece: bytes) -> None:
-        """Raises ConnectionError if the reader has gone, or has stopped reading."""
+        """Write a piece of a streamed reply. Raises ConnectionError if the caller has gone or has stopped reading."""
         patience_s = _WRITE_S_MAX if self.has_room else 0
         self.unread.add(self.token, len(piece))
         try:
@@ -99,38 +99,39 @@ class ApiCall(msgspec.Struct):
             self.unread.add(self.token, -len(piece))
 
     def abort(self) -> None:
-        """Ends a reply so that its reader cannot take it for complete."""
+        """Abort the connection, so that the caller cannot mistake a partial reply for a complete one."""
         if self.request.transport is not None:
             self.request.transport.abort()
 
 
 @dataclass(frozen=True)
 class Route:
-    """takes, gives: media types. is_bulk: its body may be large. is_described: it is in the OpenAPI document.
-
-    other_replies: what further statuses with the reply of 200 mean.
-    writes_ledger: False for a POST that needs no lineage, and so no node that answers.
-    roles: a write needs one of them. The nodes decide; this only spares the gateway the body.
-    """
+    """One route of the API: its method, path and handler, and how its requests and replies are encoded."""
 
     method: str
     path: str
     handler: Handler
+    # The media types of the request body and of the reply.
     takes: str = JSON
     gives: str = JSON
+    # Whether the larger size limit for bulk requests applies to the body.
     is_bulk: bool = False
     creates: bool = False
+    # Whether the route appears in the OpenAPI document.
     is_described: bool = True
+    # False for a POST that does not write to the ledger, and so works even if no node answers.
     writes_ledger: bool = True
+    # A write needs one of these roles. The nodes enforce that; checking early only saves reading the body.
     roles: tuple[str, ...] = ("payer",)
+    # Further statuses that have the same body as 200, each with its description.
     other_replies: dict[int, str] = field(default_factory=dict)
-    # Any: type expressions.
+    # The type annotations of the handler, by parameter name.
     types: dict[str, Any] = field(default_factory=dict)
     decoder: msgspec.json.Decoder[Any] | None = None
 
 
-def route(method: str, path: str, **options: Any) -> Callable[[Handler], Route]:  # Any: the fields of Route
-    """A path has at most one `{id}`, as its third segment."""
+def route(method: str, path: str, **options: Any) -> Callable[[Handler], Route]:
+    """Return a decorator that makes a handler a Route. A path may have one `{id}`, which must be its third segment."""
 
     def declare(handler: Handler) -> Route:
         types = get_type_hints(handler, include_extras=True)
@@ -141,15 +142,15 @@ def route(method: str, path: str, **options: Any) -> Callable[[Handler], Route]:
 
 
 _PREFIX: Final = re.compile(r"(/[A-Za-z0-9_~-][A-Za-z0-9._~-]*)*")
-# RFC 9112 3.2.2.
+# Matches the scheme and host of a request target in absolute form (RFC 9112, section 3.2.2).
 _ABSOLUTE_FORM: Final = re.compile(r"\Ahttps?://[^/]*/?", re.IGNORECASE)
-# Some proxies decode %2F. Only the ids that the ledger gives to legs are recognised then, and never to create
-# something: otherwise a mistyped route would become a new id, and pay again.
+# Some proxies decode %2F in an id. This pattern recognizes only the ids of transaction legs (ID/0, ID/1, …), and is
+# never used for a PUT, where a mistyped route would become a new id and pay again.
 _LEG: Final = re.compile(r"\A(/v1/(?:transfers|holds)/[^/]+)/(?=[0-9]+(?:/|\Z))")
 
 
 def check_prefix(text: str) -> str:
-    """Returns it without a final slash. Raises ConfigError."""
+    """Validate the value of --path-prefix, and return it without a trailing slash. Raises ConfigError."""
     prefix = text.removesuffix("/")
     if not _PREFIX.fullmatch(prefix) or prefix == "/v1":
         raise ConfigError(f"--path-prefix: found {text!r}, expected the path that comes before /v1, such as /ledger")
@@ -157,7 +158,7 @@ def check_prefix(text: str) -> str:
 
 
 def path_of(target: str, prefix: str) -> str:
-    """Without the prefix, which a proxy may have removed already; "" for the prefix alone."""
+    """Return the path of a request target without the prefix, if a proxy has left that on. The bare prefix gives ""."""
     path = target.partition("?")[0]
     if not path.startswith("/"):
         path = _ABSOLUTE_FORM.sub("/", path)
@@ -172,7 +173,7 @@ class RouteTable:
                 self._routes.setdefault(route.path, {})[method] = route
 
     def find(self, method: str, path: str) -> tuple[dict[str, Route], str]:
-        """The path's routes by method, and its id. path: as it was sent, because an id may contain an encoded slash."""
+        """Return a path's routes by method, and its id. `path` must be undecoded, since an id may contain %2F."""
         methods, id_ = self._try_find(path)
         if methods is None and method != "PUT":
             methods, id_ = self._try_find(_LEG.sub(r"\1%2F", path))

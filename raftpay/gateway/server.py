@@ -1,4 +1,4 @@
-"""The sockets and processes of a gateway: aiohttp's server on one listening socket, which all workers share."""
+"""The sockets and processes of a gateway. Each worker runs an aiohttp server on one shared listening socket."""
 
 import asyncio
 import contextlib
@@ -31,20 +31,20 @@ from raftpay.wire.loop_thread import new_loop
 from raftpay.wire.tls import NODES_CA, client_tls
 
 _log: Final = logging.getLogger("raftpay.gateway")
-# aiohttp logs each malformed request with a traceback, which would let strangers fill the log.
+# Silence aiohttp, which logs a traceback for each malformed request, so that anybody could fill the log.
 _quiet: Final = logging.Logger("aiohttp.server", logging.CRITICAL)
 _HANDSHAKE_S_MAX: Final = 5.0
 _BACKLOG: Final = 2048
-# For the rest of a refused body, so that its sender gets to read the refusal.
+# How long to keep reading the body of a refused request, so that its sender gets to read the refusal.
 _LINGER_S: Final = 2.0
-# At a stop, for requests that are on their way on open connections.
+# At shutdown, how long to wait for requests that are already on their way on open connections.
 _LAST_CALL_S: Final = 0.2
 _RESTART_PAUSE_S: Final = 1.0
 _STOPS: Final = (signal.SIGINT, signal.SIGTERM)
 
 
 def nodes_ca_of(certificate: Path | None) -> Path | None:
-    """The CA beside any certificate of the cluster, which is all that a gateway uses. Raises ConfigError."""
+    """Return the nodes' CA file beside the given certificate, the only one that a gateway needs. Raises ConfigError."""
     if certificate is None:
         return None
     nodes_ca = certificate.with_name(NODES_CA)
@@ -53,7 +53,7 @@ def nodes_ca_of(certificate: Path | None) -> Path | None:
 
 
 def tls_context(certificate: Path, key: Path) -> ssl.SSLContext:
-    """Raises ConfigError."""
+    """Return a TLS context for serving HTTPS with this certificate and key. Raises ConfigError."""
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     try:
         context.load_cert_chain(certificate, key, password="")
@@ -66,14 +66,16 @@ def tls_context(certificate: Path, key: Path) -> ssl.SSLContext:
 
 
 def reload_tls(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
-    """New connections get these. Raises ConfigError, and then changes nothing, unlike `load_cert_chain`."""
+    """Use a new certificate and key for new connections. On ConfigError the old ones stay, unlike with
+    load_cert_chain."""
     renewed = tls_context(certificate, key)
-    # OpenSSL calls it in every handshake, also without a server name.
+    # OpenSSL calls the SNI callback in every handshake, even if the client sends no server name.
     context.sni_callback = lambda connection, _name, _context: setattr(connection, "context", renewed)
 
 
 def listen(host: str, port: int, options: GatewayOptions, *, has_https: bool) -> socket.socket:
-    """Raises ConfigError, also if other machines could pay without a token, or read one on its way."""
+    """Open the listening socket. Raises ConfigError if that fails, or if it is not loopback and lacks tokens or
+    HTTPS."""
     if not is_loopback(host) and options.nodes_ca is None:
         raise ConfigError(
             f"this cluster has no TLS and so no tokens: on {host}, everybody who reaches the gateway could pay. Listen "
@@ -115,7 +117,7 @@ class _Connection(web.RequestHandler):
         super().connection_made(transport)
         if len(self._all) >= self._connections_max:
             self._all.make_room()
-        # A cast, because uvloop's transports do not inherit from asyncio's.
+        # The cast is needed because uvloop's transports do not inherit from asyncio's.
         self._counted = cast(asyncio.Transport, transport)
         self._all.assign(self._counted)
 
@@ -126,11 +128,11 @@ class _Connection(web.RequestHandler):
     def handle_error(
         self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
     ) -> web.StreamResponse:
-        """What aiohttp's parser refuses is a problem like any other."""
+        """Answer a request that aiohttp cannot parse with a problem document, like any other error."""
         if status != 400:
             return super().handle_error(request, status, exc, message)
         error = problem("malformed", "expected valid HTTP/1.1, with at most 8,190 bytes in the URL and in each header")
-        # A proxy may have added the header, and not to an earlier attempt.
+        # An earlier attempt may have succeeded, since a proxy may have added the bad header to this one only.
         error.problem.happened = "not_this_time"
         reply = reply_of(error)
         reply.force_close()
@@ -141,14 +143,15 @@ class _Connection(web.RequestHandler):
 async def serving(
     gateway: Gateway, listener: socket.socket, tls: ssl.SSLContext | None = None, *, grace_s: float
 ) -> AsyncIterator[None]:
-    """Serves within the context. At its end, the listener is closed, and requests in progress get grace_s."""
+    """Serve requests within the block. On exit, close the listener, and give requests in progress `grace_s` to end."""
     limits = gateway.options.limits
-    # The rest is for the connections to the nodes.
+    # Use at most half of the file descriptors. The rest are for the connections to the nodes.
     connections_max = min(limits.connections_max, raise_file_limit() // 2)
     http, loop = web.Server(gateway), asyncio.get_running_loop()
 
     def connect() -> asyncio.BaseProtocol:
-        """Without tokens there is only one caller, so nobody to make room for."""
+        """Accept a connection. At the limit, refuse it if there are no tokens, since evicting another gains no
+        fairness."""
         has_room = gateway.has_tokens or len(gateway.connections) < connections_max
         return _Connection(http, gateway, connections_max) if has_room else _Refusal()
 
@@ -164,7 +167,7 @@ async def serving(
     finally:
         server.close()
         gateway.end_streams()
-        # Before aiohttp's own shutdown, which reads no more input, not even the rest of a body.
+        # Drain requests before aiohttp's own shutdown, which stops reading input, even the rest of a body.
         began_s = loop.time()
         while http.connections and loop.time() - began_s < (grace_s if gateway.is_busy else _LAST_CALL_S):  # noqa: ASYNC110 - aiohttp has no event
             await asyncio.sleep(0.01)
@@ -181,17 +184,17 @@ def serve(
     workers: int,
     reload: Callable[[], None] | None = None,
 ) -> None:
-    """Serves until SIGINT or SIGTERM. A worker that dies is replaced; none outlives this process.
+    """Run the workers until SIGINT or SIGTERM. A worker that dies is replaced, and none outlives this process.
 
-    reload: called on SIGHUP in every process. May raise ConfigError.
+    Every process calls `reload` on SIGHUP. It may raise ConfigError.
     """
     counts, limits = RequestCounts(workers), options.limits
-    # More workers must not bring the nodes more wrong tokens.
+    # Scale the pause after a failed login, so that more workers do not send the nodes more wrong tokens.
     options = replace(options, limits=replace(limits, failed_login_pause_s=limits.failed_login_pause_s * workers))
     if workers == 1:
         _work(Gateway(options, counts=counts), listener, tls, None, reload)
         return
-    # Workers stop when it is closed, which also happens if this process is killed.
+    # The workers stop when this pipe is closed, which also happens if this process is killed.
     lifeline, held = os.pipe()
 
     def work(number: int) -> None:
@@ -201,7 +204,7 @@ def serve(
         _work(Gateway(options, counts=counts), listener, tls, lifeline, reload)
 
     def hang_up(*_: object) -> None:
-        # For the workers that start later. Those that run log what is wrong.
+        # Reload here too, for workers that are forked later. The running workers log any error themselves.
         with contextlib.suppress(ConfigError):
             if reload is not None:
                 reload()
@@ -269,7 +272,7 @@ def _work(
 
     handler = BackgroundHandler(2)
     log_through(handler)
-    # By default the collector would go through the requests in progress after every few of them.
+    # Collect garbage rarely. By default the collector would scan all requests in progress after every few requests.
     gc.freeze()
     gc.set_threshold(20_000, 20, 20)
     with asyncio.Runner(loop_factory=new_loop) as runner:

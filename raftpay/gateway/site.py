@@ -1,4 +1,4 @@
-"""What needs no token: the files in pages/, the OpenAPI document, and the probe. None of it has data of the ledger."""
+"""Serves what needs no token and has no ledger data: the dashboard's files, the OpenAPI document, and /healthz."""
 
 from importlib import resources
 from pathlib import PurePath
@@ -20,7 +20,8 @@ _TYPES: Final = {
     ".svg": "image/svg+xml",
 }
 _PAGES: Final = {"index.html": "/", "docs.html": "/docs"}
-# No inline script and no foreign host, in case users' text ever became markup; no frame, so that no click is stolen.
+# This Content-Security-Policy forbids inline scripts and foreign hosts, in case user text ever becomes markup, and
+# forbids framing, which prevents clickjacking.
 _POLICY: Final = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 
 
@@ -33,13 +34,13 @@ class StaticSite:
             if (suffix := PurePath(file.name).suffix) in _TYPES
         }
         self._files["/openapi.json"] = JSON, msgspec.json.encode(document(ROUTES, has_tokens=has_tokens, prefix=prefix))
-        # For the dashboard, which would otherwise learn both from failed requests.
+        # The dashboard reads these settings here, instead of discovering them through failed requests.
         self._files["/gateway.json"] = JSON, msgspec.json.encode({"has_tokens": has_tokens, "more_paths": more_paths})
         self._files["/healthz"] = "text/plain", b"ok\n"
 
     def reply(self, method: str, path: str) -> web.Response:
         if not path:
-            # The pages link to each other by relative paths.
+            # Redirect to the prefix with a trailing slash, because the pages link to each other by relative paths.
             return web.Response(status=308, headers={"Location": f"{self._prefix}/", **HEADERS})
         if path not in self._files and (method, path) not in (("OPTIONS", "*"), ("OPTIONS", "/metrics")):
             raise problem("not_found", f"there is no page {path[:200]!r}. The API is under /v1: see /docs")

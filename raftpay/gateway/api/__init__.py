@@ -1,4 +1,4 @@
-"""The routes under /v1, a module for each resource."""
+"""The routes of the HTTP API under /v1. Each resource has a module, whose name is also its OpenAPI tag."""
 
 from typing import Final
 

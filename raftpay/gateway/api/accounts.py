@@ -1,4 +1,4 @@
-"""Accounts."""
+"""The HTTP routes that open, change, list and read accounts."""
 
 from typing import Annotated, Literal
 
@@ -51,7 +51,7 @@ class NewAccount(ApiInput, frozen=True):
 
 
 class AccountChange(ApiInput, frozen=True):
-    """Exactly one of the first three, because each is a change of its own."""
+    """A change to an account. Give exactly one of `frozen`, `overdraft_limit` and `metadata`."""
 
     frozen: bool | UnsetType = UNSET
     overdraft_limit: Amount | UnsetType = UNSET
@@ -96,7 +96,7 @@ async def get_account(call: ApiCall) -> AccountView:
 async def change_account(call: ApiCall, body: AccountChange) -> AccountView:
     """Freeze an account, or change its limit or metadata.
 
-    Metadata needs the role `payer`, the others `controller`.
+    Changing metadata needs the role `payer`. Freezing and changing the limit need the role `controller`.
     """
     if [body.frozen, body.overdraft_limit, body.metadata].count(UNSET) != 2:
         raise problem("field", "expected exactly one of frozen, overdraft_limit and metadata: send one at a time")
@@ -127,7 +127,7 @@ async def change_account(call: ApiCall, body: AccountChange) -> AccountView:
 async def list_accounts(call: ApiCall, query: AccountSearch) -> PageOf[AccountView]:
     """List or search accounts.
 
-    In order of creation. A token that is limited to some accounts must give their `prefix`.
+    Accounts are listed in order of creation. A token that is limited to some accounts must give their `prefix`.
     """
     if query.id:
         query.check_only_ids()
@@ -151,7 +151,7 @@ async def list_accounts(call: ApiCall, query: AccountSearch) -> PageOf[AccountVi
 async def get_balance(call: ApiCall, query: BalanceParams) -> BalanceView:
     """Get an account's balances at a time.
 
-    A date means its end. Without `at`, now.
+    A date in `at` means the end of that day. Without `at`, the current balances are returned.
     """
     time = as_of(*await in_zone(call, query.zone, query.at)) if query.at else TIME_MAX
     account = require_record(await call.client.lookup_accounts([call.id]), "account", call.id)

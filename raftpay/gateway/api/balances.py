@@ -1,4 +1,4 @@
-"""Sums by prefix, and the lock that keeps those of past days from changing."""
+"""The HTTP routes that sum balances by account prefix, and that read and close accounting periods."""
 
 from collections.abc import AsyncGenerator
 from datetime import date
@@ -24,7 +24,7 @@ from raftpay.money.units import decimals_of
 from raftpay.payments.csv_export import GROUP_COLUMNS, encode_csv, group_cells
 from raftpay.times import timestamp_of
 
-# What a download has in memory. Each page is a pass over all accounts.
+# How many groups a CSV download holds in memory. Pages are large, because each costs a pass over all accounts.
 _GROUPS_PER_PAGE: Final = 8190
 
 
@@ -93,8 +93,8 @@ def _view(line: GroupTotals, decimals: int) -> GroupView:
 async def get_balances(call: ApiCall, query: PagedSumsParams) -> BalancesPage:
     """Sum the accounts of a prefix, now or at a past time.
 
-    All pages are of one instant. A date in `at` means its end. A token that is limited to some accounts must give their
-    `prefix`. If no account matches, there are no items.
+    All pages show the same instant. A date in `at` means the end of that day. A token that is limited to some accounts
+    must give their `prefix`. If no account matches, there are no items.
     """
     ledger_query, finality = await query.query(call, query.limit, query.cursor)
     sheet = await call.client.balances(ledger_query)
@@ -108,7 +108,7 @@ async def get_balances(call: ApiCall, query: PagedSumsParams) -> BalancesPage:
 async def get_balances_csv(call: ApiCall, query: SumsParams) -> web.StreamResponse:
     """Get all sums of a prefix as CSV.
 
-    If the cluster fails on the way, the connection is cut.
+    If the cluster fails during the download, the connection is aborted.
     """
 
     async def pieces(ledger_query: BalancesQuery) -> AsyncGenerator[bytes]:
@@ -133,24 +133,25 @@ async def get_clock(call: ApiCall) -> ClockView:
 
 @route("GET", "/v1/period")
 async def get_period(call: ApiCall) -> PeriodLock:
-    """Get the last closed day."""
+    """Get the last day that is closed for accounting."""
     return await call.client.period()
 
 
 @route("POST", "/v1/period/close", roles=("controller",))
 async def close_period(call: ApiCall, body: PeriodEnd) -> PeriodLock:
-    """Close all days up to one, for good.
+    """Permanently close all days up to a given day.
 
-    Transfers with such a value date are then refused. Safe to repeat.
+    Transfers with a value date on a closed day are then refused. The request is safe to repeat.
     """
     return await call.client.lock_period(period_end(body.through, confirm=body.confirm, mid_month=body.mid_month))
 
 
 @route("POST", "/v1/period/offset", roles=("controller",))
 async def set_day_offset(call: ApiCall, body: DayOffset) -> DayOffset:
-    """Choose where the ledger's days end.
+    """Choose the time zone in which the ledger's days end.
 
-    It decides the value date of transfers that have none, past ones too. Closing the first period fixes it.
+    The offset decides the value date of all transfers that have no explicit one, including past transfers. Once a
+    period is closed, the offset cannot change.
     """
     try:
         await call.client.set_day_offset(body.offset_minutes)

@@ -1,4 +1,4 @@
-"""Many accounts and transfers in one request, each with a result of its own."""
+"""The HTTP route that creates many accounts and transfers in one request, and returns a result for each."""
 
 from collections.abc import Sequence
 from typing import Annotated
@@ -54,8 +54,8 @@ def _results(items: Sequence[BatchAccount | BatchTransfer], outcomes: Outcomes[R
 async def post_batch(call: ApiCall, body: Batch) -> BatchResults:
     """Open accounts and move money in bulk.
 
-    The accounts first, then the transfers, each in order. **200 does not mean that all took effect**: look at
-    `refused` and at each result. After an error, send the same batch again.
+    The accounts are created first and then the transfers, each in order. **200 does not mean that all took effect**:
+    look at `refused` and at each result. After an error, send the same batch again.
     """
     accounts: list[ItemResult] = []
     transfers: list[ItemResult] = []
@@ -63,7 +63,7 @@ async def post_batch(call: ApiCall, body: Batch) -> BatchResults:
         opened = await call.client.create_accounts([account_of(item.fields()) for item in body.accounts])
         accounts = _results(body.accounts, opened)
     if body.transfers:
-        # Once the accounts are open, no error may say that the request had no effect.
+        # Pass `sent_before` once accounts were sent, so that no error claims that the whole request had no effect.
         events = [transfer_of(item.fields()) for item in body.transfers]
         transfers = _results(body.transfers, await call.client.create_transfers(events, sent_before=bool(accounts)))
         for item, event in zip(transfers, events, strict=True):

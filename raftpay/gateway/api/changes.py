@@ -1,4 +1,4 @@
-"""The ledger's events, in pages and as server-sent events."""
+"""The HTTP routes that read the ledger's change stream, by long polling or as server-sent events."""
 
 import asyncio
 import contextlib
@@ -21,9 +21,9 @@ from raftpay.gateway.routes import HEADERS, JSON, ApiCall, route
 
 _EVENT_STREAM: Final = "text/event-stream"
 _STREAM_PATH: Final = "/v1/changes/stream"
-# Proxies close a connection that is silent for long.
+# An idle event stream gets a keep-alive after this time, because proxies close connections that stay silent.
 _SILENCE_S_MAX: Final = 10.0
-# Of a long poll. Until then an error can still be a status.
+# A long poll sends its headers after this time, to keep proxies waiting. Until then an error can still set the status.
 _POLL_SILENCE_S_MAX: Final = 50.0
 
 After = Annotated[str, Meta(max_length=200, description="A cursor, `start` or `end`.", examples=["start"])]
@@ -59,8 +59,8 @@ async def list_changes(call: ApiCall, query: ChangesParams) -> Changes:
     """Read the ledger's events in order.
 
     A page never ends inside a transaction, so it may exceed `limit`. A cursor from before a restore gives 410, with
-    `rewind_to` and `sequence`; with `rewinds`, only that of a lost event does. A wait may end early, with no items: if
-    the operator has set a limit, and when the gateway stops.
+    `rewind_to` and `sequence`. With `rewinds`, only the cursor of a lost event gives 410. A wait may end early with no
+    items if the operator has limited waits, or if the gateway is stopping.
     """
     wait_s = min(query.wait, call.limits.wait_s_max)
     ends_s = asyncio.get_running_loop().time() + wait_s
@@ -68,13 +68,13 @@ async def list_changes(call: ApiCall, query: ChangesParams) -> Changes:
     if found.items or wait_s <= _POLL_SILENCE_S_MAX or call.feeds.is_ended:
         return found
     with contextlib.suppress(ConnectionError):
-        # JSON may begin with a space, which keeps proxies waiting.
+        # Send a space, which JSON allows before a document, so that proxies do not time out.
         await call.begin(JSON)
         await call.write(b" ")
         try:
             found = await _poll(call, query, found.next, ends_s)
         except ClientError:
-            # The next poll is told why.
+            # The status is already sent, so return the empty page. The client's next poll will get the error.
             found.is_end = False
         await call.write(msgspec.json.encode(found))
     return cast(Changes, call.stream)
@@ -104,10 +104,10 @@ async def stream_changes(call: ApiCall, query: StreamParams) -> web.StreamRespon
     """
     after = call.request.headers.get("Last-Event-ID") or query.after
     if after == "end":
-        # So that nothing is missed that happens after the reply has begun.
+        # Resolve "end" to a cursor now, so that the reader misses no event that happens after the reply has begun.
         after = (await call.client.changes_page(after, rewinds=query.rewinds)).cursor
     async with contextlib.aclosing(call.feeds.follow(call.client, after, rewinds=query.rewinds)) as pages:
-        # A wrong cursor gets a status.
+        # Read the first page before sending headers, so that an invalid cursor gets an HTTP error status.
         first = await anext(pages, EncodedPage((), (), after, is_end=True))
         with contextlib.suppress(ConnectionError):
             await call.begin(_EVENT_STREAM)
@@ -116,11 +116,14 @@ async def stream_changes(call: ApiCall, query: StreamParams) -> web.StreamRespon
 
 
 def try_outage_event(request: web.BaseRequest, path: str, found: Problem) -> web.Response | None:
-    """Any status but 200 ends an EventSource for good, so it hears of an outage by an event, and connects again."""
+    """Return a 200 reply that reports an outage as a server-sent event, or None if that does not apply.
+
+    A browser's EventSource gives up permanently on any other status, but reconnects after a stream that ends.
+    """
     is_stream = (request.method, path) == ("GET", _STREAM_PATH) and _EVENT_STREAM in request.headers.get("Accept", "")
     if not is_stream or found.status < 500 or found.retry != "same_id":
         return None
-    # By the HTML standard, a stream's first event without an id clears the reader's last one.
+    # Repeat the reader's last id. By the HTML standard, a first event without an id would clear it.
     last = request.headers.get("Last-Event-ID", "")
     kept = b"id: %b\n" % last.encode() if re.fullmatch("[!-~]+", last) else b""
     return web.Response(body=kept + _problem_frame(found), headers={"Content-Type": _EVENT_STREAM, **HEADERS})
@@ -141,7 +144,7 @@ async def _frames(call: ApiCall, events: EncodedPage, *, internal: bool) -> byte
 async def _send(call: ApiCall, first: EncodedPage, pages: AsyncIterator[EncodedPage], *, internal: bool) -> None:
     clock = asyncio.get_running_loop().time
     try:
-        # An id alone tells a reader where to resume, even if no event comes.
+        # Send the cursor as a bare id, so that the reader knows where to resume even if no event comes.
         await call.write(b"%bid: %b\n\n" % (await _frames(call, first, internal=internal), first.cursor.encode()))
         sent_at = clock()
         async for events in pages:

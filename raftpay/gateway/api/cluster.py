@@ -1,4 +1,4 @@
-"""The cluster as a whole: its nodes and their activity, the doctor's findings, and the trial balance."""
+"""The HTTP routes about the cluster as a whole: its nodes, their activity, health findings, and the trial balance."""
 
 from typing import Annotated
 
@@ -20,7 +20,7 @@ from raftpay.times import timestamp_of
 
 
 class NodeView(Struct, omit_defaults=True):
-    """A member. One that does not answer has only the first five fields, and `is_spare`."""
+    """A member of the cluster. If it does not answer, only the first five fields and `is_spare` are present."""
 
     name: str
     address: str
@@ -36,7 +36,7 @@ class NodeView(Struct, omit_defaults=True):
 
 
 class ClusterView(Struct):
-    """What the node that is furthest ahead knows. Where no node answers, its fields are null."""
+    """The state of the cluster according to its most up-to-date node. Fields are null if no node answers."""
 
     id: str | None
     leader: str | None
@@ -56,7 +56,7 @@ class ActivityParams(ApiInput, frozen=True):
 
 
 class Second(Struct, gc=False):
-    """About one second of a node that led. The last seconds of one that was killed may be missing."""
+    """A leader's activity during about one second. The last seconds of a node that was killed may be missing."""
 
     node: str
     time_s: Annotated[float, Meta(description="Its end, in seconds since the epoch.")]
@@ -96,7 +96,7 @@ def _node_view(node: ObservedNode, commit_index: int) -> NodeView:
 
 
 def _is_admitted(epoch: EpochInfo, call: ApiCall) -> bool:
-    """Whether this gateway passes on a write that names no lineage."""
+    """Return whether this gateway would forward a write that has no Raftpay-Lineage header to this ledger."""
     return epoch.lineage == call.admitted_lineage or bool(epoch.lineage and epoch.is_admitted)
 
 
@@ -125,7 +125,7 @@ async def get_cluster(call: ApiCall) -> ClusterView:
 
 @route("GET", "/v1/findings")
 async def get_findings(call: ApiCall) -> Diagnosis:
-    """Get what `raftpay doctor` says."""
+    """Get the health findings that `raftpay doctor` reports."""
     return (await call.doctor_cache.examine(call.client))[1]
 
 

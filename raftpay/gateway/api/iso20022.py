@@ -1,4 +1,4 @@
-"""ISO 20022 messages, as `raftpay pay` takes them."""
+"""The HTTP route that pays an ISO 20022 message, in the same way as `raftpay pay`."""
 
 from typing import Final
 
@@ -16,8 +16,9 @@ _OTHER_REPLIES: Final = {
 async def post_message(call: ApiCall, body: bytes) -> bytes:
     """Pay a pain.001, pacs.008 or pacs.004.
 
-    The reply is a pain.002 or pacs.002 with the status of each payment. With 200 all are final, but some may be
-    refused. The same message pays once, through any gateway and through `raftpay pay`.
+    The reply is a pain.002 or pacs.002 with the status of each payment. With 200 every status is final, but some
+    payments may be refused. A message is paid only once, even if it is sent again through any gateway or through
+    `raftpay pay`.
     """
     answer = await pay_message(body, call.client)
     call.status = _STATUSES[answer.state]

@@ -1,4 +1,4 @@
-"""Statements: the transfers that moved money, each with the balance after it."""
+"""The HTTP routes that return an account's statement, as JSON pages, CSV or ISO 20022 camt.053."""
 
 import re
 from collections.abc import AsyncGenerator
@@ -22,7 +22,7 @@ from raftpay.money.units import decimals_of
 from raftpay.payments.csv_export import encode_csv, line_cells, line_columns
 from raftpay.payments.iso20022.camt import camt053
 
-# The time of the last line, the opening and closing balance, the balance so far, and the ledger's own cursor.
+# A statement cursor holds the time of the last line, the opening, closing and running balance, and the ledger's cursor.
 _CURSOR: Final = re.compile(r"([0-9]{1,19})_(-?[0-9]{1,19})_(-?[0-9]{1,19})_(-?[0-9]{1,19})_(.+)")
 
 
@@ -102,7 +102,7 @@ async def get_statement(call: ApiCall, query: StatementParams) -> StatementPage:
         )
     following = f"{end}_{opening}_{closing}_{balance}_{page.cursor}" if page.cursor else None
     decimals = decimals_of(account.currency, units)
-    # A later page continues the state of the first, which may be from before the period was closed.
+    # Only the first page says whether it is final. Later pages show its state, which may predate a period close.
     verdict = (None, "") if query.cursor else finality
     return StatementPage(call.id, account.currency, decimals, str(opening), str(closing), lines, following, *verdict)
 
@@ -111,7 +111,7 @@ async def get_statement(call: ApiCall, query: StatementParams) -> StatementPage:
 async def get_camt053(call: ApiCall, query: StatementFileParams) -> web.StreamResponse:
     """Get an account's whole statement as ISO 20022 camt.053.
 
-    If the cluster fails on the way, the connection is cut, and the document is not well-formed.
+    If the cluster fails during the download, the connection is aborted, and the document is not well-formed.
     """
     account = require_record(await call.client.lookup_accounts([call.id]), "account", call.id)
     period, finality = await _period(call, query)
@@ -123,7 +123,7 @@ async def get_camt053(call: ApiCall, query: StatementFileParams) -> web.StreamRe
 async def get_statement_csv(call: ApiCall, query: StatementFileParams) -> web.StreamResponse:
     """Get an account's whole statement as CSV.
 
-    If the cluster fails on the way, the connection is cut.
+    If the cluster fails during the download, the connection is aborted.
     """
     account = require_record(await call.client.lookup_accounts([call.id]), "account", call.id)
     period, finality = await _period(call, query)

@@ -1,4 +1,4 @@
-"""What became of one payment."""
+"""The HTTP route that returns all steps of one payment, from its hold to its refunds, or why it was declined."""
 
 from typing import Annotated
 
@@ -29,7 +29,8 @@ class Story(Struct):
 async def get_story(call: ApiCall) -> Story:
     """Get a payment from its hold to its refunds, or why it was declined.
 
-    The id may be that of any of its steps, or of a declined transaction. A refusal is known if it spent its id.
+    The id may be that of any step of the payment, or of a declined transaction. The ledger remembers a refusal only if
+    the refusal has used up the id.
     """
     try:
         records = await call.client.related_transfers(call.id)

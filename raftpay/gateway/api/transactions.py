@@ -1,4 +1,4 @@
-"""Transactions: several transfers under one id, all or none."""
+"""The HTTP routes for transactions, which make several transfers atomically under one id."""
 
 from typing import Annotated, Literal
 
@@ -25,7 +25,7 @@ class Leg(AnyTransferBody, frozen=True, kw_only=True):
 
 
 class BalanceCondition(ApiInput, frozen=True):
-    """Bounds on an account's balance after the legs. Give at least one."""
+    """Bounds that an account's balance must meet after all legs. Give at least one bound."""
 
     account_id: Id
     balance_min: SignedAmount | UnsetType = UNSET
@@ -69,7 +69,7 @@ async def _reply(call: ApiCall, sent: Transaction, outcome: TransactionOutcome) 
         places = {"legs": outcome.leg, "conditions": outcome.condition}
         error.problem.field = next((f"{name}[{at}]" for name, at in places.items() if at is not None), "")
         if error.problem.retry == "never":
-            # Unlike a transfer, a transaction spends its id with every refusal.
+            # Unlike a transfer, a transaction uses up its id with every refusal, so a retry needs a new id.
             error.problem.retry = "new_id"
         raise
     returned = returned_transaction(sent, outcome)
@@ -112,7 +112,7 @@ async def reverse_transaction(call: ApiCall, key: str, body: Reversal) -> Transa
 async def post_transaction(call: ApiCall, key: str, body: Capture) -> TransactionView:
     """Capture the open holds of a transaction, all or none.
 
-    A limited token captures only the legs that it can see.
+    A token that is limited to some accounts captures only the legs that it can see.
     """
     day, forced = body.value_date or None, "forced" in body.flags
     outcome = await call.client.post_transaction(key, call.id, body.metadata or None, value_date=day, forced=forced)
@@ -123,18 +123,18 @@ async def post_transaction(call: ApiCall, key: str, body: Capture) -> Transactio
 async def void_transaction(call: ApiCall, key: str, body: Reversal) -> TransactionView:
     """Release the open holds of a transaction.
 
-    What it has paid or captured stays.
+    Amounts that the transaction has already paid or captured stay paid.
     """
     return await _reply(call, Transaction(key), await call.client.void_transaction(key, call.id, body.metadata or None))
 
 
 @route("POST", "/v1/accounts/{id}/close", creates=True)
 async def close_account(call: ApiCall, key: str, body: Closure) -> TransactionView:
-    """Pay out an account's balance, and close it for good.
+    """Pay out an account's balance, and close it permanently.
 
-    **Nothing can reopen it, and it takes no later refund or chargeback.** It needs the right `force`. An overdrawn
-    account, or one with open holds, is refused as `account_not_empty`, or beyond its limit as `exceeds_credits`. The
-    first leg of the reply is the payout.
+    **Nothing can reopen the account, and it takes no later refund or chargeback.** This needs the right `force`. An
+    overdrawn account, or one with open holds, is refused as `account_not_empty`, or as `exceeds_credits` if it is
+    beyond its limit. The first leg of the reply is the payout.
     """
     legs = closing_legs(key, account_id=call.id, credit_account=body.credit_account)
     return await _make(call, transaction_of(body.fields(id=key, legs=legs)))

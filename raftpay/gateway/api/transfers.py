@@ -1,4 +1,4 @@
-"""Transfers and holds. Posts, voids and reversals are transfers too, with ids of their own."""
+"""The HTTP routes for transfers and holds. Posts, voids and reversals are transfers too, with their own ids."""
 
 from typing import Annotated, Literal
 
@@ -82,7 +82,7 @@ class NewHold(_Payment, frozen=True):
 
 
 class Settlement(ApiInput, frozen=True):
-    """Of a hold, or of a transfer to reverse."""
+    """The details for posting or voiding a hold, or for reversing a transfer."""
 
     amount: Annotated[Amount, Meta(description="Minor units. Without it, all.")] | UnsetType = UNSET
     reference: Reference = ""
@@ -92,7 +92,7 @@ class Settlement(ApiInput, frozen=True):
 
 
 class Adjustment(ApiInput, frozen=True):
-    """Give `total`, `timeout_s` or both. What is left out stays as it is."""
+    """A change to a hold. Give `total`, `timeout_s` or both. A field that is left out keeps its value."""
 
     total: Annotated[Amount, Meta(description="The new total in minor units, captures included.")] | UnsetType = UNSET
     timeout_s: Annotated[Whole, Meta(ge=1, le=2**32 - 1, description="Seconds from now.")] | UnsetType = UNSET
@@ -101,7 +101,8 @@ class Adjustment(ApiInput, frozen=True):
 
 
 class AnyTransferBody(ApiInput, frozen=True, kw_only=True):
-    """Any kind of transfer. A post, adjustment, void or reversal has its flag and a `target_id`, not accounts."""
+    """The fields of any kind of transfer. A post, adjustment, void or reversal has a `target_id` instead of
+    accounts."""
 
     debit_account: Id | UnsetType = UNSET
     credit_account: Id | UnsetType = UNSET
@@ -145,13 +146,17 @@ def period_of(since: str, until: str) -> Period:
 
 
 def correct_advice(refusal: Problem, sent: Transfer) -> None:
-    """A part that exceeds its hold spends its id, because a raise could let a late copy of it succeed."""
+    """Advise a new id if a partial capture exceeded its hold.
+
+    That refusal uses up the id, because a delayed duplicate could otherwise succeed after the hold is raised.
+    """
     if refusal.code == "exceeds_pending_transfer_amount" and sent.flags & TransferFlag.KEEP_REST:
         refusal.retry = "new_id"
 
 
 def as_first_reply(view: TransferView) -> TransferView:
-    """A repeated payment gets its first reply, whatever has been sent back since."""
+    """Reset `refunded` in the view, so that a retried request gets the same reply as the first despite later
+    refunds."""
     view.refunded = view.refunded and "0"
     return view
 
@@ -172,7 +177,7 @@ async def _make(call: ApiCall, transfer: Transfer) -> TransferView:
 async def put_transfer(call: ApiCall, body: NewTransfer) -> TransferView:
     """Move money.
 
-    No limit or freeze declines a transfer with the flag `forced`. That needs a token with the right `force`.
+    A transfer with the flag `forced` is not declined by any limit or freeze. It needs a token with the right `force`.
     """
     return await _make(call, transfer_of(body.fields(id=call.id)))
 
@@ -198,8 +203,8 @@ async def get_transfer(call: ApiCall) -> TransferView:
 async def reverse_transfer(call: ApiCall, key: str, body: Settlement) -> TransferView:
     """Send a transfer back, whole or in part.
 
-    With the flag `take_rest` instead of an amount, what earlier reversals have left. With `forced`, even if the payee
-    has no funds. For a captured hold, give the id of its post.
+    The flag `take_rest`, instead of an amount, reverses what earlier reversals have left. The flag `forced` reverses
+    even if the payee has no funds. For a captured hold, give the id of its post.
     """
     return await _make(call, transfer_of(body.fields(id=key, target_id=call.id), TransferFlag.REVERSAL))
 
@@ -208,7 +213,7 @@ async def reverse_transfer(call: ApiCall, key: str, body: Settlement) -> Transfe
 async def empty_account(call: ApiCall, key: str, body: Payout) -> TransferView:
     """Pay out an account's balance.
 
-    What its holds reserve stays, and its overdraft is never drawn. So the amount may be 0.
+    Money that holds reserve stays in the account, and the overdraft is never drawn, so the amount may be 0.
     """
     return await _make(call, transfer_of(body.fields(id=key, debit_account=call.id), TransferFlag.TAKE_REST))
 
@@ -217,7 +222,7 @@ async def empty_account(call: ApiCall, key: str, body: Payout) -> TransferView:
 async def list_holds(call: ApiCall, query: OpenHolds) -> PageOf[TransferView]:
     """List the open holds.
 
-    In the order in which they were placed or last changed, so one that changes meanwhile can be on two pages.
+    Holds are in the order in which they were last changed, so a hold that changes meanwhile can appear on two pages.
     """
     page = await call.client.open_holds(HoldsQuery(query.account or "", query.limit, query.cursor))
     if query.account and not page.items:
@@ -253,8 +258,8 @@ async def post_hold(call: ApiCall, key: str, body: Settlement) -> TransferView:
 async def adjust_hold(call: ApiCall, key: str, body: Adjustment) -> TransferView:
     """Raise, lower or extend a hold.
 
-    It keeps its id, and a refusal leaves it as it was. The reply is the adjustment: `hold_total` is the new total, and
-    `amount` what the hold had reserved before.
+    The hold keeps its id, and a refusal leaves it unchanged. The reply is the adjustment: `hold_total` is the new
+    total, and `amount` is what the hold had reserved before.
     """
     if body.total is UNSET and body.timeout_s is UNSET:
         raise problem("field", "found nothing to change, expected total, timeout_s or both", field="total")

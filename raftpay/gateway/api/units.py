@@ -1,4 +1,4 @@
-"""The decimals of units to which ISO 4217 gives none."""
+"""The HTTP route that lists custom currencies, whose decimals are recorded in the ledger instead of ISO 4217."""
 
 from msgspec import Struct
 
