@@ -308,8 +308,8 @@ class ClientCore:
         has_choice = address is None and len(self._addresses) > 1 and deadline_s >= DEADLINE_S_MIN
         is_spread = isinstance(operation, Scan) and wants_leader and has_choice
         # An action carries no id, so identify it by its method and parameters.
-        act = [f"{operation.name} {bytes(params).hex()}"] if operation.kind is RetryKind.ACT else []
-        if self._in_doubt.has_any(act):
+        action_keys = [f"{operation.name} {bytes(params).hex()}"] if operation.kind is RetryKind.ACT else []
+        if self._in_doubt.has_any(action_keys):
             retry_state.mark_in_doubt()
         try:
             async with asyncio.timeout(deadline_s), session.query_slots:
@@ -326,6 +326,6 @@ class ClientCore:
             raise retry_state.not_understood(f"the answer cannot be read: {error}") from error
         finally:
             if retry_state.may_have_happened:
-                self._in_doubt.add(act)
-        self._in_doubt.settle(act)
+                self._in_doubt.add(action_keys)
+        self._in_doubt.settle(action_keys)
         return answer

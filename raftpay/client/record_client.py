@@ -148,22 +148,22 @@ class RecordClient(AsyncClient):
         self, request: AccountUpdate | OperateRequest
     ) -> tuple[Outcome[OperatorResult], RecordWithUnits[AccountRecord]]:
         # The reply type is Any because it comes from the variant of the method that returns records.
-        act: Operation[Any, Any] = (
+        operation: Operation[Any, Any] = (
             Operations.operate if isinstance(request, OperateRequest) else Operations.update_account
         )
         reply: _ActionReply[AccountRecord] = await self._ask(
-            act, request, variant=(act.name + RECORDS_SUFFIX, _ACCOUNT_ACTION_DECODER)
+            operation, request, variant=(operation.name + RECORDS_SUFFIX, _ACCOUNT_ACTION_DECODER)
         )
         check_known(OPERATOR_RESULTS, bytes([reply.number]))
         outcome, records = Outcome(OPERATOR_RESULTS.members[reply.number], reply.timestamp), reply.records
-        return outcome, (records.items[0], records.units) if records and isinstance(
-            records.items[0], AccountRecord
-        ) else None
+        if records and isinstance(records.items[0], AccountRecord):
+            return outcome, (records.items[0], records.units)
+        return outcome, None
 
     async def lock_period(self, request: ClosePeriodRequest) -> PeriodLock:
         """Close an accounting period, and return the new lock. Every release that can close a period returns it."""
-        act: Operation[Any, Any] = Operations.close_period
-        reply = await self._ask(act, request, variant=(act.name + RECORDS_SUFFIX, _CLOSE_PERIOD_DECODER))
+        operation: Operation[Any, Any] = Operations.close_period
+        reply = await self._ask(operation, request, variant=(operation.name + RECORDS_SUFFIX, _CLOSE_PERIOD_DECODER))
         check_closed(request.through, reply.number)
         return cast(PeriodLock, reply.records.items[0])
 

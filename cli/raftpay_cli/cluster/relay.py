@@ -140,14 +140,14 @@ def _endpoint_tables(found: list[EndpointInfo]) -> Iterator[Table | str]:
             yield f"{names[one.id]}: {what} at {format_time_s(one.error_time)} UTC: {one.error}"
 
 
-def _steer(settings: CliSettings, act: SteerRelayRequest, result: str) -> int:
+def _steer(settings: CliSettings, request: SteerRelayRequest, result: str) -> int:
     async def ask() -> str:
         async with _client(settings) as client:
-            return await client._ask(Operations.steer_relay, act)
+            return await client._ask(Operations.steer_relay, request)
 
     id_ = asyncio.run(ask())
     settings.mark_done(done := f"{id_.partition('@')[0]} {result}.")
-    emit({"endpoint": id_, "action": act.action}, is_json=settings.is_json, table=lambda: [done])
+    emit({"endpoint": id_, "action": request.action}, is_json=settings.is_json, table=lambda: [done])
     return ExitCode.OK
 
 

@@ -272,8 +272,8 @@ def _describe_loss(made: RecoveryPlan) -> str:
     """Explain which acknowledged payments the recovered ledger may lack, and what to do about in-doubt transfers."""
     if made.complete_until:
         lost = (
-            f"The recovered ledger will have every payment acknowledged up to {format_time(made.complete_until)}. Later "
-            "ones may be missing: their senders must send them again, under the same ids."
+            f"The recovered ledger will have every payment acknowledged up to {format_time(made.complete_until)}. "
+            "Later ones may be missing: their senders must send them again, under the same ids."
         )
     else:
         lost = (

@@ -139,11 +139,8 @@ def restore(
         if into is not None:
             save_durably(RealDisk(into), CONFIG_NAME, text.encode())
         settings.mark_done(f"The ledger is restored up to entry {index:,}.")
-    emit(
-        msgspec.to_builtins(restored),
-        is_json=settings.is_json,
-        table=lambda: [key_value_table(restored_facts(restored))],
-    )
+    facts = restored_facts(restored)
+    emit(msgspec.to_builtins(restored), is_json=settings.is_json, table=lambda: [key_value_table(facts)])
     if into is None and not dry_run:
         say(where_restored(config))
     if is_copy and not dry_run:

@@ -202,8 +202,8 @@ def _take_over(settings: CliSettings, *, accepts_loss: bool, is_decided: bool) -
         say("To make the other site its standby, run `raftpay standby rejoin` with that site's file.")
     else:
         say(
-            f"This cluster has taken over. Payments made after {format_time(epoch.time)} may be missing, and nothing older. "
-            "If disks of the other cluster can be read, `raftpay reconcile --old DIR --apply` brings them back. "
+            f"This cluster has taken over. Payments made after {format_time(epoch.time)} may be missing, and nothing "
+            "older. If disks of the other cluster can be read, `raftpay reconcile --old DIR --apply` brings them back. "
             "Gateways refuse writes until `raftpay admit`."
         )
     return ExitCode.OK

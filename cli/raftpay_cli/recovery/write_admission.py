@@ -114,8 +114,9 @@ def admit(settings: CliSettings, yes: bool) -> int:
             say(
                 "This is a test copy: gateways that are connected to it will accept payments that are not real."
                 if epoch.is_copy
-                else f"Payments made after {format_time(epoch.time)} may be missing, unless `raftpay reconcile --apply` "
-                "has brought them back. Once writes are admitted, their money can be spent again."
+                else f"Payments made after {format_time(epoch.time)} may be missing, unless "
+                "`raftpay reconcile --apply` has brought them back. Once writes are admitted, their money can be spent "
+                "again."
             )
             if not yes and not is_confirmed("Admit writes?"):
                 say("Nothing was changed.")

@@ -91,7 +91,7 @@ def _add(action: Action, help_line: str) -> None:
     @click.argument("node")
     @data_option
     @pass_settings
-    def act(settings: CliSettings, node: str, data: Path | None) -> int:
+    def command_for_action(settings: CliSettings, node: str, data: Path | None) -> int:
         return _send_order(settings, data, ControlRequest(action, node))
 
 
