@@ -238,7 +238,9 @@ def _parse_words(words: Sequence[str], currency: str, *, has_target: bool, is_vo
     elif is_void and rest:
         raise click.UsageError("--void releases all of the target: leave out accounts and amount")
     elif len(rest) > 2:
-        raise click.UsageError("the target has the accounts: expected nothing more than [AMOUNT [CURRENCY]]")
+        raise click.UsageError(
+            "--post, --adjust and --reverse use the accounts of their ID: expected at most AMOUNT [CURRENCY]"
+        )
     amount, named = split_currency(" ".join(rest))
     if currency and named and currency != named:
         raise click.UsageError(f"{named} or --currency {currency}?")

@@ -193,7 +193,7 @@ def test_amounts_are_read_by_the_accounts_currency(
         ([], "expected DEBIT CREDIT AMOUNT"),
         (["1.00", "EUR", "more"], "expected DEBIT CREDIT AMOUNT"),
         (["1.00", "--timeout", "-1"], "--timeout"),
-        (["1.00", "--post", "a"], "the target has the accounts"),
+        (["1.00", "--post", "a"], "use the accounts of their ID"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )
