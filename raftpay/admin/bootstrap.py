@@ -1,7 +1,7 @@
-"""Founding a cluster: starting a new ledger. Called by `raftpay found`, and for new local clusters.
+"""Bootstraps a cluster, which starts a new, empty ledger. Used by `raftpay found` and by new local clusters.
 
-The node that is asked decides whether the cluster may be founded (raft/bootstrap.py). It is safe to repeat: a founded
-cluster stays as it is.
+The node that receives the request decides whether the cluster may be bootstrapped (raft/bootstrap.py). The request is
+safe to repeat, because it does not change a cluster that is already bootstrapped.
 """
 
 import time
@@ -15,24 +15,25 @@ from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
 from raftpay.protocol import BootstrapRequest, Founded, Operations
 from raftpay.wire.rpc import decode_value
 
-# A node that has books but is in no cluster file calls the others at least this often (a dial that times out, plus the
-# pause after it). Empty nodes that have run this long have heard from it.
+# A node that has a ledger, but is in no cluster file, dials its peers at least this often (a connect timeout plus the
+# pause after it). Empty nodes that have run for this long have therefore heard from any such node.
 SETTLED_S: Final = 4.0
 ANSWER_TIMEOUT_S: Final = 2.0
 _PAUSE_S: Final = 0.1
-# The code of a temporary refusal.
+# A node returns this error code when it refuses a request only temporarily.
 _NOT_YET: Final = "unavailable"
 
 
 class Unanswered(Struct, frozen=True):
-    """The request was sent but not answered: the cluster may have been founded."""
+    """Means that a bootstrap request was sent but got no reply, so the cluster may or may not be bootstrapped."""
 
 
 def bootstrap_cluster(config: ClusterConfig, *, deadline_s: float, settled_s: float = SETTLED_S) -> Founded:
-    """Found the cluster of this file once all its founders are up. Asks again after a lost answer.
+    """Bootstrap the configured cluster once all its initial members are up, and retry if a reply is lost.
 
-    settled_s: how long every founder must have run; 0 only for a cluster whose directories were created just now.
-    Raises Rejected if the cluster must not be founded, NotCommitted or OutcomeUnknown at the deadline.
+    `settled_s` is how long every initial member must have been running. Pass 0 only if the data directories were
+    created just now. Raises Rejected if the cluster must not be bootstrapped, and NotCommitted or OutcomeUnknown at the
+    deadline.
     """
     deadline, may_be_ours = time.monotonic() + deadline_s, False
     while True:
@@ -50,9 +51,9 @@ def bootstrap_cluster(config: ClusterConfig, *, deadline_s: float, settled_s: fl
 
 
 def try_bootstrap(config: ClusterConfig, *, settled_s: float) -> Founded | Unanswered | str:
-    """Ask once. Returns a string with the reason if the cluster cannot be founded yet.
+    """Make one attempt to bootstrap the cluster. If that is not possible yet, return the reason as a string.
 
-    Raises Rejected if it must not be founded.
+    Raises Rejected if the cluster must not be bootstrapped.
     """
     seen = ask_all(
         {node.name: node.client for node in config.nodes.values()},

@@ -1,7 +1,7 @@
-"""Creates the certificates of a cluster: a CA for its nodes, one for its clients, and the certificates that they sign.
+"""Creates the certificates of a cluster: a CA for its nodes, a CA for its clients, and the certificates they sign.
 
-wire/tls.py explains their purpose and the file names. A CA's certificate file may contain several: while a CA is being
-replaced, the old one is trusted too. The CA keys belong on no node.
+wire/tls.py explains their purpose and the file names. A CA's file may contain several certificates, because the old CA
+stays trusted while it is being replaced. The private keys of the CAs should not be stored on any node.
 """
 
 from collections.abc import Sequence
@@ -23,27 +23,28 @@ from raftpay.wire.tls import ANY_NODE, CLIENTS_CA, NODES_CA, client_name, client
 
 CA_DAYS: Final = 3650
 DAYS: Final = 365
-# In place of a role: every right.
+# This value stands in for a role name when a client has every permission.
 ALL_ROLES: Final = "all"
-# The clock of another machine may be behind.
+# Certificates are backdated by this much, because the clock of another machine may be behind.
 _EARLIER: Final = timedelta(hours=1)
 _AUTHORITIES: Final = (NODES_CA, CLIENTS_CA)
 
 
 @dataclass(frozen=True, slots=True)
 class CertificateFile:
-    """One certificate as listed by `raftpay cert show`. has_key: the private key is beside it."""
+    """Describes one certificate, as `raftpay cert show` lists it."""
 
     path: Path
     subject: str
     issuer: str
     names: Sequence[str]
     expires: datetime
+    # True if the private key is in the same folder as the certificate.
     has_key: bool
 
     @property
     def role(self) -> str | None:
-        """What its owner may do as a client: a role or ALL_ROLES. None for a CA."""
+        """Return the role that this certificate grants to a client, or ALL_ROLES. Return None for a CA certificate."""
         if not self.names:
             return None
         client = client_of(self.names)
@@ -51,9 +52,10 @@ class CertificateFile:
 
 
 def make_authorities(cluster_id: str, folder: Path, *, replace: bool = False) -> list[Path]:
-    """Create both CAs and return the files. replace: create new ones and keep trusting the old.
+    """Create the node CA and the client CA, and return the paths of the files written.
 
-    Raises ConfigError if both exist already, or if there is none to replace.
+    With `replace`, new CAs are created and the old CAs stay trusted. Raises ConfigError if both CAs exist already, or
+    if there is no CA to replace.
     """
     missing = [name for name in _AUTHORITIES if not (folder / f"{name}.crt").exists()]
     if not missing and not replace:
@@ -80,7 +82,7 @@ def make_authorities(cluster_id: str, folder: Path, *, replace: bool = False) ->
 
 
 def drop_old_authorities(folder: Path) -> list[Path]:
-    """Trust only the CAs whose keys are here. Returns the files. Raises ConfigError."""
+    """Stop trusting every CA whose private key is not in the folder. Returns the files written; raises ConfigError."""
     written = []
     for name in _AUTHORITIES:
         certificate, _ = _authority(folder, name)
@@ -91,7 +93,7 @@ def drop_old_authorities(folder: Path) -> list[Path]:
 
 
 def make_node_certificate(cluster_id: str, folder: Path, node: str, *, days: int = DAYS) -> list[Path]:
-    """Create a node's certificate, for its peers and its clients. Returns the files. Raises ConfigError."""
+    """Create the certificate that a node shows to peers and clients. Returns the files written; raises ConfigError."""
     names = [node_name(cluster_id, node), ANY_NODE]
     return _issue(folder, f"node-{node}", NODES_CA, names, days)
 
@@ -99,9 +101,10 @@ def make_node_certificate(cluster_id: str, folder: Path, node: str, *, days: int
 def make_client_certificate(
     cluster_id: str, folder: Path, client: str, *, role: str = "", days: int = DAYS
 ) -> list[Path]:
-    """Create or renew a client's certificate. Returns the files. Raises ConfigError.
+    """Create or renew a client's certificate, and return the files written. Raises ConfigError.
 
-    role: a role or ALL_ROLES; "" keeps that of the last certificate with this name, and gives a new name every right.
+    `role` is a role name or ALL_ROLES. If it is empty, a known client keeps its previous role, and a new client gets
+    every permission.
     """
     role, record = role or last_role(folder, client) or ALL_ROLES, _role_file(folder, client)
     name = client_name(cluster_id, client, "" if role == ALL_ROLES else role)
@@ -112,7 +115,7 @@ def make_client_certificate(
 
 
 def last_role(folder: Path, client: str) -> str | None:
-    """The role of the last certificate made here for this client; None if there was none. Raises ConfigError."""
+    """Return the role of the last certificate issued to this client from this folder, or None. Raises ConfigError."""
     certificate, record = folder / f"client-{client}.crt", _role_file(folder, client)
     if certificate.exists():
         known = client_of(_names(_load(certificate)[0]))
@@ -127,19 +130,19 @@ def last_role(folder: Path, client: str) -> str | None:
 
 
 def _role_file(folder: Path, client: str) -> Path:
-    """Keeps the role for a renewal after the certificate was moved to its client."""
+    """Return the file that records a client's role, which a renewal needs once the certificate has been moved away."""
     return folder / "roles" / client
 
 
 def authority_expires(folder: Path, name: str) -> datetime:
-    """When the CA that signs expires, and all its certificates with it. Raises ConfigError."""
+    """Return when the signing CA expires, which also invalidates all its certificates. Raises ConfigError."""
     return _authority(folder, name)[0].not_valid_after_utc
 
 
 def refresh_host(folder: Path, host: Path, node: str) -> bool:
-    """Bring the copies in a host's folder, as `raftpay init` made it, up to date. Returns whether any had changed.
+    """Update the certificate copies in a host's folder from `raftpay init`, and return whether any copy changed.
 
-    host: the folder of certificates in there. Nothing happens if it does not exist. Raises ConfigError.
+    `host` is the certificate folder inside the host's folder. Nothing happens if it does not exist. Raises ConfigError.
     """
     if not host.is_dir():
         return False
@@ -156,7 +159,7 @@ def refresh_host(folder: Path, host: Path, node: str) -> bool:
 
 
 def read_certificates(folder: Path) -> list[CertificateFile]:
-    """All certificates in a folder, by file. Raises ConfigError if one cannot be read."""
+    """Return all certificates in a folder, sorted by file name. Raises ConfigError if a file cannot be read."""
     return [
         CertificateFile(
             path,
@@ -203,7 +206,7 @@ def _builder(
     issuer_key: ec.EllipticCurvePrivateKey,
     days: int,
 ) -> x509.CertificateBuilder:
-    """The fields that all certificates share. Newer Pythons refuse certificates without the two key identifiers."""
+    """Return a builder with the fields common to all certificates. Newer Pythons require both key identifiers."""
     now = datetime.now(UTC)
     return (
         x509.CertificateBuilder()
@@ -233,7 +236,7 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
 
 
 def _authority(folder: Path, name: str) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
-    """The CA whose key is in the folder; other CAs in its file are only trusted."""
+    """Load the CA certificate and key that sign new certificates. Other CAs in the same file are only trusted."""
     path = folder / f"{name}.key"
     try:
         key = serialization.load_pem_private_key(path.read_bytes(), password=None)
@@ -259,7 +262,7 @@ def _load(path: Path) -> list[x509.Certificate]:
 
 
 def _subject(name: str) -> x509.Name:
-    # A common name is limited to 64 characters; the alternative names are the ones that count.
+    # X.509 limits a common name to 64 characters. Cutting it is harmless, because the alternative names are checked.
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:64])])
 
 
@@ -273,14 +276,15 @@ def _write(folder: Path, stem: str, key: ec.EllipticCurvePrivateKey, certificate
     key_bytes = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    # In this order, because the file of a replaced CA has the certificate of its old key, too.
+    # The certificate is written before the key. If a crash comes in between, the file of a replaced CA still contains
+    # the certificate that matches the old key.
     _replace(certificate_path, certificates, mode=0o644)
     _replace(key_path, key_bytes, mode=0o600)
     return [certificate_path, key_path]
 
 
 def _replace(path: Path, data: bytes, *, mode: int) -> None:
-    """Write to a temporary file and rename it: nobody reads half a file, and nobody else reads a key."""
+    """Write a file atomically, so that nobody reads half of it and a key is never readable by other users."""
     try:
         make_folders(path.parent)
         with replace_atomically(path, mode=mode) as file:

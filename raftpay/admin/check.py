@@ -1,8 +1,8 @@
-"""`raftpay check`: do the books balance on every node, and are they the same books?
+"""Implements `raftpay check`, which verifies that the ledger balances on every node and is the same on all nodes.
 
-Every node is asked directly and answers from its own state; a query to the cluster would be answered by the leader
-alone. Digests can be compared only at the same applied index, so all nodes are asked at once, again and again, until
-every node that answers has been seen at one index. On a busy cluster this takes a few rounds.
+Every node is queried directly and answers from its own state, because only the leader would answer a query to the
+cluster. Digests can be compared only at the same applied index. So all nodes are queried in parallel, repeatedly, until
+every reachable node has reported the same index. On a busy cluster this takes a few rounds.
 """
 
 import time
@@ -16,7 +16,7 @@ from raftpay.errors import NotCommitted, ProtocolError
 from raftpay.ledger.records import CurrencyTotals
 from raftpay.protocol import DigestAt, Operations, ReadRequest, StateDigest, TrialBalance
 
-# Summing the accounts of a large ledger takes a while.
+# This timeout is generous, because summing the accounts of a large ledger takes a while.
 ANSWER_TIMEOUT_S: Final = 5.0
 _PAUSE_MIN_S: Final = 0.02
 _PAUSE_MAX_S: Final = 0.5
@@ -24,27 +24,31 @@ _PAUSE_MAX_S: Final = 0.5
 
 @dataclass(slots=True)
 class NodeCheck:
-    """What one node said. digests: by applied index, over all rounds. problem: why it could not be asked, or None."""
+    """Holds what one node has reported during a check."""
 
     name: str
     address: str
     totals: TrialBalance | None = None
+    # The state digests that the node reported in all rounds, keyed by applied index.
     digests: dict[int, str] = field(default_factory=dict)
+    # The reason why the node could not be queried, or None if it answered.
     problem: str | None = None
 
     @property
     def unbalanced(self) -> list[CurrencyTotals]:
-        """The currencies whose debits and credits differ."""
+        """Return the totals of the currencies whose debits and credits differ on this node."""
         totals = [] if self.totals is None else self.totals.totals
         return [line for line in totals if not line.is_balanced]
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterCheck:
-    """The outcome. index: the applied index at which the nodes in `digests` (by name) were compared."""
+    """Holds the result of comparing the ledgers of all nodes."""
 
     nodes: list[NodeCheck]
+    # The applied log index at which the nodes were compared.
     index: int
+    # The state digest of each reachable node at that index, keyed by node name.
     digests: dict[str, str]
 
     @property
@@ -65,10 +69,10 @@ class ClusterCheck:
 
 
 def check_ledgers(addresses: Mapping[str, str], *, deadline_s: float, certificate: Path | None = None) -> ClusterCheck:
-    """Compare the books of the nodes at these client addresses (by name).
+    """Compare the ledgers of the nodes in `addresses`, which maps node names to client addresses.
 
-    certificate: see probe.py. Nodes that do not answer are left out and reported. Raises NotCommitted if no node
-        answers, or if those that do were not seen at one applied index before the deadline.
+    Nodes that do not answer are left out and reported. Raises NotCommitted if no node answers, or if the nodes do not
+    report a common applied index before the deadline.
     """
     deadline = time.monotonic() + deadline_s
     pause_s = _PAUSE_MIN_S
@@ -93,11 +97,11 @@ def check_ledgers(addresses: Mapping[str, str], *, deadline_s: float, certificat
 
 
 def _look(nodes: Mapping[str, NodeCheck], timeout_s: float, certificate: Path | None) -> None:
-    """Ask all nodes once. A node that stops answering becomes unreachable."""
+    """Query every node once for its digest and trial balance, and mark nodes that do not answer as unreachable."""
 
     def look(address: str) -> tuple[StateDigest, TrialBalance] | str:
         try:
-            # The digests first: they are to be of about the same moment.
+            # The digest is requested first, so that the digests of all nodes are taken at about the same moment.
             digest = ask(address, Operations.state_digest, DigestAt(), timeout_s=timeout_s, certificate=certificate)
             local = ReadRequest(read="local")
             totals = ask(address, Operations.trial_balance, local, timeout_s=timeout_s, certificate=certificate)

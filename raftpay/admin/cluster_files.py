@@ -1,11 +1,10 @@
-"""Makes the files of a cluster on several machines: the cluster file, certificates, and a folder for each host.
+"""Generates the files for a cluster on several machines: cluster.toml, certificates, and a folder for each host.
 
-Called by `raftpay init`. Nothing is started and nobody is asked; founding the cluster is bootstrap.py's business.
+`raftpay init` calls `make_cluster` for a new cluster or standby. That contacts no node; bootstrap.py starts the ledger.
 
-The files for a machine that replaces another one. Called by `raftpay member replace`.
-
-Its cluster file lists the members as they will be. The files of the other hosts stay as they are, because a node takes
-the addresses that its file lacks from the log.
+`raftpay member replace` uses `NewHost` for a machine that replaces another. The new host's cluster file lists the
+members as they will be after the replacement. The files of the other hosts stay unchanged, because a node reads the
+addresses that its file lacks from the log.
 """
 
 import copy
@@ -37,21 +36,26 @@ IDENTITY_NAME: Final = "backup.identity"
 
 @dataclass(frozen=True, slots=True)
 class PrimarySettings:
-    """What a standby takes from the cluster that it follows.
+    """Holds the settings and key files that a new standby copies from its primary."""
 
-    head: the lines of its file between the id and the nodes. sections: what follows these. addresses: those in use.
-    keys: the backup's key files by their new names. certificates: files of the folder tls, by their names in it.
-    """
-
+    # The lines of the standby's cluster file between the cluster id and the node sections.
     head: list[str]
+    # The TOML sections that follow the node sections.
     sections: str
+    # The addresses that the primary's nodes use, which the standby must not reuse.
     addresses: set[str]
+    # The backup's key files, keyed by their names in the standby's folder.
     keys: dict[str, Path]
+    # The files to copy from the primary's tls folder, keyed by their relative paths.
     certificates: dict[str, Path]
 
 
 def read_primary_settings(first: ClusterConfig, identity: Path | None) -> PrimarySettings:
-    """identity: the key file that reads its backup. Raises ConfigError if no standby could follow it with these."""
+    """Collect what a new standby needs from `first`, the configuration of its primary.
+
+    `identity` is the key file that decrypts the primary's backup. Raises ConfigError if a standby could not follow the
+    primary with this configuration and key.
+    """
     if first.backup is None:
         raise ConfigError(
             f"{first.path} has no section [backup], and a standby follows the backup. Set that up first: see "
@@ -91,7 +95,7 @@ def _backup_keys(first: ClusterConfig, identity: Path | None) -> dict[str, Path]
 
 
 def _certificates(first: ClusterConfig) -> dict[str, Path]:
-    """The CAs with their keys, because the standby must renew certificates when the first site is gone."""
+    """Return the primary's CA files, including the keys: the standby must renew certificates if the primary is lost."""
     if first.tls is None:
         return {}
     folder, stems = first.tls.folder, (NODES_CA, CLIENTS_CA, f"client-{first.tls.client}")
@@ -101,7 +105,8 @@ def _certificates(first: ClusterConfig) -> dict[str, Path]:
             f"{folder} lacks {', '.join(missing)}. A standby needs the same CAs, or clients could not use it: name the "
             "cluster file in the folder that `raftpay init` made, not a host's copy"
         )
-    # Without its recorded role, a client's renewed certificate would have every right.
+    # The role files are copied too. Without its recorded role, a client's renewed certificate would get every
+    # permission.
     return {str(path.relative_to(folder)): path for path in (*paths, *folder.glob("roles/*"))}
 
 
@@ -116,10 +121,11 @@ def make_cluster(
     standby_of: PrimarySettings | None = None,
     spares: Container[str] = (),
 ) -> dict[str, Path]:
-    """Make a new cluster's files in a new folder; returns what is to be copied to the host of each node.
+    """Create a new cluster's files in a new folder, and return the folder to copy to each node's host.
 
-    hosts: by node, the name or address under which clients and the other nodes reach it. Several nodes on one host get
-    the next ports. metrics_port: 0 for none. Raises ConfigError where they make no cluster, or the folder exists.
+    `hosts` maps each node name to the host name or address at which clients and peers reach the node. Several nodes on
+    one host get consecutive ports. A `metrics_port` of 0 disables metrics. Raises ConfigError if the arguments do not
+    describe a valid cluster, or if the folder exists.
     """
     inherited = standby_of or PrimarySettings(["", "[tls]"], "", set(), {}, {})
     text = _render(cluster_id, hosts, (peer_port, client_port, metrics_port), inherited.head, spares)
@@ -155,7 +161,7 @@ def _fill(config: ClusterConfig, text: str, inherited: PrimarySettings) -> dict[
 
 
 def make_host(config: ClusterConfig, name: str, text: str, backup_keys: Mapping[str, Path]) -> Path:
-    """What one host needs, and no more: no certificate's key but its own. text: of its cluster file."""
+    """Create one host's folder, with `text` as its cluster file. The host gets no TLS key other than its own."""
     host = config.path.parent / name
     host.mkdir(exist_ok=True)
     (host / "cluster.toml").write_text(text, encoding="utf-8")
@@ -168,7 +174,7 @@ def make_host(config: ClusterConfig, name: str, text: str, backup_keys: Mapping[
 
 
 def _copy(files: Mapping[str, Path], folder: Path) -> None:
-    """With their permissions; a key is never readable by others in between."""
+    """Copy files into a folder with their permissions, so that a key is never readable by others, even briefly."""
     for name, source in files.items():
         (folder / name).parent.mkdir(mode=0o700, exist_ok=True)
         (folder / name).touch(mode=0o600)
@@ -195,12 +201,15 @@ def _render(
 
 
 def node_table(name: str, host: str, ports: Sequence[int]) -> dict[str, object]:
-    """A node's section. ports: for peers, clients and metrics; the last may be 0. Raises ConfigError."""
+    """Return the cluster file's section for one node. Raises ConfigError if the host is invalid.
+
+    `ports` holds the peer, client and metrics ports. A metrics port of 0 disables metrics.
+    """
     host, (peer, client, metrics) = _bare(name, host), ports
     shown = f"[{host}]" if _is_ipv6(host) else host
     table: dict[str, object] = {"peer": f"{shown}:{peer}", "client": f"{shown}:{client}"}
-    # To itself a host may know its name as a loopback address.
-    every = "[::]" if _is_ipv6(host) else "0.0.0.0"  # noqa: S104  the ledger is only for those with a certificate
+    # Nodes listen on all interfaces, because a host may resolve its own name to a loopback address.
+    every = "[::]" if _is_ipv6(host) else "0.0.0.0"  # noqa: S104  access requires a certificate
     if not is_loopback(host):
         table |= {"peer_listen": f"{every}:{peer}", "client_listen": f"{every}:{client}"}
     if metrics:
@@ -209,14 +218,14 @@ def node_table(name: str, host: str, ports: Sequence[int]) -> dict[str, object]:
 
 
 def section(name: str, table: Mapping[str, object]) -> str:
-    """As TOML."""
+    """Format a table as a TOML section with the given name."""
     return f"\n[{name}]\n" + "".join(
         f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in table.items()
     )
 
 
 def _bare(name: str, host: str) -> str:
-    """The host without the brackets of an IPv6 address. Raises ConfigError if it is more than a host."""
+    """Return the host without IPv6 brackets. Raises ConfigError if the text also contains a port or a path."""
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
     if not _is_ipv6(bare) and set(host) & set("[]:/"):
         raise ConfigError(
@@ -233,11 +242,11 @@ def _is_ipv6(host: str) -> bool:
         return False
 
 
-Table = dict[str, Any]  # Any: what TOML carries
+Table = dict[str, Any]  # The values are Any, because TOML can hold any type.
 
 
 class ReplacementNode(NamedTuple):
-    """A node with a new name. Where its zone or a port is None, it has that of the node that it replaces."""
+    """Describes a replacement node that gets a new name. A zone or port of None is copied from the replaced node."""
 
     name: str
     host: str
@@ -246,10 +255,10 @@ class ReplacementNode(NamedTuple):
 
 
 class NewHost:
-    """Checks everything, and writes nothing yet. All methods raise ConfigError.
+    """Prepares the files for a replacement machine. All methods raise ConfigError.
 
-    config: the operator's file. members: as the leader has them. new: None if the machine keeps name and address.
-    node: the new one. is_member: the cluster knows it already. folder: what is to be copied to its host.
+    The constructor validates everything and writes nothing. `config` is the operator's cluster file, and `members` is
+    the leader's member list. `new` is None if the new machine keeps the name and address of the node `old`.
     """
 
     def __init__(
@@ -274,12 +283,14 @@ class NewHost:
         self._document["nodes"] = {other: table for other, table in tables.items() if other not in places.values()}
         self._config = parse(_render_document(self._document), config.path)
         self._keys = _secrets(config)
+        # The configuration of the new node.
         self.node: NodeConfig = self._config.node(name)
+        # `is_member` is true if the cluster already knows the node. `folder` is what to copy to the new host.
         self.is_member, self.folder = name in by_name, config.path.parent / name
         _check_folder(self.folder, config, is_repeated=new is not None and self.is_member)
 
     def write_folder(self) -> None:
-        """Only its owner may enter it: it has the keys."""
+        """Write the new host's folder. Only its owner may access the folder, because it contains private keys."""
         document = copy.deepcopy(self._document)
         document.get("tls", {}).pop("folder", None)
         for name, key in (("backup", KEY_NAME), ("standby", IDENTITY_NAME)):
@@ -291,11 +302,14 @@ class NewHost:
             make_host(self._config, self.node.name, _render_document(document), self._keys)
         except OSError as error:
             raise ConfigError(
-                f"{self.folder} cannot be filled: {error.strerror}. Mend that, and run this again"
+                f"{self.folder} cannot be filled: {error.strerror}. Fix that, and run this again"
             ) from error
 
     def update_own_file(self) -> Path:
-        """For later commands, certificates and restores. Returns a copy of the file as it was, with its comments."""
+        """Update the operator's cluster file, so that later commands, certificates and restores know the new node.
+
+        Returns the path of a copy of the previous file, which keeps its comments.
+        """
         path = self._config.path
         before = path.with_name(f"{path.name}.before-{self.node.name}")
         try:
@@ -304,7 +318,7 @@ class NewHost:
             with replace_atomically(path.resolve(), mode=path.stat().st_mode & 0o777) as file:
                 file.write(_render_document(self._document).encode())
         except OSError as error:
-            raise ConfigError(f"{path} cannot be updated: {error.strerror}. Mend that, and run this again") from error
+            raise ConfigError(f"{path} cannot be updated: {error.strerror}. Fix that, and run this again") from error
         return before
 
 
@@ -326,7 +340,7 @@ def _successor_table(new: ReplacementNode, like: Table) -> Table:
 
 
 def _check_name(name: str, table: Table, known: MemberInfo | None, old: str) -> None:
-    """The same command may be run again."""
+    """Raise ConfigError if the new name belongs to a member already, unless this same command added that member."""
     if known is not None and (known.replaces, known.peer, known.client) != (old, table["peer"], table["client"]):
         raise ConfigError(
             f"--with: {name} is a member already, at {known.peer}. A new address needs a new name; if the new machine "
@@ -335,7 +349,10 @@ def _check_name(name: str, table: Table, known: MemberInfo | None, old: str) -> 
 
 
 def _check_folder(folder: Path, config: ClusterConfig, *, is_repeated: bool) -> None:
-    """All that is in it goes to the new host. is_repeated: the new node may run there already."""
+    """Raise ConfigError if the new host's folder holds node data or CA keys, because all of it gets copied.
+
+    `is_repeated` means that the command has run before, so the new node may already be running in the folder.
+    """
     uses = {node.data: f"the data of {node.name}" for node in config.nodes.values()}
     if config.tls is not None:
         uses[config.tls.folder.resolve()] = "the keys of the CAs"
@@ -352,7 +369,7 @@ def _check_folder(folder: Path, config: ClusterConfig, *, is_repeated: bool) -> 
 
 
 def _secrets(config: ClusterConfig) -> dict[str, Path]:
-    """The backup's key files by their names on the new host."""
+    """Return the backup's key files, keyed by their names on the new host. Raises ConfigError if a key is missing."""
     places = {KEY_NAME: config.backup, IDENTITY_NAME: config.standby}
     keys = {name: place.key for name, place in places.items() if place is not None and place.key is not None}
     for path in (*keys.values(), *([] if config.tls is None else [config.tls.folder / f"{NODES_CA}.key"])):

@@ -1,8 +1,9 @@
-"""`raftpay check --deep`: checks the data directories of the nodes on this machine.
+"""Implements `raftpay check --deep`, which verifies the data directories of the nodes on this machine.
 
-Each archive is checked by itself (`raftpay.history.verification`) and compared with the books rebuilt from snapshot and journal
-(replica/replay.py). Then the nodes are compared with each other: segments with the same number, entries with the same index and
-term, and the books after one common entry, the last that all have or the one at which the running nodes were asked.
+Each node's sealed history is verified on its own (history/verification.py), and compared with the ledger rebuilt from
+its snapshot and journal (replica/replay.py). Then the nodes are compared with each other: segments with the same
+number, log entries with the same index and term, and the ledger state after one common entry. That entry is the last
+that all nodes have, or the entry at which the running nodes reported their digests.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -21,26 +22,26 @@ from raftpay.storage.directory import lock_if_unused, read_identity
 from raftpay.storage.disk import RealDisk
 
 _SIZES: Final = WindowSizes()
-# If a node is writing to the directory, a new journal file may be seen before the end of the last one.
+# Reads are retried, because while a node is writing, a new journal file may be seen before the end of the previous
+# file.
 _TRIES_MAX: Final = 5
-# Segments between two progress messages.
+# A progress message is printed each time this many segments have been checked.
 _PROGRESS_SEGMENTS: Final = 10
 
 
 @dataclass(slots=True)
 class ArchiveCheck:
-    """What was found on one node. problem: why its archive could not be checked to the end, or None.
-
-    unsealed: about the rows that are only in snapshot and journal.
-    cluster_id: "" if unreadable; then replay is None.
-    """
+    """Holds the findings for one node's data directory."""
 
     node: str
     path: Path
+    # Empty if the directory's identity file is unreadable. `replay` is None in that case.
     cluster_id: str = ""
     findings: list[SegmentFinding] = field(default_factory=list)
+    # The findings about rows that are not sealed yet, and so exist only in the snapshot and journal.
     unsealed: list[SegmentFinding] = field(default_factory=list)
     replay: ReplayResult | None = None
+    # The reason why the history could not be checked to the end, or None.
     problem: str | None = None
 
     @property
@@ -49,7 +50,7 @@ class ArchiveCheck:
 
     @property
     def problems(self) -> list[str]:
-        """All problems, each with its segment."""
+        """Return all problems found on this node, each prefixed with its segment where it has one."""
         found = [f"segment {one.manifest.number}: {problem}" for one in self.findings for problem in one.problems]
         found += [f"not sealed yet: {problem}" for one in self.unsealed for problem in one.problems]
         found += [] if self.problem is None else [self.problem]
@@ -58,7 +59,7 @@ class ArchiveCheck:
 
 @dataclass(frozen=True, slots=True)
 class StateDigests:
-    """The books that running nodes have in memory. digests: by node, of the state after the entry `index`."""
+    """Holds the digests of the ledgers that running nodes have in memory after log entry `index`, by node name."""
 
     index: int
     digests: Mapping[str, str] = field(default_factory=dict)
@@ -66,17 +67,17 @@ class StateDigests:
 
 @dataclass(frozen=True, slots=True)
 class DeepCheck:
-    """The outcome. elsewhere: nodes whose directories are not on this machine. common: the entry after which the books
-    are compared.
-    """
+    """Holds the result of `raftpay check --deep`."""
 
     archives: list[ArchiveCheck]
+    # The names of the nodes whose data directories are not on this machine.
     elsewhere: list[str]
+    # The log entry after which the ledgers are compared, with the digests that running nodes reported for it.
     common: StateDigests
 
     @property
     def differences(self) -> list[str]:
-        """What differs between the nodes."""
+        """Return a sentence for each difference that was found between the nodes."""
         replays = {archive.node: archive.replay for archive in self.archives if archive.replay is not None}
         return [
             *self._segments(),
@@ -86,7 +87,7 @@ class DeepCheck:
         ]
 
     def _in_memory(self, replays: Mapping[str, ReplayResult]) -> list[str]:
-        """Running nodes whose books differ from those on their disks."""
+        """Return a sentence for each running node whose ledger in memory differs from the ledger on its disk."""
         return [
             (
                 f"{name}: the ledger in memory after entry {self.common.index} differs from the one rebuilt from its "
@@ -121,9 +122,10 @@ def check_deeply(
     running: StateDigests | None = None,
     sizes: WindowSizes = _SIZES,
 ) -> DeepCheck:
-    """Check those of the data directories that are on this machine, by node.
+    """Check the data directories that exist on this machine. `directories` maps node names to paths.
 
-    told: receives progress messages. running: what the nodes have just answered. sizes: those of the cluster.
+    `told` receives progress messages. `running` holds the digests that the running nodes have just reported. `sizes`
+    must match the cluster's configuration.
     """
     store = ParquetStore()
     archives = [_opened(node, path) for node, path in directories.items() if path.is_dir()]
@@ -161,11 +163,11 @@ def _check_sealed(archive: ArchiveCheck, store: TableStore, told: Callable[[str]
     except StorageError as error:
         archive.problem = str(error)
     if made is not None:
-        made.ledger = None  # Free it before the next replay.
+        made.ledger = None  # Free this ledger's memory before the next node's log is replayed.
 
 
 def _different_entries(replays: dict[str, ReplayResult]) -> Iterator[str]:
-    """If two logs have an entry with the same index and term, it is the same (log matching, Raft paper 5.3)."""
+    """Report entries that have the same index and term on two nodes but differ, which violates Raft's log matching."""
     for (name, one), (other_name, other) in combinations(replays.items(), 2):
         first = max(one.first_index, other.first_index)
         count = min(one.first_index + len(one.terms), other.first_index + len(other.terms)) - first
@@ -181,13 +183,16 @@ def _different_entries(replays: dict[str, ReplayResult]) -> Iterator[str]:
 
 
 def _entries(made: ReplayResult, first: int, count: int) -> Iterator[tuple[int, int]]:
-    """Term and hash of each entry."""
+    """Return the term and the hash of each of `count` log entries, starting at index `first`."""
     place = first - made.first_index
     return zip(made.terms[place : place + count], made.prints[place : place + count], strict=True)
 
 
 def _different_states(replays: dict[str, ReplayResult], common_index: int) -> Iterator[str]:
-    """Up to an entry with the same index and term the logs are equal, and so must be the books (Raft paper 5.3)."""
+    """Report nodes whose ledgers differ after an entry with the same index and term.
+
+    Their logs are equal up to such an entry (Raft paper 5.3), so their ledgers must be equal too.
+    """
     digests: dict[int, dict[str, list[str]]] = {}
     for name, each in replays.items():
         if each.common is not None:

@@ -1,13 +1,13 @@
-"""The current members of the cluster and their state, as learned from the nodes themselves.
+"""Discovers the current members of a cluster by asking its nodes, and chooses the addresses that may get payments.
 
-A cluster file may be outdated, and today's leader may not be in it. So every node that answers is asked for the others,
-and these in turn; the leader's answer counts, because it learns of changes first. Everything that asks nodes one by one
-(status, check, rebuild, member list) starts here.
+A cluster file may be outdated, and may not even list the current leader. So `survey_cluster` asks every reachable node
+for the members, and then asks those members. The leader's answer wins, because the leader learns of changes first.
+Every command that queries nodes one by one (status, check, rebuild, member list) starts with this survey.
 
-Where payments may go, given the addresses of a cluster and of its standby. Used by the commands that move money.
-
-Each cluster knows only its own members, and both may call their nodes n1, n2 and n3. So the addresses are first sorted
-by cluster. client/live_ledger.py says which has the live ledger; this adds a refusal if there is a second one.
+The commands that move money call `ledger_addresses`, which may be given addresses of both a primary and its standby.
+Each cluster knows only its own members, and both may name their nodes n1, n2 and n3, so the addresses are first grouped
+by cluster. client/live_ledger.py decides which cluster has the live ledger. This module also refuses to continue if it
+finds a second ledger.
 """
 
 from collections.abc import Mapping, Sequence
@@ -21,56 +21,54 @@ from raftpay.client.live_ledger import KnownClusters, greeting_of
 from raftpay.errors import ConfigError, ProtocolError
 from raftpay.protocol import MemberList, NodeStatus, Operations, Request
 
-# A command that moves money should not wait long for a node that hangs.
+# This timeout is short, because a command that moves money should not wait long for a node that hangs.
 _QUICK_TIMEOUT_S: Final = 0.5
 _NO_ANSWER: Final = "no answer"
-# The answer of a node that knows no members yet.
+# A node that knows no members yet returns this empty list.
 _NOBODY: Final = MemberList(0, None, [])
 
 
 @dataclass(frozen=True, slots=True)
 class SurveyedNode:
-    """A node, and what it said.
-
-    address: of its client port. is_member: it belongs to the cluster, as far as anyone knows.
-    status: None if it did not answer, or not as a node of this cluster; `problem` says why.
-    is_foreign: it answered as a node of another cluster.
-    """
+    """Holds what a survey of the cluster learned about one node."""
 
     name: str
+    # The address of the node's client port.
     address: str
+    # True if the node belongs to the cluster according to the best known member list.
     is_member: bool
+    # None if the node did not answer, or answered for another cluster. `problem` then gives the reason.
     status: NodeStatus | None
     problem: str = ""
+    # True if the node at this address belongs to another cluster.
     is_foreign: bool = False
 
     @property
     def is_down(self) -> bool:
-        """Nothing answered. A node that answered, but not us, may well serve others."""
+        """Return whether the node did not answer at all. A node that only refused this caller may still serve
+        others."""
         return self.status is None and self.problem == _NO_ANSWER
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterSurvey:
-    """All nodes at one moment.
+    """Holds the status of all nodes of a cluster at one moment."""
 
-    nodes: all members, then others that answered. leader: the status of the node that leads with a majority.
-    members: the configuration in force according to that leader; without a leader, the newest that any node has, or
-        None.
-    """
-
+    # All members, followed by the other nodes that answered.
     nodes: Sequence[SurveyedNode]
+    # The status of the leader, or None if no node leads with the support of a majority.
     leader: NodeStatus | None
+    # The leader's member list. Without a leader it is the newest list that any node has, or None.
     members: MemberList | None
 
     @property
     def member_addresses(self) -> dict[str, str]:
-        """The client addresses of the members, by name."""
+        """Return the client address of each member, keyed by node name."""
         return {node.name: node.address for node in self.nodes if node.is_member}
 
     @property
     def ledgers(self) -> list[list[str]]:
-        """The nodes that have data, grouped by founding. Two groups can never agree."""
+        """Return the names of the nodes that have data, grouped by bootstrap id. Each group has a separate ledger."""
         names: dict[int, list[str]] = {}
         for node in self.nodes:
             if node.status is not None and node.status.founding_id:
@@ -78,7 +76,7 @@ class ClusterSurvey:
         return list(names.values())
 
     def data_directories(self, in_file: Mapping[str, Path]) -> dict[str, Path]:
-        """The members' data directories: as reported by the nodes, or from the cluster file for nodes that are down."""
+        """Return each member's data directory as the node reports it, or from the cluster file if the node is down."""
         found = {}
         for node in self.nodes:
             if node.is_member and node.status is not None:
@@ -90,7 +88,7 @@ class ClusterSurvey:
 
 @dataclass(frozen=True, slots=True)
 class _Answer:
-    """The answer from one address; for the fields see SurveyedNode."""
+    """Holds the reply from one address during a survey. The fields have the same meaning as in `SurveyedNode`."""
 
     status: NodeStatus | None
     members: MemberList = _NOBODY
@@ -109,10 +107,10 @@ def survey_cluster(
     timeout_s: float = TIMEOUT_S,
     certificate: Path | None = None,
 ) -> ClusterSurvey:
-    """Ask the nodes at these client addresses (by name), and all nodes that they name.
+    """Query the given nodes and every member that they name, and return the status of all of them.
 
-    cluster_id: from the cluster file; a node of another cluster counts as not answering.
-    certificate: see probe.py.
+    `addresses` maps node names to client addresses. If `cluster_id` is given, a node of another cluster is treated as
+    not answering.
     """
     names = {address: name for name, address in addresses.items()}
     answers: dict[str, _Answer] = {}
@@ -135,10 +133,10 @@ def survey_cluster(
 def reachable_addresses(
     addresses: Mapping[str, str], *, cluster_id: str | None = None, certificate: Path | None = None
 ) -> list[str]:
-    """Where a client may send money: the members' client addresses, unless a node of another cluster answers there.
+    """Return the members' client addresses that may get payments, leaving out nodes of other clusters.
 
-    The node with the newest books comes first, and those that do not answer last.
-    Raises ConfigError if only nodes of other clusters answer, or if there are two ledgers under one name.
+    The node that has applied the most entries comes first, and nodes that do not answer come last. Raises ConfigError
+    if only nodes of other clusters answer, or if two separately bootstrapped ledgers use the same cluster id.
     """
     view = survey_cluster(addresses, cluster_id=cluster_id, timeout_s=_QUICK_TIMEOUT_S, certificate=certificate)
     foreign = [node for node in view.nodes if node.is_foreign]
@@ -154,7 +152,7 @@ def reachable_addresses(
             f"there are {len(view.ledgers)} ledgers under this name, bootstrapped separately: {groups}. Nothing was "
             "sent: stop the nodes whose ledger is the wrong one, and keep their data"
         )
-    # A ledger without a leader may remain beside the cluster; it is skipped.
+    # Nodes with another bootstrap id than the leader hold a leftover ledger, so they are skipped.
     return [
         node.address
         for node in sorted(view.nodes, key=_progress, reverse=True)
@@ -183,14 +181,14 @@ def _progress(node: SurveyedNode) -> int:
 
 
 def _nodes(names: Mapping[str, str], answers: Mapping[str, _Answer], members: MemberList) -> list[SurveyedNode]:
-    """The members, then other nodes that answered. If nobody knows any members yet, all nodes count as members."""
+    """List the members, then the other nodes that answered. If no member list is known, every node is a member."""
     found: dict[str, SurveyedNode] = {}
     in_force = {member.name: member.client for member in members.members}
     for address, answer in answers.items():
         name = names[address] if answer.status is None else answer.status.name
         is_member = name in in_force or not in_force
-        # A member's address may have changed since the file or the log entry was written; the one that answers is
-        # right.
+        # A member's address may have changed since the cluster file or the log recorded it. Prefer the address that
+        # answers.
         if name not in found or found[name].status is None:
             found[name] = SurveyedNode(name, address, is_member, answer.status, answer.problem, answer.is_foreign)
     for name, address in in_force.items():
@@ -199,15 +197,15 @@ def _nodes(names: Mapping[str, str], answers: Mapping[str, _Answer], members: Me
     return sorted(shown, key=lambda node: not node.is_member)
 
 
-# A command that moves money should not wait long for a node that hangs.
+# This timeout is short, because a command that moves money should not wait long for a node that hangs.
 _TIMEOUT_S: Final = 0.5
 
 
 def ledger_addresses(given: Sequence[str], *, certificate: Path | None = None) -> list[str]:
-    """The client addresses of all clusters that keep this ledger, the active one first.
+    """Return the client addresses of all clusters that hold this ledger, with those of the primary first.
 
-    Addresses that do not answer now, or of a closed cluster, come last: they may be, or become, those of the standby.
-    Raises ConfigError if payments could end up in two ledgers.
+    Addresses that do not answer, or that belong to a closed cluster, come last, because they may be or become those of
+    the standby. Raises ConfigError if payments could end up in two different ledgers.
     """
     statuses = ask_all({address: address for address in given}, lambda address: try_status(address, certificate))
     found = []
@@ -218,7 +216,7 @@ def ledger_addresses(given: Sequence[str], *, certificate: Path | None = None) -
 
 
 def live_addresses(given: Sequence[str], *, certificate: Path | None = None) -> list[str]:
-    """Those of the cluster with the live ledger, if a standby or a replaced cluster answers too; otherwise none."""
+    """Return the primary's addresses if a standby or a replaced cluster answers too. Otherwise return an empty list."""
     statuses = ask_all({address: address for address in given}, lambda address: try_status(address, certificate))
     answering = {address: status for address, status in statuses.items() if status and status.founding_id}
     with suppress(ConfigError):
@@ -228,7 +226,7 @@ def live_addresses(given: Sequence[str], *, certificate: Path | None = None) -> 
 
 
 def choose_clusters(statuses: Mapping[str, NodeStatus]) -> list[list[str]]:
-    """The addresses, by cluster: the active one, then its standbys. Raises ConfigError."""
+    """Group the addresses by cluster, with the primary first and then its standbys. Raises ConfigError."""
     known, nodes = KnownClusters(), {address: greeting_of(status) for address, status in statuses.items()}
     for address, node in nodes.items():
         known.meet(address, node)
@@ -250,7 +248,7 @@ def choose_clusters(statuses: Mapping[str, NodeStatus]) -> list[list[str]]:
 
 
 def try_status(address: str, certificate: Path | None) -> NodeStatus | None:
-    """The status of the node at this address; None if it does not tell."""
+    """Return the status of the node at this address, or None if the node does not answer or refuses."""
     try:
         return probe(address, timeout_s=_TIMEOUT_S, certificate=certificate)
     except ProtocolError:
@@ -258,7 +256,7 @@ def try_status(address: str, certificate: Path | None) -> NodeStatus | None:
 
 
 def _may_take_over(other: NodeStatus, main: NodeStatus) -> bool:
-    """Whether payments may go on in the other cluster: it is a standby of the same ledger, or main is its standby."""
+    """Return whether payments may fail over to `other`: both follow the same primary, or one follows the other."""
     if other.following is not None:
         return other.epoch.origin_id in (main.founding_id, main.epoch.origin_id)
     return main.following is not None and main.epoch.origin_id == other.founding_id

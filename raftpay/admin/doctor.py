@@ -1,4 +1,4 @@
-"""Collects what the doctor judges with blocking calls, for the command line; and makes the bug report."""
+"""Collects the measurements that `raftpay doctor` diagnoses, using blocking calls, and builds the bug report."""
 
 import platform
 import time
@@ -25,7 +25,10 @@ ANSWER_TIMEOUT_S: Final = 1.5
 
 
 def observe(view: ClusterSurvey, certificate: Path | None, known: Sequence[ObservedNode] = ()) -> list[ObservedNode]:
-    """The members of this view with their samples. known: an earlier result, to fetch only what is new."""
+    """Fetch the health samples of every member in the survey.
+
+    `known` is the result of an earlier call. With it, only newer samples are fetched.
+    """
     before = {node.name: node for node in known}
     members = {member.name: member for member in view.members.members} if view.members is not None else {}
     seen = {node.name: node for node in view.nodes if node.is_member}
@@ -47,29 +50,30 @@ def _with_samples(known: ObservedNode, seen: SurveyedNode, certificate: Path | N
         asked = SamplesAfter(known.after_s(seen.status))
         with suppress(ProtocolError):
             new = ask(seen.address, Operations.indicators, asked, timeout_s=ANSWER_TIMEOUT_S, certificate=certificate)
-            # A node of an older release refuses.
+            # A node of an older release refuses the request, so there may be no samples.
             if new is not None:
                 return node.with_samples(new, time.time(), is_all=not asked.after_s)
     return node
 
 
 def automatic_steps(nodes: Sequence[ObservedNode]) -> list[AutomaticStep]:
-    """The latest that any of them knows of, the oldest first."""
+    """Return the recent automatic actions that any of these nodes reports, oldest first."""
     return sorted({step for node in nodes if node.status is not None for step in node.status.automatic})
 
 
 def diagnose(
     addresses: Mapping[str, str], *, cluster_id: str | None = None, certificate: Path | None = None
 ) -> Diagnosis:
-    """Ask the nodes once, and judge. The arguments are those of `survey_cluster`."""
+    """Query the nodes once and diagnose the cluster's health. The arguments are the same as for `survey_cluster`."""
     view = survey_cluster(addresses, cluster_id=cluster_id, timeout_s=ANSWER_TIMEOUT_S, certificate=certificate)
     return diagnose_cluster(observe(view, certificate), time.time())
 
 
-def bundle(nodes: Sequence[ObservedNode], diagnosis: Diagnosis) -> dict[str, Any]:  # Any: what JSON carries
-    """All that the doctor knows, for a bug report.
+def bundle(nodes: Sequence[ObservedNode], diagnosis: Diagnosis) -> dict[str, Any]:  # Any: JSON holds any type.
+    """Return the diagnosis and all samples as a JSON value, for a bug report.
 
-    Only what a `monitor` may see, and of that no free text, which can name an id, a path or a backup's URL.
+    The report contains only what the `monitor` role may see. Free text is removed, because it can contain an id, a path
+    or the URL of a backup.
     """
     findings = past_findings(nodes, diagnosis.time_s)
     return {

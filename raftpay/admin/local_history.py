@@ -1,4 +1,4 @@
-"""The data directories of nodes on this machine and the history in them. The nodes may be running."""
+"""Finds the data directories of the nodes on this machine and reads their history, even while the nodes run."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -18,21 +18,21 @@ from raftpay.storage.directory import read_identity
 from raftpay.storage.disk import RealDisk
 
 _SIZES: Final = WindowSizes()
-# If a node is writing to the directory, a read may be inconsistent; then it is repeated.
+# A read may be inconsistent while a node is writing to the directory, so it is tried up to this many times.
 _TRIES_MAX: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
 class KnownHistory:
-    """All rows in a data directory. manifests: of the sealed segments. recent: the segments after them.
+    """Holds all ledger rows that were found in one data directory."""
 
-    time: the ledger's after the last of them. last_index, last_term: of the last log entry included; 0 if only sealed
-        rows were read.
-    """
-
+    # The manifests of the sealed segments.
     manifests: list[Manifest]
+    # The segments that follow the sealed segments, rebuilt from the snapshot and journal.
     recent: list[SegmentColumns]
+    # The ledger time after the last row.
     time: int
+    # The index and term of the last log entry included. Both are 0 if only sealed rows were read.
     last_index: int = 0
     last_term: int = 0
 
@@ -42,17 +42,18 @@ class KnownHistory:
 
 
 def data_directory(view: ClusterSurvey, in_file: Mapping[str, Path], node: str | None) -> Path:
-    """The directory on this machine to read: that of `node`, or else that of the member with the most history.
+    """Choose the local data directory to read: that of `node`, or else that of the member with the most history.
 
-    That is the leader; if its directory is not here, the member whose journal reaches furthest. A removed node is read
-    only if it is named. Raises ConfigError if there is no such node, or no directory here.
+    The leader is preferred. If its directory is not on this machine, the member with the longest journal is chosen. A
+    removed node is read only if `node` names it. Raises ConfigError if there is no such node, or no directory on this
+    machine.
     """
     members = view.data_directories(in_file)
     known = members if node is None else {**in_file, **members}
     if node is not None and node not in known:
         raise ConfigError(f"there is no node {node!r} in the cluster; there are {', '.join(known)}")
     wanted = known if node is None else {node: known[node]}
-    # All nodes may use the same path, each on its own machine.
+    # The path alone does not identify a node, because all nodes may use the same path on their own machines.
     here = {name: path for name, path in wanted.items() if is_directory_of(path, name)}
     if not here:
         raise ConfigError(
@@ -72,13 +73,14 @@ def is_directory_of(path: Path, name: str) -> bool:
 
 
 def sealed_manifests(path: Path) -> list[Manifest]:
-    """The sealed segments in a data directory.
+    """Return the manifests of the sealed segments in a data directory.
 
-    Raises StorageError, and CorruptionError if a segment is incomplete although a later one exists.
+    Raises StorageError, and CorruptionError if a segment is incomplete although a later segment exists.
     """
     cluster_id, _ = read_identity(path)
     disk = RealDisk(path)
-    # List them first: a running node may seal more meanwhile, and some files of its newest segment may exist already.
+    # List the files before reading the manifests. A running node may seal more segments in between, and some files of
+    # its newest segment may exist already.
     newest = max(segments_in(f"{FOLDER}/{name}" for name in disk.list(FOLDER)), default=0)
     manifests = ChainReader(disk, ParquetStore()).manifests(cluster_id)
     if newest > len(manifests):
@@ -90,16 +92,17 @@ def sealed_manifests(path: Path) -> list[Manifest]:
 
 
 def sealed_history(path: Path) -> KnownHistory:
-    """The sealed history in a data directory. Raises like sealed_manifests."""
+    """Return only the sealed history in a data directory. Raises the same errors as `sealed_manifests`."""
     manifests = sealed_manifests(path)
     return KnownHistory(manifests, [], manifests[-1].time if manifests else 0)
 
 
 def known_history(path: Path, committed_index: int | None, sizes: WindowSizes = _SIZES) -> KnownHistory:
-    """The sealed history in a data directory, and what snapshot and journal have after it.
+    """Return the sealed history in a data directory, plus the later rows in its snapshot and journal.
 
-    committed_index: later entries are left out; None if no node says what is committed, then all are included. Raises
-        like sealed_manifests, and CorruptionError if snapshot or journal cannot be read.
+    Log entries after `committed_index` are left out. Pass None to include all entries when no node can say what is
+    committed. Raises the same errors as `sealed_manifests`, and CorruptionError if the snapshot or journal cannot be
+    read.
     """
     cluster_id, _ = read_identity(path)
     for _ in range(_TRIES_MAX):
@@ -108,7 +111,7 @@ def known_history(path: Path, committed_index: int | None, sizes: WindowSizes = 
             break
     if made.ledger is None:
         raise CorruptionError(f"{path}: {made.problems[-1]}. {DAMAGE_ADVICE}")
-    # Read last, so that segments sealed meanwhile are not counted twice.
+    # The sealed history is read after the replay, so that segments sealed in the meantime are not counted twice.
     sealed = sealed_history(path)
     recent = list(made.unsealed(len(sealed.manifests)))
     return KnownHistory(sealed.manifests, recent, max(sealed.time, made.ledger.time), made.last_index, made.last_term)

@@ -1,4 +1,4 @@
-"""Backups of a running cluster: which node on this machine to take one from, and what that node has applied."""
+"""Implements `raftpay backup now`: chooses a running node on this machine, and backs up what that node has applied."""
 
 import time
 from collections.abc import Callable, Mapping
@@ -23,11 +23,11 @@ def back_up(
     deadline_s: float,
     certificate: Path | None,
 ) -> SavedState:
-    """Back up everything that the cluster had acknowledged before the call.
+    """Back up everything that the cluster had acknowledged before this call.
 
-    open_target: called only once there is something to write, because the first writer sets the target's key.
-    node: the one whose data directory is read; None chooses a follower if there is one. Raises ConfigError if no
-        running node's directory is on this machine, NotCommitted if the node does not keep up with a leader.
+    `open_target` is called only once there is something to write, because the first writer sets the target's key.
+    `node` names the node whose data directory is read; with None, a follower is preferred. Raises ConfigError if no
+    running node has its directory on this machine, and NotCommitted if the node has not caught up with a leader.
     """
     seen, path = _source(view, in_file, node)
 
@@ -48,7 +48,10 @@ def _check_is_no_copy(status: NodeStatus) -> None:
 
 
 def _source(view: ClusterSurvey, in_file: Mapping[str, Path], wanted: str | None) -> tuple[SurveyedNode, Path]:
-    """The follower that has applied most, or else the leader: a backup reads much, and the leader has most to do."""
+    """Choose the local node to back up: the most up-to-date follower, or else the leader.
+
+    Followers are preferred, because a backup reads a lot and the leader is the busiest node.
+    """
     paths = view.data_directories(in_file)
     here = [
         (node.status.role != "leader", node.status.applied_index, node.name, node)
@@ -67,7 +70,7 @@ def _source(view: ClusterSurvey, in_file: Mapping[str, Path], wanted: str | None
 
 def _applied(node: SurveyedNode, peers: Mapping[str, str], deadline_s: float, certificate: Path | None) -> AppliedState:
     started_s = time.monotonic()
-    # Without doubt the node has applied everything that was acknowledged before the question.
+    # Once the node has caught up, it has applied everything that was acknowledged before this call.
     problem = wait_for(catch_up_problem, node.address, deadline_s=deadline_s, certificate=certificate)
     if not problem:
         left_s = max(ANSWER_TIMEOUT_S, deadline_s - (time.monotonic() - started_s))

@@ -1,7 +1,7 @@
-"""Moves a node's data aside, so that it starts anew from its peers. Called by `raftpay node rebuild`.
+"""Implements `raftpay node rebuild`, which moves a node's data aside so that the node refetches it from its peers.
 
-The safety of its return is ensured elsewhere: an empty directory is another incarnation, which does not count for its
-peers until it has caught up (raft/membership.py).
+Raft makes the node's return safe: an empty directory gets a new incarnation number, and peers do not count that
+incarnation until it has caught up (raft/membership.py).
 """
 
 import errno
@@ -19,16 +19,17 @@ from raftpay.storage.directory import ASIDE_PREFIX, IDENTITY_NAME, contents, loc
 from raftpay.storage.disk import RealDisk, storage_error
 
 _PAUSE_S: Final = 0.1
-# The directory is a mount point, or its parent is not ours to change.
+# These errors mean that the directory cannot be renamed: it is a mount point, or its parent is not writable.
 _STAYS: Final = (errno.EBUSY, errno.EXDEV, errno.EACCES, errno.EPERM, errno.EROFS)
 _MOVING: Final = "rebuild-unfinished"
 
 
 def put_aside(config: ClusterConfig, name: str, *, leader_within_s: float | None) -> Path | None:
-    """Leave the node an empty data directory. Returns where its data is now, or None if it had none.
+    """Move a node's data aside and leave an empty directory. Returns the new path, or None if there was no data.
 
-    leader_within_s: how long to wait for another node that leads with a majority; None: do not require one.
-    Raises LocalClusterError if none leads by then, DataDirectoryError if the node is running, StorageError.
+    `leader_within_s` is how long to wait for another node to lead with a majority; None means that no leader is
+    required. Raises LocalClusterError if no node leads by then, DataDirectoryError if the node is running, and
+    StorageError.
     """
     path = config.node(name).data
     with lock_if_unused(path) as is_unused:
@@ -49,7 +50,10 @@ def put_aside(config: ClusterConfig, name: str, *, leader_within_s: float | None
 
 
 def _try_rename(path: Path, stamp: str) -> Path | None:
-    """Rename the directory, and leave an empty one like it: the node's user may not be able to create one there."""
+    """Rename the data directory and create an empty one in its place. Returns None if it cannot be renamed.
+
+    The new directory gets the same owner and mode, because the node's user may not be allowed to create it.
+    """
     aside, before = _unused(path.with_name(f"{path.name}.{ASIDE_PREFIX}{stamp}")), path.stat()
     try:
         path.rename(aside)
@@ -70,10 +74,10 @@ def _try_rename(path: Path, stamp: str) -> Path | None:
 
 
 def _move_contents(path: Path, stamp: str) -> Path:
-    """Move everything into a folder inside the directory. If this is interrupted, running it again completes it."""
+    """Move a data directory's contents into a subfolder. If the move is interrupted, a second call completes it."""
     aside, disk = _unused(path / f"{ASIDE_PREFIX}{stamp}"), RealDisk(path)
     disk.make_folder(_MOVING)
-    # The identity goes first: no node starts with half of its files.
+    # The identity file is moved first, so that a node cannot start with only half of its files.
     for name in sorted(contents(path), key=lambda name: name != IDENTITY_NAME):
         if name != _MOVING:
             disk.rename(name, f"{_MOVING}/{name}")
@@ -91,9 +95,8 @@ def _unused(aside: Path) -> Path:
 
 
 def _wait_served(config: ClusterConfig, name: str, within_s: float) -> None:
-    """Wait for another leader. Without one the node could not come back, and the data on its disk may still be
-    needed.
-    """
+    """Wait until another node leads. Without a leader the rebuilt node could not recover, and its data may be
+    needed."""
     addresses = {node.name: node.client for node in config.nodes.values()}
     deadline = time.monotonic() + within_s
     while True:

@@ -1,7 +1,8 @@
-"""Quick questions to a single node: blocking, one attempt, a short timeout.
+"""Sends quick, blocking requests to a single node, with one attempt and a short timeout.
 
-For supervisors, tables and checks, which ask every node separately and where silence is an answer too. Programs that
-want the cluster's answer use raftpay.client. `certificate`: the caller's, as in `raftpay.Client`; None without TLS.
+This is for supervisors, status tables and checks, which query every node separately and treat silence as a result.
+Programs that want an answer from the cluster use `raftpay.client`. In all functions, `certificate` is the caller's
+client certificate, as in `raftpay.Client`, or None without TLS.
 """
 
 import socket
@@ -24,9 +25,9 @@ LONG_TIMEOUT_S: Final = 10.0
 ANSWER_BYTES_MAX: Final = 8 * 1024 * 1024
 _RECEIVE_BYTES: Final = 64 * 1024
 _MESSAGE_ID: Final = 1
-# The code of a refusal that asking again does not change.
+# A node returns this error code when the caller lacks permission, so a retry would not help.
 _FORBIDDEN: Final = "forbidden"
-# Between two questions of `wait_for`.
+# `wait_for` pauses this long between two attempts.
 _PAUSE_S: Final = 0.1
 _SILENT: Final = "it does not answer. Read its log; if it is not running, start it with `raftpay node run`"
 
@@ -34,18 +35,18 @@ T = TypeVar("T")
 
 
 def probe(address: str, *, timeout_s: float = TIMEOUT_S, certificate: Path | None = None) -> NodeStatus | None:
-    """The status of the node at "host:port", or None if it does not answer in time."""
+    """Return the status of the node at "host:port", or None if the node does not answer in time."""
     return ask(address, Operations.status, Request(), timeout_s=timeout_s, certificate=certificate)
 
 
 def is_serving(address: str, *, timeout_s: float = TIMEOUT_S, certificate: Path | None = None) -> bool:
-    """Whether the node at this address answers a linearizable read, so there is a leader with a majority."""
+    """Return whether this node answers a linearizable read, which proves that a leader has a majority."""
     answer = ask(address, Operations.lookup_accounts, LookupRequest([]), timeout_s=timeout_s, certificate=certificate)
     return answer is not None
 
 
 def is_listening(address: str) -> bool:
-    """Whether anything accepts connections at this address. Needs no certificate."""
+    """Return whether anything accepts TCP connections at this address. No certificate is needed."""
     try:
         connect(address, timeout_s=TIMEOUT_S).close()
     except OSError:
@@ -54,10 +55,11 @@ def is_listening(address: str) -> bool:
 
 
 def liveness_problem(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
-    """Why the node at this address cannot be called alive: it does not answer. "" if it does.
+    """Return why the node at this address fails a liveness check, or "" if the node answers at all.
 
-    Any answer will do, also a refusal of the connection or of our certificate. Nor need that certificate be usable: a
-    node with TLS answers plain text with an alert. If a node were restarted for one of these, all nodes would be.
+    Any answer counts, even a rejection of the connection or of our certificate. The certificate need not even be
+    usable, because a node with TLS answers plain text with an alert. Such problems affect all nodes alike, so
+    restarting a node for them would restart the whole cluster.
     """
     try:
         try:
@@ -70,12 +72,12 @@ def liveness_problem(address: str, *, timeout_s: float, certificate: Path | None
 
 
 def catch_up_problem(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
-    """Why the node at this address has not caught up. "" if it votes, knows a leader, and has applied all commits."""
+    """Return why this node has not caught up, or "" if it is a member, knows a leader and has applied all commits."""
     try:
         status = probe(address, timeout_s=timeout_s, certificate=certificate)
         if status is None:
             return _SILENT
-        # A follower answers a linearizable read once it has applied everything that the leader has committed.
+        # A follower answers a linearizable read only after it has applied everything that the leader has committed.
         is_member = status.is_voter or status.is_spare
         is_current = is_member and is_serving(address, timeout_s=timeout_s, certificate=certificate)
     except ProtocolError as error:
@@ -85,7 +87,10 @@ def catch_up_problem(address: str, *, timeout_s: float, certificate: Path | None
 
 
 def readiness_problem(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
-    """Like `catch_up_problem`; and if the ledger is open, why the leader takes no payments."""
+    """Return why this node is not ready: it has not caught up, or the leader of its open ledger takes no payments.
+
+    Returns "" if the node is ready.
+    """
     if doubt := catch_up_problem(address, timeout_s=timeout_s, certificate=certificate):
         return doubt
     try:
@@ -108,7 +113,7 @@ def readiness_problem(address: str, *, timeout_s: float, certificate: Path | Non
 def wait_for(
     problem_of: Callable[..., str], address: str, *, deadline_s: float, certificate: Path | None = None
 ) -> str:
-    """Ask again until there is no problem, or the deadline has passed. Returns the last problem, "" for none."""
+    """Call `problem_of` until it reports no problem or the deadline passes. Returns the last problem, or ""."""
     deadline = time.monotonic() + deadline_s
     while problem := problem_of(address, timeout_s=min(TIMEOUT_S, deadline_s), certificate=certificate):
         if time.monotonic() + _PAUSE_S > deadline:
@@ -125,9 +130,9 @@ def ask(
     timeout_s: float,
     certificate: Path | None = None,
 ) -> Reply | None:
-    """The decoded result, or None: no connection, no answer in time, or a refusal for the moment.
+    """Send one request and return the decoded result, or None if the node is unreachable, slow or refuses for now.
 
-    Raises like `call`, and ProtocolError if the caller may not ask this.
+    Raises the same errors as `call`, and ProtocolError if the caller is not permitted to make this request.
     """
     answer = call(address, operation, request, timeout_s=timeout_s, certificate=certificate)
     if answer is None:
@@ -142,7 +147,7 @@ def ask(
 def ask_or_raise(
     address: str, operation: Operation[RequestType, Reply], request: RequestType, *, certificate: Path | None = None
 ) -> Reply:
-    """Like `ask`, for long answers that a check cannot do without. Raises NotCommitted if there is none."""
+    """Send one request with a long timeout and return the result. Raises NotCommitted if no result arrives."""
     answer = ask(address, operation, request, timeout_s=LONG_TIMEOUT_S, certificate=certificate)
     if answer is None:
         raise NotCommitted(f"the node at {address} gave no answer to {operation.name} within {LONG_TIMEOUT_S:g} s")
@@ -156,11 +161,11 @@ def call(
     *,
     timeout_s: float,
     certificate: Path | None = None,
-) -> RpcResponse | None:  # Any: the reply stays encoded
-    """The response, or None: no connection, or no answer in time.
+) -> RpcResponse | None:  # The reply type is Any, because the reply stays encoded.
+    """Send one request and return the raw response, or None if there is no connection or no answer in time.
 
-    Raises ProtocolError if something other than a node of this release listens there, or one side refuses the other's
-    certificate or token; ConfigError if ours cannot be used.
+    Raises ProtocolError if the listener is not a node of this release, or if either side rejects the other's
+    certificate or token. Raises ConfigError if our own certificate cannot be used.
     """
     tls = None if certificate is None else client_tls(certificate)
     deadline = time.monotonic() + timeout_s
@@ -183,8 +188,8 @@ def call(
 
 def _response(
     connection: socket.socket, operation: Operation[RequestType, Any], request: RequestType, deadline: float
-) -> RpcResponse | None:  # Any: as in `call`
-    """The response, or None if the connection is closed first."""
+) -> RpcResponse | None:  # The reply type is Any, because the reply stays encoded.
+    """Send a request on an open connection and return the response, or None if the connection closes first."""
     received = RpcDecoder(ANSWER_BYTES_MAX)
     connection.sendall(encode_request(_MESSAGE_ID, operation.name, request))
     while data := connection.recv(_RECEIVE_BYTES):
@@ -192,12 +197,12 @@ def _response(
             if not isinstance(message, RpcResponse):
                 raise ProtocolError(f"the node sent a request, expected the response to {operation.name}")
             return message
-        # Not zero, which would mean not to wait at all; the next round ends the loop.
+        # A timeout of zero would make the socket non-blocking. With a tiny timeout, the next `recv` ends the loop.
         connection.settimeout(max(0.001, deadline - time.monotonic()))
     return None
 
 
 def ask_all(addresses: Mapping[str, str], query: Callable[[str], T]) -> dict[str, T]:
-    """Ask all nodes at once. Addresses and answers are by name, in the same order."""
+    """Call `query` for all addresses in parallel, and return the results under the same names, in the same order."""
     with ThreadPoolExecutor(max_workers=max(1, len(addresses))) as threads:
         return dict(zip(addresses, threads.map(query, addresses.values()), strict=True))

@@ -1,8 +1,9 @@
-"""Makes the running nodes of a replaced cluster the standby of the live ledger. Called by `raftpay standby rejoin`.
+"""Directs `raftpay standby rejoin`, which turns the running nodes of a replaced cluster into the new standby.
 
-All nodes check, then all restore, and only then does any move its data aside (failover/rejoin.py). No progress
-is stored here: a repeat asks the nodes how far they are. New data is never made twice for the same members, because a
-node that began again under its old incarnation could vote twice.
+First all nodes check that they may rejoin, then all restore the live ledger, and only then does any node move its old
+data aside (failover/rejoin.py). No progress is stored here: a repeated command asks the nodes how far they have got.
+New data is never created twice for the same member list, because a node that started over with its old incarnation
+number could vote twice.
 """
 
 import time
@@ -28,20 +29,30 @@ States = Mapping[str, RejoinState]
 
 
 class SiteRejoin:
-    """The nodes of a cluster file. deadline_s: how long each may be silent; its restore may take any time."""
+    """Leads all nodes of a cluster file through the steps of a rejoin.
+
+    `deadline_s` limits how long a node may stay silent. A node's restore may take any time.
+    """
 
     def __init__(self, config: ClusterConfig, certificate: Path | None, deadline_s: float) -> None:
         self._config, self._certificate, self._deadline_s = config, certificate, deadline_s
 
     def look(self, say: Callable[[str], None] = lambda _: None) -> States:
-        """Changes nothing. Raises Rejected if a node may have the live ledger; NotCommitted."""
+        """Ask every node for its rejoin state, without changing anything.
+
+        Raises Rejected if a node may hold the live ledger, and NotCommitted if a node does not answer.
+        """
         for name, node in self._config.nodes.items():
             if not is_listening(node.client):
                 say(f"Waiting up to {self._deadline_s:g} s for {name} ({node.client}): {_SILENT}.")
         return self._ask_all(Rejoin("look"))
 
     def rejoin(self, states: States, identity: bytes, say: Callable[[str], None]) -> States:
-        """identity: the key file that reads the backup. Raises like `look`, and OutcomeUnknown: then run it again."""
+        """Have every node restore the live ledger and then switch to it. `identity` is the key that decrypts the
+        backup.
+
+        Raises the same errors as `look`, and OutcomeUnknown, after which the command should be run again.
+        """
         live, index = min((one.live, one.index) for one in states.values())
         if not (new_id := self._begun(states)):
             say(f"Each node restores the ledger up to log entry {index:,}, beside its old data.")
@@ -54,7 +65,7 @@ class SiteRejoin:
             raise OutcomeUnknown(f"{error}. Other nodes may have rejoined: run this again") from error
 
     def wait_following(self) -> None:
-        """Until the deadline at most, so that the next command finds a leader that has read the backup."""
+        """Wait until the new standby has a leader that has read the backup, or until the deadline passes."""
         give_up_s = time.monotonic() + self._deadline_s
         while time.monotonic() < give_up_s:
             found = (probe(node.client, certificate=self._certificate) for node in self._config.nodes.values())
@@ -63,7 +74,10 @@ class SiteRejoin:
             time.sleep(_PAUSE_S)
 
     def _begun(self, states: States) -> int:
-        """The founding that a node runs with already, if most voters have its data; else 0."""
+        """Return the bootstrap id of an interrupted rejoin that can be resumed, or 0.
+
+        A rejoin can be resumed if a node already runs with that id, and a majority of the voters have its data.
+        """
         running = {one.founding_id for one in states.values() if one.is_standby}
         voters = [states[name] for name, member in first_members(self._config).items() if member.is_voter]
         have = Counter(new_id for one in voters for new_id in {one.founding_id, one.ready} & running)
@@ -73,7 +87,7 @@ class SiteRejoin:
         return ask_all({name: name for name in self._config.nodes}, lambda name: self._ask(name, asked))
 
     def _ask(self, name: str, asked: Rejoin) -> RejoinState:
-        """A commit is repeated until the node is back, and follows."""
+        """Send one rejoin step to a node until it is done. A commit is done once the node has restarted and follows."""
         address, heard_s = self._config.node(name).client, time.monotonic()
         while True:
             answer = call(address, Operations.rejoin, asked, timeout_s=LONG_TIMEOUT_S, certificate=self._certificate)

@@ -1,15 +1,15 @@
-"""What `raftpay export` reads: the committed history in a node's data directory, or in a backup.
+"""Implements `raftpay export`, which writes the committed history to a folder or a bucket as Parquet tables.
 
-Exports the history to a folder or a bucket as Parquet tables. It needs no lock, and replaces nothing.
+The source is a node's data directory or a backup (`ExportSource`). An export needs no lock and replaces no file:
 
-1. An export is a sequence of steps. Each takes the next rows and accounts of one segment.
-2. A step is recorded in `_steps/` before its first file is written. Objects are created only once, so of two runs one
-   decides what the step has, and the other follows.
+1. An export is a sequence of steps. Each step covers the next rows and accounts of one segment.
+2. A step is recorded in `_steps/` before its first file is written. An object can be created only once, so one of two
+   concurrent runs decides what the step contains, and the other run follows that record.
 3. The names and rows of a step's files follow from its record, and a file appears whole or not at all. So any run can
    finish any step, and no row is ever in two files.
-4. A finished step is recorded in `_done/`. Only then may the next one begin.
-5. A run adds to a step only if its source has the same rows as the source of that step. So an export goes on
-   after a restore, unless it has rows that were lost.
+4. A finished step is recorded in `_done/`. Only then may the next step begin.
+5. A run continues from a step only if its source has the same rows as the source of that step. So an export continues
+   after a restore, unless it contains rows that the restore lost.
 6. An export keeps the layout of its first step, so that each table has one schema.
 """
 
@@ -54,38 +54,39 @@ from raftpay.storage.overlay import OverlayDisk
 from raftpay.times import utc_text
 
 _SIZES: Final = WindowSizes()
-# If a node is writing to the directory, a read may be inconsistent; then it is repeated.
+# A read may be inconsistent while a node is writing to the directory, so it is tried up to this many times.
 _TRIES_MAX: Final = 5
 
 
 class ExportSource:
-    """A ledger that has only committed entries, segment by segment.
-
-    first_bootstrap_id: the bootstrap id of the cluster with which the ledger began; recoveries keep it. 0: unknown.
-    lineage: see `Epoch`. until: every row entered before this time is here; 0 for an empty ledger.
-    lineages: those whose export it may continue. is_copy: it is a test copy.
-    last_segment: the number of the one that is still open. account_ids, currencies: of all accounts, by number.
-    doubt: why acknowledged transfers may be missing; "" if nothing says so.
-    """
+    """Gives an export the committed history of a ledger, one segment at a time."""
 
     def __init__(self, replica: Replica, cluster_id: str, own_id: int, doubt: str) -> None:
+        # `doubt` explains why acknowledged transfers may be missing from this source. It is "" if there is no such
+        # sign.
         self.cluster_id, self.doubt, self._archive = cluster_id, doubt, replica.archive
         ledger, epoch = replica.ledger, replica.machine.epoch
+        # `first_bootstrap_id` identifies the cluster on which the ledger began, and survives recoveries; 0 means
+        # unknown. `Epoch` explains lineages.
         self.lineage, self.first_bootstrap_id = epoch.lineage, own_id
         self.is_copy = epoch.is_copy
-        # A restore that is not open yet may still be given up.
+        # A restored ledger may continue an older export only once it is open, because until then it may be abandoned.
         is_successor = not epoch.is_copy and (epoch.is_open or epoch.successor != 0 or epoch.lineage != own_id)
+        # This source may continue an export that was written from any of these lineages.
         self.lineages = [one.lineage for one in epoch.line] if is_successor else [epoch.lineage]
         while epoch.origin is not None:
             self.first_bootstrap_id, epoch = epoch.origin_id, epoch.origin
+        # The source has every row that was entered before this time. It is 0 for an empty ledger.
         self.until = ledger.time + 1 if ledger.time else 0
         self._recent = {segment.number: segment for segment in (*ledger.segments(), ledger.open_segment())}
+        # The number of the segment that is still open.
         self.last_segment = max(self._recent)
         rows = self._recent[self.last_segment].rows()
+        # The id and the currency of every account, indexed by account number.
         self.account_ids, self.currencies = rows.account_ids, rows.account_currencies
 
     def segment(self, number: int) -> SegmentColumns:
-        """Raises CorruptionError if a sealed one differs from its digest."""
+        """Return the columns of one segment. Raises CorruptionError if a sealed segment does not match its digest."""
         if number in self._recent:
             return segment_of(self._recent[number].rows())
         archive = self._archive
@@ -97,9 +98,10 @@ class ExportSource:
 
 @contextmanager
 def node_source(path: Path, leader: NodeStatus | None, sizes: WindowSizes = _SIZES) -> Iterator[ExportSource]:
-    """A data directory, whose node may be running. Nothing in it is changed. Raises StorageError.
+    """Open a data directory as an export source, without changing it. The node may be running. Raises StorageError.
 
-    leader: says what is committed; without one, only the directory's own record counts.
+    The status of the `leader` tells which entries are committed. Without a leader, only the commit index recorded in
+    the directory is trusted.
     """
     cluster_id, _ = read_identity(path)
     options = ReplicaOptions(JournalOptions(cluster_id=cluster_id, reserve_bytes=0), sizes=sizes)
@@ -117,19 +119,19 @@ def node_source(path: Path, leader: NodeStatus | None, sizes: WindowSizes = _SIZ
 
 
 def _bootstrap_id_of(replica: Replica) -> int:
-    """A directory of an earlier release has at most the configuration that the cluster was founded with."""
+    """Return the replica's bootstrap id. Earlier releases stored at most the initial members, from which it follows."""
     stored = replica.hard_state
     return stored.bootstrap_id or (bootstrap_id(stored.bootstrap_config) if stored.bootstrap_config else 0)
 
 
 def _apply_committed(replica: Replica, leader: NodeStatus | None) -> int:
-    """Returns the index of the last entry that is known to be committed."""
+    """Apply the log entries that are known to be committed, and return the index of the last one."""
     journal, snapshot = replica.journal, replica.snapshots.newest
     start = 0 if snapshot is None else snapshot.index
     index = max(start, journal.committed_index)
     if leader is not None and leader.founding_id == _bootstrap_id_of(replica):
         shared = min(leader.commit_index, journal.last_index)
-        # Two logs that agree in the term of an entry agree up to there (Raft paper 5.3).
+        # If two logs have the same term at an index, they are equal up to that index (Raft paper 5.3).
         if shared > index and journal.term_at(shared) == leader.term:
             index = shared
     for entry in entries_between(journal, start + 1, index):
@@ -142,7 +144,7 @@ def _apply_committed(replica: Replica, leader: NodeStatus | None) -> int:
 
 def _doubt(replica: Replica, leader: NodeStatus | None, index: int) -> str:
     epoch = replica.machine.epoch
-    # A closed ledger that has no lineage of its own follows another.
+    # A closed ledger is stale if it has a successor, or if it has no lineage of its own, which makes it a standby.
     if epoch.successor or not (epoch.is_open or epoch.lineage == _bootstrap_id_of(replica)):
         return not_live_warning("closed" if epoch.successor else "standby")
     if leader is not None and (why := staleness_warning(leader)):
@@ -160,7 +162,10 @@ def _doubt(replica: Replica, leader: NodeStatus | None, index: int) -> str:
 def backup_source(
     backups: BackupRepository, history: BackupHistory, on_damage: Callable[[str], None], sizes: WindowSizes = _SIZES
 ) -> Iterator[ExportSource]:
-    """The newest ledger of a backup, rebuilt in the temporary folder. on_damage, raises: see `rebuild_ledger`."""
+    """Rebuild the newest ledger of a backup in a temporary folder, and yield it as an export source.
+
+    See `rebuild_ledger` for `on_damage` and for the errors raised.
+    """
     with rebuild_ledger(backups, history.recipe(history.end), None, sizes, on_damage=on_damage) as state:
         doubt = ""
         if history.cut_off:
@@ -171,51 +176,58 @@ def backup_source(
 
 
 FORMAT_VERSION: Final = 2
-# Query engines skip names that begin with an underscore.
+# These folder names begin with an underscore, because query engines skip such folders.
 _STEPS: Final = "_steps"
 _DONE: Final = "_done"
-# Names count down from it, so that a listing begins with the newest record.
+# Record names count down from this number, so that a sorted listing begins with the newest record.
 _NUMBER_MAX: Final = 10**12 - 1
 _RECORD: Final = re.compile(r"[0-9]{12}\.json")
-# Gives a table its columns before it has rows.
+# A file with this name and no rows defines a table's columns until the table has rows.
 _EMPTY: Final = "000000000000-empty.parquet"
 _ELSEWHERE: Final = "Export to a new folder or prefix"
 
 
 class ExportStep(Struct, frozen=True, kw_only=True):
-    """cluster_id, first_bootstrap_id, lineage: as in `ExportSource`. rows, accounts: the first number, and that after the last.
+    """Records what one step of an export covers. It is stored as JSON in `_steps/` and `_done/`."""
 
-    fingerprint: of the segment up to there. until_ns: once the step is done, the export has everything that was entered
-    before this time. until: the same for people, rounded down to microseconds. source_ns: how far its source reached.
-    version, internal: as in `ExportLayout`.
-    """
-
+    # `version` and `internal` fix the layout of the tables (see `ExportLayout`).
     version: int = FORMAT_VERSION
     number: int
+    # These three fields identify the source ledger. `first_founding` is its first bootstrap id.
     cluster_id: str
     first_founding: int
     lineage: int
     segment: int
+    # `rows` and `accounts` are half-open ranges of row numbers and account numbers.
     rows: tuple[int, int]
     accounts: tuple[int, int]
+    # A hash of the segment up to the end of this step.
     fingerprint: str
+    # Once the step is done, the export has everything that was entered before this time.
     until_ns: int
+    # `until_ns` as readable text, rounded down to microseconds.
     until: str
+    # The ledger time up to which the step's source was complete.
     source_ns: int
     internal: bool = True
 
 
 @dataclass(slots=True)
 class ExportResult:
-    """until_ns: as in `ExportStep`; 0 if nothing is exported. files, rows: what this run has added; the rows by table."""
+    """Reports how far an export reaches, and what this run has added to it."""
 
+    # The export has everything that was entered before this time. It is 0 if nothing is exported.
     until_ns: int = 0
     files: int = 0
+    # The number of rows that this run has added to each table.
     rows: dict[str, int] = field(default_factory=lambda: dict.fromkeys(EXPORTED_TABLES, 0))
 
 
 def open_target(target: str) -> ObjectStore:
-    """target: a folder, which is created if its parent exists, or a URL. Raises ConfigError."""
+    """Open the export's target, which is a URL or a folder. Raises ConfigError.
+
+    A missing folder is created if its parent exists.
+    """
     if re.match("s3://[^/]|file:///", target):
         return open_store(target)
     if not target or re.match("[A-Za-z][A-Za-z0-9]*:/", target):
@@ -238,10 +250,11 @@ def export(
     *,
     internal: bool = True,
 ) -> ExportResult:
-    """Add what the store lacks of the history before that time. on_step: told the result so far.
+    """Write the history before `until_ns` that the store does not have yet.
 
-    internal: False leaves out raftpay's own rows. The first run decides that for all.
-    Raises Rejected if the store has anything but this ledger's export; ConfigError, StorageError.
+    `on_step` is called with the result so far after each step. `internal=False` leaves out the rows that raftpay itself
+    writes; the first run fixes that choice for all later runs. Raises Rejected if the store contains anything other
+    than this ledger's export, and also ConfigError and StorageError.
     """
     run = _Run(source, store, ExportLayout(FORMAT_VERSION, internal))
     step = _newest_step(store)
@@ -261,7 +274,7 @@ def export(
 
 
 class _Run:
-    """Holds one segment at a time."""
+    """Performs the steps of one export run, with only one segment in memory at a time."""
 
     def __init__(self, source: ExportSource, store: ObjectStore, layout: ExportLayout) -> None:
         self._layout = layout
@@ -275,7 +288,10 @@ class _Run:
         return self._held
 
     def has_rows_of(self, step: ExportStep) -> bool:
-        """False if the source is too old for the step. Raises Rejected if it has another history."""
+        """Return whether the source has the step's rows, or False if the source is too old to have them.
+
+        Raises Rejected if the step was exported from a different history.
+        """
         source = self._source
         if step.cluster_id != source.cluster_id or len({step.first_founding, source.first_bootstrap_id} - {0}) > 1:
             raise Rejected(
@@ -301,7 +317,7 @@ class _Run:
         return False
 
     def try_begin(self, last: ExportStep | None, until_ns: int) -> ExportStep | None:
-        """Record the step after the last one, or find that of another run. None if this source has nothing to add."""
+        """Record the next step, or adopt the step that another run recorded first. Returns None if nothing is left."""
         step = self._next(last, until_ns)
         if step is None or self._store.put_new(_name(_STEPS, step.number), msgspec.json.encode(step)):
             return step
@@ -312,7 +328,7 @@ class _Run:
         source, reached_ns = self._source, 0 if last is None else last.until_ns
         segment = self._segment(0 if last is None else last.segment)
         row, account = _firsts(segment) if last is None else (last.rows[1], last.accounts[1])
-        # A segment may have nothing but refusals.
+        # Skip segments without new rows or accounts. A segment may contain only refused requests.
         while (row, account) == _ends(segment) and segment.number < source.last_segment:
             segment = self._segment(segment.number + 1)
         rows_end, accounts_end = map(max, ends_before(segment, until_ns), (row, account))
@@ -336,7 +352,7 @@ class _Run:
         )
 
     def finish(self, step: ExportStep) -> None:
-        """Write the files that the step lacks."""
+        """Write the step's missing files, and record the step as done."""
         source, store, exported = self._source, self._store, self.exported
         if not store.has(_name(_DONE, step.number)):
             segment, rows, accounts = self._segment(step.segment), range(*step.rows), range(*step.accounts)
@@ -349,7 +365,7 @@ class _Run:
         exported.until_ns = step.until_ns
 
     def add_empty_tables(self) -> None:
-        """Engines refuse a table without a file."""
+        """Write an empty file into each table that has none, because query engines reject a table without files."""
         if tables := [table for table in EXPORTED_TABLES if not self._store.list(table, limit=1)]:
             day = day_of((self.exported.until_ns or time.time_ns()) - 1)
             for table, data in zip(tables, empty_files(tables, self._layout), strict=True):
@@ -387,8 +403,8 @@ def _name(folder: str, number: int) -> str:
 
 
 def _newest_step(store: ObjectStore) -> ExportStep | None:
-    """Raises Rejected if there are tables without a record of their rows."""
-    # Before the records, because another run may be beginning.
+    """Return the newest step record, or None. Raises Rejected if the store has table files but no step records."""
+    # List the tables before the records. Otherwise a run that is just starting could seem to have files but no record.
     found = [f"{table}/{name}" for table in EXPORTED_TABLES for name in store.list(table, limit=4)]
     found = [name for name in found if not name.endswith(_EMPTY)]
     step = _newest(store, _STEPS)

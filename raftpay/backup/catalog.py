@@ -1,15 +1,14 @@
-"""The log in a backup, as far as the names of its blocks tell: which entries it has, and whether they are one log.
+"""Describes what a backup contains, and how to rebuild the ledger after any log entry from it.
 
-    log-CLUSTER-FOUNDING.2/SHARDS/LAST-FIRST-TIME-BEFORE-AFTER-SHA256    format 2
-    log-CLUSTER-FOUNDING/FIRST-LAST-TIME-SHA256                          format 1, only read
+A backup consists of log blocks (`LogBlock`) and saved states (`SavedState`), which repository.py reads and writes. The
+names of the blocks alone tell which entries a backup has, and whether they belong to one log:
 
-BEFORE and AFTER are links: hashes of the end of the log before the block and with it. They chain the blocks, and stand
-in the name because nodes cannot decrypt what they ship. Names sort by their last entry, in subfolders of at most a
+    log-CLUSTER-BOOTSTRAP_ID.2/SHARDS/LAST-FIRST-TIME-BEFORE-AFTER-SHA256    format 2
+    log-CLUSTER-BOOTSTRAP_ID/FIRST-LAST-TIME-SHA256                          format 1, no longer written
+
+BEFORE and AFTER are links: hashes of the end of the log before and after the block. They chain the blocks together, and
+are in the name because nodes cannot decrypt what they ship. Names sort by their last entry, in subfolders of at most a
 thousand, so a listing can begin at any entry however long the log is.
-
-What was backed up of one founding of a cluster, and how the ledger after any log entry is put together from it.
-
-Pure: repository.py reads and writes the objects.
 """
 
 import hashlib
@@ -28,40 +27,39 @@ from raftpay.errors import CorruptionError, Rejected
 from raftpay.raft.log import REGULAR
 from raftpay.storage.journal import Entry, Journal
 
-# The link of a log whose last command is not at hand.
+# This placeholder is used when a log's chain hash cannot be computed, because its last command is not available.
 UNKNOWN_LINK: Final = "0" * 16
-# Names in one request to S3.
+# One S3 list request returns at most this many names.
 PAGE_NAMES: Final = 1000
 _NUMBER: Final = "([0-9]{20})"
 _LINK: Final = "([0-9a-f]{16})"
 _CHAINED: Final = re.compile(f"[0-9/]+/{_NUMBER}-{_NUMBER}-{_NUMBER}-{_LINK}-{_LINK}-[0-9a-f]{{64}}")
 _UNCHAINED: Final = re.compile(f"{_NUMBER}-{_NUMBER}-{_NUMBER}-[0-9a-f]{{64}}")
 _LOOK_BACK_MIN: Final = 64
-# More entries than a node of format 1 ships in one block.
+# A block of format 1 always has fewer entries than this, which limits how far back a search for one must look.
 _OVERLAP_MAX: Final = 65_536
 
 
 @dataclass(frozen=True, slots=True)
 class LogBlock:
-    """The log entries from first to last, in the record of that name. time_ns: when it was written.
-
-    before, after: the links of the log before the first entry, and after the last.
-    """
+    """Describes one stored block of the log, which holds the entries `first` to `last`."""
 
     first: int
     last: int
+    # The time at which the block was written.
     time_ns: int
     name: str
+    # `before` and `after` are the log's chain hashes before the first entry and after the last entry.
     before: str = UNKNOWN_LINK
     after: str = UNKNOWN_LINK
     size_bytes: int = 0
 
 
 def link_after(before: str, entries: Sequence[Entry]) -> str:
-    """The link after these entries: a hash of the last command and the entries since.
+    """Return the log's chain hash (its link) after these entries, given the link `before` them.
 
-    That identifies the whole log, because a command carries its leader's time in nanoseconds, and any node can compute
-    it from the end of its journal.
+    The link is a hash of the last command and the entries since. It identifies the whole log, because a command carries
+    its leader's time in nanoseconds. Any node can compute it from the end of its journal.
     """
     start = next((at for at in reversed(range(len(entries))) if entries[at].payload[:1] == REGULAR), None)
     if start is None and before == UNKNOWN_LINK:
@@ -75,7 +73,7 @@ def link_after(before: str, entries: Sequence[Entry]) -> str:
 
 
 def link_at(journal: Journal, index: int) -> str:
-    """The link of a node's log after a committed entry. Raises DamagedFileError."""
+    """Return the chain hash of a node's log after the committed entry `index`. Raises DamagedFileError."""
     tail: list[Entry] = []
     for at in range(index, journal.first_index - 1, -1):
         tail.insert(0, journal.entry(at))
@@ -85,36 +83,40 @@ def link_at(journal: Journal, index: int) -> str:
 
 
 def links_agree(one: str, other: str) -> bool:
-    """Whether two links of one entry allow that they are of one log."""
+    """Return whether two chain hashes for the same index may come from one log: they are equal, or one is unknown."""
     return one == other or UNKNOWN_LINK in (one, other)
 
 
 class BackupLog:
-    """The blocks of one founding of a cluster. They may overlap, and there may be gaps. Raises StorageError."""
+    """Lists the log blocks that one bootstrapped cluster has backed up. All methods raise StorageError.
+
+    Blocks may overlap, and there may be gaps between them.
+    """
 
     def __init__(self, store: ObjectStore, cluster_id: str, bootstrap_id: int) -> None:
         self._store, self._unchained = store, f"log-{cluster_id}-{bootstrap_id:x}"
         self._chained = f"{self._unchained}.2"
 
     def prefix(self, first: int, last: int, time_ns: int, *, before: str, after: str) -> str:
-        """The name of a new block, without its hash."""
+        """Return the object name for a new block, without the content hash that ends the name."""
         return f"{self._chained}/{_sharded(last)}-{first:020d}-{time_ns:020d}-{before}-{after}-"
 
     def chained(self, index: int) -> Iterator[LogBlock]:
-        """The blocks of format 2 that end with this entry or later, by their last entry. Lists as they are consumed."""
+        """Yield the format 2 blocks that end at `index` or later, ordered by last entry. The store is listed lazily."""
         for name, size in self._names(self._chained, _sharded(index), _CHAINED):
             path = f"{self._chained}/{name[0]}"
             yield LogBlock(int(name[2]), int(name[1]), int(name[3]), path, name[4], name[5], size)
 
     def unchained(self, index: int) -> Iterator[LogBlock]:
-        """The blocks of format 1 that begin with this entry or later, by their first entry."""
+        """Yield the format 1 blocks that begin at `index` or later, ordered by first entry."""
         for name, size in self._names(self._unchained, f"{index:020d}", _UNCHAINED):
             yield LogBlock(int(name[1]), int(name[2]), int(name[3]), f"{self._unchained}/{name[0]}", size_bytes=size)
 
     def since(self, index: int, limit: int | None = None, *, is_chained: bool = False) -> list[LogBlock]:
-        """The blocks that end with this entry or later, by their first entry.
+        """Return the blocks that end at `index` or later, ordered by first entry.
 
-        limit: of each format. is_chained: format 1 is looked at only if the other leaves a gap.
+        `limit` applies to each format separately. With `is_chained`, format 1 blocks are listed only if the format 2
+        blocks leave a gap.
         """
         new = sort_blocks(islice(self.chained(index), limit))
         is_enough = bool(new) and not gaps(new, index)
@@ -124,7 +126,7 @@ class BackupLog:
         return sort_blocks([*new, *islice((block for block in old if block.last >= index), limit)])
 
     def _unchained_around(self, index: int, distance_max: int) -> Iterator[LogBlock]:
-        """Like `unchained`, from some blocks before the entry on: one of those may reach beyond it."""
+        """Yield the format 1 blocks from somewhat before `index`, because an earlier block may contain that entry."""
         if self._store.list(self._unchained, limit=1):
             for start in _backwards(index, _LOOK_BACK_MIN):
                 blocks = self.unchained(start)
@@ -136,7 +138,8 @@ class BackupLog:
         return iter(())
 
     def head(self, near: int) -> LogBlock | None:
-        """The block that reaches furthest; None if there is none. The cost grows with its distance from `near`."""
+        """Return the block with the highest last entry, or None. The search is cheapest if that entry is close to
+        `near`."""
         for start in _backwards(near, 0):
             blocks = chain(self.chained(start), self.unchained(start))
             if (best := max(blocks, key=lambda block: (block.last, block.time_ns), default=None)) is not None:
@@ -152,7 +155,7 @@ class BackupLog:
 
 
 def list_paged(store: ObjectStore, folder: str, after: str = "", page: int = PAGE_NAMES) -> Iterator[tuple[str, int]]:
-    """The names and sizes in a folder, a page at a time. page: the size of the first one."""
+    """Yield the name and size of each object in a folder, fetched in pages. `page` is the size of the first page."""
     while True:
         found = store.list(folder, after=after, limit=page)
         yield from found.items()
@@ -166,7 +169,10 @@ def sort_blocks(blocks: Iterable[LogBlock]) -> list[LogBlock]:
 
 
 def contiguous_blocks(blocks: Iterable[LogBlock], index: int) -> list[LogBlock]:
-    """The fewest blocks that continue the log after that entry, as far as it goes without a gap. blocks: by first."""
+    """Return the fewest blocks that continue the log after entry `index`, up to the first gap.
+
+    `blocks` must be sorted by first entry.
+    """
     found: list[LogBlock] = []
     longest: LogBlock | None = None
     for block in blocks:
@@ -181,8 +187,9 @@ def contiguous_blocks(blocks: Iterable[LogBlock], index: int) -> list[LogBlock]:
 
 
 def gaps(blocks: Iterable[LogBlock], index: int, last: int = 0) -> list[tuple[int, int]]:
-    """The first and last entries of what the blocks lack after `index`, up to their end or to `last`. blocks: by
-    first.
+    """Return the first and last index of each range of entries after `index` that no block contains.
+
+    `blocks` must be sorted by first entry. The search ends at the last block, or at `last` if that is later.
     """
     found = []
     for block in blocks:
@@ -193,7 +200,7 @@ def gaps(blocks: Iterable[LogBlock], index: int, last: int = 0) -> list[tuple[in
 
 
 def last_fork(blocks: Iterable[LogBlock]) -> int:
-    """The last entry about which the blocks contradict each other; 0 for none."""
+    """Return the highest log index for which two blocks have different chain hashes, or 0 if all blocks agree."""
     links: dict[int, str] = {}
     found = 0
     for block in blocks:
@@ -209,7 +216,7 @@ def _sharded(index: int) -> str:
 
 
 def _backwards(index: int, distance: int) -> Iterator[int]:
-    """Entries ever further before this one, down to 0."""
+    """Yield log indexes at exponentially growing distances before `index`, ending with 0."""
     while distance < index:
         yield index - distance
         distance = max(_LOOK_BACK_MIN, 4 * distance)
@@ -218,13 +225,13 @@ def _backwards(index: int, distance: int) -> Iterator[int]:
 
 FORMAT_VERSION: Final = 2
 STATES: Final = "states"
-# In place of a successor whose name cannot be read.
+# This value stands for a successor whose bootstrap id cannot be read from the backup.
 DAMAGED_SUCCESSOR: Final = -1
 _INDEX_MAX: Final = 10**20 - 1
 
 
 class SnapshotObject(Struct, frozen=True):
-    """index, term: of the last entry included. digest: SHA-256 in hex."""
+    """Identifies a snapshot in a backup by the index and term of its last entry, and by its SHA-256 in hex."""
 
     index: int
     term: int
@@ -232,44 +239,46 @@ class SnapshotObject(Struct, frozen=True):
 
 
 class SavedState(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The ledger after one committed entry, as a running node had it.
+    """Records that a running node had a certain ledger state after one committed entry. It is stored in `states/`."""
 
-    bootstrap_id: the founding of the cluster that the entry belongs to. node: where it was taken.
-    taken_ns: by that machine's clock. index: of the entry. digest: of the ledger after it, from the node's memory.
-    snapshot: an earlier state, from which the log leads to this one; None if the log has everything.
-    Since format 2: link: of the log after the entry. peers: the members' peer addresses by name. lease_s: as
-        configured. is_unopened: it is a standby's, or that of a restored cluster which nobody has opened.
-    """
-
-    # By a factory, so that it is written although it is the default.
+    # With a factory as the default, msgspec writes the version even though it omits other default values.
     version: int = msgspec.field(default_factory=lambda: FORMAT_VERSION)
     cluster_id: str
+    # The bootstrap id of the cluster whose log contains the entry.
     founding_id: int
+    # The name of the node that saved this state.
     node: str
+    # The time at which the state was saved, by that node's clock.
     taken_ns: int
     index: int
+    # The digest of the ledger after entry `index`, computed from the node's memory.
     digest: str
+    # The snapshot from which the log leads to this state, or None if the log reaches back to the beginning.
     snapshot: SnapshotObject | None
+    # The log's chain hash after the entry. This field and the following fields were added in format 2.
     link: str = UNKNOWN_LINK
+    # The peer address of each member, keyed by node name.
     peers: dict[str, str] = {}
+    # The lease that the cluster file sets, or 0 for none.
     lease_s: float = 0.0
+    # True if the state comes from a standby, or from a restored cluster that nobody has opened yet.
     is_unopened: bool = False
 
     @property
     def start(self) -> int:
-        """The last entry in its snapshot."""
+        """Return the index of the last entry in this state's snapshot, or 0 if there is no snapshot."""
         return 0 if self.snapshot is None else self.snapshot.index
 
     @property
     def prefix(self) -> str:
-        """Its name without the hash. A listing of format 2 gives the newest of a founding first."""
+        """Return the object name without its hash. In format 2, a cluster's newest state sorts first."""
         if self.version == 1:
             return f"{STATES}/"
         return f"{STATES}/{states_prefix(self.cluster_id, self.founding_id)}{_INDEX_MAX - self.index:020d}-"
 
     @property
     def name(self) -> str:
-        """Of its record."""
+        """Return the name of the object that stores this state."""
         return f"{self.prefix}{hashlib.sha256(msgspec.json.encode(self)).hexdigest()}"
 
 
@@ -279,98 +288,97 @@ def states_prefix(cluster_id: str, bootstrap_id: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class RestoreRecipe:
-    """How to rebuild the ledger after the entry `index`: from a snapshot, None for an empty ledger, and the entries
-    after it.
-
-    states: what running nodes had, by entry; the rebuilt ledger must have the same digests.
-    older: the recipe for the same ledger from an older snapshot; raises Rejected if the log does not lead there. None
-        if there is no snapshot.
-    spares: all blocks, by first; others may have the entries of one that is damaged.
-    """
+    """Describes how to rebuild the ledger after entry `index` from a snapshot and the log blocks that follow it."""
 
     cluster_id: str
     bootstrap_id: int
     index: int
+    # The snapshot to start from, or None to start from an empty ledger.
     snapshot: SnapshotObject | None
     blocks: Sequence[LogBlock]
+    # The states that running nodes saved, keyed by log index. The rebuilt ledger must match their digests.
     states: Mapping[int, SavedState]
+    # Returns a recipe for the same ledger from an older snapshot, or raises Rejected if the log has a gap after that
+    # snapshot. It is None if this recipe has no snapshot.
     older: "Callable[[], RestoreRecipe] | None" = None
+    # All blocks, sorted by first entry. If a block is damaged, other blocks may contain the same entries.
     spares: Sequence[LogBlock] = ()
 
     @property
     def first(self) -> int:
-        """The first entry to apply."""
+        """Return the index of the first log entry to apply after the snapshot."""
         return 1 if self.snapshot is None else self.snapshot.index + 1
 
 
 @dataclass(frozen=True, slots=True)
 class BackupHistory:
-    """The backup of one founding of a cluster. states, blocks: by their entries.
-
-    heir: the founding that has taken over from it; 0 for none, or DAMAGED_SUCCESSOR.
-    damage: what is wrong with each record of it that could not be read.
-    whole: if this is only what the newest ledger needs, it loads all the rest.
-    """
+    """Holds the saved states and log blocks that one bootstrapped cluster has backed up, ordered by log index."""
 
     cluster_id: str
     bootstrap_id: int
     states: Sequence[SavedState]
     blocks: Sequence[LogBlock]
+    # The bootstrap id of the cluster that has taken over this ledger, 0 for none, or DAMAGED_SUCCESSOR.
     successor: int = 0
+    # One error message for each of this cluster's saved states that could not be read.
     damage: Sequence[str] = ()
+    # If only the part needed for the newest ledger was loaded, this function loads the complete history.
     whole: "Callable[[], BackupHistory] | None" = None
 
     @property
     def snapshots(self) -> list[SnapshotObject]:
-        """Newest first."""
+        """Return the snapshots that the saved states refer to, newest first."""
         found = {state.snapshot.index: state.snapshot for state in self.states if state.snapshot is not None}
         return [found[index] for index in sorted(found, reverse=True)]
 
     @property
     def first_ns(self) -> int:
-        """When the oldest state was taken."""
+        """Return the time at which the oldest state was saved."""
         return min((state.taken_ns for state in self.states), default=self.last_ns)
 
     @property
     def last_ns(self) -> int:
-        """When anything was backed up last."""
+        """Return the time at which the most recent state or log block was backed up."""
         return max([0, *(state.taken_ns for state in self.states), *(block.time_ns for block in self.blocks)])
 
     @property
     def end(self) -> int:
-        """The last entry. That of a state counts even if the log does not reach it: it must not go unnoticed."""
+        """Return the index of the last log entry in the backup.
+
+        A saved state counts even if the log blocks do not reach it, so that missing entries do not go unnoticed.
+        """
         newest = next(iter(self.snapshots), None)
         return max([self.reach(newest).index, *(state.index for state in self.states)])
 
     @property
     def gaps(self) -> list[tuple[int, int]]:
-        """The first and last entries of each part of the log that is missing after the oldest snapshot."""
+        """Return the first and last index of each range of entries that is missing after the oldest snapshot."""
         return gaps(self.blocks, min((state.start for state in self.states), default=0))
 
     @property
     def cut_off(self) -> str:
-        """Says so if entries were backed up that cannot be restored, because earlier ones are missing; else ""."""
+        """Return a message if a gap in the log makes later entries impossible to restore. Otherwise return ""."""
         end, last = self.end, max((block.last for block in self.blocks), default=0)
         return f"entry {end + 1:,} is missing from the backup, which goes on up to {last:,}" if last > end else ""
 
     def reach(self, snapshot: SnapshotObject | None) -> RestoreRecipe:
-        """From that snapshot, or from an empty ledger, as far as the log goes without a gap."""
+        """Return the recipe that starts from `snapshot` (None for an empty ledger) and applies the log up to a gap."""
         chain = contiguous_blocks(self.blocks, 0 if snapshot is None else snapshot.index)
         index = chain[-1].last if chain else 0 if snapshot is None else snapshot.index
         states = {state.index: state for state in self.states}
         return RestoreRecipe(self.cluster_id, self.bootstrap_id, index, snapshot, chain, states, spares=self.blocks)
 
     def recipe(self, index: int) -> RestoreRecipe:
-        """How to rebuild the ledger after that entry.
+        """Return the recipe for rebuilding the ledger after entry `index`.
 
-        Raises Rejected if something that it takes was not backed up, CorruptionError if no state can be read.
+        Raises Rejected if a required entry was not backed up, and CorruptionError if no saved state can be read.
         """
         if not self.states and self.damage:
             raise CorruptionError(self.damage[0])
         return self._recipe(index, index)
 
     def _recipe(self, index: int, start_max: int) -> RestoreRecipe:
-        """From the newest snapshot up to that entry, or from an empty ledger."""
+        """Return the recipe for `index` that starts from the newest snapshot up to `start_max`, or an empty ledger."""
         snapshot = next((one for one in self.snapshots if one.index <= start_max), None)
         if self.whole is not None and snapshot != next(iter(self.snapshots), None):
             return self.whole()._recipe(index, start_max)
@@ -385,10 +393,10 @@ class BackupHistory:
 
 
 def active_history(histories: Sequence[BackupHistory]) -> BackupHistory:
-    """Of the foundings of one cluster, the one that has the live ledger, or had it last. If all were taken over, the
-    last of them: its heir is backed up elsewhere.
+    """Among the backups with one cluster id, return that of the cluster that has the live ledger, or had it last.
 
-    Raises Rejected if two have run side by side, and neither has taken over from the other.
+    If every cluster here has been taken over, the last one is returned; its successor backs up elsewhere. Raises
+    Rejected if two clusters ran at the same time, and neither has taken over from the other.
     """
     opened = [one for one in histories if not (one.states and one.states[-1].is_unopened)] or histories
     here = {one.bootstrap_id for one in opened}
@@ -398,7 +406,7 @@ def active_history(histories: Sequence[BackupHistory]) -> BackupHistory:
     if rivals := [one for one in ends if one is not last and one.last_ns > began_ns]:
         raise Rejected(
             f"two clusters named {last.cluster_id} have backed up here at the same time, with the bootstrap ids "
-            f"{rivals[0].bootstrap_id:x} and {last.bootstrap_id:x}. One may be a test. Compare them with `raftpay backup "
-            "list`, and choose one with --founding"
+            f"{rivals[0].bootstrap_id:x} and {last.bootstrap_id:x}. One may be a test. Compare them with "
+            "`raftpay backup list`, and choose one with --founding"
         )
     return last

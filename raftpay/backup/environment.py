@@ -1,4 +1,4 @@
-"""Everything outside the node that shipping, fencing and following use. The simulator passes its own."""
+"""Defines the stores, threads, clocks and network that backup and failover use, so the simulator can replace them."""
 
 import time
 from collections.abc import Callable
@@ -25,16 +25,18 @@ def _knock(address: str) -> bool | None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BackupEnvironment:
-    """open_store: by URL; raises ConfigError. threads: creates one that waits for a store. clock_ns: the wall clock.
+    """Holds the functions through which backup and failover reach anything outside the node."""
 
-    knock: whether something listens at "host:port"; False only if the host says that nothing does, None for silence.
-    lease_clock: creates a clock that keeps counting while the machine is suspended.
-    """
-
+    # Opens the object store at a URL. Raises ConfigError.
     open_store: Callable[[str], ObjectStore] = open_store
+    # Creates a thread for blocking calls to a store.
     threads: StepRunnerFactory = StepThread
+    # Reads the wall clock.
     clock_ns: Callable[[], int] = time.time_ns
+    # Tests whether something listens at "host:port". It returns False only if the host refuses the connection, and None
+    # if the host does not answer.
     knock: Callable[[str], bool | None] = _knock
+    # Creates a clock that keeps counting while the machine is suspended.
     lease_clock: Callable[[], LeaseClock] = system_lease_clock
 
 

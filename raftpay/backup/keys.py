@@ -1,7 +1,8 @@
-"""The two key files of a cluster's backups. With the first one nodes write backups, but cannot read them; with the
-second one a person reads them, and knows that they were written by those nodes.
+"""Creates and loads the two key files of a cluster's backups, and encrypts and signs data with them.
 
-What is written is compressed in any case. Without a key file it is neither encrypted nor signed.
+With backup.key, nodes encrypt and sign backups, but cannot read them. With backup.identity, an operator decrypts the
+backups and verifies that those nodes wrote them. Data is always compressed. Without a key file it is neither encrypted
+nor signed.
 """
 
 import io
@@ -24,7 +25,7 @@ from raftpay.storage.disk import RealDisk
 
 SIGNATURE_BYTES: Final = 64
 _NO_SIGNATURE: Final = bytes(SIGNATURE_BYTES)
-# The fastest: the log shrinks to a tenth, the files of sealed history are compressed already.
+# The fastest zstd level is enough: it shrinks the log to a tenth, and sealed history is compressed already.
 _LEVEL: Final = 1
 _WRITES: Final = """\
 # Writes the backups of {cluster_id}, and cannot read them. Every node's host needs this file: [backup] key.
@@ -42,19 +43,18 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class BackupKeys:
-    """What a key file has; nothing without one.
+    """Holds the keys from one backup key file. All keys are None if backups are not encrypted."""
 
-    recipient, identity: encrypt and decrypt. signer, signed_by: sign and check signatures.
-    """
-
+    # `recipient` encrypts, and `identity` decrypts.
     recipient: Recipient | None = None
     identity: Identity | None = None
+    # `signer` signs, and `signed_by` verifies signatures.
     signer: Ed25519PrivateKey | None = None
     signed_by: Ed25519PublicKey | None = None
 
     @classmethod
     def load(cls, path: Path | None) -> Self:
-        """Either key file. None: no keys. Raises ConfigError."""
+        """Load either of the two key files, or return empty keys if `path` is None. Raises ConfigError."""
         if path is None:
             return cls()
         try:
@@ -79,7 +79,8 @@ class BackupKeys:
         return cls(recipient, identity, signer, signed_by)
 
     def pack(self, data: bytes) -> bytes:
-        """Compress and, with a recipient, encrypt. May run beside an event loop."""
+        """Compress the data, and encrypt it if there is a key. This can run in a thread without stalling the event
+        loop."""
         packed = zstd.compress(data, _LEVEL)
         if self.recipient is None:
             return packed
@@ -88,7 +89,10 @@ class BackupKeys:
         return written.getvalue()
 
     def unpack(self, name: str, data: bytes) -> bytes:
-        """What was packed. name: of the object. Raises ConfigError without the identity, CorruptionError."""
+        """Decrypt and decompress the data of the object `name`.
+
+        Raises ConfigError if the data is encrypted and there is no identity key, and CorruptionError if it is damaged.
+        """
         if data.startswith(b"age-encryption.org/"):
             if self.identity is None:
                 raise ConfigError(
@@ -105,11 +109,11 @@ class BackupKeys:
             raise CorruptionError(f"{name} is damaged: {error}") from error
 
     def sign(self, name: str) -> bytes:
-        """The signature of an object by its name, which contains the hash of its content."""
+        """Return the signature of an object's name. The name contains the content's hash, so this signs the content."""
         return _NO_SIGNATURE if self.signer is None else self.signer.sign(name.encode())
 
     def check(self, name: str, signature: bytes) -> None:
-        """Raises CorruptionError if the object was not written with the other key file."""
+        """Verify an object's signature. Raises CorruptionError if the matching signing key did not sign this name."""
         if self.signed_by is None:
             return
         try:
@@ -122,7 +126,7 @@ class BackupKeys:
 
 
 def make_key_files(cluster_id: str, writes: Path, reads: Path) -> None:
-    """Create both key files. Raises ConfigError if one exists, StorageError if they cannot be written."""
+    """Create both key files. Raises ConfigError if either file exists, and StorageError if they cannot be written."""
     for path in (writes, reads):
         if path.exists():
             raise ConfigError(
@@ -132,7 +136,7 @@ def make_key_files(cluster_id: str, writes: Path, reads: Path) -> None:
     identity, signer = Identity.generate(), Ed25519PrivateKey.generate()
     signing_key, signed_by = signer.private_bytes_raw().hex(), signer.public_key().public_bytes_raw().hex()
     text = _READS.format(cluster_id=cluster_id, identity=identity, signed_by=signed_by)
-    # This one first: without it, backups would be made that nobody can read.
+    # The decryption key is saved first. Otherwise a crash could leave a key that writes backups nobody can read.
     save_durably(RealDisk(reads.parent), reads.name, text.encode())
     text = _WRITES.format(cluster_id=cluster_id, recipient=identity.to_public(), signing_key=signing_key)
     save_durably(RealDisk(writes.parent), writes.name, text.encode())
@@ -143,7 +147,8 @@ def _read(found: dict[str, object], key: str, make: Callable[[str], T]) -> T | N
 
 
 class _Reader:
-    """Bytes as a file. Unlike io.BytesIO it is Python code, so that other threads run while much is encrypted."""
+    """Presents bytes as a file. Unlike io.BytesIO it runs Python code, so other threads run during a long
+    encryption."""
 
     def __init__(self, data: bytes) -> None:
         self._data, self._offset = memoryview(data), 0

@@ -1,16 +1,12 @@
-"""Finds out when the backup was last restored in a test, for the node's status and metrics.
+"""Backs up the log continuously: one follower ships the committed entries to the backup target twice a second.
 
-`raftpay backup verify` runs elsewhere, and notes a good test in the target. The nodes report its age, because a test
-that never runs can report nothing.
+The nodes do not coordinate. Each node compares the target's log with its own when it starts, and checks the target
+again whenever an entry that it has applied is overdue there. If the entry is missing, that node ships too, until
+another node does. If two nodes ship at once, they write the same entries twice, which is harmless.
 
-Continuous backup of the log: one follower ships what is committed, twice a second. snapshot_shipper.py adds snapshots.
-
-The nodes do not talk about it. Each one compares the target's log with its own when it starts, and looks there again
-whenever something that it has applied is overdue; if that is missing, it ships too, until somebody else does. Two that
-ship at once write the same entries twice, which is harmless.
-
-Shipping never holds up a payment; only a lease does (failover/fence.py). If the target is slow, full or away, the log waits
-in the journal. What the journal has compacted meanwhile is in the next snapshot.
+Shipping never delays a payment; only a lease can (failover/fence.py). If the target is slow, full or unreachable, the
+entries wait in the journal. Entries that the journal compacts in the meantime are covered by the next snapshot, which
+snapshot_shipper.py ships.
 """
 
 import asyncio
@@ -43,10 +39,15 @@ LOOK_EVERY_S: Final = 60.0
 
 
 class VerificationMonitor:
-    """last_ns: the time of the last good test, 0 for never; None until the target has answered."""
+    """Polls the backup target for the time of the last successful `raftpay backup verify`, for status and metrics.
+
+    That command runs elsewhere and records each success in the target. The nodes report the age of the record, because
+    a verification that never runs cannot raise an alarm itself.
+    """
 
     def __init__(self, target: BackupTarget) -> None:
         self._target, self._worker = target, StoreWorker(target.replica, target.environment.threads)
+        # The time of the last successful verification: 0 for never, or None until the target has answered.
         self.last_ns: int | None = None
 
     def start(self) -> None:
@@ -64,13 +65,15 @@ class VerificationMonitor:
             self.last_ns = await self._worker.run(lambda: target.open().verified_ns(target.cluster_id, bootstrap_id))
 
 
-# So many blocks, or so many bytes, are written once more as one, unless they are long already.
+# Small log blocks are rewritten as one block once they reach the maximum count or total size below. Fewer than the
+# minimum count are left as they are, because they are large enough already.
 _SHORT_BLOCKS_MIN: Final = 16
 _SHORT_BLOCKS_MAX: Final = 60
 _SHORT_BYTES_MAX: Final = 4 << 20
-# Each node waits so much longer than the one before it until it ships too. A follower that is well never lags so long.
+# Each node waits this much longer than the node ahead of it in the shipping order before it steps in. A healthy
+# follower never lags this long.
 _STUCK_S: Final = 3.0
-# Rounds within a lease, and takeovers, so that neither stops payments.
+# One lease must span this many shipping rounds, and this many changes of shipper, so that neither stops payments.
 _LEASE_ROUNDS: Final = 8
 _LEASE_TAKEOVERS: Final = 3
 _MARKS_MAX: Final = 128
@@ -78,47 +81,46 @@ _MARKS_MAX: Final = 128
 
 @dataclass(frozen=True, slots=True)
 class _Mark:
-    """At that moment this node had applied that entry. is_leader: so nothing later had been acknowledged.
-
-    is_current: it had had time to learn what is committed. After a start it has applied only its snapshot.
-    """
+    """Records that this node had applied log entry `index` at `time_s`, to measure how far the backup lags."""
 
     index: int
     time_s: float
-    # The same moment by the lease clock.
+    # The same moment as `time_s`, read from the clock that times leases.
     lease_time_s: float
+    # True if the node was the leader, in which case no later entry had been acknowledged.
     is_leader: bool
+    # True if the node had had time to learn the commit index. Just after a start it has applied only its snapshot.
     is_current: bool
 
 
 class LogShipper:
-    """One node's part in the continuous backup. Lives on the event loop.
-
-    is_confirmed: the target's log has been seen to be a part of this node's. fork: why it is not, or "".
-    acknowledged_s: everything that the cluster had acknowledged by then (lease clock) has been seen in the target.
-    _covered: up to this entry the target has been seen to have the log without a gap, or a snapshot.
-    _marks: those beyond `_covered`. _complete_s: the time of the last one within it.
-    _led_s: since then this node has known a leader.
-    _head: the target's last block when this node first looked, until it has applied that far.
-    _state_index: the entry of the target's newest state at that time; 0 for none.
-    _is_stale: others may have shipped since this node looked. _short: entries that are yet to be written as one block.
-    """
+    """Performs one node's part in the continuous backup of the log. It runs on the event loop."""
 
     def __init__(self, target: BackupTarget, name: str) -> None:
         self._target, self._name, self._raft = target, name, target.replica.raft
         self._now_s = asyncio.get_running_loop().time
         self._lease_s = target.config.lease_s or math.inf
+        # `is_confirmed` is true once the target's log is known to match this node's log; otherwise `fork` may say why
+        # it does not. Everything acknowledged before `acknowledged_s` (lease clock) has been seen in the target.
         self.is_confirmed, self.fork, self.acknowledged_s = False, "", -math.inf
+        # The target is known to cover the log up to entry `_covered`, with blocks or a snapshot. `_complete_s` is the
+        # time of the last mark that is covered.
         self._covered, self._complete_s, self._has_caught_up = 0, self._now_s(), False
+        # When this node applied entries that the target is not yet known to have, oldest first.
         self._marks: list[_Mark] = []
+        # The time since which this node has known a leader.
         self._led_s = math.inf
+        # The target's last block when this node first checked. It is kept until the node has applied that far.
         self._head: LogBlock | None = None
+        # The log index of the target's newest saved state when this node first checked, or 0 for none.
         self._state_index = 0
+        # `_is_stale` is true if other nodes may have shipped entries since this node last listed the target.
         self._is_stale, self._is_standing_in = True, False
+        # The entries of recent small blocks, which will be rewritten as one block.
         self._short: list[Sequence[Entry]] = []
         self._progress = LogShipperProgress()
         self.verifications = VerificationMonitor(target)
-        # A long snapshot must not hold up the log.
+        # Snapshots are shipped by separate workers, so that a long upload does not delay the log.
         self._worker, self._snapshot_shipper = (
             StoreWorker(target.replica, target.environment.threads),
             SnapshotShipper(target, name, self._progress),
@@ -138,7 +140,7 @@ class LogShipper:
 
     @property
     def problem(self) -> str:
-        """Why the log is not shipped, or ""."""
+        """Return why shipping the log is failing, or "" if it works."""
         return self._worker.problem
 
     @property
@@ -152,12 +154,13 @@ class LogShipper:
 
     @property
     def shipped_index(self) -> int:
-        """Up to this entry this node knows that the ledger can be restored."""
+        """Return the log index up to which this node knows that the backup can be restored, or 0."""
         return self._covered if self._snapshot_shipper.is_proven else 0
 
     def _place(self) -> int:
-        """0 for the node that is to ship: the first by name of the followers that are up. Then the leader, and the
-        other followers. Spares come last.
+        """Return this node's position in the shipping order. The node at position 0 is expected to ship.
+
+        That is the first connected follower by name. Next come the leader, the other followers, and finally the spares.
         """
         raft = self._raft
         if raft.is_spare:
@@ -168,7 +171,8 @@ class LogShipper:
         return line.index(self._name)
 
     def _is_awaited(self) -> bool:
-        """Whether a successor waits for the last entries, or payments wait for this node."""
+        """Return whether to ship at once, because a successor waits for the last entries or payments wait for a
+        lease."""
         if self.problem or not self._target.is_used:
             return False
         if not self.is_confirmed:
@@ -201,9 +205,9 @@ class LogShipper:
             self._retire_marks()
 
     async def _do_part(self, applied: int) -> None:
-        """Ship everything up to that entry if it is this node's turn; else look whether somebody does."""
+        """Ship the log up to entry `applied` if it is this node's turn. Otherwise check that another node ships it."""
         progress, place = self._progress, self._place()
-        # One that cannot ship snapshots makes way for the others.
+        # A node that cannot ship snapshots moves to the end of the order, so that another node takes over.
         if place == 0 and self._snapshot_shipper.is_failing:
             place = len(self._raft.members)
         timeout_s = 0.0 if self._has_no_lease() else place * min(_STUCK_S, self._lease_s / _LEASE_TAKEOVERS)
@@ -227,7 +231,7 @@ class LogShipper:
         await self._ship(applied)
 
     def _overdue_s(self, index: int) -> float:
-        """For how long this node has had entries after that one."""
+        """Return how many seconds ago this node first had entries after `index`, or 0 if it has none."""
         return next((self._now_s() - mark.time_s for mark in self._marks if mark.index > index), 0.0)
 
     def _retire_marks(self) -> None:
@@ -238,9 +242,9 @@ class LogShipper:
                 self.acknowledged_s = mark.lease_time_s
 
     async def _try_confirm(self) -> bool:
-        """Compare the end of the target's log with this node's. False if it has yet to catch up with that.
+        """Check that the target's log matches this node's log. Returns False while the node is behind the target.
 
-        Raises StorageError, also if they differ.
+        Raises StorageError if the logs differ or the target fails.
         """
         raft, journal = self._raft, self._target.replica.journal
         if self._head is None:
@@ -255,25 +259,26 @@ class LogShipper:
         self._covered = journal.first_index - 1 if head is None else head.last
         self.is_confirmed, self.fork, self._progress.next = True, "", self._covered + 1
         if self._lease_s < math.inf and self._state_index and head is not None and head.after != UNKNOWN_LINK:
-            # A gap may lie before the last block, and a lease must not be renewed over it. The next look tells.
+            # The target may have a gap before its last block, and a lease must not be renewed across a gap. So only the
+            # newest saved state counts until the next listing.
             self._covered = min(self._covered, self._state_index)
         return True
 
     def _find_head(self, last_index: int) -> tuple[LogBlock | None, int]:
-        """The target's last block, and the entry of its newest state."""
+        """Return the target's last log block, and the log index of its newest saved state."""
         states = self._target.open().newest_states(self._target.cluster_id, self._raft.bootstrap_id, 1)
         state_index = max((state.index for state in states), default=0)
         return self._target.log().head(max(last_index, state_index)), state_index
 
     async def _look(self) -> bool:
-        """Learn what others have shipped. Returns whether they have got further than this node knew."""
+        """List what other nodes have shipped. Returns whether the target has more of the log than this node knew."""
         progress = self._progress
         found, start = await self._worker.run(partial(self._list, self._covered, progress.next))
         self._is_stale = False
         blocks = [block for block in found if block.last <= self._raft.applied_index]
         head = max(blocks, key=lambda block: block.last, default=None)
         if head is not None and not links_agree(head.after, link_at(self._target.replica.journal, head.last)):
-            # They are another cluster's: snapshot_shipper.py reports that.
+            # These blocks were written by another cluster. snapshot_shipper.py reports that conflict.
             return False
         self._covered = max(self._covered, start)
         self._covered = max([self._covered, *(block.last for block in contiguous_blocks(blocks, self._covered))])
@@ -283,7 +288,7 @@ class LogShipper:
         return True
 
     def _list(self, reach: int, next_index: int) -> tuple[list[LogBlock], int]:
-        """The blocks that may continue the log, by first; and the newest snapshot, if they leave a gap."""
+        """Return the blocks that may continue the log, sorted, and the newest snapshot's index if they leave a gap."""
         log = self._target.log()
         blocks = [
             *log.chained(next_index),
@@ -300,7 +305,7 @@ class LogShipper:
         progress, journal = self._progress, self._target.replica.journal
         while progress.next <= last:
             if progress.next < journal.first_index:
-                # The journal was compacted first: only a new snapshot has what is missing.
+                # The journal was compacted before these entries were shipped, so only a new snapshot can cover them.
                 progress.next, self._short = journal.first_index, []
                 self._snapshot_shipper.skipped(progress.next - 1)
                 continue
@@ -314,7 +319,8 @@ class LogShipper:
             await self._compact_blocks(entries)
 
     async def _compact_blocks(self, entries: Sequence[Entry]) -> None:
-        """Write short blocks once more as one: a restore then has fewer to fetch, and `expire` removes the others."""
+        """Rewrite many small blocks as one, so that a restore fetches fewer objects. `expire` removes the small
+        ones."""
         self._short.append(entries)
         if len(self._short) < _SHORT_BLOCKS_MAX and sum(map(_size, self._short)) < _SHORT_BYTES_MAX:
             return

@@ -1,8 +1,8 @@
-"""What backups are made of: files, and signed records. Packs them for a store, and checks them on reading.
+"""Stores files and signed records as objects in a backup, and verifies them when they are read.
 
-Every name ends with the SHA-256 of the content, so damage and mix-ups are noticed. Files come in pieces of limited
-size, because they may be larger than memory and than a request to a store. Records carry a signature of their name.
-A piece begins with a hash of the rest as it is stored, so that a node, which cannot decrypt it, can check it.
+Every name ends with the SHA-256 of the content, so damage and mix-ups are noticed. Files are split into pieces of
+limited size, because they may be larger than memory or than one request to a store. Records carry a signature of their
+name. A piece begins with a hash of its stored bytes, so that a node can verify the piece without decrypting it.
 """
 
 import hashlib
@@ -17,23 +17,25 @@ PIECE_BYTES: Final = 8 << 20
 _COUNT_BYTES: Final = 4
 _HASH_BYTES: Final = 32
 _HEX: Final = 2 * _HASH_BYTES
-# Then the hash. Pieces of format 1 have neither, and begin as age or zstd do.
+# Each piece begins with this marker and then a hash. Pieces of format 1 have neither, and begin with the header of age
+# or zstd.
 _MARK: Final = b"raftpay2"
 _PACKED: Final = (b"age-encryption.org/", b"\x28\xb5\x2f\xfd")
 
 
 class BackupObjects:
-    """The objects in a store. keys: to write or to read them with."""
+    """Reads and writes the files and signed records in an object store, using the given backup keys."""
 
     def __init__(self, store: ObjectStore, keys: BackupKeys) -> None:
         self.store, self.keys = store, keys
 
     def put_file(self, name: str, parts: Iterable[bytes], what: str) -> None:
-        """Store a file under a name that ends with its SHA-256 in hex.
+        """Store a file under `name`, which must end with the file's SHA-256 in hex.
 
-        Raises CorruptionError, with no such object stored, if the parts are something else. what: names them then.
+        If the content does not match that hash, no object gets that name, and CorruptionError is raised. `what`
+        describes the file in the error message.
         """
-        # The last piece is in the object of that name, written last; the others are beside it.
+        # The last piece is written last, under the file's own name. Earlier pieces get that name plus their own hash.
         earlier, last = b"", b""
         for piece in _pieces(_checked(parts, name[-_HEX:], f"{what} was not backed up: it")):
             if last:
@@ -45,7 +47,8 @@ class BackupObjects:
         self.store.put_new(name, _wrapped(count.to_bytes(_COUNT_BYTES) + earlier + self.keys.pack(last)))
 
     def file(self, name: str) -> Iterator[bytes]:
-        """The parts of a file. Raises CorruptionError, at the latest at its end, also if it is missing."""
+        """Yield the content of a stored file in parts. Raises CorruptionError, possibly at the end, if it is bad or
+        gone."""
         return _checked(self._file(name), name[-_HEX:], f"{name} in the backup")
 
     def _file(self, name: str) -> Iterator[bytes]:
@@ -57,7 +60,8 @@ class BackupObjects:
         yield self.keys.unpack(name, data[start:])
 
     def piece(self, name: str) -> bytes:
-        """One object of a file, still packed. Raises CorruptionError if it is missing, or seen to be damaged."""
+        """Return one piece of a file, still compressed and encrypted. Raises CorruptionError if it is missing or
+        damaged."""
         data = self._get(name)
         if data.startswith(_MARK):
             start = len(_MARK) + _HASH_BYTES
@@ -68,13 +72,14 @@ class BackupObjects:
         return data
 
     def put_record(self, prefix: str, data: bytes) -> str:
-        """Store a record under the prefix and its SHA-256. Returns this name."""
+        """Sign and store a record, and return its name, which is `prefix` followed by the record's SHA-256."""
         name = f"{prefix}{hashlib.sha256(data).hexdigest()}"
         self.store.put_new(name, self.keys.sign(name) + data)
         return name
 
     def record(self, name: str) -> bytes:
-        """Raises CorruptionError if it is damaged, missing, or signed by others."""
+        """Return the content of a record. Raises CorruptionError if it is damaged, missing, or signed with
+        another key."""
         found = self._get(name)
         (data,) = _checked([found[SIGNATURE_BYTES:]], name[-_HEX:], f"{name} in the backup")
         self.keys.check(name, found[:SIGNATURE_BYTES])
@@ -88,7 +93,7 @@ class BackupObjects:
 
 
 def piece_count(size_bytes: int) -> int:
-    """How many objects a file of that size has."""
+    """Return the number of pieces in which a file of this size is stored."""
     return max(1, -(-size_bytes // PIECE_BYTES))
 
 
@@ -97,12 +102,12 @@ def _wrapped(body: bytes) -> bytes:
 
 
 def _packed_at(data: bytes) -> int:
-    """Where the hashes of the other pieces end in the last one."""
+    """Return the offset of the payload in a file's last piece, which begins with the hashes of the earlier pieces."""
     return _COUNT_BYTES + int.from_bytes(data[:_COUNT_BYTES]) * _HASH_BYTES
 
 
 def _pieces(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """The same bytes, cut so that every writer has the same pieces."""
+    """Split a stream of bytes into pieces of a fixed size, so that every writer produces the same pieces."""
     rest = bytearray()
     for part in parts:
         rest += part
@@ -113,7 +118,7 @@ def _pieces(parts: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _checked(parts: Iterable[bytes], digest: str, what: str) -> Iterator[bytes]:
-    """The parts. Raises CorruptionError at the end if they are not what was written."""
+    """Yield the parts unchanged, and raise CorruptionError at the end if their SHA-256 differs from `digest`."""
     found = hashlib.sha256()
     for part in parts:
         found.update(part)

@@ -1,4 +1,4 @@
-"""Rebuilds books from backups, in a folder of their own. Used to verify a backup and to restore one."""
+"""Rebuilds a ledger from a backup in a temporary folder, in order to verify, export or restore the backup."""
 
 import os
 from collections.abc import Callable, Iterator
@@ -28,30 +28,29 @@ from raftpay.storage.snapshots import SnapshotResult, SnapshotStore, StateFile, 
 
 _READ_AT_ONCE: Final = 8
 
-# Reads a file of a state by its name in the data directory and its digest.
+# A function of this type reads a snapshot or a sealed file, given its name in the data directory and its digest.
 ReadFile = Callable[[str, str], Iterator[bytes]]
 
 
 @dataclass(frozen=True, slots=True)
 class RebuiltLedger:
-    """The books of one founding of a cluster after the log entry `index`, which is of that term.
-
-    complete_until: ledger time; nothing that was acknowledged up to then is missing.
-    members: the last configuration in the backup, encoded; b"" if unknown.
-    committed_end: after the last event that is known to be committed, if there may be others.
-    is_of_majority: its log is the best of a majority, so nobody can have been told that an entry in it failed.
-    unapplied: what the log has after `index`, if the books were to stop there.
-    """
+    """Holds a ledger that was rebuilt from a backup or a surviving disk, up to the log entry `index` of term `term`."""
 
     cluster_id: str
     bootstrap_id: int
     index: int
     term: int
+    # Nothing that was acknowledged up to this ledger time is missing.
     complete_until: int
     replica: Replica
+    # The last member list in the backup, encoded, or b"" if it is unknown.
     members: bytes = b""
+    # If the ledger may contain uncommitted events, this is the position after the last event known to be committed.
     committed_end: LedgerPosition | None = None
+    # True if the log is the most up-to-date among a majority of the voters. No client can then have been told that an
+    # entry in this log failed.
     is_of_majority: bool = False
+    # The requests that the log has after `index`, if the rebuild was told to stop early.
     unapplied: tuple[LoggedEvent, ...] = ()
 
 
@@ -65,11 +64,12 @@ def rebuild_ledger(
     *,
     on_damage: Callable[[str], None] | None = None,
 ) -> Iterator[RebuiltLedger]:
-    """The books after the recipe's last entry, in a temporary folder that is removed afterwards.
+    """Rebuild the ledger that the recipe describes, in a temporary folder that is removed when the context ends.
 
-    scratch: where to create that folder; None for the system's temporary folder. sizes: those of the cluster.
-    on_damage: told of a damaged snapshot, in whose place an older one is used, with more of the log. None: an error.
-    Raises CorruptionError if anything in the backups is damaged, or the books differ from those that running nodes had.
+    `scratch` is where to create that folder, or None for the system's default. `sizes` must match the cluster's
+    configuration. If a snapshot is damaged and `on_damage` is given, it receives a message, and an older snapshot is
+    used with more of the log. Raises CorruptionError for any other damage, or if the rebuilt ledger differs from the
+    states that running nodes saved.
     """
     differences: dict[str, CorruptionError] = {}
     with ExitStack() as opened:
@@ -107,9 +107,10 @@ def index_before(
     scratch: Path | None,
     sizes: WindowSizes,
 ) -> int:
-    """The last entry after which `is_after` is still false. Once true, it must remain so.
+    """Return the index of the last log entry after which `is_after(ledger)` is still false.
 
-    Raises Rejected if there is no such entry in the backups, CorruptionError if they are damaged.
+    Once the predicate is true, it must stay true. Raises Rejected if the backup has no such entry, and CorruptionError
+    if the backup is damaged.
     """
     damage: CorruptionError | None = None
     history = history if history.whole is None else history.whole()
@@ -137,7 +138,7 @@ def index_before(
 
 
 def fetch_state(disk: Disk, cluster_id: str, snapshot: SnapshotObject, read: ReadFile) -> None:
-    """Bring a snapshot and the sealed files that belong to it into a data directory. Raises CorruptionError."""
+    """Copy a snapshot and its sealed history files into a data directory, using `read`. Raises CorruptionError."""
     snapshots = SnapshotStore.open(disk, cluster_id)
     part = part_name(bytes.fromhex(snapshot.digest))
     run_steps(write_file(disk, part, read(snapshot_name(snapshot.index, snapshot.term), snapshot.digest)))
@@ -145,22 +146,24 @@ def fetch_state(disk: Disk, cluster_id: str, snapshot: SnapshotObject, read: Rea
     run_steps(snapshots.lacking(part, lacking))
     while lacking:
         for first in range(0, len(lacking), _READ_AT_ONCE):
-            # A long history has thousands, each small enough for memory, and a store far away is slow to answer.
+            # Files are fetched in parallel groups, because a long history has thousands and a remote store is slow to
+            # answer. Each file is small enough for memory.
             some = lacking[first : first + _READ_AT_ONCE]
             contents = parallel_map(lambda file: [*read(file.name, file.digest.hex())], some)
             for file, parts in zip(some, contents, strict=True):
                 fetched = part_name(file.digest)
                 run_steps(write_file(disk, fetched, parts))
                 run_steps(snapshots.receive_file(fetched, file))
-        # The files in a list are known once the list is here.
+        # Some fetched files are lists of further files, so check again what is missing.
         lacking = []
         run_steps(snapshots.lacking(part, lacking))
     run_steps(snapshots.receive(part, snapshot.index, snapshot.term, SnapshotResult()))
 
 
 def copy_state(source: Disk, disk: Disk, cluster_id: str, snapshot: SnapshotObject) -> None:
-    """Bring a state from one data directory into another, with what was derived from its sealed files: to derive it
-    again takes longer than all the rest.
+    """Copy a snapshot and its sealed files between data directories, together with the indexes derived from them.
+
+    Deriving the indexes again would take longer than all the rest.
     """
     fetch_state(disk, cluster_id, snapshot, lambda name, _digest: read_parts(source, name))
     disk.make_folder(DERIVED_FOLDER)
@@ -170,8 +173,9 @@ def copy_state(source: Disk, disk: Disk, cluster_id: str, snapshot: SnapshotObje
 
 
 def _copy(source: Disk, disk: Disk, name: str) -> None:
-    """Several nodes on one disk share a derived file: it is large, never changes in place, and each node can make it
-    again of its own sealed files.
+    """Copy a derived index file, as a hard link if both directories are on one file system.
+
+    Sharing the file is safe: it never changes in place, and each node can derive it again from its own sealed files.
     """
     if isinstance(source, RealDisk) and isinstance(disk, RealDisk):
         with suppress(OSError):
@@ -188,12 +192,14 @@ def _begun(
     sizes: WindowSizes,
     parts: ReplicaParts | None = None,
 ) -> Iterator[Replica]:
-    """The books with which the recipe begins."""
+    """Open a replica in a temporary folder, loaded with the snapshot from which the recipe starts."""
     with TemporaryDirectory(prefix="raftpay-restore-", dir=scratch) as folder:
         disk = RealDisk(Path(folder))
         if recipe.snapshot is not None:
             fetch_state(disk, recipe.cluster_id, recipe.snapshot, partial(backups.file, recipe))
-            if parts is None:  # Other parts may have sealed files of another kind.
+            # Indexes are derived only with the default parts, because other parts may use another format for sealed
+            # files.
+            if parts is None:
                 derive_all(disk.root, recipe.cluster_id)
         journal = JournalOptions(cluster_id=recipe.cluster_id, reserve_bytes=0)
         replica = Replica.open(disk, ReplicaOptions(journal, sizes=sizes), parts)
@@ -204,7 +210,7 @@ def _begun(
 
 
 def _take(entry: Entry, replica: Replica) -> None:
-    """Apply an entry, and let what is complete leave memory."""
+    """Apply one log entry, then seal any completed segments to disk so that they leave memory."""
     apply_entry(entry, replica.machine)
     for segment in replica.ledger.segments():
         run_steps(replica.archive.seal(segment.rows()))
@@ -212,10 +218,11 @@ def _take(entry: Entry, replica: Replica) -> None:
 
 
 def _compare(replica: Replica, recipe: RestoreRecipe, index: int, differences: dict[str, CorruptionError]) -> None:
-    """Compare the books with those of the running node, if a state was saved after this entry.
+    """Compare the rebuilt ledger with the state that a node saved after entry `index`, if there is such a state.
 
-    differences: the first one by node. If the books later agree with those of another node, they were right all the
-        time, and the first node's memory was wrong: nothing in the log mends wrong books.
+    `differences` collects the first mismatch for each node. A later match with another node clears the mismatch.
+    Applying the log never repairs a diverged ledger, so that match proves that the rebuilt ledger was right, and the
+    first node's memory was wrong.
     """
     saved = recipe.states.get(index)
     if saved is None:

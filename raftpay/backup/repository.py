@@ -1,19 +1,19 @@
-"""The backups in a store: reads and writes states, files and the log.
+"""Reads and writes the backups in an object store: saved states, snapshot files and the log.
 
-| folder | has |
+| folder | contents |
 | --- | --- |
-| states/ | a signed record for each state that a running node had (catalog.py) |
-| log-CLUSTER-FOUNDING.2/ | committed entries, in signed and chained blocks (catalog.py) |
-| snapshots-CLUSTER-FOUNDING/ | snapshots, by index |
+| states/ | a signed record for each state that a running node saved (catalog.py) |
+| log-CLUSTER-BOOTSTRAP_ID.2/ | committed entries, in signed and chained blocks (catalog.py) |
+| snapshots-CLUSTER-BOOTSTRAP_ID/ | snapshots, by index |
 | key/ | the public key for which everything here is encrypted |
-| history/ | the sealed files that snapshots name, of all clusters |
-| end-CLUSTER-FOUNDING/ | its successor and its leases (takeover_records.py) |
-| trust-CLUSTER-FOUNDING/ | which CAs it trusts (takeover_records.py) |
-| verified-CLUSTER-FOUNDING/ | when the ledger was rebuilt, and up to which entry |
+| history/ | the sealed files that snapshots refer to, shared by all clusters |
+| end-CLUSTER-BOOTSTRAP_ID/ | the cluster's successor and its leases (takeover_records.py) |
+| trust-CLUSTER-BOOTSTRAP_ID/ | the CAs that the cluster trusts (takeover_records.py) |
+| verified-CLUSTER-BOOTSTRAP_ID/ | when the ledger was rebuilt as a test, and up to which entry |
 
-A committed entry is the same on every node, so all nodes of one founding of a cluster write one log. A state has the
-hash of its snapshot, and that has those of its files: whoever has no signing key can add nothing to the ledger. Names
-of another form are somebody else's, and are passed over.
+A committed entry is the same on every node, so all nodes with one bootstrap id write one log. A signed state contains
+the hash of its snapshot, and the snapshot contains the hashes of its files. So nobody without the signing key can add
+anything to the ledger. Objects with names of any other form belong to somebody else, and are ignored.
 """
 
 import re
@@ -60,7 +60,7 @@ HISTORY: Final = "history"
 KEY: Final = "key/recipient"
 _NO_KEY: Final = "no key"
 _READ_AT_ONCE: Final = 8
-# The newest snapshot is in one of so many newest states, whichever nodes took them.
+# Reading this many of the newest saved states is enough to find the newest snapshot, whichever nodes saved them.
 _NEWEST_STATES: Final = 8
 _HASH: Final = "[0-9a-f]{64}"
 _STATE: Final = re.compile(rf"v\.([a-z0-9-]+)\.([0-9a-f]+)\.[0-9]{{20}}-{_HASH}")
@@ -70,27 +70,28 @@ _AHEAD_NS_MAX: Final = 3600 * 10**9
 _VERIFIED: Final = re.compile("([0-9]{20})-[0-9]+")
 _RECIPIENT: Final = re.compile(f"age1[0-9a-z]{{58}}|{_NO_KEY}".encode())
 
-# The index of an entry, and a digest of part of the ledger after it (Ledger.sample).
+# A sample is a log index and a digest of part of the ledger after that entry (see `Ledger.sample`).
 DigestSample = tuple[int, int]
 _decode_block: Final = msgspec.msgpack.Decoder(tuple[list[tuple[int, int, bytes]], list[DigestSample]]).decode
 
 
 class BackupRepository:
-    """All backups in a store. keys: to write or to read them with. clock_ns: dates what is written.
+    """Reads and writes all backups in one object store.
 
-    damage: by name, what is wrong with each record that had to be passed over.
+    `keys` encrypt or decrypt the objects, and `clock_ns` gives the timestamps of new objects.
     """
 
     def __init__(
         self, store: ObjectStore, keys: BackupKeys | None = None, *, clock_ns: Callable[[], int] = time.time_ns
     ) -> None:
         self.store, self.objects, self.clock_ns = store, BackupObjects(store, keys or BackupKeys()), clock_ns
+        # An error message for each damaged record that had to be skipped, keyed by object name.
         self.damage: dict[str, str] = {}
 
     def bind_key(self) -> None:
-        """Note the key of this writer in the store. Raises ConfigError if the backups there have another.
+        """Record this writer's public key in the store. Raises ConfigError if the existing backups use another key.
 
-        Sealed files are stored once, for the first key: with two, neither identity could restore.
+        Sealed files are stored only once, encrypted for the first key. With two keys, neither identity could restore.
         """
         own = str(self.objects.keys.recipient or _NO_KEY).encode()
         if (found := self.store.get(KEY)) is None:
@@ -104,29 +105,31 @@ class BackupRepository:
             )
 
     def _has_signed(self) -> bool:
-        """Whether one of the first states was written with this key, which then is that of the store."""
+        """Return whether our key signed one of the first saved states, which proves that it is the store's key."""
         names = [f"{STATES}/{name}" for name in self.store.list(STATES, limit=_NEWEST_STATES)]
         return any((self.store.get(name) or b"")[:SIGNATURE_BYTES] == self.objects.keys.sign(name) for name in names)
 
     # ---- files of the data directory
 
     def file(self, recipe: RestoreRecipe, name: str, digest: str) -> Iterator[bytes]:
-        """The parts of a file of the recipe's snapshot. Raises CorruptionError, also if it is missing."""
+        """Yield the content of one file of the recipe's snapshot. Raises CorruptionError if it is damaged or
+        missing."""
         return self.objects.file(object_name(recipe.cluster_id, recipe.bootstrap_id, name, digest))
 
     def snapshot_sizes(self, cluster_id: str, bootstrap_id: int) -> dict[str, int]:
-        """The size in bytes of each object of that founding's snapshots."""
+        """Return the size in bytes of each snapshot object that this cluster has stored, keyed by object name."""
         folder = snapshots_folder(cluster_id, bootstrap_id)
         return {f"{folder}/{name}": size for name, size in list_paged(self.store, folder) if _SNAPSHOT.fullmatch(name)}
 
     def sizes(self, history: BackupHistory) -> dict[str, int]:
-        """The size in bytes of each object that belongs to that founding alone."""
+        """Return the size in bytes of each object that belongs only to this cluster, keyed by object name."""
         states = {state.name: SIGNATURE_BYTES + len(msgspec.json.encode(state)) for state in history.states}
         blocks = {block.name: block.size_bytes for block in history.blocks}
         return states | blocks | self.snapshot_sizes(history.cluster_id, history.bootstrap_id)
 
     def read_all(self, history: BackupHistory) -> None:
-        """Read every snapshot and block, also those that only earlier points in time need. Raises CorruptionError."""
+        """Verify every snapshot and log block, including those needed only for earlier times. Raises
+        CorruptionError."""
         for snapshot in history.snapshots:
             for _ in self.file(history.reach(snapshot), snapshot_name(snapshot.index, snapshot.term), snapshot.digest):
                 continue
@@ -145,8 +148,10 @@ class BackupRepository:
         samples: Sequence[DigestSample] = (),
         before: str = UNKNOWN_LINK,
     ) -> LogBlock:
-        """Continue the log with committed entries. samples: of the ledger after some of them. before: the link of the
-        log before them.
+        """Store committed entries as a new log block, and return the block.
+
+        `samples` holds digests of the ledger after some of the entries. `before` is the log's chain hash before the
+        first entry.
         """
         data = msgspec.msgpack.encode(([(entry.index, entry.term, entry.payload) for entry in entries], samples))
         first, last, time_ns, after = entries[0].index, entries[-1].index, self.clock_ns(), link_after(before, entries)
@@ -155,7 +160,8 @@ class BackupRepository:
         return LogBlock(first, last, time_ns, name, before, after)
 
     def entries(self, recipe: RestoreRecipe) -> Iterator[Entry]:
-        """The entries that the recipe applies, in order. Raises CorruptionError, also if they are not of one log."""
+        """Yield the log entries that the recipe applies. Raises CorruptionError if they are damaged or from two
+        logs."""
         index, known = recipe.first - 1, UNKNOWN_LINK
         for block, entries in self._read_along(recipe):
             start, stop = index + 1 - block.first, recipe.index + 1 - block.first
@@ -170,9 +176,10 @@ class BackupRepository:
         assert index >= recipe.index, (index, recipe.index)
 
     def _read_along(self, recipe: RestoreRecipe) -> Iterator[tuple[LogBlock, list[Entry]]]:
-        """Blocks that continue one another up to the recipe's last entry. Spares take the place of damaged ones."""
+        """Yield consecutive blocks with their entries, up to the recipe's end, replacing damaged blocks if possible."""
         index, blocks, spares = recipe.first - 1, iter(recipe.blocks), recipe.spares
-        # There may be one for each second of days, and a store far away takes longer to answer than a node to apply it.
+        # Blocks are read in parallel. There may be one block per second for days, and fetching a block from a remote
+        # store takes longer than applying it.
         while index < recipe.index:
             some = [block for block in islice(blocks, _READ_AT_ONCE) if block.first <= recipe.index]
             assert some, (index, recipe.index)
@@ -198,37 +205,37 @@ class BackupRepository:
             return error
 
     def read(self, block: LogBlock) -> tuple[list[Entry], list[DigestSample]]:
-        """Raises CorruptionError, StorageError."""
+        """Return the entries and the digest samples in a log block. Raises CorruptionError and StorageError."""
         data = self.objects.keys.unpack(block.name, self.objects.record(block.name))
         entries, samples = _decode_block(data)
         return [Entry(*entry) for entry in entries], samples
 
-    # ---- states
+    # ---- saved states
 
     def add(self, state: SavedState) -> None:
-        """Call this when everything that belongs to the state is stored: from now on it counts."""
+        """Store a saved state, which makes it available for restores. Its snapshot and log must be stored already."""
         self.objects.put_record(state.prefix, msgspec.json.encode(state))
 
     def note_verified(self, history: BackupHistory, index: int) -> None:
-        """Remember that the ledger up to that entry was rebuilt just now."""
+        """Record in the store that the ledger has just been rebuilt successfully up to entry `index`."""
         folder = _verified(history.cluster_id, history.bootstrap_id)
         self.store.put_new(f"{folder}/{self.clock_ns():020d}-{index}", b"")
 
     def verified_ns(self, cluster_id: str, bootstrap_id: int) -> int:
-        """When the ledger was rebuilt last; 0 for never. A note from a clock that is far ahead does not count."""
+        """Return when this cluster's backup was last verified, or 0 for never. Times far in the future are ignored."""
         found = map(_VERIFIED.fullmatch, self.store.list(_verified(cluster_id, bootstrap_id)))
         latest_ns = self.clock_ns() + _AHEAD_NS_MAX
         return max((int(name[1]) for name in found if name is not None and int(name[1]) < latest_ns), default=0)
 
     def states(self) -> list[SavedState]:
-        """Those of all clusters that can be read, in the order in which they were taken. Raises FormatVersionError."""
+        """Return the readable saved states of all clusters, oldest first. Raises FormatVersionError."""
         names = [
             name for name, _ in list_paged(self.store, STATES) if _STATE.fullmatch(name) or _OLD_STATE.fullmatch(name)
         ]
         return sorted(self._read_states(names), key=lambda state: (state.taken_ns, state.index))
 
     def newest_states(self, cluster_id: str, bootstrap_id: int, count: int | None = _NEWEST_STATES) -> list[SavedState]:
-        """Of format 2, newest first. count: None for all."""
+        """Return one cluster's newest `count` saved states of format 2, newest first. A count of None returns all."""
         prefix = states_prefix(cluster_id, bootstrap_id)
         names = (name for name, _ in list_paged(self.store, STATES, prefix, page=count or PAGE_NAMES))
         own = filter(_STATE.fullmatch, takewhile(lambda name: name.startswith(prefix), names))
@@ -238,7 +245,7 @@ class BackupRepository:
         return [state for state in parallel_map(self._try_read, [f"{STATES}/{name}" for name in names]) if state]
 
     def _try_read(self, name: str) -> SavedState | None:
-        """None if the state is damaged, or has expired since it was listed."""
+        """Read one saved state. Returns None if the state is damaged, or has expired since it was listed."""
         try:
             data = self.objects.record(name)
         except CorruptionError as error:
@@ -253,16 +260,17 @@ class BackupRepository:
             )
         return msgspec.json.decode(data, type=SavedState)
 
-    # ---- foundings
+    # ---- the history of each bootstrapped cluster
 
     def histories(self, cluster_id: str | None = None, *, is_whole: bool = True) -> list[BackupHistory]:
-        """Of each founding of all clusters or of one, the most recently active last.
+        """Return the backup history for each bootstrap id, with the most recently active cluster last.
 
-        is_whole: False loads only what the newest ledger of each needs, at a cost that does not grow with its age.
-        Raises FormatVersionError; CorruptionError if there are states, but none can be read.
+        `cluster_id` limits the result to one cluster id. With `is_whole=False`, only what each newest ledger needs is
+        loaded, at a cost that does not grow with the backup's age. Raises FormatVersionError, and CorruptionError if
+        there are saved states but none can be read.
         """
         found: dict[tuple[str, int], list[SavedState]] = {key: [] for key in self._bootstrap_ids()}
-        # States of format 1 do not say in their names whose they are.
+        # The names of format 1 states do not include their cluster, so all these states must be read.
         names = takewhile(lambda name: name < "v", (name for name, _ in list_paged(self.store, STATES, page=8)))
         for state in self._read_states([name for name in names if _OLD_STATE.fullmatch(name)]):
             found.setdefault((state.cluster_id, state.founding_id), []).append(state)
@@ -273,9 +281,9 @@ class BackupRepository:
         return sorted(histories, key=lambda history: history.last_ns)
 
     def history(self, cluster_id: str, bootstrap_id: int | None = None, *, is_whole: bool = True) -> BackupHistory:
-        """That of one founding of the cluster: the given one, or the one that had the live ledger last.
+        """Return the backup history for `bootstrap_id`, or by default for the cluster that had the live ledger last.
 
-        Raises Rejected if there is none, or the choice is not clear.
+        Raises Rejected if there is no such backup, or if the choice is ambiguous.
         """
         found = self.histories(cluster_id, is_whole=is_whole)
         if bootstrap_id is None and found:
@@ -289,7 +297,7 @@ class BackupRepository:
         )
 
     def _bootstrap_ids(self) -> Iterator[tuple[str, int]]:
-        """Those with states of format 2: one request for each."""
+        """Yield each cluster id and bootstrap id that has saved states of format 2, using one request for each."""
         after = "v"
         while name := next(
             filter(None, (_STATE.fullmatch(name) for name, _ in list_paged(self.store, STATES, after, 8))), None
@@ -298,7 +306,8 @@ class BackupRepository:
             after = f"v.{name[1]}.{name[2]}.~"
 
     def _successor(self, cluster_id: str, bootstrap_id: int, here: Sequence[tuple[str, int]]) -> int:
-        """The next of its successors that is backed up here, or else the last."""
+        """Return the first of a cluster's successors that has a backup in this store, or else its last
+        successor, or 0."""
         try:
             _, *later = successor_chain(self.store, cluster_id, bootstrap_id)
         except CorruptionError as error:
@@ -309,7 +318,7 @@ class BackupRepository:
     def _history(
         self, cluster_id: str, bootstrap_id: int, old: Sequence[SavedState], successor: int, *, is_whole: bool
     ) -> BackupHistory:
-        """old: its states of format 1."""
+        """Load the backup history of one bootstrapped cluster. `old` holds its saved states of format 1."""
         new = self.newest_states(cluster_id, bootstrap_id, None if is_whole else _NEWEST_STATES)
         if not new and not is_whole:
             new = self.newest_states(cluster_id, bootstrap_id, None)
@@ -338,12 +347,12 @@ def snapshots_folder(cluster_id: str, bootstrap_id: int) -> str:
 
 
 def snapshot_index(name: str) -> int:
-    """The last entry in a snapshot, by the name of its object."""
+    """Return the index of the last log entry in a snapshot, parsed from the snapshot's object name."""
     return int(name.rpartition("/")[2].partition("-")[0])
 
 
 def object_name(cluster_id: str, bootstrap_id: int, name: str, digest: str) -> str:
-    """Where a file of the data directory is stored."""
+    """Return the name of the backup object that stores a snapshot or a sealed file of the data directory."""
     folder, _, rest = name.partition("/")
     if folder != SNAPSHOTS:
         return f"{HISTORY}/{digest}"
@@ -351,13 +360,15 @@ def object_name(cluster_id: str, bootstrap_id: int, name: str, digest: str) -> s
 
 
 def open_backups(url: str, key: Path | None, environment: BackupEnvironment = REAL_ENVIRONMENT) -> BackupRepository:
-    """The backups at a URL. key: either key file; None if they are not encrypted. Raises ConfigError."""
+    """Open the backups at a URL. `key` is either key file, or None if they are not encrypted. Raises ConfigError."""
     return BackupRepository(environment.open_store(url), BackupKeys.load(key), clock_ns=environment.clock_ns)
 
 
 def open_to_write(url: str, key: Path | None, environment: BackupEnvironment = REAL_ENVIRONMENT) -> BackupRepository:
-    """The same, to add to them. Raises ConfigError also if the store replaces objects, the key file only reads, or
-    what is there has other keys.
+    """Open the backups at a URL for writing.
+
+    Raises ConfigError if they cannot be opened, the store allows overwrites, the key file can only read, or the
+    existing backups use another key.
     """
     backups = open_backups(url, key, environment)
     if key is not None and backups.objects.keys.recipient is None:

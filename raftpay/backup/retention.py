@@ -1,7 +1,7 @@
-"""Removes from a store of backups what no point in time that is kept needs.
+"""Removes the backup objects that are not needed to restore any point in time within the retention period.
 
-Safe beside a node that ships, and if it is killed half way: the next run finds the rest. Nodes write only what is newer
-than the newest snapshot of the time before which everything goes. Sealed history stays: all books need all of it.
+This is safe while a node is shipping, because nodes write only objects that are newer than the oldest snapshot kept. If
+a run is killed, the next run removes the rest. Sealed history is never removed, because every restore needs all of it.
 """
 
 from bisect import bisect_left
@@ -20,11 +20,12 @@ _DAY_NS: Final = 86_400 * 10**9
 def expire(
     backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int, is_dry_run: bool = False
 ) -> dict[str, int]:
-    """Remove obsolete objects, then unfinished ones, and return their sizes by name. Raises StorageError."""
+    """Remove obsolete objects and abandoned uploads, and return their sizes by name. Raises StorageError."""
     found = obsolete(backups, cluster_id, keep_days=keep_days, now_ns=now_ns)
     if not is_dry_run:
         remove(backups, found)
-    # This listing comes last, because the delete markers of a standby's probes can make it time out.
+    # Abandoned uploads are listed last. The delete markers left by a standby's write probes can make this listing time
+    # out, and that must not prevent the main removal.
     try:
         parts = abandoned_parts(backups.store, now_ns)
     except StorageError as error:
@@ -39,20 +40,21 @@ def expire(
 
 
 def remove(backups: BackupRepository, names: Collection[str]) -> None:
-    """States first: what no state needs may go in any order. Raises StorageError."""
+    """Remove the objects, saved states first, so that no state refers to a missing object. Raises StorageError."""
     parallel_map(backups.store.remove, [name for name in names if name.startswith(STATES)])
     parallel_map(backups.store.remove, [name for name in names if not name.startswith(STATES)])
 
 
 def obsolete(backups: BackupRepository, cluster_id: str, *, keep_days: int, now_ns: int) -> dict[str, int]:
-    """The objects that no point in time since so many days before the newest backup needs, with their sizes in bytes.
+    """Return the size in bytes of each object that is not needed to restore the `keep_days` before the newest backup.
 
-    In the order in which to remove them: what is left at any moment can be restored.
+    The objects are in a safe order for removal: whatever is left at any moment can be restored.
     """
     histories = [history for history in backups.histories(cluster_id) if history.states]
     if not histories:
         return {}
-    # If the backup stands still, or this clock is ahead, the last ones must not go.
+    # The retention period counts back from the newest backup. Otherwise a stalled backup or a clock that is ahead would
+    # expire the last backups.
     last = active_history(histories)
     oldest_ns = min(now_ns, last.last_ns) - keep_days * _DAY_NS
     found = dict[str, int]()
@@ -63,18 +65,19 @@ def obsolete(backups: BackupRepository, cluster_id: str, *, keep_days: int, now_
 
 
 def _base(history: BackupHistory, oldest_ns: int) -> int:
-    """The snapshot with which the books of that time begin, and all later states too. 0: the beginning of the log."""
+    """Return the index of the oldest snapshot needed to restore `oldest_ns` or later. 0 means the start of the log."""
     begun = [(state.taken_ns, state.start) for state in history.states]
     earlier = max((index for taken_ns, index in begun if taken_ns <= oldest_ns), default=0)
     return min([earlier, *(index for taken_ns, index in begun if taken_ns > oldest_ns)])
 
 
 def _before(backups: BackupRepository, history: BackupHistory, base: int) -> dict[str, int]:
-    """What restoring to that entry or a later one does not need."""
+    """Return the sizes of the objects that are not needed to restore entry `base` or any later entry."""
     states = [state.name for state in history.states if state.start < base]
     needed = contiguous_blocks(history.blocks, base)
     end, names = needed[-1].last if needed else base, {block.name for block in needed}
-    # A later block of the same entries may be the repair of a damaged one, so a block goes only for a younger one.
+    # A newer block with the same entries may be the repair of a damaged block. So a duplicate is removed only if the
+    # block that is kept is at least as new.
     times = {block.last: block.time_ns for block in needed}
     lasts = sorted(times)
     log = [

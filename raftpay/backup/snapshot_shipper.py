@@ -1,5 +1,7 @@
-"""Keeps the backup restorable: the node that ships the log also ships a snapshot now and then, and checks again and
-again that the target still has everything from that snapshot on. What is missing or damaged it ships once more.
+"""Ships snapshots to the backup target, and keeps the backup restorable.
+
+The node that ships the log also ships a snapshot now and then. It checks repeatedly that the target still has
+everything from that snapshot on, and ships missing or damaged objects again.
 """
 
 import asyncio
@@ -24,44 +26,37 @@ from raftpay.storage.snapshots import SnapshotInfo, StateFile
 
 logger = logging.getLogger("raftpay.node")
 
-# Between two states, at most: a restore has to apply the log after the newest one. It applies this much in some five
-# seconds; but a snapshot may be as large as all accounts, and is not shipped again for less log than that.
+# A new state is saved after this time or this many bytes of log, because a restore must apply the log after the newest
+# state. Applying 32 MiB takes about five seconds. If the snapshot is larger than that, its size is the threshold.
 _STATE_INTERVAL_S: Final = 600.0
 _STATE_LOG_BYTES: Final = 32 << 20
-# Between two checks; a second more for each page of names that the last one listed.
+# The backup is checked at this interval, plus one second for each page of names that the last check listed.
 _CHECK_INTERVAL_S: Final = 10.0
-# Each check reads so much back, in turn. A larger object counts against the next ones.
+# Each check reads back this many bytes, rotating through the objects. Any excess counts against the next checks.
 _READ_BACK_BYTES: Final = 256 << 10
 _READ_BACK_OBJECTS: Final = 32
 _RETRY_S_MAX: Final = 5.0
 _EXPIRE_INTERVAL_S: Final = 86_400.0
 _EXPIRE_RETRY_S: Final = 600.0
-# A node that stands in for less, or fails for less, changes nothing about who ships snapshots.
+# A change of log shipper, or a failure, must last this long before it changes which node ships snapshots.
 _SETTLED_S: Final = 3.0
 
 
 @dataclass(slots=True)
 class LogShipperProgress:
-    """What log_shipper.py tells about the log. next: the first entry after those in the target.
+    """Holds the progress of the log shipper, which shares it with the snapshot shipper."""
 
-    since_s: since then this node ships; None if it does not. log_bytes: shipped by it since its last state.
-    """
-
+    # The index of the first log entry after those in the target.
     next: int = 0
+    # The time since which this node has been shipping the log, or None if it is not shipping.
     since_s: float | None = None
     is_standing_in: bool = False
+    # The bytes of log that this node has shipped since it last saved a state.
     log_bytes: int = 0
 
 
 class SnapshotShipper:
-    """Lives on the event loop.
-
-    broken_s: since then a restore has not been known to work; infinite while it is.
-    damage: a damaged object that may not be removed, and what to do; "" for none.
-    _state, _files: the last state that this node has shipped, and the files of its snapshot by their places.
-    _checked: up to this entry the log has been checked at least once. _skipped: a state must not begin before it.
-    _damaged: the names of such blocks. _read_back: the last object read back. _debt_bytes: read beyond the limit.
-    """
+    """Ships snapshots, checks and repairs the backup, and expires old backups. It runs on the event loop."""
 
     def __init__(self, target: BackupTarget, name: str, progress: LogShipperProgress) -> None:
         self._target, self._name, self._progress, self._replica = target, name, progress, target.replica
@@ -69,12 +64,20 @@ class SnapshotShipper:
         self._worker, self._expiry, self._preflight = (
             StoreWorker(target.replica, target.environment.threads) for _ in range(3)
         )
+        # `broken_s` is the time since which the backup has not been known to be restorable, or infinity while it is.
         self.broken_s = self._failing_s = math.inf
+        # The last state that this node has saved in the target.
         self._state: SavedState | None = None
+        # The files of the last saved state's snapshot, keyed by object name.
         self._files: Mapping[str, StateFile] = {}
         self._state_due_s = self._check_due_s = self._expire_due_s = 0.0
+        # The log has been checked at least once up to entry `_checked`. The next snapshot must reach entry `_skipped`,
+        # because earlier entries may not have been shipped.
         self._checked = self._skipped = self._read_excess_bytes = 0
+        # The names of the log blocks that were found damaged.
         self._damaged: set[str] = set()
+        # `_read_back` names the last object that was read back. `damage` describes a damaged object that this node is
+        # not allowed to remove, or is "".
         self._read_back = self.damage = self._noted_cas = ""
 
     def start(self) -> None:
@@ -84,7 +87,7 @@ class SnapshotShipper:
             self._expiry.begin(self._expiry.repeat("old backups stay", self._expire, self._wait_to_expire))
 
     async def _wait(self) -> None:
-        """Longer while it fails: a round may compute a digest, list all history, and ask for a snapshot."""
+        """Pause between rounds. The pause grows while rounds fail, because each failed round may be expensive."""
         await pause(max(self._target.config.interval_s, min((self._now_s() - self._failing_s) / 2, _RETRY_S_MAX)))
 
     async def _wait_to_expire(self) -> None:
@@ -113,7 +116,7 @@ class SnapshotShipper:
         return self._now_s() - self._failing_s > _SETTLED_S
 
     def skipped(self, index: int) -> None:
-        """The entries up to this one may be in no backup."""
+        """Note that entries up to `index` may be missing from the backup, so that a new snapshot is shipped."""
         self._skipped, self._state_due_s = index, 0.0
         self._note_broken()
 
@@ -125,7 +128,8 @@ class SnapshotShipper:
         return since_s is not None and (not self._progress.is_standing_in or self._now_s() - since_s > _SETTLED_S)
 
     async def _round(self) -> None:
-        # It goes on after a failure or a gap although another node ships by now: that one may not know of it.
+        # After a failure or a gap, this node continues even if another node ships now, because that node may not know
+        # of the problem.
         if not self._target.is_used or not (self._is_active_shipper() or self.broken_s < math.inf or self.damage):
             self._check_due_s = 0.0
             return
@@ -145,10 +149,10 @@ class SnapshotShipper:
         enough = max(_STATE_LOG_BYTES, 0 if snapshot is None else snapshot.size_bytes)
         return self._now_s() >= self._state_due_s or self._progress.log_bytes >= enough
 
-    # ---- states
+    # ---- saved states
 
     async def _ship_state(self) -> None:
-        """Ship the newest snapshot, and the digest of the ledger as it is now, which verifies it and the log."""
+        """Ship the newest snapshot and the ledger's current digest, with which a restore verifies snapshot and log."""
         target, raft, snapshot = self._target, self._replica.raft, self._replica.snapshots.newest
         start = 0 if snapshot is None else snapshot.index
         self._progress.log_bytes = self._state_due_s = 0
@@ -160,7 +164,8 @@ class SnapshotShipper:
         while self._progress.next <= index:
             await pause(target.config.interval_s)
         if self._skipped > start or await self._repair_log(start) is None:
-            # Meanwhile the journal was compacted before its entries were shipped: only a newer snapshot is of use.
+            # The journal was compacted before all entries after this snapshot were shipped, so a newer snapshot is
+            # needed.
             self._note_broken()
             return
         state = SavedState(
@@ -205,7 +210,7 @@ class SnapshotShipper:
     # ---- checks
 
     async def _check(self) -> None:
-        """Look for everything that a restore from this node's last state needs, and read some of it back."""
+        """Check that the target has everything needed to restore this node's last state, and read some objects back."""
         state = self._state
         assert state is not None, "until there is one, a state is due"
         pieces, missing = await self._worker.run(partial(self._look_for_files, state))
@@ -221,7 +226,7 @@ class SnapshotShipper:
         elif damaged == state.name or damaged in pieces:
             self._schedule_repair(damaged)
         else:
-            # The next check ships its entries again.
+            # The damaged object is a log block. The next check ships its entries again.
             self._damaged.add(damaged)
             self._note_broken()
 
@@ -231,13 +236,16 @@ class SnapshotShipper:
         self._note_broken()
 
     def _look_for_files(self, state: SavedState) -> tuple[dict[str, int], list[str]]:
-        """The objects of the state's files, with their sizes; and the names of what is missing."""
+        """Return the sizes of the stored pieces of the state's files, and the names of the objects that are missing."""
         backups = self._target.open()
         pieces = stored_pieces(backups, self._files) if self._files else {}
         return pieces, incomplete_files(self._files, pieces) + ([] if backups.store.has(state.name) else [state.name])
 
     def _read_some(self, sizes: Mapping[str, int], pieces: Mapping[str, int]) -> str:
-        """The name of a damaged object among the next few, or "". A piece of a file is removed, to make room."""
+        """Read back the next few objects, and return the name of a damaged object, or "".
+
+        A damaged piece of a file is removed, so that it can be written again.
+        """
         backups = self._target.open()
         self._read_excess_bytes = max(0, self._read_excess_bytes - _READ_BACK_BYTES)
         for name in sorted(sizes, key=lambda name: (name <= self._read_back, name))[:_READ_BACK_OBJECTS]:
@@ -257,9 +265,10 @@ class SnapshotShipper:
         return ""
 
     async def _repair_log(self, start: int) -> list[LogBlock] | None:
-        """Ship again what the log lacks after that entry, and return its blocks; None if the journal lacks it too.
+        """Ship the entries after `start` that the target lacks, and return the blocks found after `start`.
 
-        A standby needs earlier entries as well, so each is checked once even if a snapshot has it by now.
+        Returns None if the journal no longer has those entries. A standby also needs earlier entries, so each entry is
+        checked once even if a snapshot covers it by now.
         """
         journal, last = self._replica.journal, self._progress.next - 1
         begin = min(start, max(self._checked or start, journal.first_index - 1))
@@ -280,7 +289,10 @@ class SnapshotShipper:
         return [block for block in blocks if block.last > start]
 
     def _report_fork(self, index: int) -> None:
-        """Have a snapshot beyond another cluster's blocks, which cannot be removed. Raises StorageError."""
+        """Request a snapshot beyond the log blocks that another cluster wrote here, and raise StorageError.
+
+        Those blocks cannot be removed, so only a later snapshot makes the backup restorable again.
+        """
         snapshots = self._replica.raft.snapshots
         if snapshots is not None and snapshots.index <= index < self._replica.raft.applied_index:
             snapshots.is_wanted = True
@@ -291,7 +303,8 @@ class SnapshotShipper:
         )
 
     async def _run_preflight(self) -> None:
-        """Find out before it matters whether this node could ship, and tell standbys which CAs they need."""
+        """Test in advance that this node could ship, and record the cluster's trusted CAs in the target for
+        standbys."""
         target, tls = self._target, self._replica.raft.options.tls
         if not target.is_used:
             if target.config.key is not None and not self._replica.machine.epoch.is_copy:
@@ -307,7 +320,7 @@ class SnapshotShipper:
         target, days = self._target, self._target.config.keep_days
         if days is None or not self.is_proven or self._now_s() < self._expire_due_s:
             return
-        # The ledger's time is that of a majority of the clocks.
+        # Expiry uses the ledger's time, because a majority of the nodes' clocks agree on it.
         now_ns = self._replica.ledger.time
         await self._expiry.run(lambda: expire(target.open(), target.cluster_id, keep_days=days, now_ns=now_ns))
         self._expire_due_s = self._now_s() + _EXPIRE_INTERVAL_S

@@ -1,13 +1,14 @@
-"""Which cluster takes over from another: one at most, because only one can create the object that names the successor.
+"""Reads and writes the records in a backup target through which one cluster takes over a ledger from another.
 
-end-CLUSTER-FOUNDING/heir       the founding of the successor
-end-CLUSTER-FOUNDING/lease-N    its leaders watch this folder, and stop N seconds after their last look; 0: never
+    end-CLUSTER-BOOTSTRAP_ID/heir                    the bootstrap id of the successor
+    end-CLUSTER-BOOTSTRAP_ID/lease-N                 empty; the cluster's leaders have a lease of N seconds
+    trust-CLUSTER-BOOTSTRAP_ID/NUMBER-FINGERPRINT    empty; the highest number names the CAs that the cluster trusts
 
-Which CAs a cluster trusts, noted in its backup so that a standby can tell whether the same clients could use it.
+A cluster has at most one successor, because only one writer can create the object that names it. Leaders poll the
+`end-` folder, and stop acknowledging N seconds after their last successful poll. `lease-0` means that they never stop.
 
-trust-CLUSTER-FOUNDING/NUMBER-FINGERPRINT     empty; the highest number is in force
-
-The notes are not signed: they only raise a warning, and nothing is trusted because of them.
+A standby reads the trust records to tell whether the primary's clients could use it. These records are not signed,
+because they only cause a warning, and nothing is trusted because of them.
 """
 
 import re
@@ -19,22 +20,22 @@ from raftpay.errors import CorruptionError, StorageError
 
 _SUCCESSOR: Final = "heir"
 _LEASE: Final = re.compile(r"lease-([0-9]+(\.[0-9]+)?)")
-# Monotonic clocks of different machines.
+# The monotonic clocks of two machines are assumed to differ in speed by at most this factor.
 CLOCK_RATE_MAX: Final = 1.05
 
 
 class SuccessorRecord:
-    """The objects about the end of one founding of a cluster. All methods raise StorageError."""
+    """Reads and writes one cluster's successor and leases in the backup target. All methods raise StorageError."""
 
     def __init__(self, store: ObjectStore, cluster_id: str, bootstrap_id: int) -> None:
         self._store, self._folder = store, f"end-{cluster_id}-{bootstrap_id:x}"
 
     def claim(self, successor: int) -> None:
-        """Make the cluster of that founding the heir if there is none."""
+        """Record the cluster with this bootstrap id as the successor, unless a successor is recorded already."""
         self._store.put_new(f"{self._folder}/{_SUCCESSOR}", _checked(f"{successor:x}".encode()))
 
     def successor(self) -> int:
-        """0 for none. Raises CorruptionError if there is one whose name cannot be read."""
+        """Return the successor's bootstrap id, or 0 for none. Raises CorruptionError if the record is damaged."""
         found = self._store.get(f"{self._folder}/{_SUCCESSOR}")
         if found is None:
             return 0
@@ -48,9 +49,10 @@ class SuccessorRecord:
         return int(name, 16)
 
     def watch(self, lease_s: float) -> int:
-        """The heir, like `heir`, but 0 only on positive evidence: the target shows this lease, and no heir beside it.
+        """Record this lease if it is missing, and return the successor's bootstrap id.
 
-        So whoever claims later finds the lease. One that has vanished is written again.
+        Returns 0 only on positive evidence: the target lists the lease, and no successor beside it. So any cluster that
+        claims the succession later will find the lease.
         """
         lease = f"lease-{lease_s:g}"
         if lease not in (names := self._store.list(self._folder)):
@@ -62,12 +64,16 @@ class SuccessorRecord:
         return successor
 
     def leases_s(self) -> list[float]:
-        """Those of all leaders that have watched; none if no leader has."""
+        """Return the lease lengths that the cluster's leaders have recorded. The list is empty if no leader has
+        polled."""
         return [float(found[1]) for found in map(_LEASE.fullmatch, self._store.list(self._folder)) if found]
 
 
 def successor_chain(store: ObjectStore, cluster_id: str, bootstrap_id: int) -> list[int]:
-    """That founding, its heir, the heir of that one, and so on. Raises like `SuccessorRecord.heir`."""
+    """Return `bootstrap_id` followed by its successor, that cluster's successor, and so on.
+
+    Raises StorageError, or CorruptionError if a record is damaged.
+    """
     line = [bootstrap_id]
     while (successor := SuccessorRecord(store, cluster_id, line[-1]).successor()) and successor not in line:
         line.append(successor)
@@ -82,7 +88,7 @@ _NOTE: Final = re.compile("([0-9]{10})-([0-9a-f]{64})")
 
 
 class TrustRecord:
-    """The notes of one founding of a cluster. All methods raise StorageError."""
+    """Reads and writes the fingerprint of the CAs that one cluster trusts. All methods raise StorageError."""
 
     def __init__(self, store: ObjectStore, cluster_id: str, bootstrap_id: int) -> None:
         self._store, self._folder = store, f"trust-{cluster_id}-{bootstrap_id:x}"
@@ -93,7 +99,7 @@ class TrustRecord:
             self._store.put_new(f"{self._folder}/{number + 1:010d}-{fingerprint}", b"")
 
     def differs_from(self, fingerprint: str) -> bool:
-        """False if nothing is noted: that cluster has no TLS, or runs an older release."""
+        """Return whether the cluster trusts other CAs. A cluster without TLS, or on an older release, gives False."""
         return self._last()[1] not in ("", fingerprint)
 
     def _last(self) -> tuple[int, str]:

@@ -1,4 +1,4 @@
-"""The backup target as one node uses it: shipping, keeping and the fence share it."""
+"""Gives a running node access to its backup target. The log shipper, the snapshot shipper and the fence share it."""
 
 import threading
 from collections.abc import Sequence
@@ -16,16 +16,17 @@ from raftpay.replica.replica import Replica
 from raftpay.storage.atomic_files import read_whole, run_steps, write_file
 from raftpay.storage.journal import Entry
 
-# In the data directory: the URL of a folder that has been used as the target, and which folder that was.
+# This file in the data directory records the URL and the identity of the folder that was last used as the target.
 _NOTE: Final = "backup-target"
-# Read from the journal on the event loop in one go.
+# At most this many bytes are read from the journal at once, because the read blocks the event loop.
 READ_BYTES_MAX: Final = 1 << 20
 
 
 class BackupTarget:
-    """Only `is_used`, `put` and `lease_now_s` are for the event loop.
+    """Opens a node's backup target on first use, and checks that the URL still leads to the same place.
 
-    The other methods wait for the store, and raise like `open_backups`.
+    Only `is_used`, `put` and `lease_now_s` may be used on the event loop. The other methods block on the store, and
+    raise the same errors as `open_backups`.
     """
 
     def __init__(self, replica: Replica, cluster_id: str, config: BackupConfig, environment: BackupEnvironment) -> None:
@@ -37,9 +38,10 @@ class BackupTarget:
 
     @property
     def is_used(self) -> bool:
-        """Whether this node has any business there. A copy never has, nor a ledger that is yet to be opened."""
+        """Return whether this node should use the target. A test copy never does, nor a ledger that is not open yet."""
         raft, epoch = self.replica.raft, self.replica.machine.epoch
-        # A disk that is still being filled has only the first entry, and an open ledger that is not its cluster's.
+        # A node that is still fetching its data has only the first log entry. Its ledger looks open, but is not yet the
+        # cluster's ledger.
         is_member = raft.is_voter or raft.is_spare
         return is_member and raft.applied_index > 1 and not epoch.is_copy and (epoch.is_open or epoch.successor != 0)
 
@@ -58,7 +60,10 @@ class BackupTarget:
         return backups
 
     def check_writable(self) -> None:
-        """Once another node has bound its key: one whose turn it is not must not decide which key that is."""
+        """Test that this node could write to the target, but only after another node has recorded its key there.
+
+        The first writer fixes the key, and a node that is not shipping must not make that choice.
+        """
         if not self._may_write and self.open().store.has(KEY):
             self.open_to_write()
 
@@ -72,7 +77,7 @@ class BackupTarget:
         return SuccessorRecord(self.open().store, self.cluster_id, self.replica.raft.bootstrap_id)
 
     async def put(self, worker: StoreWorker, entries: Sequence[Entry]) -> LogBlock:
-        """Ship entries of the journal as one block. Raises StorageError."""
+        """Ship journal entries to the target as one log block. Raises StorageError."""
         first, last, bootstrap_id = entries[0].index, entries[-1].index, self.replica.raft.bootstrap_id
         samples = [sample for sample in self.replica.machine.samples if first <= sample[0] <= last]
         before = link_at(self.replica.journal, first - 1)
@@ -81,9 +86,9 @@ class BackupTarget:
         )
 
     def _accept(self, backups: BackupRepository, identity: str) -> None:
-        """Raise StorageError if the URL now leads to another folder, which has nothing of this cluster.
+        """Raise StorageError if the target's URL now leads to a different folder that has no backup of this cluster.
 
-        That is what a mount point looks like without its volume: it would show no successor, and take any backup.
+        An unmounted volume looks like that. Its empty mount point would show no successor, and would accept any backup.
         """
         disk, url = self.replica.disk, self.config.target
         note = f"{url}\n{identity}\n".encode()
@@ -96,6 +101,6 @@ class BackupTarget:
                         f"{url} is not the folder that it was, and has no backup of this cluster. Mount its volume. If "
                         f"that was replaced, and no other cluster has taken over, run `raftpay backup now --to {url}`"
                     )
-                with suppress(StorageError):  # A full disk is no reason to stop the backup.
+                with suppress(StorageError):  # A full local disk must not stop the backup.
                     run_steps(write_file(disk, _NOTE, [note]))
             self._identity = identity

@@ -1,7 +1,7 @@
-"""Takes a backup from the data directory of a running node.
+"""Uploads a backup from the data directory of a running node. The snapshot shipper reuses the functions for files.
 
-The files are read beside the node, which does no work for it: sealed files and snapshots never change, and the journal
-is read as a node reads it at its start. Only committed entries are taken: those that the node has applied.
+The node does no work for such a backup. Sealed files and snapshots never change, and the journal is read in the same
+way as at a node's start. Only entries that the node has applied are included, because those are known to be committed.
 """
 
 import re
@@ -26,32 +26,31 @@ from raftpay.storage.overlay import OverlayDisk
 from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore, StateFile, expand_file_lists
 
 BLOCK_BYTES_MAX: Final = 16 << 20
-# The node goes on writing: what is read may be inconsistent, or gone. Then it is read again.
+# The node keeps writing during a backup, so a file may be inconsistent or gone. The backup is then tried again.
 _TRIES_MAX: Final = 5
-# Ends the name of each piece of a file but the last.
+# Every piece of a stored file except the last has this suffix in its name.
 _PIECE: Final = re.compile(r"\.[0-9a-f]{64}$")
 
 
 @dataclass(frozen=True, slots=True)
 class AppliedState:
-    """The books in a node's memory. index: the last entry applied. digest: of the whole state.
-
-    peers, is_unopened: as in SavedState.
-    """
+    """Describes the ledger that a running node has in memory."""
 
     bootstrap_id: int
+    # The index of the last log entry that the node has applied.
     index: int
+    # The digest of the whole ledger state after that entry.
     digest: str
+    # `peers` and `is_unopened` are copied into the `SavedState`, which explains them.
     peers: Mapping[str, str] = field(default_factory=dict)
     is_unopened: bool = False
 
 
 def take_backup(path: Path, backups: BackupRepository, applied: Callable[[], AppliedState]) -> SavedState:
-    """Back up the books that the node with this data directory has applied.
+    """Back up the ledger that the node with this data directory has applied.
 
-    applied: asks the node; called again for each attempt.
-    Raises StorageError if the directory cannot be read, or the backup cannot be written; Rejected if the backup has
-    another log than this node.
+    `applied` queries the node, and is called again for each attempt. Raises StorageError if the directory cannot be
+    read or the backup cannot be written, and Rejected if the backup's log differs from this node's log.
     """
     for _ in range(_TRIES_MAX - 1):
         try:
@@ -95,7 +94,7 @@ def _try_take(path: Path, backups: BackupRepository, applied: AppliedState) -> S
 
 
 def _put_log(journal: Journal, backups: BackupRepository, cluster_id: str, applied: AppliedState) -> None:
-    """Store the applied entries of the journal that the backup lacks."""
+    """Upload the applied journal entries that the backup does not have yet."""
     stored = list(backups.log(cluster_id, applied.bootstrap_id).chained(journal.first_index))
     for block in [block for block in stored if block.last <= applied.index][-1:]:
         if not links_agree(block.after, link_at(journal, block.last)):
@@ -116,7 +115,7 @@ def fork_message(index: int) -> str:
 
 
 def snapshot_files(disk: Disk, cluster_id: str, bootstrap_id: int, info: SnapshotInfo) -> dict[str, StateFile]:
-    """The sealed files that belong to a snapshot, and then that itself, by their place in a backup.
+    """Return a snapshot's sealed files and then the snapshot file itself, keyed by their object names in a backup.
 
     Raises DamagedFileError.
     """
@@ -132,7 +131,7 @@ def snapshot_files(disk: Disk, cluster_id: str, bootstrap_id: int, info: Snapsho
 
 
 def stored_pieces(backups: BackupRepository, files: Mapping[str, StateFile]) -> dict[str, int]:
-    """The objects of these files that the backup has, with their sizes. files: from `snapshot_files`."""
+    """Return the name and size of each piece of these files in the backup. `files` comes from `snapshot_files`."""
     *sealed, snapshot = files
     folder, _, own = snapshot.partition("/")
     near = takewhile(lambda item: item[0].startswith(own[:-1]), list_paged(backups.store, folder, own[:-1], page=64))
@@ -143,13 +142,13 @@ def stored_pieces(backups: BackupRepository, files: Mapping[str, StateFile]) -> 
 
 
 def incomplete_files(files: Mapping[str, StateFile], pieces: Mapping[str, int]) -> list[str]:
-    """The places of those files that these objects do not make whole."""
+    """Return the object names of the files for which `pieces` does not contain every piece."""
     counts = Counter(_PIECE.sub("", name) for name in pieces)
     return [name for name, file in files.items() if name not in pieces or counts[name] < piece_count(file.size_bytes)]
 
 
 def put_files(disk: Disk, backups: BackupRepository, files: Mapping[str, StateFile]) -> None:
-    """Store what the backup lacks of these files. Raises DamagedFileError and StorageError."""
+    """Upload the files that are missing or incomplete in the backup. Raises DamagedFileError and StorageError."""
     for name in incomplete_files(files, stored_pieces(backups, files)):
         try:
             backups.objects.put_file(name, read_parts(disk, files[name].name), files[name].name)
@@ -160,6 +159,6 @@ def put_files(disk: Disk, backups: BackupRepository, files: Mapping[str, StateFi
 def put_snapshot(
     disk: Disk, backups: BackupRepository, cluster_id: str, bootstrap_id: int, info: SnapshotInfo
 ) -> SnapshotObject:
-    """Store a snapshot and the sealed files that belong to it. Raises like `put_files`."""
+    """Upload a snapshot and its sealed files. Raises DamagedFileError and StorageError."""
     put_files(disk, backups, snapshot_files(disk, cluster_id, bootstrap_id, info))
     return SnapshotObject(info.index, info.term, info.digest.hex())

@@ -1,4 +1,4 @@
-"""How a node waits for a store without holding up its event loop."""
+"""Runs a node's background tasks for backup and failover, so that a slow object store never blocks the event loop."""
 
 import asyncio
 import logging
@@ -14,14 +14,14 @@ from raftpay.storage.background import BackgroundWorker, StepRunnerFactory, paus
 logger = logging.getLogger("raftpay.node")
 
 _STEP_S: Final = 0.05
-# A store may fail for a moment.
+# A failure counts as lasting only after this many seconds, because a store may fail briefly.
 _LASTING_S: Final = 5.0
 
 T = TypeVar("T")
 
 
 async def sleep_unless(seconds: float, is_awaited: Callable[[], bool]) -> None:
-    """Pause for so long, or until somebody waits for the next round."""
+    """Sleep for `seconds`, but return early once `is_awaited()` reports that somebody needs the next round."""
     loop = asyncio.get_running_loop()
     end_s = loop.time() + seconds
     while True:
@@ -31,12 +31,13 @@ async def sleep_unless(seconds: float, is_awaited: Callable[[], bool]) -> None:
 
 
 class StoreWorker:
-    """One duty of a node: a task, and a thread that waits for the store. problem: why its last round failed, or ""."""
+    """Runs one background job of a node, with an asyncio task and a thread for blocking calls to the object store."""
 
     def __init__(self, replica: Replica, threads: StepRunnerFactory) -> None:
         self._replica, self._thread = replica, threads(asyncio.get_running_loop())
         self._background = BackgroundWorker(replica.disk, self._thread, 0)
         self._tasks: list[asyncio.Task[None]] = []
+        # The reason why the job's last round failed, or "" if it succeeded.
         self.problem = ""
         self._now_s, self._failed_s = asyncio.get_running_loop().time, 0.0
 
@@ -45,7 +46,7 @@ class StoreWorker:
         return self.problem if self._now_s() - self._failed_s > _LASTING_S else ""
 
     async def run(self, work: Callable[[], T]) -> T:
-        """The result of work that waits for the store. Raises StorageError."""
+        """Run `work` on this worker's thread and return its result. Raises StorageError."""
         results: list[T] = []
 
         def steps() -> Iterator[None]:
@@ -61,13 +62,13 @@ class StoreWorker:
         return results[0]
 
     def begin(self, duty: Coroutine[None, None, None]) -> None:
-        """Run it until `stop`."""
+        """Start the coroutine as a task that runs until `stop` is called."""
         self._tasks.append(asyncio.create_task(duty))
 
     async def repeat(
         self, what: str, one_round: Callable[[], Awaitable[None]], wait: Callable[[], Awaitable[None]]
     ) -> None:
-        """Do round after round. what: is logged when they begin to fail."""
+        """Call `one_round` and `wait` in turn, forever. `what` is the message to log when the rounds begin to fail."""
         try:
             while True:
                 try:
@@ -79,11 +80,12 @@ class StoreWorker:
                         log_line(logger, logging.WARNING, what, error=str(error))
                     self.problem = str(error)
                     if isinstance(error, DamagedFileError):
-                        # The backup must not wait for the next scrub, which may be weeks away.
+                        # Have the damaged local file checked now, because the next regular scrub may be weeks away.
                         await self._replica.scrubber.check_now(error.name)
                 await wait()
         except Exception as error:
-            # A bug of ours: this duty ends, the node goes on, and `status` says so.
+            # Any other exception is a bug. Only this job ends: the node keeps running, and `raftpay status` shows the
+            # error.
             self.problem = f"an internal error, {error!r}. Restart this node"
             logger.error("%s", what, exc_info=error)
 
@@ -93,5 +95,5 @@ class StoreWorker:
         for task in self._tasks:
             with suppress(asyncio.CancelledError):
                 await task
-        # The store may hang for ever, and the node must end all the same.
+        # The thread is abandoned and not joined, because the node must be able to exit even if the store hangs.
         self._thread.leave()

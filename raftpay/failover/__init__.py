@@ -1,1 +1,6 @@
-"""What a running node does: shipping its log, following another cluster, and fencing."""
+"""Moves a ledger from one cluster to another after a disaster or a switchover, without a split brain.
+
+restore.py starts a new cluster from a backup, and quorum_loss.py from surviving disks. takeover.py makes such a cluster
+the successor of the old one, which fence.py then stops. standby.py follows a primary through its backup,
+auto_promotion.py lets a standby promote itself, and rejoin.py turns a replaced cluster into the new standby.
+"""

@@ -1,22 +1,28 @@
-"""Whether a standby may promote itself. That is kept in the backup target, which works while all nodes are stopped.
+"""Lets an armed standby promote itself when its primary has gone silent.
 
-promotion-CLUSTER/NUMBER     the whole record; the highest number is in force
+Whether a standby is armed is recorded in the backup target, so it can be changed while all nodes are stopped:
 
-A writer creates the next number, which only one can. A standby's decision is such a write too. So a pause, a disarming
-or a restore either comes first and prevents the decision, or comes second and learns of it.
+    promotion-CLUSTER/NUMBER     the whole arming record; the highest number is in force
 
-An armed standby promotes itself. Its leader decides that, in the target (failover/auto_promotion.py), when
-1. every leader of the other cluster has had a lease, so that it stops even if it is only cut off;
-2. this node has read and written the target for the whole silence and two leases, by its monotonic clock, and has seen
-   no new entry. The age of the last block is no evidence: after an outage of the target, a healthy cluster's is old;
-3. the other cluster would have logged something, which it does once it has an account;
-4. this standby has no problem, clients could use it, and all its voters are up;
-5. no pause has been in force meanwhile;
-6. the target has taken an object as large as the largest log block, well before the end of the silence and again at its
-   end. A nearly full target takes small objects, while a healthy cluster keeps retrying a block that does not fit.
+A change creates the next number, which only one writer can do. A standby's decision to promote itself is such a write
+too. So a pause, a disarming or a restore either comes first and prevents the decision, or comes second and learns of
+it.
 
-The rest is a promotion like an operator's (standby.py), which any later leader finishes. An arming names the
-standby's founding, and that takes over only once.
+The standby's leader decides to promote when all of these hold:
+
+1. Every leader of the primary has had a lease, so the primary stops even if it is only cut off.
+2. This node has read and written the target for the whole silence period and two leases, by its monotonic clock, and
+   has seen no new log entry. The age of the last block is no evidence, because after an outage of the target even a
+   healthy primary's last block is old.
+3. A running primary would have logged something, which it does once it has an account.
+4. This standby has no problem, the primary's clients could use it, and all its voters are up.
+5. No maintenance pause has been in force during that time.
+6. The target has accepted an object as large as the largest log block, both well before the end of the silence and at
+   its end. A nearly full target accepts small objects, while a healthy primary keeps retrying a block that does not
+   fit.
+
+The rest works like a promotion by an operator (standby.py), and any later leader finishes it. The arming record names
+the standby's bootstrap id, and a cluster takes over only once.
 """
 
 import asyncio
@@ -56,29 +62,34 @@ from raftpay.times import utc_text
 
 _NUMBER: Final = re.compile("[0-9]{10}")
 _ATTEMPTS_MAX: Final = 8
-# It goes into the ledger, and onto terminals.
+# This text is short and has no control characters, because it is stored in the ledger and shown on terminals.
 _Text = Annotated[str, Meta(pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z", max_length=300)]
 
 
 class ArmingState(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """standby, origin: the foundings of the armed standby and of the cluster that it follows; 0 if none is armed.
+    """Holds the content of the arming record, which says whether a standby may promote itself."""
 
-    silence_s, admits, by: as it was armed. cancelled_by: the recovery that has disarmed it, or "".
-    evidence: on which it has decided to take over; "" until then. A decision is final.
-    """
-
+    # `standby` and `origin` are the bootstrap ids of the armed standby and of its primary, or 0 if none is armed.
     standby: int = 0
     origin: int = 0
+    # The standby promotes itself after the primary has been silent for this many seconds.
     silence_s: float = 0.0
+    # True if the standby admits writes as soon as it has promoted itself.
     admits: bool = False
+    # The name of the operator who armed the standby.
     by: _Text = ""
+    # The recovery command that has disarmed the standby, or "".
     cancelled_by: _Text = ""
+    # The evidence on which the standby decided to take over, or "" until then. A decision is final.
     evidence: _Text = ""
     paused_until_ns: Nanoseconds = 0
     seal: str = ""
 
     def sealed(self, keys: BackupKeys) -> "ArmingState":
-        """With proof that the standby wrote it: whoever can only write to the target may hold it back, not arm it."""
+        """Return a copy with an HMAC that proves that the standby wrote the record.
+
+        Somebody who can only write to the target can therefore hold a standby back, but cannot arm it.
+        """
         if keys.identity is None:
             return self
         said = msgspec.json.encode(
@@ -88,30 +99,30 @@ class ArmingState(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def decision(self) -> str:
-        """For an operator; "" if there is none."""
+        """Return a sentence for an operator about the standby's decision to promote itself, or "" if there is none."""
         return self.evidence and (
             f"the standby with the bootstrap id {self.standby:x} has promoted itself, or is doing so: {self.evidence}"
         )
 
 
 class ArmingRecord:
-    """That of one cluster id. All methods raise StorageError."""
+    """Reads and updates the arming record for one cluster id in the backup target. All methods raise StorageError."""
 
     def __init__(self, store: ObjectStore, cluster_id: str) -> None:
         self._store, self._folder = store, f"promotion-{cluster_id}"
 
     def read(self) -> tuple[int, ArmingState]:
-        """Its number, and the record. Raises CorruptionError if that is damaged."""
+        """Return the number and the content of the current record. Raises CorruptionError if the record is damaged."""
         number = self._last()
         return number, self._get(number)
 
     def try_follow(self, number: int, new: ArmingState) -> bool:
-        """Write the record after that one. False if somebody else has."""
+        """Write `new` as the record after `number`. Returns False if another writer has taken that place."""
         name, data = self._name(number + 1), _checked(msgspec.json.encode(new))
         return self._store.put_new(name, data) or self._store.get(name) == data
 
     def change(self, changed: Callable[[ArmingState], ArmingState]) -> ArmingState:
-        """Returns the record before the change. A damaged one counts as disarmed, as it does for the standby."""
+        """Apply `changed` to the record atomically, and return the previous record. A damaged record means disarmed."""
         for _ in range(_ATTEMPTS_MAX):
             number = self._last()
             try:
@@ -123,7 +134,7 @@ class ArmingRecord:
         raise StorageError(f"{self._folder} in the backup target keeps changing. Try again")
 
     def cancel(self, by: str) -> ArmingState:
-        """Disarm for a recovery, unless it is too late. Returns the record before. Writes only if one is armed."""
+        """Disarm the standby for a recovery, unless it has decided to take over. Returns the previous record."""
         return self.change(lambda old: replace(old, cancelled_by=by) if old.standby and not old.evidence else old)
 
     def _name(self, number: int) -> str:
@@ -145,13 +156,14 @@ class ArmingRecord:
 
 
 def pause_promotion(config: ClusterConfig, until_ns: int) -> str:
-    """Keep any standby from promoting itself until then; 0 ends that. Needs no node, and no key.
+    """Keep any standby from promoting itself before `until_ns`; 0 ends the pause. This needs no node and no key.
 
-    Returns a warning if one has decided to already, or "". Raises StorageError, ConfigError.
+    Returns a warning if a standby has already decided to take over, or else "". Raises StorageError and ConfigError.
     """
     places = [config.backup.target if config.backup else "", config.standby.source if config.standby else ""]
     urls = [url for url in dict.fromkeys(places) if url]
-    # A mount point without its volume would take the record, and no standby would see it.
+    # Only targets that contain a backup count. An unmounted volume would accept the record, but no standby would see
+    # it.
     stores = [store for store in map(open_store, urls) if store.list(STATES, limit=1)]
     if urls and not stores:
         raise StorageError(f"{urls[0]} has no backup, as this machine sees it. Is it mounted here?")
@@ -173,21 +185,21 @@ _UNARMED_INTERVAL_S: Final = 10.0
 _DECIDED_INTERVAL_S: Final = 0.25
 _LEASES: Final = 2
 _SMALL_PROBE_BYTES: Final = 32
-# While log entries arrive, a probe only shows that this standby may write. In a versioned bucket each leaves a marker.
+# While log entries arrive, the standby tests its write access only this often, because each test leaves a delete marker
+# in a versioned bucket.
 _BUSY_PROBE_INTERVAL_S: Final = 60.0
-# The first large probe comes after this share of the silence. Even of the shortest silence, that is more than the ten
-# seconds between the entries of an idle cluster.
+# The first large test write comes after this fraction of the silence period. Even for the shortest period, that is
+# longer than the ten seconds between the log entries of an idle cluster.
 _LARGE_PROBE_SHARE: Final = 0.6
-# A standby that has not decided after so many silences reports that it is held back, even between two failures.
+# A standby that has not promoted itself after this many silence periods reports that it is held back, even if the
+# target happens to work at that moment.
 _OVERDUE_SILENCES: Final = 3
 
 
 class AutoPromoter:
-    """Lives on the event loop.
+    """Watches for the primary's silence on the leader of an armed standby, and promotes the standby.
 
-    _number, _arming, _leases_s: as last read, which was in _term.
-    _writing: the target has taken writes, and has had this record, no new entry and no pause.
-    _waits_for: why a promotion that is decided has not ended.
+    It runs on the event loop.
     """
 
     def __init__(
@@ -196,17 +208,24 @@ class AutoPromoter:
         self._replica, self._raft, self._cluster_id = replica, replica.raft, cluster_id
         self._following, self._clock_ns = following, environment.clock_ns
         self._now_s = asyncio.get_running_loop().time
+        # The arming record, its number and the primary's leases, as they were last read in the Raft term `_term`.
         self._number, self._arming, self._leases_s, self._term = 0, ArmingState(), list[float](), 0
+        # `_writing` measures how long the target has accepted writes, with the same arming record, no new entry and no
+        # pause. `_waits_for` says why a promotion that was decided has not finished.
         self._writing, self._waits_for = SilenceTimer(self._now_s, environment.lease_clock().now_s), ""
-        # The other cluster's last entry at the previous round, and when the count would have begun with a sound target.
+        # `_index` is the primary's last entry as of the previous round. `_silent_since_s` is when the silence would
+        # have begun to count if the target had worked throughout.
         self._index, self._silent_since_s = 0, math.inf
         self._last_probe_s = -math.inf
-        # Whether a large probe has succeeded during this silence, and why the last one failed if it did.
+        # These record whether a large test write has succeeded during this silence, and why the last such write failed.
         self._had_space, self._space_problem = False, ""
         self._worker = StoreWorker(replica, environment.threads)
 
     def start(self, open_ledger: Callable[[str, bool], None]) -> None:
-        """open_ledger: proposes that, given the evidence and whether to admit writes."""
+        """Start watching the primary.
+
+        `open_ledger` proposes opening this ledger. Its arguments are the evidence, and whether to admit writes.
+        """
         one_round = partial(self._round, open_ledger)
         self._worker.begin(self._worker.repeat("the standby could not promote itself", one_round, self._rest))
 
@@ -215,7 +234,7 @@ class AutoPromoter:
 
     @property
     def info(self) -> ArmingInfo | None:
-        """None unless this node leads a standby that was armed."""
+        """Return the state of automatic promotion for the status, or None unless this node leads an armed standby."""
         arming = self._arming
         if not self._raft.is_ready or not self._is_named(arming):
             return None
@@ -234,7 +253,10 @@ class AutoPromoter:
     # ---- arming
 
     async def arm(self, asked: ArmStandby, by: str) -> None:
-        """Raises Rejected; NotCommitted or OutcomeUnknown if the target does not answer."""
+        """Arm this standby, or disarm it if the request has no silence period.
+
+        Raises Rejected if that is not allowed, and NotCommitted or OutcomeUnknown if the backup target does not answer.
+        """
         own, origin = self._raft.bootstrap_id, self._replica.machine.epoch.origin_id
         wanted = ArmingState()
         if asked.silence_s is not None:
@@ -266,10 +288,10 @@ class AutoPromoter:
     def _is_named(self, arming: ArmingState) -> bool:
         return arming.standby == self._raft.bootstrap_id != 0
 
-    # ---- the conditions
+    # ---- conditions for a promotion
 
     def _blocker(self) -> str:
-        """What keeps it from deciding, and needs an operator; or ""."""
+        """Return the first problem that prevents an automatic promotion until an operator fixes it, or ""."""
         checks = self._cancelled, self._problem, self._no_lease, self._no_account, self._other_cas, self._voter_down
         return next(filter(None, (check() for check in checks)), "")
 
@@ -301,7 +323,10 @@ class AutoPromoter:
         return f"not all its voters are up: start {', '.join(down)}" if down else ""
 
     def _pause(self) -> str:
-        """By the time on which most of this cluster's clocks agree. A pause also comes with the other cluster's log."""
+        """Return a description of the maintenance pause that is in force, or "".
+
+        A pause comes from the arming record or from the primary's log. Its end is judged by a majority of the clocks.
+        """
         logged = pause_of(self._replica)
         until_ns = max(self._arming.paused_until_ns, 0 if logged is None else logged.until_ns)
         with suppress(ClockError):
@@ -310,7 +335,7 @@ class AutoPromoter:
         return f"it is paused for maintenance until {utc_text(until_ns)} UTC"
 
     def _target_problem(self) -> str:
-        """Why the silence does not count, for the status."""
+        """Return why problems with the backup target keep the primary's silence from counting, or ""."""
         is_slow = self._writing.is_too_slow or self._following.silence.is_too_slow
         if (
             why := self._space_problem
@@ -331,7 +356,7 @@ class AutoPromoter:
     def _silent_s(self) -> float:
         return min(self._following.silence.length_s, self._writing.length_s)
 
-    # ---- the rounds
+    # ---- the polling loop
 
     async def _rest(self) -> None:
         armed_s = _DECIDED_INTERVAL_S if self._arming.evidence else _INTERVAL_S
@@ -373,7 +398,7 @@ class AutoPromoter:
             await self._finish(open_ledger)
 
     async def _confirm_silence(self) -> bool:
-        """Write a large probe if one is due, and return whether all conditions hold. Raises StorageError."""
+        """Make a large test write if one is due, and return whether to promote now. Raises StorageError."""
         if self._silent_s() < _LARGE_PROBE_SHARE * self._silence_s():
             self._had_space = False
         elif not self._had_space:
@@ -381,7 +406,7 @@ class AutoPromoter:
             self._had_space = True
         elif self._may_decide():
             await self._check_room()
-            # An entry may have arrived during the upload.
+            # Check again, because a log entry may have arrived during the upload.
             return self._may_decide()
         return False
 
@@ -390,7 +415,7 @@ class AutoPromoter:
         return self._is_due() and is_silent and not self._blocker()
 
     async def _check_room(self) -> None:
-        """Raise StorageError unless the target takes an object as large as any block that continues the log."""
+        """Raise StorageError unless the target accepts an object as large as the largest possible log block."""
         size_bytes = READ_BYTES_MAX + self._raft.options.entry_bytes_max
         try:
             with self._writing.paused():
@@ -402,12 +427,12 @@ class AutoPromoter:
             )
             raise StorageError(self._space_problem) from error
         if self._space_problem:
-            # Space may have been freed only a moment ago, so the other cluster gets a whole silence to use it.
+            # Space may have been freed only a moment ago, so the count restarts to give the primary time to use it.
             self._space_problem = ""
             self._writing.end()
 
     async def _decide(self, number: int, arming: ArmingState) -> None:
-        """Unless somebody has changed the record since that one."""
+        """Record the decision to take over, unless the arming record has changed since version `number`."""
         evidence = (
             f"no log entry after {self._replica.machine.epoch.index} for {self._silent_s():.0f} s while the backup "
             f"target worked; lease {max(self._leases_s, default=0.0):g} s; armed by {arming.by}"
@@ -428,13 +453,17 @@ class AutoPromoter:
             open_ledger(self._arming.evidence, self._arming.admits)
 
     async def _late_leader(self) -> str:
-        """One without a lease may have started between the decision and the claim. Then only its last entry will do."""
+        """Return why the ledger must stay closed if a primary leader without a lease has appeared, or "".
+
+        Such a leader may have started between the decision and the claim. Only its closing entry proves that it has
+        stopped.
+        """
         self._leases_s, origin = await self._worker.run(self._read_leases), self._replica.machine.epoch.origin
         if not self._no_lease() or (origin is not None and origin.successor):
             return ""
         return "the first cluster may run without a lease: stop it, and run `raftpay standby promote --accept-loss`"
 
-    # ---- in the thread
+    # ---- blocking calls, which run on the worker's thread
 
     def _record(self) -> ArmingRecord:
         return ArmingRecord(self._following.backups.store, self._cluster_id)
@@ -454,10 +483,13 @@ class AutoPromoter:
         ).leases_s()
 
     def _write(self, size_bytes: int) -> None:
-        """A target that is full or read-only silences a healthy cluster, and answers every read."""
+        """Test that the target accepts a write of this size.
+
+        A full or read-only target answers every read, but makes a healthy primary look silent.
+        """
         store, name = self._following.backups.store, part_name(self._clock_ns(), f"{self._raft.bootstrap_id:x}")
         # Random bytes need their full size even where the target compresses or deduplicates.
         store.put_new(name, os.urandom(size_bytes))
-        # Without the right to remove it, it stays until the backup expires.
+        # If this node may not remove objects, the test object stays until backup expiry removes it.
         with suppress(StorageError):
             store.remove(name)

@@ -1,21 +1,17 @@
-"""The fence: keeps a leader from acknowledging what its cluster's successor will not have.
+"""Fences a cluster: keeps its leader from acknowledging payments that the cluster's successor will not have.
 
-1. After a start, a node acknowledges nothing until it has seen the target show no successor (backup/takeover_records.py), and no log but
-   its own (backup/log_shipper.py).
-2. A leader looks again every second. Once a successor is named, it acknowledges nothing more, and closes its ledger
-   with a last entry, which is backed up like any other.
-3. Without a lease, a look that fails or hangs does not stop payments.
-4. With a lease, it acknowledges only for so long after a look that showed its lease and no successor, and after a
-   moment up to which everything acknowledged is in the target. A successor that accepts a loss waits that long. So the
-   two never acknowledge at the same time, and the successor lacks the payments of one lease at most.
-5. A member whose file has no [backup] has no fence, and leads as soon as the others lose the target. They write
-   `lease-0` for it, which keeps a standby from promoting itself.
-6. The age of a look is measured by the lease clock, so a lease also runs out while the machine is suspended.
-
-Takes back a lease in a target that the cluster file no longer names.
-
-This cluster would not see a successor there, and an armed standby would take its silence for a disaster: both would
-take payments. So the node writes `lease-0` there, which holds any standby back, and tries until that target answers.
+1. After a start, a node acknowledges nothing until the backup target has shown no successor
+   (backup/takeover_records.py), and no log other than the node's own (backup/log_shipper.py).
+2. A leader polls the target every second. Once a successor is recorded, the leader acknowledges nothing more, and
+   closes its ledger with a last entry, which is backed up like any other.
+3. Without a lease, a poll that fails or hangs does not stop payments.
+4. With a lease, the leader acknowledges only within one lease after a poll that showed its lease and no successor, and
+   within one lease after the last moment at which everything acknowledged was in the target. A successor that accepts a
+   loss waits that long. So the two clusters never acknowledge at the same time, and the successor lacks at most the
+   payments of one lease.
+5. A member whose cluster file has no [backup] has no fence, and leads as soon as the other members lose the target.
+   They write `lease-0` on its behalf, which keeps a standby from promoting itself.
+6. The age of a poll is measured by the lease clock, so a lease also runs out while the machine is suspended.
 """
 
 import asyncio
@@ -41,23 +37,20 @@ from raftpay.storage.marker_files import _LEASED_TARGETS_NAME, forget_leased_tar
 logger = logging.getLogger("raftpay.node")
 
 _INTERVAL_S: Final = 1.0
-# Of a lease, so that one slow answer does not stop payments.
+# The target is polled at least this many times per lease, so that one slow answer does not stop payments.
 _LOOKS: Final = 4
-# Without a lease: a leader that has not tried to look for so long, being new or having been paused, tries first; and it
-# waits so long for an answer.
+# These two limits apply without a lease. A leader that has not polled the target for `_FRESH_S`, because it is new or
+# was paused, polls before it acknowledges. It waits at most `_ANSWER_S` for the answer.
 _FRESH_S: Final = 5.0
 _ANSWER_S: Final = 2.0
-# A new leader that cannot acknowledge yet is not reported before this.
+# A new leader gets this long to reach the target before its inability to acknowledge is reported as a problem.
 _BEGIN_S: Final = 3.0
 
 
 class Fence:
-    """Lives on the event loop.
+    """Polls the backup target for a successor, and decides whether this node may acknowledge writes.
 
-    _looked_s: with a lease, when the last good look began; without, when the last one ended, if any was ever good.
-        It is a time of the lease clock; the others are times of the monotonic clock.
-    _looking_s: when the look began that is under way. _term, _term_s: of the last look, and of the first in that term.
-    _successor: the successor, once seen. is_over: a successor has been seen, even if its name was damaged.
+    It runs on the event loop.
     """
 
     def __init__(self, target: BackupTarget, shipping: LogShipper) -> None:
@@ -65,13 +58,18 @@ class Fence:
         self._raft, self._machine = target.replica.raft, target.replica.machine
         self._lease_s = target.config.lease_s
         self._now_s, self._lease_now_s = asyncio.get_running_loop().time, target.lease_now_s
+        # With a lease, `_looked_s` is when the last successful poll began. Without a lease, it is when the last poll
+        # ended, provided that any poll has succeeded. It uses the lease clock. `_looking_s` is when the current poll
+        # began, by the monotonic clock.
         self._looked_s, self._looking_s = -math.inf, math.inf
+        # The Raft term of the last poll, and the monotonic time of the first poll in that term.
         self._term, self._term_s = 0, math.inf
+        # The successor's bootstrap id, once it is seen. `is_over` is true then, even if the record is damaged.
         self._successor, self.is_over = 0, False
         self._worker = StoreWorker(target.replica, target.environment.threads)
 
     def start(self, end: Callable[[int], None]) -> None:
-        """end: closes the ledger for the successor of that founding."""
+        """Start polling. `end` is called with the successor's bootstrap id, and must close the ledger."""
         interval_s = min(_INTERVAL_S, (self._lease_s or math.inf) / _LOOKS)
         wait = partial(sleep_unless, interval_s, self._is_awaited)
         self._worker.begin(self._worker.repeat("cannot look for a successor", partial(self._round, end), wait))
@@ -89,7 +87,7 @@ class Fence:
 
     @property
     def lease(self) -> ClusterLease | None:
-        """None if this ledger needs no lease."""
+        """Return the length of the lease and the time left on it, or None if this ledger needs no lease."""
         if not self._lease_s or self._machine.epoch.is_copy:
             return None
         left_s = self._lease_end_s(self._lease_s) - self._lease_now_s() if self.may_acknowledge() else 0.0
@@ -116,7 +114,7 @@ class Fence:
 
     @property
     def refusal(self) -> str:
-        """Why this leader may not acknowledge, and what to do; "" if it may, or is about to find out."""
+        """Return why this leader may not acknowledge writes and what to do, or "" if it may or is still finding out."""
         if self.may_acknowledge():
             return ""
         if self.is_over:
@@ -141,11 +139,11 @@ class Fence:
         return self._raft.role == "leader" and self._machine.epoch.is_open
 
     def _is_due(self) -> bool:
-        """A follower looks once, so that it can lead later while the target is away."""
+        """Return whether to poll the target. A follower polls once, so that it can lead later if the target is down."""
         return self._target.is_used and self._machine.epoch.is_open and (self._leads() or not self.has_looked)
 
     def _is_awaited(self) -> bool:
-        # After a suspend or a step of the wall clock, payments should not wait for the rest of the interval.
+        # After a suspend or a jump of the wall clock, poll at once, so that payments do not wait for the next interval.
         is_overdue = not (self.is_over or self._worker.problem or self._is_look_recent())
         return self._is_due() and (self._term != self._raft.term or is_overdue)
 
@@ -187,19 +185,27 @@ class Fence:
             log_line(logger, logging.WARNING, "another cluster has taken over", founding=f"{self._successor:x}")
 
     async def _make_way(self, interval_s: float) -> None:
-        """Another node may reach the target. This is a task of its own because a look may hang."""
+        """Give up leadership while this node cannot reach the target, because another node may be able to.
+
+        This runs as a separate task, because a poll may hang.
+        """
         while True:
             await pause(interval_s)
             if self._leads() and not self.is_over and not self._shipping.fork and self.refusal:
                 self._raft.cannot_serve("the backup target is out of reach")
 
 
-# Well within the shortest silence.
+# Withdrawing a lease is retried at this interval, which is far shorter than any standby's silence period.
 _WITHDRAW_INTERVAL_S: Final = 5.0
 
 
 def withdraw_lease(replica: Replica, cluster_id: str, url: str) -> StoreWorker:
-    """Returns the lane that does it, to be stopped with the node."""
+    """Withdraw this cluster's lease from a backup target that the cluster file no longer names.
+
+    The cluster would not see a successor there, and an armed standby would take its silence for a disaster, so both
+    would take payments. The node therefore writes `lease-0`, which holds any standby back, and retries until that
+    target answers. Returns the worker that does this, which must be stopped with the node.
+    """
     worker, is_done = StoreWorker(replica, REAL_ENVIRONMENT.threads), False
 
     def withdraw() -> None:
@@ -217,6 +223,9 @@ def withdraw_lease(replica: Replica, cluster_id: str, url: str) -> StoreWorker:
             is_done = True
             forget_leased_target(replica.disk, url)
 
-    what = f"cannot withdraw the lease from an earlier target. If it is gone for good, remove {_LEASED_TARGETS_NAME} from the data"
+    what = (
+        "cannot withdraw the lease from an earlier target. If it is gone for good, remove "
+        f"{_LEASED_TARGETS_NAME} from the data"
+    )
     worker.begin(worker.repeat(what, one_round, partial(pause, _WITHDRAW_INTERVAL_S)))
     return worker

@@ -1,15 +1,13 @@
-"""What the data directories that are left of a cluster prove, and the books in the best of them.
+"""Implements `raftpay recover`, which starts a new cluster from the disks that survive the loss of a majority.
 
-Nothing on disk is changed. No disk says for sure which of its last log entries are committed: a node learns that from
-its leader. But snapshots have committed entries only, and each node notes how far it knew the log to be committed
+No disk says for sure which of its last log entries are committed, because a node learns that from its leader. But
+snapshots contain only committed entries, and each node records how far it knew the log to be committed
 (`Journal.committed_index`). Later entries may or may not have been acknowledged.
 
-A new cluster from what is left of one that has lost the majority of its disks.
-
-Raft can no longer tell which of the last payments were committed, so a person decides, in two steps. A plan says what
-is left, which disk is best, and which transfers are in doubt. Carrying it out makes the books of that disk the
-beginning of a new epoch, in other directories: the old ones are never changed. If they are not as the plan has seen
-them, nothing happens. Both steps compare the disks with the backup, which may have payments that they lack.
+So a person decides, in two steps. `make_plan` reports which disks are left, which disk is best, and which transfers are
+in doubt. `execute_plan` starts a new epoch from the best disk's ledger, in other directories. The old directories are
+never changed, and nothing happens if they differ from what the plan saw. Both steps compare the disks with the backup,
+which may have payments that the disks lack.
 """
 
 from collections.abc import Iterator, Sequence
@@ -47,47 +45,47 @@ from raftpay.storage.snapshots import SnapshotStore
 
 
 class Survivor(Struct, frozen=True, kw_only=True):
-    """A data directory that is left. Two looks at an unchanged one are equal.
-
-    incarnation, term: of its hard state. last_index, last_term: of its last log entry.
-    committed_index: every entry up to it is known there to be committed.
-    """
+    """Describes one surviving data directory. Two surveys of an unchanged directory give equal values."""
 
     path: str
     node: str
+    # The incarnation number and the current term, from the directory's Raft hard state.
     incarnation: int
     term: int
     last_index: int
     last_term: int
+    # This directory knows that every entry up to this index is committed.
     committed_index: int
 
 
 class DiskSurvey(Struct, frozen=True, kw_only=True):
-    """All that is left. best: the survivor whose log has every committed entry that any of them has.
-
-    members: of the old cluster, as the best one knows them. committed_index: as far as any survivor knows.
-    """
+    """Describes all surviving data directories of one cluster."""
 
     cluster_id: str
+    # The bootstrap id of the cluster.
     founding_id: int
     survivors: list[Survivor]
+    # The survivor whose log has every committed entry that any survivor has.
     best: Survivor
+    # The members of the old cluster, according to the best survivor.
     members: dict[str, Member]
+    # The highest log index that any survivor knows to be committed.
     committed_index: int
 
     @property
     def has_majority(self) -> bool:
-        """Whether these disks can elect a leader. A disk counts only if it is the one that the members know."""
+        """Return whether these disks could elect a leader. A disk counts only if the member list has its
+        incarnation."""
         known = {(survivor.node, survivor.incarnation) for survivor in self.survivors}
         all_voters = voters(self.members)
         return 2 * sum((name, self.members[name].incarnation) in known for name in all_voters) > len(all_voters)
 
 
 def survey_disks(paths: Sequence[Path]) -> DiskSurvey:
-    """Look at the data directories of one cluster.
+    """Read the surviving data directories of one cluster, without changing them.
 
-    Raises Rejected if they do not belong together; DataDirectoryError if a node uses one; StorageError if one cannot be
-    read.
+    Raises Rejected if they belong to different clusters, DataDirectoryError if a node is using a directory, and
+    StorageError if a directory cannot be read.
     """
     with ExitStack() as opened:
         logs = {path: _open_log(path, opened) for path in paths}
@@ -113,9 +111,9 @@ def survey_disks(paths: Sequence[Path]) -> DiskSurvey:
 
 
 def best_log(logs: Sequence[RaftLog]) -> tuple[RaftLog, int]:
-    """The log to go on with, and up to which entry any of them knows that it is committed."""
-    # A log that has the last of these entries has everything before it, too. Of those that have it, the highest last
-    # term and then index decides, as in an election (Raft paper 5.4.1).
+    """Return the log to recover from, and the highest index that any of the logs knows to be committed."""
+    # A log that has the last known committed entry has all earlier entries too. Among such logs, the highest last term
+    # and then the highest index wins, as in an election (Raft paper 5.4.1).
     proof = max(logs, key=lambda log: log.journal.committed_index).journal
     committed = proof.committed_index, proof.term_at(proof.committed_index)
     able = [log for log in logs if holds_entry(log.journal, *committed)]
@@ -123,7 +121,7 @@ def best_log(logs: Sequence[RaftLog]) -> tuple[RaftLog, int]:
 
 
 def has_entry(survivor: Survivor, index: int, term: int) -> bool:
-    """Whether its log has that entry. Raises like `survey_disks`."""
+    """Return whether the survivor's log has an entry with this index and term. Raises like `survey_disks`."""
     with ExitStack() as opened:
         return holds_entry(_open_log(Path(survivor.path), opened).journal, index, term)
 
@@ -142,7 +140,7 @@ def _open_log(path: Path, opened: ExitStack) -> RaftLog:
             journal.committed_index = max(journal.committed_index, snapshot.index)
         return RaftLog(journal, HardStateFile.open(disk, cluster_id), snapshot)
     except CorruptionError as error:
-        # There may be no peers left to rebuild it from.
+        # The usual advice to rebuild the node is removed, because there may be no peers left to rebuild it from.
         found = without_advice(error)
         raise CorruptionError(f"{path}: {found}. Keep this directory as it is, and try without it") from error
 
@@ -162,10 +160,10 @@ def _describe(path: Path, log: RaftLog) -> Survivor:
 
 @contextmanager
 def surviving_ledger(found: DiskSurvey, sizes: WindowSizes, *, to_index: int | None = None) -> Iterator[RebuiltLedger]:
-    """The books of the best survivor after its last log entry, in memory. Raises CorruptionError, FormatVersionError.
+    """Rebuild the ledger of the best surviving disk in memory, up to its last log entry or to `to_index`.
 
-    They are complete until the last transfer that is known to be committed. Later ones are in doubt.
-    to_index: stop after this entry instead. Raises Rejected if the disk cannot go back to it.
+    The ledger is complete up to the last transfer that is known to be committed; later transfers are in doubt. Raises
+    Rejected if the disk cannot go back to `to_index`, and also CorruptionError and FormatVersionError.
     """
     options = ReplicaOptions(JournalOptions(cluster_id=found.cluster_id, reserve_bytes=0), sizes=sizes)
     best = found.best
@@ -180,7 +178,8 @@ def surviving_ledger(found: DiskSurvey, sizes: WindowSizes, *, to_index: int | N
         for entry in entries_between(replica.journal, start + 1, min(last, found.committed_index)):
             apply_entry(entry, replica.machine)
         complete_until = _last_transfer_time(replica.ledger)
-        # The lost majority may have committed other entries in place of the next ones, and readers have seen those.
+        # Note where the committed events end. The lost majority may have committed different entries after this point,
+        # and readers of the change feed may have seen those.
         end = replica.ledger.changes.end or replica.ledger.changes.start
         for entry in entries_between(replica.journal, max(start, found.committed_index) + 1, last):
             apply_entry(entry, replica.machine)
@@ -202,7 +201,10 @@ def surviving_ledger(found: DiskSurvey, sizes: WindowSizes, *, to_index: int | N
 
 
 def _last_transfer_time(ledger: Ledger) -> int:
-    """0 without transfers. Later transfers have later times; those of imported ones may be before the ledger's."""
+    """Return the timestamp of the newest transfer, or 0 if there is none.
+
+    Later transfers have later timestamps. The ledger's own time would not do, because an import may be dated before it.
+    """
     newest = pages(ledger.query_transfers, TransferQuery(limit=1, newest_first=True))
     return next((records[0].timestamp for records in newest if records), 0)
 
@@ -213,51 +215,56 @@ def transfers_after(ledger: Ledger, time: int) -> list[TransferRecord]:
 
 
 class BackupReach(StrEnum):
-    """How far a backup reaches, compared with the disks."""
+    """Says how much a backup contains, compared with the surviving disks."""
 
     COVERED = "covered"
-    """The disks have everything that it has."""
+    """The disks have everything that the backup has."""
     ABSENT = "absent"
     """The target has no backup of this cluster."""
     FURTHER = "further"
-    """It has log entries that the disks lack."""
+    """The backup has log entries that the disks lack."""
     REPLACED = "replaced"
-    """It says that another cluster has taken over."""
+    """The backup says that another cluster has taken over."""
     UNKNOWN = "unknown"
-    """It could not be compared."""
+    """The backup could not be compared with the disks."""
 
 
 class BackupCheck(Struct, frozen=True):
-    """target: the URL. found: what was seen there, as a clause."""
+    """Holds the result of comparing the surviving disks with one backup."""
 
+    # The URL of the backup.
     target: str
     reach: BackupReach
+    # A clause for the operator that describes what the backup contains.
     found: str
 
 
 class RecoveryPlan(Struct, frozen=True, kw_only=True):
-    """found: the disks that are left. digest: of the books after the last log entry of the best one.
-
-    complete_until: ledger time; nothing that was acknowledged up to then is missing there.
-    doubtful: all later transfers in those books, which may or may not have been committed.
-    backups: the targets that the disks were compared with.
-    caution: why another cluster may have the live ledger, by what the disks say; "" if they had it.
-    to_index: the books stop after this entry instead. unapplied: what the later entries ask for.
-    """
+    """Describes what a recovery from the surviving disks would do. An operator reviews it before it is executed."""
 
     found: DiskSurvey
+    # The digest of the ledger that the recovery would start from.
     digest: str
+    # Nothing that was acknowledged up to this ledger time is missing from the recovered ledger.
     complete_until: int
+    # The recovered transfers after `complete_until`, which may or may not have been committed.
     doubtful: list[TransferRecord]
+    # The results of comparing the disks with each backup target.
     backups: list[BackupCheck] = []
+    # A warning for the operator, for example that another cluster may have the live ledger, or "".
     caution: str = ""
     units: dict[str, int] = {}
+    # If this is set, the recovered ledger stops after this log entry.
     to_index: int | None = None
+    # The requests in the log entries after `to_index`, which the recovery leaves out.
     unapplied: tuple[LoggedEvent, ...] = ()
 
 
 def make_plan(paths: Sequence[Path], sizes: WindowSizes, *, to_index: int | None = None) -> RecoveryPlan:
-    """Read the data directories that are left. Raises Rejected if they are enough to go on; StorageError."""
+    """Read the surviving data directories and return a recovery plan.
+
+    Raises Rejected if the disks are a majority, so that no recovery is needed, and StorageError if they cannot be read.
+    """
     found = survey_disks([path.resolve() for path in paths])
     if found.has_majority and (to_index is None or to_index == found.best.last_index):
         for failed in filter(None, (try_read_failure(OverlayDisk(path)) for path in paths)):
@@ -291,7 +298,7 @@ def make_plan(paths: Sequence[Path], sizes: WindowSizes, *, to_index: int | None
 
 
 def _applies_next(state: RebuiltLedger) -> bool:
-    """The books are of no use afterwards."""
+    """Return whether the next log entry can be applied. This changes the ledger, so do not use it afterwards."""
     try:
         apply_entry(
             next(entries_between(state.replica.journal, state.index + 1, state.index + 1)), state.replica.machine
@@ -302,7 +309,11 @@ def _applies_next(state: RebuiltLedger) -> bool:
 
 
 def check_backup(found: DiskSurvey, target: str, identity: Path | None, *, to_index: int | None = None) -> BackupCheck:
-    """Compare the disks with the backup at that URL. Only a close call needs the identity of an encrypted one."""
+    """Compare the surviving disks with the backup at the URL `target`.
+
+    An encrypted backup needs `identity` only if it ends in the part of the log that the disks do not know to be
+    committed.
+    """
     try:
         backups = open_backups(target, identity)
         try:
@@ -319,9 +330,9 @@ def check_backup(found: DiskSurvey, target: str, identity: Path | None, *, to_in
 
 
 def obstacles(checks: Sequence[BackupCheck]) -> list[BackupCheck]:
-    """The targets that may have payments which the disks lack.
+    """Return the checks of the backup targets that may have payments which the surviving disks lack.
 
-    An empty one may be a volume that is not mounted. It passes for a new target only if the backup is elsewhere.
+    An empty target may be an unmounted volume. It is accepted as a new target only if another target has the backup.
     """
     is_found = any(check.reach not in (BackupReach.ABSENT, BackupReach.UNKNOWN) for check in checks)
     harmless = (BackupReach.COVERED, BackupReach.ABSENT) if is_found else (BackupReach.COVERED,)
@@ -336,7 +347,7 @@ def _reach(found: DiskSurvey, backups: BackupRepository, history: BackupHistory)
         return BackupReach.FURTHER, f"it reaches log entry {end:,}, the disks only {best.last_index:,}"
     if history.cut_off or history.damage:
         return BackupReach.UNKNOWN, history.cut_off or history.damage[0]
-    # A deposed leader's log may be longer than the backup, and end with entries that were never committed.
+    # A deposed leader's log may be longer than the backup and still lack committed entries, so the terms are compared.
     if end > found.committed_index and not has_entry(best, end, _last_term(backups, history)):
         return BackupReach.FURTHER, f"it has a committed log entry {end:,}, where the disks have one that never was"
     return BackupReach.COVERED, f"it ends with log entry {end:,}, which the disks have"
@@ -369,7 +380,7 @@ def _last_term(backups: BackupRepository, history: BackupHistory) -> int:
 
 
 def read_plan(path: Path) -> RecoveryPlan:
-    """Raises ConfigError if the file is no plan, or that of another release."""
+    """Read a recovery plan from a file. Raises ConfigError if the file is not a plan that this release can read."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=RecoveryPlan)
     except (OSError, msgspec.DecodeError) as error:
@@ -379,9 +390,9 @@ def read_plan(path: Path) -> RecoveryPlan:
 
 
 def execute_plan(plan: RecoveryPlan, config: ClusterConfig, now_ns: int, *, sizes: WindowSizes) -> RestoreSummary:
-    """Begin a new cluster in the empty data directories of the cluster file.
+    """Start a new cluster from the plan's ledger, in the empty data directories that the cluster file names.
 
-    Raises Rejected if the disks are not as the plan has seen them; otherwise like `restore_into`.
+    Raises Rejected if the disks have changed since the plan was made, and the errors of `restore_into`.
     """
     point = "" if plan.to_index is None else f"--to-index {plan.to_index}"
     return restore_into(

@@ -1,8 +1,8 @@
-"""One node's part in `raftpay standby rejoin`, which admin/rejoin.py directs.
+"""Performs one node's part in `raftpay standby rejoin`, which turns a replaced cluster into the new standby.
 
-Each node restores the live ledger beside its own data, up to the same entry and with the same members: so they all
-begin one founding. Before every step the node itself checks that it has no live ledger. The evidence is a successor's
-name, which is final, so no race can make it false.
+admin/rejoin.py directs the steps. Each node restores the live ledger next to its old data, up to the same entry and
+with the same members, so all nodes get the same new bootstrap id. Before every step, the node itself checks that it
+does not hold the live ledger. The evidence is the record of a successor, which is final, so no race can invalidate it.
 """
 
 import asyncio
@@ -37,12 +37,15 @@ _HELD: Final = (
     "this file first. To keep the way back, restore this standby with the old release instead"
 )
 _SIZES: Final = WindowSizes()
-# A step that takes longer goes on, and its caller asks again.
+# A node replies after this long even if the step is unfinished. The step continues, and the caller asks again.
 _ANSWER_S: Final = 2.0
 
 
 class NodeRejoin:
-    """Lives on the event loop. config: as in the file, with [backup] or [standby]. restart: done once that is due."""
+    """Executes the steps of a rejoin on one node. It runs on the event loop.
+
+    `config` is the cluster file as it was read, and must have a [backup] or [standby] section.
+    """
 
     def __init__(self, replica: Replica, config: ClusterConfig, name: str) -> None:
         self._raft, self._machine, self._config, self._node = replica.raft, replica.machine, config, config.node(name)
@@ -52,6 +55,7 @@ class NodeRejoin:
         self._worker = StoreWorker(replica, REAL_ENVIRONMENT.threads)
         self._running: tuple[Rejoin, asyncio.Task[RejoinState | Exception]] | None = None
         self._has_changed = False
+        # This future completes when the node must restart to switch to its new data.
         self.restart: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def stop(self) -> None:
@@ -60,7 +64,10 @@ class NodeRejoin:
         await self._worker.stop()
 
     async def rejoin(self, asked: Rejoin) -> RejoinState | None:
-        """None while this step or an earlier one is under way. Raises Rejected; NotCommitted if waiting may help."""
+        """Start or await a rejoin step, and return the node's state, or None while a step is still running.
+
+        Raises Rejected if the step is not possible, and NotCommitted if it may succeed later.
+        """
         if self.restart.done():
             return None
         if asked.step == "prepare" and self._raft.upgrade_holders:
@@ -86,7 +93,7 @@ class NodeRejoin:
             self.restart.set_result(None)
         return result
 
-    # ---- in the thread
+    # ---- blocking calls, which run on the worker's thread
 
     def _try_step(self, asked: Rejoin) -> RejoinState | Exception:
         try:
@@ -101,7 +108,7 @@ class NodeRejoin:
         if asked.step != "look" and asked.live != live.bootstrap_id:
             raise Rejected("another cluster has taken over meanwhile. Run this again")
         if asked.step == "prepare" or (asked.step == "commit" and own != asked.founding_id):
-            # With a leader it could be promoted at any moment.
+            # A standby that has a leader could be promoted at any moment, so its data must not be replaced.
             if is_standby and self._raft.leader is not None:
                 raise Rejected("it is the standby of the live ledger already")
             is_following = False
@@ -124,7 +131,7 @@ class NodeRejoin:
         return self._config.standby is not None or is_standby_of(self._disk, self._target)
 
     def _live(self, backups: BackupRepository) -> BackupHistory:
-        """The backup of the live ledger. Raises Rejected if this node may be a part of that."""
+        """Return the backup history of the live ledger. Raises Rejected if this node may belong to the live cluster."""
         cluster_id, own, epoch = self._config.cluster_id, self._raft.bootstrap_id, self._machine.epoch
         if epoch.is_copy:
             raise Rejected("this is a test copy, which never follows or replaces the original")
@@ -168,11 +175,12 @@ class NodeRejoin:
         self._swap.complete(bootstrap_id(asked.members))
 
     def _commit(self, asked: Rejoin) -> bool:
-        """Returns whether the node must start again."""
+        """Commit this node to its new data, and return whether the node must restart."""
         if self._raft.bootstrap_id != asked.founding_id and self._swap.ready == asked.founding_id != 0:
             self._swap.decide()
         elif self._raft.bootstrap_id in (0, asked.founding_id):
-            # Its data comes from its peers.
+            # This node has no data to swap in. It gets the ledger from its peers, and only needs to know which backup
+            # to follow.
             if self._has_source():
                 return False
             self._swap.begin()
@@ -182,7 +190,8 @@ class NodeRejoin:
         return True
 
     def _note(self, disk: RealDisk, asked: Rejoin) -> BackupRepository:
-        """Note there what to follow, unless the cluster file says it. Returns that backup, with its key."""
+        """Record on `disk` which backup to follow and its key, unless the cluster file names it. Returns that
+        backup."""
         if self._config.standby is not None:
             return open_backups(self._source, self._config.standby.key)
         assert self._config.backup is not None

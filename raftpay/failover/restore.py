@@ -1,8 +1,8 @@
-"""Restores books into the empty data directories of a new cluster.
+"""Restores a ledger into the empty data directories of a new cluster.
 
-All nodes begin with the same snapshot, which names them as the members, and belong to a new founding. So nodes that
-still have the old books are refused by the new ones, and the other way round. The books are closed until an operator
-opens them (replica/epochs.py). No directory counts before all of them are complete.
+All nodes start from the same snapshot, which lists them as the members, and they get a new bootstrap id. So the new
+nodes and any nodes that still have the old ledger refuse each other. The restored ledger is closed until an operator
+opens it (replica/epochs.py). No directory becomes usable before all directories are complete.
 """
 
 import os
@@ -28,16 +28,15 @@ from raftpay.storage.snapshots import SnapshotHeader, SnapshotResult
 
 @dataclass(frozen=True, slots=True)
 class RestoreSummary:
-    """The restored books. index: the last log entry in them. time: what was acknowledged later may be
-        missing.
+    """Summarizes a restored ledger for the operator."""
 
-    due: the ids of the pending transfers that expire as soon as the books are opened, the earliest first.
-    """
-
+    # The index of the last log entry that was restored.
     index: int
+    # Requests that were acknowledged after this ledger time may be missing.
     time: int
     accounts: int
     transfers: int
+    # The ids of the pending transfers that will expire as soon as the ledger is opened, earliest first.
     due: list[str]
 
 
@@ -49,7 +48,7 @@ def preview(
     sizes: WindowSizes,
     on_damage: Callable[[str], None] | None = None,
 ) -> RestoreSummary:
-    """Rebuild the books without restoring them anywhere. on_damage: see `rebuild_ledger`."""
+    """Rebuild a ledger from a backup and summarize it, without restoring it. `rebuild_ledger` explains `on_damage`."""
     with rebuild_ledger(backups, recipe, None, sizes, on_damage=on_damage) as state:
         return _described(state, now_ns)
 
@@ -65,13 +64,14 @@ def restore(
     is_copy: bool = False,
     point: str = "",
 ) -> RestoreSummary:
-    """Begin a new cluster with the books of a backup. on_damage: see `rebuild_ledger`. is_copy: see `fill_disks`.
+    """Restore a backup into the data directories of a new cluster.
 
-    point: see `restore_into`.
-    Raises like `restore_into`, and CorruptionError if the backups are damaged, with the directories still empty.
+    `on_damage` is passed to `rebuild_ledger`, and `is_copy` and `point` to `restore_into`. Raises the errors of
+    `restore_into`. If the backup is damaged, it raises CorruptionError and leaves the directories empty.
     """
     data = next(iter(config.nodes.values())).data
-    # Above a volume there may be little room, and no right to write.
+    # If the data directory is a volume, the scratch folder goes inside it, because its parent may be small or
+    # read-only.
     is_volume = data.is_dir() and (os.path.ismount(data) or not os.access(data.parent, os.W_OK))
     scratch = data if is_volume else data.parent
     state = rebuild_ledger(backups, recipe, scratch, sizes, on_damage=on_damage)
@@ -88,12 +88,12 @@ def restore_into(
     point: str = "",
     is_recovered: bool = False,
 ) -> RestoreSummary:
-    """Fill the data directories of all nodes of the cluster file, which must be empty.
+    """Write a rebuilt ledger into the data directories of all nodes in the cluster file, which must be empty.
 
-    rebuilding: gives the books, once it is known that there is room for them.
-    point: the option that chose an earlier point, for `raftpay reconcile`; "" for none.
-    is_recovered: the books are from surviving disks. They make no standby, whatever the file says.
-    Raises DataDirectoryError if a directory is not empty; Rejected if the books are another cluster's.
+    `rebuilding` yields the ledger, and is entered only after the directories are known to be empty. `point` is the
+    command-line option that chose an earlier point in time, or ""; `raftpay reconcile` reads it later. `is_recovered`
+    means that the ledger comes from surviving disks, and such a ledger never becomes a standby. Raises
+    DataDirectoryError if a directory is not empty, and Rejected if the ledger has another cluster id.
     """
     if config.cluster_id != cluster_id:
         raise Rejected(
@@ -120,14 +120,15 @@ def restore_into(
 
 
 def first_members(config: ClusterConfig) -> dict[str, Member]:
-    """The nodes of the cluster file, as the members of a new founding."""
+    """Return the initial member list of a restored cluster: the nodes of the cluster file, with new incarnations."""
     return {
         node.name: Member(
             node.peer,
             node.client,
             is_voter=not node.spare,
             is_spare=node.spare,
-            # A node that rejoins keeps its own file, which may lack this one.
+            # With spares, zones are stored in the member list, because a rejoining node's own cluster file may not list
+            # this node.
             zone=node.zone if config.spares else "",
             incarnation=draw_incarnation(),
             command_version=COMMAND_VERSION,
@@ -144,19 +145,20 @@ def fill_disks(
     is_standby: bool,
     is_copy: bool = False,
 ) -> None:
-    """Begin a new founding with these books, on the empty disks of its members.
+    """Write the ledger to the empty disks of all members, as the first snapshot of a cluster with a new bootstrap id.
 
-    is_copy: for a test. Whatever its cluster file says, it never backs up, follows or takes over.
-    Raises Rejected if there is nothing to begin with yet.
+    `is_copy` makes a test copy, which never backs up, follows or takes over, whatever its cluster file says. Raises
+    Rejected if the ledger has no log entries yet.
     """
     if state.index <= BOOTSTRAP_INDEX:
-        # A node that loses its disk begins there too: it would get the log after that, but not the epoch.
+        # A node that loses its disk also starts at the first index. It would receive the later log entries, but never
+        # the snapshot that holds the new epoch.
         raise Rejected("the backup has no log entries yet, so there is nothing to restore. Wait a few seconds")
     new_id = bootstrap_id(encode_members(members))
     machine, end = state.replica.machine, state.replica.ledger.changes.end
     machine.epoch = machine.epoch.restored(
         state.bootstrap_id,
-        # A standby follows the old books, and lacks nothing yet.
+        # A standby keeps its primary's lineage, because it follows that ledger and has lost nothing.
         lineage=machine.epoch.lineage if is_standby and not is_copy else new_id,
         index=state.index,
         time=state.complete_until,
@@ -169,7 +171,7 @@ def fill_disks(
 
 
 def note_origin(disk: Disk, state: RebuiltLedger) -> None:
-    """Where `raftpay open` looks for the nodes that had these books."""
+    """Record the addresses of the ledger's previous nodes, so that `raftpay open` can check that they are down."""
     if state.members:
         save_origin_nodes(disk, {name: old.peer for name, old in decode_members(state.members).items()})
 
@@ -185,7 +187,7 @@ def _open_empty(node: NodeConfig) -> DataDirectory:
 
 
 def _write_snapshot(state: RebuiltLedger, members: Mapping[str, Member]) -> SnapshotObject:
-    """The books as the new cluster's first snapshot."""
+    """Write the rebuilt ledger as the first snapshot of the new cluster."""
     cluster, index = cluster_hash(state.cluster_id), state.index
     snapshot, written = state.replica.machine.snapshot(), SnapshotResult()
     header = SnapshotHeader(cluster, index, state.term, encode_members(members), list(snapshot.files))

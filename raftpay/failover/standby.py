@@ -1,18 +1,9 @@
-"""Counts for how long a condition has held without a break, from checks of the backup target that repeat every second.
+"""Implements a standby: a cluster with a closed ledger that follows its primary by reading the log from the backup.
 
-A target that hangs gives no error, and neither does a machine that was frozen. But a target may also be slow all the
-time, and must not hold a promotion back for ever. So:
-1. The count starts again after a gap of GAP_S between two successful checks.
-2. From then on, gaps of up to twice that length are expected, but never one of SLOW_GAP_S.
-3. No gap counts for more than GAP_S, because a slow target delays the other cluster's log too.
-
-Gaps are measured by the lease clock, which may run ahead. Time is counted by the monotonic clock, which may lag.
-
-A standby: closed books that follow another cluster, by the log in its backup.
-
-The leader reads each new block, and logs its entries as they are, with their times and their index in the other log. An
-entry only has an effect directly after the one before it (replica/epochs.py), so none is applied twice or left out,
-whoever leads.
+The standby's leader reads each new log block, and proposes its entries unchanged, with their timestamps and their
+indexes in the primary's log. An entry takes effect only directly after its predecessor (replica/epochs.py), so no entry
+is applied twice or skipped, whichever node leads. `SilenceTimer` measures how long the primary has written nothing, for
+auto_promotion.py.
 """
 
 import asyncio
@@ -49,33 +40,45 @@ from raftpay.storage.background import pause
 from raftpay.storage.journal import Entry
 
 GAP_S: Final = 5.0
-# A check has about six requests, and S3 gets four seconds for each.
+# A gap this long always resets the timer. One check makes about six requests, and S3 gets four seconds for each.
 SLOW_GAP_S: Final = 30.0
 
 
 class SilenceTimer:
-    """The time from the end of the first successful check to the beginning of the latest one."""
+    """Measures how long a condition has held without a break, from checks of the backup target that repeat every
+    second.
+
+    The time runs from the end of the first successful check to the start of the latest check. A target that hangs gives
+    no error, and neither does a frozen machine. But a target that is always slow must not prevent a promotion forever.
+    So:
+
+    1. The count restarts after a gap of GAP_S between two successful checks.
+    2. From then on, gaps of up to twice that gap are tolerated, but never a gap of SLOW_GAP_S.
+    3. No gap adds more than GAP_S to the count, because a slow target delays the primary's log too.
+
+    Gaps are measured by the lease clock, which may run ahead. Time is counted by the monotonic clock, which may lag.
+    """
 
     def __init__(self, monotonic_s: Callable[[], float], lease_now_s: Callable[[], float]) -> None:
         self._monotonic_s, self._lease_now_s = monotonic_s, lease_now_s
         self._counted_s = self._counted_until_s = 0.0
-        # When the latest check ended, by the lease clock.
+        # The time at which the latest check ended, by the lease clock.
         self._checked_s = -math.inf
         self._gap_limit_s = GAP_S
         self._was_too_slow = False
 
     @property
     def length_s(self) -> float:
-        """Zero if the next check is overdue."""
+        """Return how many seconds the condition has held, or zero if the next check is overdue."""
         return self._counted_s if self._gap_s() < self._gap_limit_s else 0.0
 
     @property
     def is_too_slow(self) -> bool:
-        """Whether the latest check, or the one under way, has taken too long to count."""
+        """Return whether the latest check, or the check in progress, has taken too long to count."""
         return self._was_too_slow or SLOW_GAP_S <= self._gap_s() < math.inf
 
     def extend(self, *, began_s: float) -> None:
-        """Record that a check has just succeeded. It began at that time of the monotonic clock."""
+        """Record that a check has just succeeded. `began_s` is when the check began, by the monotonic clock."""
         gap_s, now_s = self._gap_s(), self._monotonic_s()
         if gap_s < self._gap_limit_s:
             self._counted_s += min(GAP_S, began_s - self._counted_until_s)
@@ -90,7 +93,7 @@ class SilenceTimer:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Leave out the time of work that is expected to take long: it neither counts nor makes a gap."""
+        """Exclude slow work inside this context from the timer: its duration neither counts nor makes a gap."""
         began_s = self._monotonic_s()
         yield
         took_s = self._monotonic_s() - began_s
@@ -105,12 +108,12 @@ logger = logging.getLogger("raftpay.node")
 
 _INTERVAL_S: Final = 1.0
 _SURVEY_ROUNDS: Final = 5
-# An idle cluster logs something every ten seconds.
+# A standby counts as up to date if its last block is at most this old. An idle primary logs every ten seconds.
 _AGE_S_MAX: Final = 15.0
 _SILENCE_S_MAX: Final = 60.0
-# A leader that reaches its backup closes its books within a second or two of being told.
+# A primary that can reach its backup target closes its ledger within this time after a successor is recorded.
 _CLOSING_S_MAX: Final = 3.0
-# Proposed before the event loop has another turn.
+# The standby yields to the event loop each time it has proposed this many entries.
 _TURN_ENTRIES: Final = 32
 _ORPHANED: Final = (
     "another cluster has replaced the one that it follows: restore this standby anew, with `raftpay standby rejoin`"
@@ -118,14 +121,9 @@ _ORPHANED: Final = (
 
 
 class StandbyFollower:
-    """Follows while this node leads and the books are closed. Lives on the event loop.
+    """Copies the primary's log into this standby, while this node leads and the ledger is closed.
 
-    _time_ns: when the newest block was backed up that is in the books; 0 while that is not known.
-    _complete_s: at that moment the books had everything that was backed up.
-    _claimed_s: since then this cluster is the heir of the other one; None if this node does not know that.
-    _problem: why it does not go on, or "". _damaged: the names of blocks that could not be read.
-    _link: an index, and the link of the other log after it. _round_s: when the last attempt to catch up began.
-    silence: this node has led, read the backup, and found no new entry there.
+    It runs on the event loop.
     """
 
     def __init__(
@@ -133,14 +131,21 @@ class StandbyFollower:
     ) -> None:
         self._replica, self._cluster_id, self._config, self._environment = replica, cluster_id, config, environment
         self._now_s = asyncio.get_running_loop().time
+        # `_time_ns` is when the newest applied block was backed up, or 0 if unknown. `_problem` says why following is
+        # stuck, or is "". At the time `_complete_s`, this ledger had everything that was in the backup.
         self._time_ns, self._problem, self._complete_s = 0, "", 0.0
+        # The names of the log blocks that could not be read.
         self._damaged: set[str] = set()
+        # An index in the primary's log, and that log's chain hash after the entry.
         self._link = 0, UNKNOWN_LINK
+        # The time since which this node has known that its cluster is the primary's successor, or None.
         self._claimed_s: float | None = None
         self._backups: BackupRepository | None = None
         self._worker = StoreWorker(replica, environment.threads)
         self._surveying = StoreWorker(replica, environment.threads)
         self._has_stopped = self._is_orphaned = self._has_other_cas = False
+        # `_round_s` is when the last attempt to catch up began. `silence` measures how long this node has led and read
+        # the backup without finding a new entry.
         self._round_s, self.silence = self._now_s(), SilenceTimer(self._now_s, environment.lease_clock().now_s)
 
     def start(self) -> None:
@@ -150,7 +155,7 @@ class StandbyFollower:
 
     @property
     def info(self) -> FollowingInfo | None:
-        """None once the books have taken over: they follow nobody any more."""
+        """Return how far this standby has followed its primary, or None once the standby has taken over."""
         if self._has_taken_over():
             return None
         problem, age_s = self.problem, self._age_s()
@@ -163,16 +168,16 @@ class StandbyFollower:
 
     @property
     def problem(self) -> str:
-        """What is wrong with this standby itself, or ""."""
+        """Return what is wrong with this standby itself, as opposed to its primary, or ""."""
         return _ORPHANED if self._is_orphaned else self._problem
 
     @property
     def backups(self) -> BackupRepository:
-        """Not for the event loop. Raises ConfigError."""
+        """Open the primary's backup. This may block, so do not use it on the event loop. Raises ConfigError."""
         return self._open()
 
     async def _survey(self) -> None:
-        """Find out whether this standby could still take over, and serve the same clients."""
+        """Check whether another cluster has replaced the primary, and whether the primary trusts different CAs."""
         raft, origin_id = self._replica.raft, self._replica.machine.epoch.origin_id
         own, cas = raft.bootstrap_id, "" if raft.options.tls is None else raft.options.tls.cas_fingerprint
 
@@ -184,7 +189,10 @@ class StandbyFollower:
             self._is_orphaned, self._has_other_cas = await self._surveying.run(look)
 
     def _has_taken_over(self) -> bool:
-        """Also if another has since; a copy never follows. An empty disk has open books too, until it is filled."""
+        """Return whether following is over: this ledger was opened, has a successor of its own, or is a test copy.
+
+        An empty disk has an open ledger too until it is filled, so an open ledger counts only if it has an origin.
+        """
         epoch = self._replica.machine.epoch
         return epoch.is_copy or epoch.successor != 0 or (epoch.is_open and epoch.origin is not None)
 
@@ -193,11 +201,11 @@ class StandbyFollower:
         await self._surveying.stop()
 
     async def take_over(self, *, accepts_loss: bool) -> None:
-        """Make this cluster the heir of the other one, whose books are closed then. Returns once these books may be
-        opened: they have everything or, with accepts_loss, everything that was backed up.
+        """Record this cluster as the primary's successor, which makes the primary close its ledger.
 
-        Raises NotCommitted if nothing was changed; OutcomeUnknown while it is under way: call it again; Rejected if
-        there is another heir.
+        Returns once this ledger may be opened: it has all of the primary's entries or, with `accepts_loss`, all that
+        were backed up. Raises NotCommitted if nothing was changed, and Rejected if the primary has another successor.
+        Raises OutcomeUnknown while the takeover is in progress; call again then.
         """
         epoch, own = self._replica.machine.epoch, self._replica.raft.bootstrap_id
         if self._has_taken_over():
@@ -205,7 +213,8 @@ class StandbyFollower:
         has_all = epoch.origin is not None and epoch.origin.successor == own
         if self._has_stopped and not has_all:
             raise Rejected(f"this standby has stopped following: {self._problem}")
-        # Once claimed, there is no way back, whatever has happened to this standby since.
+        # An objection only prevents a new claim. An earlier claim is final, whatever has happened to this standby
+        # since.
         objection = self._objection(accepts_loss=accepts_loss)
         claim = partial(self._claim, epoch.origin_id, own, is_ready=not objection)
         try:
@@ -224,15 +233,15 @@ class StandbyFollower:
             raise NotCommitted(objection)
         if self._claimed_s is None:
             self._claimed_s = self._now_s()
-        # This wait must never be short, so it uses the monotonic clock and not the lease clock. Event loops read that
-        # once a turn, so it may seem to begin a moment early.
+        # The wait for the primary's lease must never be too short, so it uses the monotonic clock and not the lease
+        # clock. An event loop reads that clock once per iteration, so the wait may seem to begin a moment early.
         if accepts_loss and self._complete_s > self._claimed_s + lease_s + _CLOSING_S_MAX:
             return
         why = self._problem or "its last entries have not arrived yet"
         raise OutcomeUnknown(f"the other cluster was told to close its ledger, and {why}")
 
     def _objection(self, *, accepts_loss: bool) -> str:
-        """Why this standby must not take over now, or ""."""
+        """Return why this standby must not take over now, or "" if it may."""
         age_s = self._age_s()
         if self._problem:
             return f"this standby could close the other cluster's ledger, but not open its own: {self._problem}"
@@ -251,9 +260,7 @@ class StandbyFollower:
         return self._backups
 
     def _claim(self, bootstrap_id: int, own: int, *, is_ready: bool) -> tuple[int, float]:
-        """The last heir of the other cluster, this one if there was none and it is ready; and the longest lease of its
-        leaders.
-        """
+        """Claim the succession if `is_ready`. Returns the primary's latest successor (or 0) and its longest lease."""
         backups = self._open()
         if is_ready and self._claimed_s is None:
             SuccessorRecord(backups.store, self._cluster_id, bootstrap_id).claim(own)
@@ -271,13 +278,14 @@ class StandbyFollower:
             self._problem = str(error)
             log_line(logger, logging.ERROR, "the standby has stopped following", error=str(error))
         except Exception as error:
-            # A bug of ours: the books stay as they are, and `status` warns.
+            # Any other exception is a bug. The ledger stays as it is, and `raftpay status` shows a warning.
             self._problem = f"an internal error, {error!r}. Restart this node"
             logger.error("the standby has stopped following", exc_info=error)
         self._has_stopped = True
 
     def _note_silence(self, index: int) -> None:
-        """index: of the other log, before the round that has just ended."""
+        """Update the silence timer after a round. `index` is how far the primary's log was applied before that
+        round."""
         is_complete = self._complete_s == self._round_s
         if not is_complete or index != self._replica.machine.epoch.index:
             self.silence.end()
@@ -297,7 +305,7 @@ class StandbyFollower:
         except DivergedLedgerError:
             raise
         except (NotLeaderError, LeadershipLostError):
-            # The next leader goes on.
+            # This node has lost its leadership, and the next leader continues to follow the primary.
             self._problem, self._complete_s = "", 0.0
         except StorageError as error:
             if not self._problem:
@@ -306,7 +314,7 @@ class StandbyFollower:
             self._problem = str(error)
 
     async def _catch_up(self) -> None:
-        """Apply everything that has been backed up."""
+        """Apply all log entries of the primary that are in the backup."""
         is_all = False
         while not is_all:
             blocks, is_all = await self._worker.run(self._blocks)
@@ -333,7 +341,7 @@ class StandbyFollower:
         self._compare(samples)
 
     def _compare(self, samples: list[DigestSample]) -> None:
-        """Compare the books with those of the other cluster, a part for each second."""
+        """Compare this ledger with the digests that the primary shipped, each of which covers a part of the ledger."""
         own = dict(self._replica.machine.samples)
         if wrong := [index for index, digest in samples if own.get(index, digest) != digest]:
             raise DivergedLedgerError(
@@ -342,14 +350,16 @@ class StandbyFollower:
             )
 
     def _blocks(self) -> tuple[list[LogBlock], bool]:
-        """The next blocks that continue the books, or the last one if none does: it says how old they are. And whether
-        there are no more.
+        """Return the next log blocks to apply, and whether they are the last blocks in the backup.
+
+        If there is nothing to apply, the newest block is returned, because its time tells how old this ledger is.
         """
         epoch, backups = self._replica.machine.epoch, self._open()
         if epoch.origin is None:
             raise StorageError("this ledger began empty, and follows no other: a standby begins with `raftpay restore`")
         log = backups.log(self._cluster_id, epoch.origin_id)
-        # A node of the previous release may have taken over the shipping. An heir must leave nothing out.
+        # Format 1 blocks are listed too if the log looks stale, because a node of the previous release may be shipping
+        # now. They are also listed during a takeover, because a successor must not miss any entry.
         is_chained = self._claimed_s is None and self._age_s() <= _AGE_S_MAX
         blocks = log.since(epoch.index, PAGE_NAMES, is_chained=is_chained)
         if len(blocks) >= PAGE_NAMES and not contiguous_blocks(blocks, epoch.index):
@@ -375,7 +385,7 @@ class StandbyFollower:
         return [] if last is None else [last], True
 
     async def _log(self, entries: list[Entry]) -> None:
-        """Returns once they are applied."""
+        """Propose the primary's entries to this cluster's log, and wait until they are applied."""
         raft, proposed = self._replica.raft, []
         try:
             for entry in entries:
@@ -389,7 +399,7 @@ class StandbyFollower:
             raise lost
 
     def _check_acceptable(self, entry: Entry) -> None:
-        """Raise StorageError if the nodes of this cluster could not take the entry."""
+        """Raise StorageError if a log entry of the primary is too new or too large for this standby's nodes."""
         raft, what = self._replica.raft, f"log entry {entry.index:,} of the cluster that is followed"
         if entry.payload[:1] == REGULAR and not is_known(entry.payload[1:], raft.command_version):
             cure = "run `raftpay upgrade finish` here" if raft.upgrade_holders else "upgrade all nodes of this standby"
@@ -399,7 +409,7 @@ class StandbyFollower:
 
 
 def _restore_advice(successor: int) -> str:
-    """How to go on if the successor that is named cannot."""
+    """Return advice for the operator on how to recover if the recorded successor cannot open its ledger."""
     return (
         "stop its nodes for good, restore without [standby] and with the first cluster's target in [backup], and run "
         f"`raftpay open --replace {successor:x}`"

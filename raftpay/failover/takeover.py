@@ -1,8 +1,8 @@
-"""Makes a restored cluster the successor of the one that had its ledger last, which ends that one for good.
+"""Makes a restored cluster the successor of the cluster that last had its ledger, which closes that one permanently.
 
-A test restore with production's cluster file looks just like a recovery, so silence is not enough. The other cluster
-must have backed up nothing for half a minute, and either its hosts must say that its nodes are down, or the operator
-must name it.
+A test restore with production's cluster file looks just like a recovery, so silence alone is not enough. The old
+cluster must have backed up nothing for half a minute. In addition, either its hosts must show that its nodes are down,
+or the operator must name its bootstrap id.
 """
 
 import asyncio
@@ -19,15 +19,16 @@ from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected, StorageError
 from raftpay.protocol import Predecessor
 from raftpay.storage.marker_files import read_origin_nodes
 
-# An idle cluster logs something every ten seconds.
+# The old cluster must have backed up nothing for this long. Even an idle cluster logs an entry every ten seconds.
 _SILENCE_S: Final = 30.0
 _TEST_ADVICE: Final = "If this is a test, stop these nodes and use `raftpay restore --copy`"
 
 
 def longest_lease_s(backups: BackupRepository, cluster_id: str, bootstrap_id: int) -> float:
-    """The longest that its leaders go on without a look, by any clock; 0 for no lease. Raises StorageError.
+    """Return how long a cluster's leaders may keep acknowledging without polling the target, or 0 without a lease.
 
-    Its states say it too, in case the target has lost the lease.
+    The result allows for clock drift. The saved states are read too, in case the target has lost the lease record.
+    Raises StorageError.
     """
     promised = SuccessorRecord(backups.store, cluster_id, bootstrap_id).leases_s()
     states = backups.newest_states(cluster_id, bootstrap_id)
@@ -35,16 +36,14 @@ def longest_lease_s(backups: BackupRepository, cluster_id: str, bootstrap_id: in
 
 
 class Takeover:
-    """Lives on the event loop.
-
-    _seen: the time of the other cluster's last backup, and since when this node has seen no later one.
-    _claimed_s: since then this node knows that its own cluster is the successor.
-    """
+    """Claims a ledger for this restored cluster when an operator runs `raftpay open`. It runs on the event loop."""
 
     def __init__(self, target: BackupTarget) -> None:
         self._target, self._raft, self._machine = target, target.replica.raft, target.replica.machine
         self._now_s = asyncio.get_running_loop().time
+        # The time of the old cluster's last backup, and the monotonic time at which this node first saw that backup.
         self._seen = -1, 0.0
+        # The time since which this node has known that its own cluster is the successor, or None.
         self._claimed_s: float | None = None
         self._worker = StoreWorker(target.replica, target.environment.threads)
 
@@ -52,14 +51,15 @@ class Takeover:
         await self._worker.stop()
 
     async def predecessor(self) -> Predecessor:
-        """The cluster that `inherit` ends. Raises NotCommitted if the target does not answer."""
+        """Describe the cluster that `inherit` would close. Raises NotCommitted if the backup target does not answer."""
         return (await self._survey())[1]
 
     async def inherit(self, replaces: int | None) -> None:
-        """replaces: the founding that the operator has named.
+        """Record this cluster as the old cluster's successor, and return once this ledger may be opened.
 
-        Raises NotCommitted if the other cluster has backed up lately, or the target does not answer; Rejected if it
-        may be alive, or another one has taken over; OutcomeUnknown until its lease has ended: call it again.
+        `replaces` is the bootstrap id that the operator has named, if any. Raises NotCommitted if the old cluster has
+        backed up recently, or the target does not answer. Raises Rejected if the old cluster may be alive, or another
+        cluster has taken over. Raises OutcomeUnknown until the old cluster's lease has ended; call again then.
         """
         own = self._raft.bootstrap_id
         line, found = await self._survey()
@@ -92,7 +92,8 @@ class Takeover:
         return line, found
 
     def _read(self) -> tuple[list[int], Predecessor]:
-        """The origin and its successors; and the last of them before this cluster."""
+        """Return the chain of successors from the backed-up cluster on, and describe this cluster's predecessor
+        in it."""
         backups, cluster_id, own = self._target.open(), self._target.cluster_id, self._raft.bootstrap_id
         line = successor_chain(backups.store, cluster_id, self._machine.epoch.origin_id)
         last = line[line.index(own) - 1] if own in line else line[-1]
@@ -116,7 +117,8 @@ class Takeover:
                 raise Rejected(f"opening this ledger would close {other} for good, and {objection}")
         elif replaces != found.founding_id:
             raise Rejected(f"opening this ledger closes {other}, not {replaces:x}. Nothing was changed")
-        # Either clock will do: that of the other cluster may be ahead.
+        # The silence may be shown by the backup's age or by this node's own wait, because the old cluster's clock may
+        # be ahead.
         silent_s = max((self._target.environment.clock_ns() - found.time) / 1e9, self._now_s() - self._seen[1])
         if silent_s < _SILENCE_S:
             raise NotCommitted(
@@ -125,7 +127,10 @@ class Takeover:
             )
 
     def _knock(self, found: Predecessor, own: Collection[str]) -> str:
-        """Why its nodes cannot be taken to be down, or "". An address that this cluster has is not theirs any more."""
+        """Try to connect to the old cluster's nodes, and return why they may still be running, or "" if they are down.
+
+        Addresses that this cluster now uses count as down.
+        """
         knock = self._target.environment.knock
         answers = parallel_map(lambda address: address not in own and knock(address), list(found.nodes.values()))
         places = [f"{name} at {address}" for name, address in found.nodes.items()]
@@ -141,7 +146,8 @@ class Takeover:
         return ""
 
     def _claim(self, predecessor: int, own: int) -> tuple[list[int], float]:
-        """The origin and its successors after the claim; and the longest lease of any of the others."""
+        """Claim the succession. Returns the resulting chain of successors, and the longest lease of the other
+        clusters."""
         backups, cluster_id = self._target.open(), self._target.cluster_id
         SuccessorRecord(backups.store, cluster_id, predecessor).claim(own)
         line = successor_chain(backups.store, cluster_id, self._machine.epoch.origin_id)
@@ -150,14 +156,14 @@ class Takeover:
 
 def replaced_message(bootstrap_id: int) -> str:
     return (
-        f"another cluster, with the bootstrap id {bootstrap_id:x}, has taken over this ledger already: opened here too, "
-        "there would be two ledgers. Stop these nodes, and use that cluster or its backup"
+        f"another cluster, with the bootstrap id {bootstrap_id:x}, has taken over this ledger already: opened here "
+        "too, there would be two ledgers. Stop these nodes, and use that cluster or its backup"
     )
 
 
 def _taken_over(bootstrap_id: int) -> str:
     return (
-        f"another cluster, with the bootstrap id {bootstrap_id:x}, has taken over this ledger already: opened here too, "
-        "there would be two ledgers. Use that cluster, or restore its backup. To give up what it has been paid since, "
+        f"another cluster, with the bootstrap id {bootstrap_id:x}, has taken over this ledger already: opened here "
+        "too, there would be two ledgers. Use that cluster, or restore its backup. To give up what it has been paid since, "
         f"stop all its nodes for good, then run `raftpay open --replace {bootstrap_id:x}`"
     )

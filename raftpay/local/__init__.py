@@ -1,5 +1,6 @@
-"""A cluster of node processes on this machine, for trials, tests and drills.
+"""Runs a cluster of node processes on this machine, for trials, tests and drills.
 
-`cluster` owns the processes. `supervisor` runs one for `raftpay up` and takes orders by `control`. `sickness` says how
-a node can be slowed. A node imports `parent` and `slowing`, so this file imports nothing.
+cluster.py owns the processes. supervisor.py runs a cluster for `raftpay up`, and takes requests through control.py.
+sickness.py describes how a node can be slowed. A node imports parent.py and fault_injection.py, so this file imports
+nothing.
 """

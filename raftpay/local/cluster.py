@@ -1,9 +1,8 @@
-"""A cluster of node processes on this machine: started, stopped, killed, paused, slowed, and never left behind.
+"""Starts, stops, kills, pauses and slows the node processes of a cluster on this machine.
 
-`LocalCluster` is the library under `raftpay up`, the demo, the benches and the chaos tests. It controls every process
-through the handle that started it, never through a pid file or a name. A node dies with the process that owns its
-cluster, even if that one is killed. Output of a node is appended to DIR/<name>.log. Transfers are up to the client
-library.
+`raftpay up`, the demo, the benchmarks and the chaos tests all use `LocalCluster`. It controls each process through the
+handle that started it, never through a pid file or a name. A node dies with the process that owns its cluster, even if
+the owner is killed. A node's output is appended to DIR/<name>.log. Use the client library to make transfers.
 """
 
 import contextlib
@@ -41,19 +40,19 @@ from raftpay.storage.ownership import make_folders, open_or_create
 CONFIG_NAME: Final = "cluster.toml"
 GATEWAY_URL_NAME: Final = "gateway.url"
 LOCK_NAME: Final = "local.lock"
-# Marks a cluster created here that has not been founded yet, beside its cluster.toml. Without the marker, missing data
-# is lost or unmounted, and no reason to start a new ledger.
+# This file marks a new cluster that has not been bootstrapped yet. Without the marker, missing data is assumed to be
+# lost or unmounted, and no new ledger is started.
 NEW_NAME: Final = "not-founded-yet"
 STOP_TIMEOUT_S: Final = 15.0
 READY_TIMEOUT_S: Final = 30.0
-# After a supervisor is killed, its nodes need a moment to die.
+# Wait this long for the directory's lock, because the nodes of a killed supervisor need a moment to die.
 LOCK_TIMEOUT_S: Final = 1.5
 _POLL_S: Final = 0.02
 _GUARD_TIMEOUT_S: Final = 10.0
 _LOG_TAIL_BYTES: Final = 16 * 1024
 
-# Linux signals the death of a parent when the *thread* that started the child ends. So all children are started from
-# one thread that lives as long as this process.
+# Linux signals a parent's death when the *thread* that started the child ends. So all children are started from one
+# thread that lives as long as this process.
 _starter = ThreadPoolExecutor(max_workers=1, thread_name_prefix="raftpay-starter")
 
 
@@ -63,48 +62,48 @@ T = TypeVar("T")
 class NodeState(StrEnum):
     RUNNING = "running"
     PAUSED = "paused"
-    # Ended on our request …
+    # STOPPED and KILLED mean that the process was ended on request.
     STOPPED = "stopped"
     KILLED = "killed"
-    # … or by itself.
+    # The process ended without being asked to.
     DIED = "died"
 
 
 @dataclass(slots=True)
 class _Node:
-    """One node's process.
-
-    process: the handle, or None before the first start. state: what we last did to it or saw of it.
-    log_start: where the output of the current process begins in the log file.
-    guard: a pipe that reads as closed once the process is set to die with us; None after that.
-    sickness: lasts until it is cured, also over restarts of the process.
-    """
+    """Tracks the process of one node of a local cluster."""
 
     name: str
     log: Path
+    # The handle of the process, or None before the first start.
     process: subprocess.Popen[bytes] | None = None
     state: NodeState = NodeState.STOPPED
+    # The offset in the log file at which the output of the current process begins.
     log_start: int = 0
+    # The child closes this pipe once it has arranged to die with its parent.
     guard: int | None = None
+    # The injected slowness, which lasts until `cure`, even across restarts of the process.
     sickness: Sickness = HEALTHY
     lock: threading.RLock = field(default_factory=threading.RLock)
 
 
 class LocalCluster:
-    """A cluster in a directory: DIR/cluster.toml, and beside it each node's data and log.
+    """Runs a cluster from one directory, which holds cluster.toml and each node's data and log.
 
-    The file is written on first use (free ports, a new cluster id) and kept. Methods may be called from any thread.
+    The cluster file is written on first use, with free ports and a new cluster id, and is then kept. Methods may be
+    called from any thread.
 
         with LocalCluster(tmp_path) as cluster:
             cluster.wait_ready()
             cluster.kill(cluster.wait_leader())
 
     directory: created if it does not exist.
-    nodes: 3 or 5 for a new cluster; None: as in the existing file, or 3. spares: further nodes; likewise, or 0.
-    base_port: peers listen on base_port + 1 …, clients connect to base_port + 101 …; None: any free ports.
+    nodes: 3 or 5 for a new cluster. None means the number in the existing file, or 3.
+    spares: the number of additional spare nodes. None means the number in the existing file, or 0.
+    base_port: peers listen on base_port + 1 …, clients connect to base_port + 101 …. None picks any free ports.
     settings: TOML sections appended to a new cluster.toml, such as "[raft]\\nheartbeat_s = 0.1".
-    is_new: found the cluster even if its cluster.toml existed before.
-    environment: variables for the nodes, besides those of this process.
+    is_new: bootstrap the cluster even if its cluster.toml existed before.
+    environment: variables for the nodes, in addition to those of this process.
     """
 
     def __init__(
@@ -124,17 +123,17 @@ class LocalCluster:
         self._wanted_nodes, self._wanted_spares = nodes, spares
         self._wanted_base_port = base_port
         self._settings = settings
-        # Held while the directory is ours; None before `open` and after the end.
+        # The open lock file of the directory. It is None before `open` and after the cluster has stopped.
         self._lock_file: int | None = None
         self._close_lock = threading.Lock()
         self._config: ClusterConfig | None = None
         self._nodes: dict[str, _Node] = {}
 
-    # --- what there is
+    # --- properties of the cluster and its nodes
 
     @property
     def config(self) -> ClusterConfig:
-        """The configuration in use. Raises LocalClusterError before `open` or `start`."""
+        """Return the cluster's configuration. Raises LocalClusterError before `open` or `start`."""
         if self._config is None:
             raise LocalClusterError(f"the local cluster in {self.directory} has not been opened")
         return self._config
@@ -145,7 +144,7 @@ class LocalCluster:
 
     @property
     def gateway_url(self) -> str:
-        """Where `raftpay up` last served HTTP for this directory; "" if it never has."""
+        """Return the URL at which `raftpay up` last served HTTP for this directory, or "" if it never has."""
         with contextlib.suppress(OSError, ValueError):
             return (self.directory / GATEWAY_URL_NAME).read_text().strip()
         return ""
@@ -156,34 +155,34 @@ class LocalCluster:
 
     @property
     def addresses(self) -> list[str]:
-        """The client addresses of all nodes, running or not."""
+        """Return the client addresses of all nodes, whether or not they are running."""
         return [node.client for node in self.config.nodes.values()]
 
     def address(self, name: str) -> str:
-        """The client address of one node."""
+        """Return the client address of the named node."""
         return self.config.node(name).client
 
     def state(self, name: str) -> NodeState:
-        """What the node's process is doing."""
+        """Return whether the node's process is running, paused, stopped, killed or has died."""
         node = self._node(name)
         self._poll(node)
         return node.state
 
     def pid(self, name: str) -> int | None:
-        """The process id of a running node, or None."""
+        """Return the process id of a running or paused node, or None."""
         node = self._node(name)
         is_alive = self.state(name) in (NodeState.RUNNING, NodeState.PAUSED)
         return node.process.pid if node.process is not None and is_alive else None
 
     def sickness(self, name: str) -> Sickness:
-        """How the node is slowed."""
+        """Return the slowness that is currently injected into the node."""
         return self._node(name).sickness
 
     def log_path(self, name: str) -> Path:
         return self._node(name).log
 
     def log_tail(self, name: str, lines: int = 10) -> list[str]:
-        """The last lines of output since the node's last start."""
+        """Return the last lines that the node has written to its log since it was last started."""
         node = self._node(name)
         with contextlib.suppress(FileNotFoundError), node.log.open("rb") as log:
             size = log.seek(0, os.SEEK_END)
@@ -192,7 +191,7 @@ class LocalCluster:
         return []
 
     def ended(self, name: str) -> str:
-        """How the node's last process ended, in words: "exit code 3", "signal SIGSEGV"."""
+        """Describe how the node's last process ended, such as "exit code 3" or "signal SIGSEGV"."""
         process = self._node(name).process
         if process is None or process.returncode is None:
             return "has not ended"
@@ -200,13 +199,13 @@ class LocalCluster:
             return f"signal {signal.Signals(-process.returncode).name}"
         return f"exit code {process.returncode}"
 
-    # --- start and stop, as a whole
+    # --- starting and stopping the whole cluster
 
     def open(self) -> None:
-        """Take the directory for this process, and write its cluster.toml if there is none.
+        """Lock the directory for this process, and write its cluster.toml if there is none.
 
-        Raises LocalClusterError if another supervisor has it, ConfigError if the existing cluster is not the one asked
-        for.
+        Raises LocalClusterError if another supervisor holds the lock, and ConfigError if the existing cluster does not
+        match the constructor's arguments.
         """
         if self._lock_file is not None:
             return
@@ -238,9 +237,9 @@ class LocalCluster:
                 self.start_node(name)
 
     def stop(self, *, timeout_s: float = STOP_TIMEOUT_S) -> list[str]:
-        """Ask every node to stop, kill those that do not stop in time, and release the directory.
+        """Ask every node to stop, kill the nodes that do not stop in time, and release the directory.
 
-        Returns the names of the killed ones.
+        Returns the names of the nodes that had to be killed.
         """
         asked = [node for node in self._nodes.values() if self._ask_to_stop(node)]
         deadline = time.monotonic() + timeout_s
@@ -249,7 +248,7 @@ class LocalCluster:
         return killed
 
     def kill_all(self) -> None:
-        """SIGKILL every node at once and release the directory. Wakes a `stop` that is waiting in another thread."""
+        """Send SIGKILL to every node and release the directory. This also wakes a `stop` waiting in another thread."""
         for node in self._nodes.values():
             if node.process is not None and node.process.poll() is None:
                 node.state = NodeState.KILLED
@@ -271,16 +270,17 @@ class LocalCluster:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        # After a failure a graceful stop gains nothing, and a test's deadline may be near.
+        # After an exception the nodes are killed, because a graceful stop gains nothing and a test's deadline may be
+        # near.
         if kind is None:
             self.stop()
         else:
             self.kill_all()
 
-    # --- one node
+    # --- controlling one node
 
     def start_node(self, name: str) -> None:
-        """Start a node. Raises LocalClusterError if it is running."""
+        """Start one node. Raises LocalClusterError if the node is running already."""
         self.open()
         node = self._node(name)
         with node.lock:
@@ -296,13 +296,13 @@ class LocalCluster:
             self._send_symptoms(node)
 
     def stop_node(self, name: str, *, timeout_s: float = STOP_TIMEOUT_S) -> bool:
-        """SIGTERM, then wait while it hands over leadership and closes its files. False if it had to be killed."""
+        """Send SIGTERM to a node and wait for it to shut down. Returns False if the node had to be killed."""
         node = self._running(name)
         self._ask_to_stop(node)
         return self._wait_stopped(node, time.monotonic() + timeout_s)
 
     def kill(self, name: str) -> None:
-        """SIGKILL. Returns when the process is gone."""
+        """Send SIGKILL to a node, and return when its process is gone."""
         node = self._running(name)
         with node.lock:
             assert node.process is not None
@@ -311,24 +311,26 @@ class LocalCluster:
             node.process.wait()
 
     def pause(self, name: str) -> None:
-        """SIGSTOP: the process keeps its memory and sockets but does nothing, like a machine that hangs."""
+        """Send SIGSTOP to a node. It keeps its memory and sockets but does nothing, like a machine that hangs."""
         node = self._running(name)
         with node.lock:
-            # If it is stopped before it is set to die with us, it would outlive us and never wake.
+            # Wait until the child has arranged to die with this process. If it were paused earlier, it could stay
+            # forever.
             if node.guard is not None:
                 select.select([node.guard], [], [], _GUARD_TIMEOUT_S)
                 _close_guard(node)
         self._signal(name, signal.SIGSTOP, NodeState.PAUSED)
 
     def resume(self, name: str) -> None:
-        """SIGCONT."""
+        """Send SIGCONT to a paused node, so that it continues."""
         self._signal(name, signal.SIGCONT, NodeState.RUNNING)
         self._send_symptoms(self._node(name))
 
     def slow(self, name: str, sickness: Sickness) -> None:
-        """Give a node this sickness in place of its present one, such as `Sickness(link_ms=25)`, until `cure`.
+        """Slow a node as described, such as by `Sickness(link_ms=25)`, until `cure` is called.
 
-        It takes effect a moment later, without a restart. Raises ConfigError if it names a peer that is none.
+        This replaces any earlier slowness, and takes effect a moment later without a restart. Raises ConfigError if
+        `sickness` names an unknown peer.
         """
         if unknown := set(sickness.peers) - (set(self.names) - {name}):
             raise ConfigError(f"{name} has no link to {min(unknown)!r}: the nodes are {', '.join(self.names)}")
@@ -337,42 +339,42 @@ class LocalCluster:
             self._send_symptoms(node)
 
     def cure(self, name: str) -> None:
-        """End what `slow` did to a node."""
+        """Remove the slowness that `slow` has injected into a node."""
         self.slow(name, HEALTHY)
 
     # --- queries
 
     def probe(self, name: str, *, timeout_s: float = 1.0) -> NodeStatus | None:
-        """The node's status, or None if it does not answer. Another process at its address does not count."""
+        """Return the node's status, or None if it does not answer. Another process at its address is ignored."""
         if self.state(name) is not NodeState.RUNNING:
             return None
         answer = probe(self.address(name), timeout_s=timeout_s, certificate=self.config.certificate)
         return answer if answer is not None and answer.pid == self.pid(name) else None
 
     def leader(self) -> str | None:
-        """The node that leads in the highest known term, or None."""
+        """Return the name of the node that leads in the highest known term, or None."""
         found = [answer for name in self.names if (answer := self.probe(name)) is not None and answer.role == "leader"]
         return max(found, key=lambda answer: answer.term).name if found else None
 
     def died(self) -> list[str]:
-        """The nodes that ended by themselves and have not been restarted."""
+        """Return the names of the nodes that exited unexpectedly and have not been restarted."""
         return [name for name in self.names if self.state(name) is NodeState.DIED]
 
     def wait_leader(self, *, timeout_s: float = READY_TIMEOUT_S) -> str:
-        """Wait until a node leads and answers linearizable reads. Returns its name."""
+        """Wait until a node leads and answers linearizable reads, and return that node's name."""
         self._bootstrap_if_new(timeout_s)
         return self.wait(self._serving_leader, timeout_s, "no node leads")
 
     def wait_ready(self, *, timeout_s: float = READY_TIMEOUT_S) -> str:
-        """Wait until a node leads and serves, and every started node knows it. Returns the leader's name.
+        """Wait until a leader serves requests and every started node knows that leader. Returns the leader's name.
 
-        Raises LocalClusterError if a node dies meanwhile, with the last lines of its log, or at the timeout.
+        Raises LocalClusterError at the timeout, or if a node dies; the error then has the last lines of its log.
         """
         self._bootstrap_if_new(timeout_s)
         return self.wait(self._known_leader, timeout_s, "the nodes do not agree on a leader")
 
     def wait_answer(self, name: str, *, timeout_s: float = READY_TIMEOUT_S) -> NodeStatus:
-        """Wait until a node answers at all. Raises LocalClusterError if it dies meanwhile, or at the timeout."""
+        """Wait until a node reports its status. Raises LocalClusterError if the node dies, or at the timeout."""
         return self.wait(lambda: self.probe(name), timeout_s, f"{name} does not answer", watched=[name])
 
     def wait(
@@ -384,7 +386,7 @@ class LocalCluster:
         watched: Sequence[str] | None = None,
         pause_s: float = _POLL_S,
     ) -> T:
-        """Wait until `look` returns something. Raise if a watched node (default: any) has died, or at the timeout."""
+        """Poll `look` until it returns a value. Raises if a `watched` node (default: any) dies, or at the timeout."""
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             if self._lock_file is None:
@@ -398,11 +400,11 @@ class LocalCluster:
         raise LocalClusterError(f"{complaint} after {timeout_s:g} s ({states}); see the logs in {self.directory}")
 
     def describe_death(self, name: str, *, lines: int = 10) -> str:
-        """Describes the death of a node that died by itself, with the last lines of its log."""
+        """Return a message that says how a node exited unexpectedly, with the last lines of its log."""
         said = "\n".join(f"  | {line}" for line in self.log_tail(name, lines)) or "  | (nothing)"
         return f"{name} died by itself ({self.ended(name)}). The end of {self.log_path(name)}:\n{said}"
 
-    # --- inside
+    # --- internals
 
     def _take(self, lock_file: int) -> None:
         deadline = time.monotonic() + LOCK_TIMEOUT_S
@@ -462,18 +464,19 @@ class LocalCluster:
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 env={**os.environ, **self._environment},
-                # The directory stays locked until the last node is gone, even if we are killed first.
+                # Each node inherits the lock, so the directory stays locked until the last node is gone, even if we are
+                # killed.
                 pass_fds=(self._lock_file, guarded),
-                # Ctrl-C at the terminal is for the supervisor, which then stops the nodes.
+                # A new session keeps Ctrl-C away from the nodes. Only the supervisor gets it, and then stops them.
                 start_new_session=True,
             ).result()
 
     def _send_symptoms(self, node: _Node) -> None:
         with node.lock:
-            # A paused process would let the pipe fill up.
+            # Paused nodes are skipped, because they do not read the pipe and it would fill up.
             if node.state is NodeState.RUNNING and node.process is not None and node.process.stdin is not None:
                 symptoms = symptoms_of(node.name, {name: other.sickness for name, other in self._nodes.items()})
-                # The process has ended, or the pipe has been closed: nobody is left to tell.
+                # The process may have ended, or the pipe may be closed. Then there is nothing left to slow.
                 with contextlib.suppress(BrokenPipeError, ValueError):
                     node.process.stdin.write(msgspec.json.encode(symptoms) + b"\n")
 
@@ -492,7 +495,7 @@ class LocalCluster:
         return node
 
     def _poll(self, node: _Node) -> None:
-        """Notices whether a process has ended."""
+        """Mark the node as died if its process has exited unexpectedly."""
         with node.lock:
             has_ended = node.process is not None and node.process.poll() is not None
             if has_ended and node.state in (NodeState.RUNNING, NodeState.PAUSED):
@@ -506,21 +509,21 @@ class LocalCluster:
             node.state = state
 
     def _ask_to_stop(self, node: _Node) -> bool:
-        """SIGTERM; False if there is no process."""
+        """Send SIGTERM to a node. Returns False if the node has no live process."""
         with node.lock:
             self._poll(node)
             if node.process is None or node.state not in (NodeState.RUNNING, NodeState.PAUSED):
                 return False
-            # This cures it, so that it stops in time.
+            # Closing the node's stdin removes any injected slowness, so that the node stops in time.
             _close_pipes(node)
             node.process.terminate()
-            # A paused process would never handle the signal.
+            # Resume the process too, because a paused process would never handle SIGTERM.
             node.process.send_signal(signal.SIGCONT)
             node.state = NodeState.STOPPED
             return True
 
     def _wait_stopped(self, node: _Node, deadline: float) -> bool:
-        """Wait for a process that was asked to stop, and kill it at the deadline. False if it had to be killed."""
+        """Wait for a node that was asked to stop, and kill it at the deadline. Returns False if it had to be killed."""
         assert node.process is not None
         try:
             node.process.wait(max(0.0, deadline - time.monotonic()))
@@ -528,13 +531,13 @@ class LocalCluster:
             node.state = NodeState.KILLED
             node.process.kill()
             node.process.wait()
-        # A node that has only just been started is ended by the signal itself.
+        # Death by SIGTERM counts as a clean stop, because a node that has only just started has no handler yet.
         if node.state is NodeState.STOPPED and node.process.returncode not in (0, -signal.SIGTERM):
             node.state = NodeState.DIED
         return node.state is not NodeState.KILLED
 
     def _serving_leader(self) -> str | None:
-        """The node that leads with the agreement of a majority: a paused node may still believe that it leads."""
+        """Return the leader if a majority confirms it, or None. A paused node may wrongly believe that it leads."""
         leader = self.leader()
         if leader is None or not is_serving(self.address(leader), certificate=self.config.certificate):
             return None
@@ -542,9 +545,9 @@ class LocalCluster:
         return leader if answer is not None and answer.is_ready else None
 
     def _known_leader(self) -> str | None:
-        """The serving leader, if every started node knows it."""
+        """Return the name of the serving leader if every started node knows that leader, or else None."""
         leader = self._serving_leader()
-        # Dead nodes are included: the wait raises for them.
+        # Nodes that have died are included, so that `wait` raises an error for them.
         started = [name for name in self.names if self.state(name) in (NodeState.RUNNING, NodeState.DIED)]
         answers = [self.probe(name) for name in started] if leader is not None else []
         return leader if all(answer is not None and answer.leader == leader for answer in answers) else None

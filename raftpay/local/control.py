@@ -1,9 +1,8 @@
-"""The protocol between `raftpay local …` and the supervisor that owns the processes: one JSON line each way on a unix
-socket.
+"""Defines the protocol between `raftpay local …` and the supervisor: one JSON line each way on a Unix socket.
 
-The socket is in the cluster's directory. Its path may exceed the kernel's limit of some 100 bytes, so both ends reach
-it through an open handle of the directory, or without /proc through a temporary link.
-supervisor.py executes the orders.
+The socket is in the cluster's directory. Its path may exceed the kernel's limit of about 100 bytes, so both ends reach
+it through an open handle of the directory, or through a temporary link if there is no /proc. supervisor.py executes the
+requests.
 """
 
 import contextlib
@@ -22,28 +21,30 @@ from raftpay.local.sickness import HEALTHY, Sickness
 
 SOCKET_NAME: Final = "local.sock"
 LINE_BYTES_MAX: Final = 64 * 1024
-# A graceful stop of all nodes is the longest order.
+# This timeout allows for the slowest request, which is a graceful stop of all nodes.
 ANSWER_TIMEOUT_S: Final = 60.0
 
 Action = Literal["list", "ready", "kill", "stop", "start", "pause", "resume", "slow", "cure", "down"]
 
 
 class ControlRequest(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """A request to the supervisor. node: a name, or "leader"; empty for list, ready and down.
-
-    sickness: for slow. It replaces the node's present one. Others leave it out, as an earlier supervisor requires.
-    """
+    """Asks the supervisor of a local cluster to perform one action."""
 
     action: Action
+    # A node's name, or "leader". It is empty for the actions list, ready and down.
     node: str = ""
+    # The slowness to inject, for the action slow only. Other actions omit the field, because an older supervisor would
+    # reject it.
     sickness: Sickness | None = None
 
 
 class NodeProcess(Struct, frozen=True):
-    """One node's process. state: see raftpay.local.cluster.NodeState. pid: None if it is not running."""
+    """Describes the process of one node in a reply from the supervisor."""
 
     name: str
+    # The value of a `raftpay.local.cluster.NodeState`.
     state: str
+    # The process id, or None if the node is not running.
     pid: int | None
     client: str
     log: str
@@ -51,18 +52,19 @@ class NodeProcess(Struct, frozen=True):
 
 
 class ControlReply(Struct, frozen=True):
-    """The reply to an order.
+    """Holds the supervisor's reply to a control request."""
 
-    error: why it was not done, or None. is_misuse: the order itself was wrong.
-    node: the node concerned. message: a sentence for people.
-    nodes: all processes as they are now. leader: for "ready", the node that leads.
-    """
-
+    # The reason why the request was not carried out, or None.
     error: str | None = None
+    # True if the request itself was invalid.
     is_misuse: bool = False
+    # The name of the node that the request affected.
     node: str = ""
+    # A sentence to show to the user.
     message: str = ""
+    # The name of the leader, in the reply to "ready".
     leader: str | None = None
+    # The current state of all node processes.
     nodes: list[NodeProcess] = []
 
 
@@ -76,7 +78,7 @@ def encode(message: ControlRequest | ControlReply) -> bytes:
 
 
 def decode_control_request(line: bytes) -> ControlRequest:
-    """Raises LocalClusterError if the line is not an order."""
+    """Decode one line from the control socket. Raises LocalClusterError if the line is not a valid request."""
     try:
         return _request_decoder.decode(line)
     except msgspec.MsgspecError as error:
@@ -85,9 +87,9 @@ def decode_control_request(line: bytes) -> ControlRequest:
 
 @contextlib.contextmanager
 def socket_path(directory: Path) -> Iterator[str]:
-    """A short path to the control socket in this directory, valid within the context."""
+    """Yield a short path to the directory's control socket. The path is valid only within the context."""
     if not os.path.isdir("/proc/self/fd"):
-        # Not $TMPDIR, which may be long itself.
+        # The link goes into /tmp and not $TMPDIR, because that path may be too long itself.
         with tempfile.TemporaryDirectory(dir="/tmp") as folder:
             os.symlink(directory.absolute(), f"{folder}/link")
             yield f"{folder}/link/{SOCKET_NAME}"
@@ -100,15 +102,16 @@ def socket_path(directory: Path) -> Iterator[str]:
 
 
 def listen(directory: Path) -> socket.socket:
-    """The supervisor's end. Call this only while holding the directory: an existing socket is that of a dead
-    supervisor.
+    """Create the supervisor's listening socket.
+
+    Call this only while holding the directory's lock, because an existing socket is removed as stale.
     """
     (directory / SOCKET_NAME).unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         with socket_path(directory) as path:
             listener.bind(path)
-        # Anyone who can write here can kill the nodes, so only the owner may.
+        # Only the owner may connect, because anyone who can write to this socket can kill the nodes.
         (directory / SOCKET_NAME).chmod(0o600)
         listener.listen()
     except BaseException:
@@ -118,9 +121,10 @@ def listen(directory: Path) -> socket.socket:
 
 
 def send(directory: Path, request: ControlRequest, *, timeout_s: float = ANSWER_TIMEOUT_S) -> ControlReply:
-    """Send an order to the supervisor of a directory and return its answer.
+    """Send a request to the supervisor of a directory, and return its reply.
 
-    Raises LocalClusterError if none runs there or it refuses, ConfigError if the order names no node.
+    Raises LocalClusterError if no supervisor runs there or it refuses, and ConfigError if the request names an unknown
+    node.
     """
     try:
         with socket_path(directory) as path, socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:

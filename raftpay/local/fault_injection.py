@@ -1,9 +1,9 @@
-"""Makes a node of a local cluster sick, from inside its process. Loaded only by a node that a `LocalCluster` started.
+"""Slows a node's disk, CPU or network from inside its process. Only nodes started by a `LocalCluster` load this.
 
-1. Orders come through stdin, a pipe that only the owner of the cluster holds. No port, file or signal slows a node.
-2. The end of that pipe cures the node, so it cannot stay sick when its owner dies.
-3. A healthy node runs none of this: the delays are put in the way when they are ordered, and taken out afterwards.
-4. Nothing is logged or reported. The node and its peers see only the symptoms.
+1. Instructions arrive on stdin, a pipe that only the cluster's owner holds. No port, file or signal can slow a node.
+2. When that pipe closes, all faults are removed, so a node cannot stay slow after its owner dies.
+3. A healthy node runs none of this code: the delays are installed on request, and removed afterwards.
+4. Nothing is logged or reported. The node and its peers see only the symptoms, as with a real fault.
 """
 
 import asyncio
@@ -24,14 +24,15 @@ from raftpay.raft.transport import PeerTransport
 from raftpay.server.node import Node
 from raftpay.storage import syscalls
 
-# The period in which Linux hands out a container's quota of CPU time.
+# Linux grants a container's CPU quota once per period of this length.
 QUOTA_PERIOD_S: Final = 0.1
-# TCP's shortest retransmission timeout on Linux.
+# A lost packet stalls a connection for this long, which is TCP's shortest retransmission timeout on Linux.
 RETRANSMIT_S: Final = 0.2
-# A new connection to a peer falls sick within this time.
+# Connections are polled at this interval, so that a new connection to a peer is slowed too.
 _LOOK_S: Final = 0.02
 _STDIN: Final = 0
-# The calls that wait for the disk, and their module. macOS does that in fcntl, which also does much else.
+# These are the functions that wait for the disk, and their module. macOS syncs through fcntl, which has many other
+# uses, so raftpay's own wrappers are patched there.
 _SYNCING, _SYNC_NAMES = (
     (os, ("fsync", "fdatasync")) if hasattr(os, "fdatasync") else (syscalls, ("sync_file", "sync_folder"))
 )
@@ -39,21 +40,21 @@ _SYNCS: Final = {name: getattr(_SYNCING, name) for name in _SYNC_NAMES}
 
 
 def listen_for_faults(node: Node) -> None:
-    """Suffer what stdin orders, if that is a pipe. Call this on the node's loop."""
+    """Inject the faults that arrive on stdin, if stdin is a pipe. Call this on the node's event loop."""
     if stat.S_ISFIFO(os.fstat(_STDIN).st_mode):
         assert isinstance(node.raft.links, PeerTransport)
         asyncio.get_running_loop().add_reader(_STDIN, _FaultInjector(node.raft.links).read)
 
 
 class _FaultInjector:
-    """Reads the orders, and keeps the process as sick as the last one says."""
+    """Reads `Symptoms` from stdin, and slows the process as the most recent message says."""
 
     def __init__(self, transport: PeerTransport) -> None:
         self._transport = transport
         self._loop = asyncio.get_running_loop()
         self._symptoms = Symptoms()
         self._unread = b""
-        # Ends the thread that starves the process.
+        # Setting this event ends the thread that throttles the process's CPU.
         self._stop_throttle = threading.Event()
         self._next_look: asyncio.TimerHandle | None = None
 
@@ -79,7 +80,7 @@ class _FaultInjector:
             self._look_at_links()
 
     def _look_at_links(self) -> None:
-        """Put a `_SickLine` under each sick connection, and take it out again once it is cured and empty."""
+        """Wrap each connection to be slowed in a `_SlowTransport`, and unwrap it once it is healthy and drained."""
         is_any_sick = bool(self._symptoms.links)
         for peer, connection in self._transport.outgoing().items():
             link, line = self._symptoms.links.get(peer), connection.transport
@@ -103,21 +104,19 @@ def _slowed(sync: Callable[[int], None], delay_s: float) -> Callable[[int], None
 
 
 def _throttle(share: float, stop: threading.Event) -> None:
-    """Stall all threads for the rest of each period, as an exhausted quota does. That costs the machine nothing."""
-    # A function called through PyDLL keeps the interpreter's lock.
+    """Stall all threads for a part of each period, as an exhausted CPU quota does, without using any CPU time."""
+    # A function called through PyDLL holds the GIL, so this sleep blocks every thread.
     sleep_us = ctypes.PyDLL(None).usleep
     while not stop.wait(QUOTA_PERIOD_S * share):
         sleep_us(round(QUOTA_PERIOD_S * (1 - share) * 1e6))
 
 
 class _SlowTransport:
-    """Stands in for a connection's transport, and passes on what is written late but in order.
-
-    under_way: what has been written and not passed on, each piece with the time at which it is due.
-    """
+    """Wraps a connection's transport, and forwards each write after a delay, in the original order."""
 
     def __init__(self, below: asyncio.Transport, link: Link) -> None:
         self.below, self.link = below, link
+        # The writes that have not been forwarded yet, each with the time at which it is due.
         self.under_way: deque[tuple[float, bytes]] = deque()
         self._loop = asyncio.get_running_loop()
         self._stalled_until_s = 0.0
@@ -127,7 +126,7 @@ class _SlowTransport:
 
     def write(self, data: bytes) -> None:
         now_s = time.monotonic()
-        # What is written during a stall follows the retransmission.
+        # A simulated loss stalls the connection. Data written during the stall is sent after the retransmission.
         if now_s >= self._stalled_until_s and random.random() < self.link.loss:
             self._stalled_until_s = now_s + RETRANSMIT_S
         self.under_way.append((max(now_s, self._stalled_until_s) + self.link.delay_s, data))
@@ -138,7 +137,8 @@ class _SlowTransport:
         while self.under_way and not self.below.is_closing():
             due_s, data = self.under_way[0]
             if (early_s := due_s - time.monotonic()) > 0:
-                # uvloop rounds a delay to milliseconds, and would spin on a shorter one.
+                # Wait at least a millisecond, because uvloop rounds delays to milliseconds and would spin on a shorter
+                # delay.
                 self._loop.call_later(max(early_s, 0.001), self._pass_on)
                 return
             self.below.write(data)

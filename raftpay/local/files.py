@@ -10,7 +10,7 @@ from raftpay.storage.ownership import open_or_create
 
 
 def create_owned(path: Path | str, flags: int) -> int:
-    """An opener for files beside the nodes' data, so that a run with sudo does not lock out the directory's owner."""
+    """Open or create a file with its directory's owner, so that a run with sudo does not lock that user out."""
     return open_or_create(Path(path), flags, 0o666)
 
 

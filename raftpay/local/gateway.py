@@ -1,4 +1,4 @@
-"""The gateway of `raftpay up`. It runs on the supervisor's event loop, and keeps its port from start to start."""
+"""Runs the HTTP gateway for `raftpay up` on the supervisor's event loop, reusing its port across restarts."""
 
 import asyncio
 import contextlib
@@ -14,12 +14,12 @@ from raftpay.local.cluster import GATEWAY_URL_NAME, LocalCluster
 from raftpay.local.files import create_owned
 from raftpay.local.ports import LOOPBACK, free_ports
 
-# The nodes have stopped by then, so no request in progress will get its answer.
+# The grace period is short: the nodes stop before the gateway, so requests in progress cannot be answered anyway.
 _GRACE_S: Final = 0.2
 
 
 class LocalGateway:
-    """port: None for that of the last start, or else a free one."""
+    """Serves HTTP for a local cluster. If `port` is None, it uses the port of the last start, or else a free port."""
 
     def __init__(self, cluster: LocalCluster, *, port: int | None, lineage: int) -> None:
         self._cluster, self._port, self._lineage = cluster, port, lineage
@@ -27,7 +27,7 @@ class LocalGateway:
         self._task: asyncio.Task[None] | None = None
 
     def start(self, more_routes: Sequence[Route]) -> None:
-        """Call it once the nodes hold their ports. Raises ConfigError."""
+        """Start the gateway. Call this after the nodes have bound their own ports. Raises ConfigError."""
         options = GatewayOptions(
             self._cluster.addresses, server.nodes_ca_of(self._cluster.config.certificate), self._lineage
         )

@@ -1,9 +1,8 @@
-"""Ensures that a node of a local cluster does not outlive its supervisor, however that one ends. Called by `raftpay
-node run`.
+"""Ensures that a node of a local cluster never outlives its supervisor. `raftpay node run` calls this module.
 
-Linux signals the death of a parent with a signal of the child's choice (prctl PR_SET_PDEATHSIG). This uses SIGKILL,
-because that also reaches a node paused with SIGSTOP, which no pipe or socket would. For the node it is no worse than a
-power failure, and it survives that. Elsewhere a thread watches the parent, so a paused node ends only once it resumes.
+On Linux, a child can choose a signal to receive when its parent dies (prctl PR_SET_PDEATHSIG). This module chooses
+SIGKILL, because that also reaches a node paused with SIGSTOP, which no pipe or socket would. For the node it is no
+worse than a power failure. On other systems a thread watches the parent, so a paused node ends only once it resumes.
 """
 
 import ctypes
@@ -22,8 +21,8 @@ _LOOK_S: Final = 0.1
 def die_with_parent(parent_pid: int, guarded: int) -> None:
     """Have the kernel kill this process when the thread that started it ends. Call this from the main thread.
 
-    guarded: the inherited end of a pipe, closed here to tell the parent that this is done.
-    Raises LocalClusterError if the parent is gone already: nobody watched between the start and this call.
+    `guarded` is the inherited end of a pipe, which is closed here to tell the parent that the setup is done. Raises
+    LocalClusterError if the parent has died already, before this call could take effect.
     """
     prctl = getattr(ctypes.CDLL(None, use_errno=True), "prctl", None)
     if prctl is None:

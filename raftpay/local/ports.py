@@ -1,9 +1,9 @@
-"""Free TCP ports on loopback for the nodes of a local cluster.
+"""Finds free TCP ports on loopback for the nodes of a local cluster.
 
-A node keeps its port over restarts, so the port must still be free after the node was down for a while. That excludes
-ports that the kernel assigns by itself (bind to 0, or the local end of an outgoing connection): while the node is down,
-any connection may take its port, and a peer that keeps dialling such a port ends up connected to itself. So ports are
-taken from below that range, and tested by binding.
+A node keeps its port across restarts, so the port must still be free after the node has been down for a while. That
+rules out the ephemeral ports that the kernel assigns by itself. While the node is down, any outgoing connection could
+take such a port, and a peer that keeps dialling it ends up connected to itself. So ports are taken from below the
+ephemeral range, and tested by binding.
 """
 
 import os
@@ -22,21 +22,21 @@ _RANGE_MIN: Final = 2_000
 _TRIES: Final = 2_000
 _SHARES: Final = 16
 LOOPBACK: Final = "127.0.0.1"
-# The ports returned last. Their programs may not have started yet, or may be restarting.
+# Recently returned ports are tried last, because their programs may not have started yet, or may be restarting.
 _recent: Final[deque[int]] = deque(maxlen=256)
 
 
 def free_ports(count: int) -> list[int]:
-    """`count` different ports on loopback that are free now, ascending."""
+    """Return `count` different loopback ports that are free now, in ascending order."""
     below = _ephemeral_low()
-    # If the kernel assigns nearly all ports by itself, there is no better choice than its own.
+    # If the ephemeral range covers nearly all ports, bind to port 0 and let the kernel choose.
     candidates = iter([0] * _TRIES)
     if below - _LOWEST >= _RANGE_MIN:
-        # A port is not held until its node starts, so processes that look at the same moment look at different ones.
+        # Each process searches its own share of the ports, because a port is not reserved until its node starts.
         own_share = range(_LOWEST + os.getpid() % _SHARES, below, _SHARES)
         candidates = iter(sorted(random.SystemRandom().sample(own_share, len(own_share)), key={*_recent}.__contains__))
     with ExitStack() as held:
-        # All are held until the last is found, so that none is returned twice.
+        # Every port stays bound until the last is found, so that no port is returned twice.
         found: list[int] = []
         for candidate in candidates:
             bound = try_reserve_port(LOOPBACK, candidate)
@@ -50,7 +50,8 @@ def free_ports(count: int) -> list[int]:
 
 
 def fixed_ports(base_port: int, nodes: int) -> list[tuple[int, int]]:
-    """(peer port, client port) of each node: base+1 … for peers and base+101 … for clients. Raises ConfigError."""
+    """Return each node's peer and client port, counting from base+1 and base+101. Raises ConfigError if one is
+    taken."""
     highest = base_port + 100 + nodes
     if base_port < 1 or highest > 65535:
         raise ConfigError(
@@ -67,7 +68,7 @@ def fixed_ports(base_port: int, nodes: int) -> list[tuple[int, int]]:
 
 
 def free_pairs(nodes: int) -> list[tuple[int, int]]:
-    """(peer port, client port) for each node, all free."""
+    """Return a free peer port and a free client port for each node."""
     ports = free_ports(2 * nodes)
     return list(zip(ports[:nodes], ports[nodes:], strict=True))
 
@@ -76,5 +77,5 @@ def _ephemeral_low() -> int:
     try:
         return int(_EPHEMERAL_RANGE.read_text().split()[0])
     except (OSError, ValueError, IndexError):
-        # If the kernel does not say: Linux begins here, other systems higher.
+        # If the ephemeral range cannot be read, assume the Linux default. Other systems begin higher.
         return 32_768

@@ -1,7 +1,7 @@
-"""What `raftpay local slow` can do to a node, and what each process is told to bring that about.
+"""Describes the faults that `raftpay local slow` can inject into a node: a slow disk, CPU or network.
 
-`LocalCluster` keeps a `Sickness` for each node. After every change it writes each process its `Symptoms`, one JSON
-line on the process's stdin, and fault_injection.py acts on them there.
+`LocalCluster` keeps a `Sickness` for each node. After every change it sends each process its `Symptoms`, as one JSON
+line on stdin, and fault_injection.py applies them inside the process.
 """
 
 from collections.abc import Mapping
@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from raftpay.errors import ConfigError
 
-# Each strength: its lowest and highest value, and how it is said.
+# For each field of `Sickness`, this table gives the lowest value, the highest value and a description for users.
 _STRENGTHS: Final = {
     "disk_ms": (0, 10_000, "each fsync takes {:g} ms longer"),
     "cpu_percent": (1, 100, "it gets {:g} % of a processor"),
@@ -21,18 +21,18 @@ _STRENGTHS: Final = {
 
 
 class Sickness(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What is wrong with a node's machine; the defaults are a healthy one. Raises ConfigError for a value out of range.
+    """Describes how a node's machine is slowed. The defaults mean healthy. Raises ConfigError for a value out
+    of range."""
 
-    disk_ms: added to each fsync. cpu_percent: the share of the time in which the process may run.
-    link_ms: added to each message between the node and its peers, both ways. Clients' connections are not slowed.
-    loss_percent: the chance that such a message is lost, which stalls its connection as it would stall TCP.
-    peers: the nodes whose links to this one are slow or lossy; empty for all.
-    """
-
+    # The delay added to each fsync.
     disk_ms: float = 0
+    # The percentage of the time in which the process may run.
     cpu_percent: float = 100
+    # The delay added to each message between the node and its peers, both ways. Client connections are not slowed.
     link_ms: float = 0
+    # The chance that a message to or from a peer is lost, which stalls the connection as it would stall TCP.
     loss_percent: float = 0
+    # The nodes whose links to this node are slow or lossy. Empty means all nodes.
     peers: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
@@ -41,7 +41,7 @@ class Sickness(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
                 raise ConfigError(f"{name} is {value:g}, expected {least} to {most}")
 
     def __str__(self) -> str:
-        """In words; empty for a healthy node."""
+        """Describe the slowness in words, or return "" for a healthy node."""
         return "; ".join(
             words.format(getattr(self, name), peers=", ".join(self.peers) or "the other nodes")
             for name, (_, _, words) in _STRENGTHS.items()
@@ -50,27 +50,32 @@ class Sickness(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 
 HEALTHY: Final = Sickness()
-# What `raftpay local slow` and `raftpay drill gray` do unless they are told a strength.
+# `raftpay local slow` and `raftpay drill gray` use these strengths unless the user gives others.
 USUAL: Final = Sickness(disk_ms=50, cpu_percent=10, link_ms=25, loss_percent=5)
 
 
 class Link(Struct, frozen=True):
-    """What happens to the messages that a node sends to one peer. loss: a chance, from 0 to 1."""
+    """Gives the delay, and the chance of loss from 0 to 1, for the messages that a node sends to one peer."""
 
     delay_s: float = 0
     loss: float = 0
 
 
 class Symptoms(Struct, frozen=True):
-    """All that one process is to suffer from now on. cpu_share: from 0 to 1. links: the sick ones, by peer."""
+    """Tells one node process which faults to inject from now on."""
 
     disk_s: float = 0
+    # The fraction of the time, from 0 to 1, in which the process may run.
     cpu_share: float = 1
+    # The slow or lossy links, keyed by the peer's name.
     links: dict[str, Link] = {}
 
 
 def symptoms_of(name: str, sicknesses: Mapping[str, Sickness]) -> Symptoms:
-    """A process delays only what it sends, so both ends of a sick link have symptoms. sicknesses: of all nodes."""
+    """Return the faults that the node `name` must inject, given the sickness of every node.
+
+    A process delays only what it sends, so both ends of a slow link get symptoms.
+    """
     links = {}
     for peer in sicknesses.keys() - {name}:
         pairs = ((sicknesses[name], peer), (sicknesses[peer], name))

@@ -1,8 +1,7 @@
-"""The process behind `raftpay up`: runs a LocalCluster in the foreground, obeys signals and the control socket, and
-reports.
+"""Implements the process behind `raftpay up`, which runs a `LocalCluster` and obeys signals and the control socket.
 
-One asyncio loop; anything that waits for a process runs in a thread. A node that dies by itself is reported and stays
-down until someone starts it: a supervisor that restarts silently would hide what a person should see.
+It uses one asyncio loop, and anything that waits for a process runs in a thread. A node that dies is reported, and
+stays down until someone starts it, because a silent restart would hide a failure that a person should see.
 """
 
 import asyncio
@@ -27,28 +26,28 @@ from raftpay.local.control import (
 )
 
 _LOOK_S: Final = 0.2
-# How long `local start` watches the new process for its first answer.
+# `raftpay local start` waits this long for the new process to report its status.
 _START_WATCH_S: Final = 10.0
-# Time for clients that wait for the end to receive the answer.
+# At shutdown, the supervisor waits this long for its last replies to reach the clients.
 _LAST_ANSWERS_S: Final = 2.0
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 
 class SupervisorExit(Enum):
-    """How a supervised cluster ended."""
+    """Says how a supervised cluster ended."""
 
     STOPPED = "stopped"
     """All nodes stopped as asked."""
     EARLY = "early"
-    """Stopped before the cluster was ready. All nodes are gone."""
+    """The cluster was stopped before it was ready. All nodes are gone."""
     KILLED = "killed"
     """At least one node did not stop and was killed."""
 
 
 class Supervisor:
-    """Runs a local cluster until a signal or an order ends it.
+    """Runs a local cluster until a signal or a control request ends it.
 
-    say: receives progress messages. on_ready: called once, with the leader's name.
+    `say` receives progress messages. `on_ready` is called once, with the leader's name.
     """
 
     def __init__(self, cluster: LocalCluster, *, say: Callable[[str], None], on_ready: Callable[[str], None]) -> None:
@@ -57,20 +56,20 @@ class Supervisor:
         self._on_ready = on_ready
         self._stop_asked = asyncio.Event()
         self._ready = asyncio.Event()
-        # A second signal has arrived: kill instead of stopping.
+        # This becomes true after a second signal, when the nodes are killed instead of stopped.
         self._is_killed = False
-        # Orders are executed one after another.
+        # This lock makes control requests run one at a time.
         self._request_lock = asyncio.Lock()
-        # Nodes whose death has been reported.
+        # The names of the nodes whose death has been reported already.
         self._reported: set[str] = set()
         self._ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._answering: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
 
     async def run(self) -> SupervisorExit:
-        """Start the nodes, wait until they serve, watch them until asked to stop. Leaves nothing running.
+        """Start the nodes, wait until they serve, and watch them until asked to stop. No process is left running.
 
-        Raises LocalClusterError if the directory is taken, or if a node dies before the cluster is ready.
+        Raises LocalClusterError if the directory is in use, or if a node dies before the cluster is ready.
         """
         cluster = self._cluster
         loop = asyncio.get_running_loop()
@@ -90,7 +89,7 @@ class Supervisor:
             for number in numbers:
                 loop.remove_signal_handler(number)
 
-    # --- the life of the cluster
+    # --- starting, watching and stopping the cluster
 
     async def _wait_ready(self) -> None:
         names = ", ".join(self._cluster.names)
@@ -100,7 +99,7 @@ class Supervisor:
         await asyncio.wait((ready, asked), return_when=asyncio.FIRST_COMPLETED)
         asked.cancel()
         if not ready.done():
-            # The thread notices that the cluster was closed; its exception can be ignored.
+            # The waiting thread will raise once it notices that the cluster has stopped. That exception is ignored.
             ready.add_done_callback(lambda task: task.cancelled() or task.exception())
             return
         self._on_ready(ready.result())
@@ -133,7 +132,7 @@ class Supervisor:
         return SupervisorExit.STOPPED if self._ready.is_set() else SupervisorExit.EARLY
 
     async def _clean_up(self) -> None:
-        """Whatever happened, leave nothing running and nobody waiting for an answer."""
+        """Kill any remaining nodes and answer all waiting clients, however the supervisor is ending."""
         self._stop_asked.set()
         self._close_socket()
         async with self._request_lock:
@@ -144,8 +143,9 @@ class Supervisor:
             await asyncio.wait(self._answering, timeout=_LAST_ANSWERS_S)
 
     def _close_socket(self) -> None:
-        """Accept no more orders. Done while the directory is still ours; afterwards the socket may be our
-        successor's.
+        """Stop accepting control requests, and remove the socket.
+
+        Call this while the directory is still locked, because afterwards the socket may belong to the next supervisor.
         """
         if self._server is not None:
             self._server.close()
@@ -159,7 +159,7 @@ class Supervisor:
             asyncio.get_running_loop().run_in_executor(None, self._cluster.kill_all)
         self._stop_asked.set()
 
-    # --- orders
+    # --- control requests
 
     async def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
@@ -174,7 +174,7 @@ class Supervisor:
             writer.write(encode(answer))
             await writer.drain()
         except (OSError, ValueError):
-            # The other end went away, or sent a line without end: nobody is waiting for an answer.
+            # The client has disconnected or sent an overlong line, so nobody is waiting for a reply.
             return
         finally:
             self._answering.discard(task)
@@ -206,7 +206,7 @@ class Supervisor:
         return self._answer(leader=await asyncio.to_thread(self._cluster.leader))
 
     def _do(self, request: ControlRequest) -> ControlReply:
-        """Execute an order about one node. Runs in a thread."""
+        """Execute a control request that concerns one node. This blocks, so it runs in a thread."""
         cluster = self._cluster
         leader = cluster.leader()
         if request.node == "leader" and leader is None:
@@ -240,7 +240,8 @@ class Supervisor:
             case "cure":
                 message = f"{name} is cured" if str(cluster.sickness(name)) else f"{name} was not slowed"
                 cluster.cure(name)
-                # "leader" may mean another node by now.
+                # List the nodes that are still slowed, because "leader" may now mean another node than the one that was
+                # slowed.
                 message += "".join(
                     f"; {other} is still sick" for other in cluster.names if str(cluster.sickness(other))
                 )
@@ -260,7 +261,7 @@ class Supervisor:
         try:
             answer = self._cluster.wait_answer(name, timeout_s=_START_WATCH_S)
         except LocalClusterError:
-            # The caller is told; no second report is needed.
+            # The caller gets this error, so the watcher need not report the node's death again.
             self._reported.add(name)
             raise
         return f"{name} runs (process {self._cluster.pid(name)}), {answer.role} in term {answer.term}"

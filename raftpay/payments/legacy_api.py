@@ -1,7 +1,8 @@
-"""Paying files from Python as release a4edf80 documented it. New programs use `raftpay.payments`.
+"""Keeps the Python API for paying files that release a4edf80 documented as `raftpay.ops.pay`.
 
-Its defaults differ: malformed lines are reported and the others paid, a line's id may be empty, any currency code is
-accepted, and a file that comes back is counted again and pays its new lines without a question.
+New programs should use `raftpay.payments`. The defaults here differ from it: malformed lines are reported while the
+other lines are paid, a line's id may be empty, and any currency code is accepted. If a file is submitted again, it is
+counted again, and its new lines are paid without asking.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -27,11 +28,7 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class PayOptions:
-    """As `raftpay.payments.PayOptions`, but for these.
-
-    run: the name from which missing ids are derived; None for the file's name.
-    is_strict: nothing is paid if any line is malformed.
-    """
+    """Holds the options for paying a file. Fields without a comment work as in `raftpay.payments.PayOptions`."""
 
     path: Path
     addresses: Sequence[str] = ()
@@ -40,9 +37,11 @@ class PayOptions:
     batch: int = BATCH_DEFAULT
     deadline_s: float = DEADLINE_DEFAULT_S
     patience_s: float = PATIENCE_DEFAULT_S
+    # The name from which missing payment ids are derived. None means the file's name.
     run: str | None = None
     report: Path | None = None
     exponents: Mapping[str, int] = field(default_factory=dict)
+    # If true, nothing is paid when any line is malformed.
     is_strict: bool = False
     may_ignore_columns: bool = False
 
@@ -55,7 +54,7 @@ class PayOptions:
         return _current(self).report_path
 
     def check(self) -> None:
-        """Raises ConfigError for a value out of range."""
+        """Raise ConfigError if an option is out of range."""
         _current(self).check()
 
 
@@ -79,7 +78,7 @@ def _current(options: PayOptions) -> payments.PayOptions:
 
 
 class PayRun(payments.PayRun):
-    """See `raftpay.payments.PayRun`."""
+    """Pays one file like `raftpay.payments.PayRun`, but takes the options of the earlier release."""
 
     def __init__(
         self,
@@ -92,7 +91,7 @@ class PayRun(payments.PayRun):
 
 
 def check_file(options: PayOptions) -> Summary:
-    """See `raftpay.payments.check_file`."""
+    """Check a file like `raftpay.payments.check_file`, but with the options of the earlier release."""
     return payments.check_file(_current(options))
 
 
@@ -102,5 +101,5 @@ def pay_file(
     on_acknowledged: Callable[[Acknowledgement], None] | None = None,
     on_notice: Callable[[str], None] | None = None,
 ) -> Summary:
-    """See `raftpay.payments.pay_file`."""
+    """Pay a file like `raftpay.payments.pay_file`, but with the options of the earlier release."""
     return payments.pay_file(_current(options), on_acknowledged=on_acknowledged, on_notice=on_notice)

@@ -1,8 +1,8 @@
-"""Compares the books of before a loss with those of now: what is missing, what was made again, and what a person can do
-about it so that nobody is paid twice.
+"""Compares the old ledger, from before a loss, with the new ledger, and says how to pay each lost transfer only once.
 
-Both books have the same history up to the moment of the recovery. That moment is found by bisection, so only what came
-after it is read, a page at a time: memory does not grow with the ledger. The books of now may be in use.
+Both ledgers have the same history up to the recovery. That point is found by bisection, and only what follows is read,
+a page at a time, so memory does not grow with the ledger. The new ledger may be in use. Throughout this package, `then`
+is a record in the old ledger, and `now` is the record with the same id in the new ledger.
 """
 
 import dataclasses
@@ -40,8 +40,8 @@ from raftpay.payments.csv_export import fits_in_line
 from raftpay.payments.ids import RETRY_PREFIX, next_id
 from raftpay.payments.register import FILES, is_run, is_same_run, run_name, run_record
 
-# Records that `raftpay pay` writes once every payment of a file is there. Restored too early, they would hide those
-# that are still missing.
+# `raftpay pay` writes records with these id prefixes once all payments of a file are made. If they were brought back
+# too early, they would hide the payments that are still missing.
 _CONCLUSIONS: Final = ("through:", "done:")
 _ENDED_SINCE: Final = "The hold that it posted has ended: --apply can bring it back as a plain transfer"
 CAPTURED_SINCE: Final = "Its hold was captured by another request in the new ledger"
@@ -56,14 +56,14 @@ _LAPSED: Final = "Its hold has ended in the new ledger, but would be open still:
 _IN_A_CHAIN: Final = "It is part of a linked chain, which only its sender can send again as a whole"
 _MAKER_ONLY: Final = "It is a hold that only its maker may end, so only its maker can send it again"
 _OF_A_LIMITED_MAKER: Final = "It is the hold of a limited token, which could not end it if somebody else sent it again"
-# The objections whose transfers must not be sent again as they were. The ledger would refuse the first, and spend its
-# id. The second would be paid twice if the refusal is lost as well: the first id of its line is unused then. The third
-# would pass for paid. The fourth would take effect without the rest of its chain. The rest would get another maker.
+# A lost transfer with one of these objections must not be resent unchanged. In order: the ledger would refuse it and
+# use up its id; it would be paid twice if the refusal of its first id was lost too; it would be mistaken for paid; it
+# would take effect without the rest of its chain; and, for the last two, the hold would get a different maker.
 UNSAFE_TO_RESEND: Final = (_ENDED_SINCE, _RETRIED_BY_PAY, _ANOTHER_RUN, _IN_A_CHAIN, _MAKER_ONLY, _OF_A_LIMITED_MAKER)
-# What becomes of a reservation that is not posted.
+# A hold that ends without being posted has one of these statuses.
 _ENDED: Final = ("voided", "expired")
 _PLACE_BITS: Final = 30
-# Rows among which a step of the bisection usually finds one that somebody sent.
+# Each bisection step first reads this many rows, which usually include a transfer that a client sent.
 _PROBED: Final = 16
 _CLOSING: Final = int(TransferFlag.CLOSING_DEBIT | TransferFlag.CLOSING_CREDIT)
 _LINKED: Final = int(TransferFlag.LINKED)
@@ -72,7 +72,7 @@ _HOW_OPENED: Final = int(AccountFlag.LINKED | AccountFlag.IMPORTED)
 
 
 class LedgerReader(Protocol):
-    """The books of now: a Ledger, or the Client of a running cluster."""
+    """Reads the new ledger. Both a `Ledger` and the `Client` of a running cluster implement this protocol."""
 
     def lookup_accounts(self, ids: Sequence[str], /) -> list[AccountRecord | None]: ...
 
@@ -84,40 +84,40 @@ class LedgerReader(Protocol):
 
 
 class TransferFate(StrEnum):
-    """What became of a transfer, and what to do about it."""
+    """Classifies what became of a transfer after a loss, which determines what to do about it."""
 
     AGAIN = "made again"
-    """The same transfer was made again."""
+    """The same transfer was made again in the new ledger."""
     OTHERWISE = "made otherwise"
-    """It was made again in another form, or it is in the books now although the ledger refused it before."""
+    """The transfer was made again in another form, or the new ledger has it although the old ledger refused it."""
     LOST = "lost"
-    """It is missing, and a file of payments can bring it back."""
+    """The transfer is missing, and a file of payments can bring it back."""
     DECIDE = "lost, to decide"
-    """It is missing, and a file cannot bring it back, or must not before a person has decided."""
+    """The transfer is missing, and a file cannot bring it back, or must not before a person has decided."""
     NOTHING = "lost, nothing to do"
-    """It is missing, and moved no money in the end."""
+    """The transfer is missing, and moved no money in the end."""
     UNDONE = "undone"
-    """It is missing because the restore was meant to undo it."""
+    """The transfer is missing because the restore was meant to undo it."""
 
 
 @dataclass(frozen=True, slots=True)
 class TransferFinding:
-    """then, now: the transfer in both books, None where it is missing. why: a sentence, "" if the fate says it all.
-
-    hold: the pending transfer that is open now only because this post or void is missing.
-    is_withheld: no command may bring it back (mistakes.py).
-    """
+    """Describes one transfer that differs between the old and the new ledger."""
 
     fate: TransferFate
+    # `then` and `now` are the transfer in the old and the new ledger, or None where it is missing.
     then: TransferRecord | None
     now: TransferRecord | None = None
+    # An explanation for the operator, or "" if the fate needs none.
     why: str = ""
+    # The pending transfer that is open in the new ledger only because this post or void was lost.
     hold: TransferRecord | None = None
+    # True if the report must not offer a command that brings this transfer back (see mistakes.py).
     is_withheld: bool = False
 
     @property
     def record(self) -> TransferRecord:
-        """As it was before, if it was there."""
+        """Return the transfer from the old ledger, or from the new ledger if the old ledger does not have it."""
         found = self.then or self.now
         assert found is not None, "a finding is about a transfer"
         return found
@@ -125,7 +125,7 @@ class TransferFinding:
 
 @dataclass(frozen=True, slots=True)
 class AccountFinding:
-    """An account that is missing now, or has another identity, status, overdraft limit or metadata."""
+    """Describes an account that the new ledger lacks, or has with another identity, status, limit or metadata."""
 
     then: AccountRecord
     now: AccountRecord | None
@@ -133,7 +133,7 @@ class AccountFinding:
 
 def compare_accounts(old: Ledger, new: LedgerReader) -> Iterator[AccountFinding]:
     for accounts in pages(old.list_accounts, AccountsQuery(limit=QUERY_LIMIT_MAX)):
-        # Those that the ledger opens by itself have a space in their ids.
+        # Skip the accounts that the ledger opens by itself. Their ids contain a space.
         asked = [account for account in accounts if " " not in account.id]
         for then, now in zip(asked, new.lookup_accounts([account.id for account in asked]), strict=True):
             if now is None or _settings(then) != _settings(now):
@@ -150,12 +150,13 @@ def identity_of(account: AccountRecord) -> object:
 
 
 def compare_transfers(old: Ledger, new: LedgerReader, *, certain_until: int, now_ns: int) -> Iterator[TransferFinding]:
-    """First the transfers of now that the ledger refused before; then, in their order, those of before that are missing
-    or were made again.
+    """Yield the transfers that differ between the ledgers.
 
-    old: nothing else uses it. certain_until: ledger time; later transfers in it may never have been committed.
+    First come the new transfers that the old ledger had refused. Then come the old transfers that are missing or were
+    made again, in their original order. Nothing else may use `old` meanwhile. Its transfers after the ledger time
+    `certain_until` may never have been committed.
     """
-    # What the ledger records of an operator's act has the time of the event before it.
+    # Start one nanosecond early, because an audit event has the timestamp of the event before it.
     since = TransferQuery(time_from=max(0, shared_until(old, new) - 1), limit=QUERY_LIMIT_MAX)
     comparison = LedgerComparison(old, new, certain_until, now_ns)
     for records in pages(new.query_transfers, since):
@@ -165,10 +166,10 @@ def compare_transfers(old: Ledger, new: LedgerReader, *, certain_until: int, now
 
 
 def shared_until(old: Ledger, new: LedgerReader) -> int:
-    """A time before which both have the same transfers.
+    """Return a ledger time before which both ledgers have the same transfers.
 
-    No two transfers have the same time, unless they were imported with it. So if a transfer has the same time in both,
-    it was made before the recovery, and so was everything before it.
+    Timestamps are unique, except those of imported transfers. So a transfer that has the same timestamp in both ledgers
+    was made before the recovery, and so was everything before it.
     """
     low, high = 0, old.time + 1
     while low < high:
@@ -185,7 +186,7 @@ def shared_until(old: Ledger, new: LedgerReader) -> int:
 
 
 def _is_sent(record: TransferRecord) -> bool:
-    """Whether somebody sent it. The ledger itself records acts, under ids that nobody may use."""
+    """Return whether a client sent this transfer, as opposed to an audit event that the ledger itself recorded."""
     return record.debit_account != AUDIT_ACCOUNT
 
 
@@ -198,41 +199,44 @@ def _is_retry(record: TransferRecord) -> bool:
 
 
 class LedgerComparison:
-    """Judges transfers, a page at a time. _payments_since: those that the old books do not have.
-
-    _retried: payments of now, by the ids with which `--retry-refused` had made them before.
-    _replaced: the records of runs of `raftpay pay` whose number, and so the ids of their payments, others have now.
-    _is_linked: whether the last old transfer was linked to the next. The last one of a chain has no flag.
-    _holds: those of the current page, as they are in the old books.
-    _changed: by each hold that was adjusted or partly posted since, the old time of that; TIME_MAX if it has none.
-    _has_retries, _has_transactions: whether any were made since. If not, nobody need ask for them.
-    """
+    """Classifies the transfers that differ between the old and the new ledger, one page at a time."""
 
     def __init__(self, old: Ledger, new: LedgerReader, certain_until: int, now_ns: int) -> None:
         self._old, self._new = old, new
         self._certain_until, self._now_ns = certain_until, now_ns
+        # The payments of the new ledger that the old ledger does not have.
         self._payments_since = _PaymentFilter(lambda one: (one.debit_account, one.credit_account, one.amount))
-        # The pairs of accounts that have a payment or a hold, in either direction, which the old ledger does not have.
+        # The pairs of accounts, in either direction, with a payment or hold that the old ledger does not have.
         self._pairs_since = _PaymentFilter(lambda one: tuple(sorted((one.debit_account, one.credit_account))))
+        # Payments of the new ledger, keyed by the id under which `--retry-refused` had made them in the old ledger.
         self._retried: dict[str, TransferRecord] = {}
+        # The old `raftpay pay` runs whose run number, and so whose payment ids, another run has taken since.
         self._replaced = set[str]()
+        # The holds that the current page refers to, as the old ledger has them.
         self._holds: dict[str, TransferRecord] = {}
+        # For each hold that the new ledger adjusted or partly posted, that request's old time, or TIME_MAX if it is
+        # new.
         self._changed: dict[str, int] = {}
-        # The holds of the old ledger that have a capture in the new one which the old one does not have.
+        # The holds of the old ledger that the new ledger has captured with a request unknown to the old ledger.
         self._captured_since = set[str]()
-        # The holds of the old ledger whose last post or void `scan_new` has read.
+        # The holds of the old ledger whose final post or void in the new ledger `scan_new` has seen.
         self._seen_ending = set[str]()
+        # `_is_linked` is true if the last old transfer was linked to the next. The other two flags say whether the new
+        # ledger has any retries or transactions since the recovery; if not, their lookups are skipped.
         self._is_linked = self._has_retries = self._has_transactions = False
 
     def scan_new(self, records: Sequence[TransferRecord]) -> Iterator[TransferFinding]:
-        """Must be given all transfers of the new books since they parted, before `compare_old` is called."""
+        """Note a page of the new ledger's transfers, and yield those that the old ledger had refused.
+
+        All transfers since the recovery must pass through this method before `compare_old` is called.
+        """
         self._note_holds([record for record in records if record.flags & (POST | VOID) or record.is_successor])
         records = [record for record in records if _is_sent(record) and not record.is_successor]
         known = self._old.lookup_transfers([record.id for record in records])
         unknown = [now for now, then in zip(records, known, strict=True) if then is None]
         for now, then in zip(records, known, strict=True):
             self._note(now, then)
-        # A refused transaction spends its own id, and not those of its legs.
+        # Look up transaction ids too, because a refused transaction uses up its own id and not the ids of its legs.
         ids = [*{id_: None for now in unknown for id_ in (now.id, now.transaction_id) if id_}]
         refused = run_slices(self._old.queries.failed_among(ids))
         for now in unknown:
@@ -260,15 +264,17 @@ class LedgerComparison:
                 self._captured_since.add(now.hold_id)
 
     def _may_be_captured_since(self, hold: TransferRecord) -> bool:
-        """Whether this hold of the new ledger may have a capture that the old ledger does not have."""
+        """Return whether this hold may have a capture in the new ledger that the old ledger does not have."""
         return hold.id in self._captured_since or (self._has_just_ended(hold) and hold.captured != 0)
 
     def _has_just_ended(self, hold: TransferRecord) -> bool:
-        """The new ledger is in use, so a hold can have ended after `scan_new` read its rows."""
+        """Return whether a hold ended after `scan_new` read its rows, which can happen because the new ledger is in
+        use."""
         return hold.pending_status in ("posted", "voided") and hold.id not in self._seen_ending
 
     def _is_repeated_too_late(self, now: TransferRecord) -> bool:
-        """Whether this repeat of a void or a final capture follows a capture that the original would have prevented."""
+        """Return whether a void or final capture was resent only after a capture that the original would have
+        prevented."""
         if not now.flags & (POST | VOID) or now.flags & (ADJUST | KEEP_REST):
             return False
         if now.hold_id in self._captured_since:
@@ -287,19 +293,23 @@ class LedgerComparison:
             self._changed[now.hold_id] = max(self._changed.get(now.hold_id, 0), then.timestamp if then else TIME_MAX)
 
     def _were_refused(self, ids: Sequence[str]) -> list[bool]:
-        """Whether the old books had refused them."""
+        """Return for each id whether the old ledger had refused the request with that id."""
         refused = run_slices(self._old.queries.failed_among(ids))
         return [id_ in refused for id_ in ids]
 
     def compare_old(self, records: Sequence[TransferRecord]) -> Iterator[TransferFinding]:
-        """A finding is about a request: it names the whole hold, and successors have none."""
-        # Only a lookup says how the whole hold has ended.
+        """Yield a finding for each transfer in this page of the old ledger that is missing or was made again.
+
+        A finding is about a client's request, so the rows that the ledger writes to continue a hold get none.
+        """
+        # The holds are looked up by id, because the rows of a query do not show how a whole hold ended.
         ids = [record.hold_id for record in records if record.flags & (PENDING | POST | VOID)]
         self._holds = {hold.id: hold for hold in self._old.lookup_transfers(ids) if hold}
         records = [self._holds.get(one.id) or _by_hold_id(one) for one in records if not one.is_successor]
         found = self._find(record.id for record in records)
         missing = [record for record in records if record.id not in found]
-        # `raftpay pay --retry-refused` pays a line under this id once the first one was refused.
+        # `raftpay pay --retry-refused` pays a line under the next id once its first id was refused, so look for that id
+        # too.
         retried = self._find(next_id(record.id) for record in missing if self._has_retries)
         targets = self._find(record.target_id for record in missing if record.target_id)
         taken = self._transactions_among([record.id for record in missing if self._has_transactions])
@@ -309,7 +319,7 @@ class LedgerComparison:
             now = found.get(then.id) or (retried and retried.get(next_id(then.id))) or self._retried.get(then.id)
             if now is not None and _is_shared(then, now):
                 continue
-            # The id of a retry does not tell its run.
+            # A retry's id does not show which run made it, so every retry is suspect once any run has been replaced.
             if self._replaced and (run_record(then.id) in self._replaced or _is_retry(then)):
                 yield TransferFinding(TransferFate.DECIDE, then, now, _ANOTHER_RUN)
             elif then.id in self._replaced:
@@ -329,7 +339,7 @@ class LedgerComparison:
                 yield TransferFinding(TransferFate.AGAIN, then, now)
 
     def _replaced_runs(self, records: Sequence[TransferRecord]) -> set[str]:
-        """Those of these records, and of the runs that made these payments."""
+        """Return the ids of the `raftpay pay` runs behind these records that differ in the new ledger."""
         asked = list(dict.fromkeys(run_record(record.id) for record in records))
         begun = [one for one in (*records, *self._old.lookup_transfers(asked)) if one is not None and is_run(one)]
         found = self._find(one.id for one in begun)
@@ -339,7 +349,7 @@ class LedgerComparison:
         try:
             return {found.id for found in (self._new.lookup_transactions(ids) if ids else []) if found is not None}
         except Rejected as error:
-            # Nodes of an older release have none.
+            # Nodes of an older release do not support transactions, so their ledger has none.
             if error.code != "unsupported":
                 raise
             return set()
@@ -367,11 +377,11 @@ class LedgerComparison:
         return TransferFinding(TransferFate.OTHERWISE, then, why=_LAPSED) if is_missed else None
 
     def _is_released(self, id_: str) -> bool:
-        """Whether the hold ended in the old books without moving money."""
+        """Return whether the hold ended in the old ledger without moving any money."""
         return self.pending_status(self._holds[id_]) in _ENDED and not self._holds[id_].captured
 
     def judge(self, then: TransferRecord, target: TransferRecord | None, *, is_in_chain: bool) -> TransferFinding:
-        """What to do about a missing transfer. target: what it posts, voids or reverses, as it is now."""
+        """Classify a lost transfer. `target` is the transfer that it posts, voids or reverses, from the new ledger."""
         flags, target_status = then.flags, "" if target is None else self.pending_status(target)
         if is_conclusion(then):
             return TransferFinding(TransferFate.NOTHING, then, why="`raftpay pay` records it again by itself")
@@ -386,13 +396,13 @@ class LedgerComparison:
         return TransferFinding(TransferFate.DECIDE if why else TransferFate.LOST, then, why=why, hold=hold)
 
     def pending_status(self, hold: TransferRecord) -> str:
-        """As soon as the books are open: what is due expires then, before anybody can post it."""
-        # Nodes of an older release tell no expires_at.
+        """Return the status that a hold has once the ledger is open, when overdue holds expire before any post."""
+        # Nodes of an older release do not report `expires_at`, so it is then computed from the timeout.
         is_due = 0 < (hold.expires_at or (hold.timeout_s and hold.timestamp + hold.timeout_s * 10**9)) <= self._now_ns
         return "expired" if is_due and hold.pending_status == "pending" else hold.pending_status
 
     def doubt(self, then: TransferRecord) -> str:
-        """Why the missing transfer may not be owed any more, or ""."""
+        """Return why a lost transfer may no longer be owed, or "" if there is no such doubt."""
         if then.timestamp > self._certain_until:
             return "It may never have been committed, and its sender may have paid in another way"
         if then.target_id in self._captured_since:
@@ -415,12 +425,15 @@ class LedgerComparison:
         return ""
 
     def _can_be_doubtful(self, record: TransferRecord) -> bool:
-        """A void is harmless, unless bringing it back would hide a capture that it should have prevented."""
+        """Return whether `doubt` applies to this lost transfer. Records of `raftpay pay` and most voids are harmless.
+
+        A void is doubtful only if bringing it back would hide a capture that it should have prevented.
+        """
         is_void = record.flags & (VOID | ADJUST) == VOID
         return record.target_id in self._captured_since if is_void else record.debit_account != FILES
 
     def _objection(self, then: TransferRecord, target_status: str, *, target_is_there: bool) -> str:
-        """Why a file cannot bring the transfer back, or must not before a person has decided; "" if it can."""
+        """Return why a lost transfer cannot go into the payments file, or needs a person's decision first, or ""."""
         if not _is_sent(then):
             return "It records an admin action: repeat the action if it is still wanted"
         if _is_retry(then):
@@ -447,11 +460,11 @@ def _objection_to_leg(leg: TransferRecord, *, target_is_there: bool) -> str:
 
 
 def revise_transaction(legs: Sequence[TransferFinding]) -> list[TransferFinding]:
-    """The findings about one transaction, revised so that it comes back with all its legs or not at all."""
+    """Revise the findings for one transaction's legs, so that all legs come back or none does."""
     if all(leg.fate is legs[0].fate for leg in legs) and legs[0].fate is not TransferFate.DECIDE:
         return list(legs)
     odd = [leg for leg in legs if leg.fate is not TransferFate.LOST]
-    # Without a command, it would be wrong to send it as it was.
+    # Find a leg that is unsafe to resend. If there is such a leg, no command is offered for the whole transaction.
     worst = next(
         (leg for leg in odd if leg.is_withheld or leg.why in UNSAFE_TO_RESEND or leg.fate is not TransferFate.DECIDE),
         None,
@@ -467,14 +480,14 @@ def revise_transaction(legs: Sequence[TransferFinding]) -> list[TransferFinding]
 
 
 class _PaymentFilter:
-    """Remembers payments by a key, in the same memory however many they are.
+    """Remembers payments by a key in a Bloom filter, so that memory does not grow with their number.
 
-    Of ten million payments that were never added, it takes some thousand for known: a person decides more than needed.
+    About a thousand in ten million lookups are false positives, which only give the operator more to decide.
     """
 
     def __init__(self, key: Callable[[TransferRecord], Hashable]) -> None:
         self._key = key
-        # The system gives memory only to those parts that are used.
+        # An anonymous mapping is used, because the system allocates only the pages that are touched.
         self._bits = mmap(-1, 1 << (_PLACE_BITS - 3))
         self._has_any = False
 
@@ -494,12 +507,18 @@ class _PaymentFilter:
 
 
 def _is_shared(then: TransferRecord, now: TransferRecord) -> bool:
-    """Whether both are the same row. The time alone does not prove it for an import, whose sender chooses the time."""
+    """Return whether both records are the same row, made before the recovery.
+
+    Equal timestamps prove that, except for an imported transfer, whose sender chooses the timestamp.
+    """
     return now.timestamp == then.timestamp and (not then.flags & _IMPORTED or _is_same(then, now))
 
 
 def _is_same(then: TransferRecord, now: TransferRecord) -> bool:
-    """Also if it came back without its hold, or got or lost a value date (ledger/rules/replays.py)."""
+    """Return whether both records result from the same request.
+
+    A replay may drop the hold, or add or drop a value date (ledger/rules/replays.py), so those differences are ignored.
+    """
     if then.flags & (POST | VOID) and not now.target_id:
         flags, amount = then.flags & ~(POST | VOID | KEEP_REST | ADJUST), 0 if then.flags & VOID else then.amount
         then = replace(then, flags=flags, target_id="", amount=amount, timeout_s=0, hold_total=0)
@@ -509,19 +528,19 @@ def _is_same(then: TransferRecord, now: TransferRecord) -> bool:
 
 
 def _by_hold_id(record: TransferRecord) -> TransferRecord:
-    """With the target that its request named, instead of a successor of that."""
+    """Return the record with the hold id that its request named as the target, not the id of the hold's latest row."""
     return replace(record, target_id=record.hold_id) if " " in record.target_id else record
 
 
 def _content(record: TransferRecord) -> TransferRecord:
-    """What its sender decided, under whichever id."""
+    """Return a copy of the record with only the fields that its sender chose, apart from the id, for comparison."""
     flags = 0 if record.debit_account == FILES else record.flags
     amount = 0 if flags & VOID else record.amount
     return replace(record, id="", amount=amount, flags=flags, timestamp=0, pending_status="", by="", value_date=None)
 
 
 def as_sent(record: TransferRecord) -> Transfer:
-    """The request that makes this transfer."""
+    """Return the request that would create this transfer record."""
     amount, flags = (
         (record.hold_total, record.flags & ~VOID) if record.flags & ADJUST else (record.amount, record.flags)
     )
@@ -531,7 +550,7 @@ def as_sent(record: TransferRecord) -> Transfer:
         record.credit_account,
         amount,
         code=record.code,
-        # `raftpay pay` ties its own records together, but reads each by itself.
+        # `raftpay pay` links its own bookkeeping records, but reads each separately, so they are resent without flags.
         flags=0 if record.debit_account == FILES else flags,
         reference=record.reference,
         currency=record.currency,
@@ -543,10 +562,10 @@ def as_sent(record: TransferRecord) -> Transfer:
 
 
 def transaction_as_sent(record: TransactionRecord) -> Transaction:
-    """The request that makes this transaction."""
+    """Return the request that would create this transaction record."""
     legs = [replace(leg, flags=leg.flags & ~_LINKED) for leg in map(as_sent, [] if record.reverses else record.legs)]
     legs = [replace(leg, debit_account="", credit_account="") if leg.flags & REVERSAL else leg for leg in legs]
-    # Metadata of its own would replace what the legs of a reversal have got from their targets.
+    # If a reversal's legs inherited metadata from their targets, send none, because it would replace theirs.
     is_inherited = record.reverses and any(leg.metadata != record.metadata for leg in record.legs)
     metadata = None if is_inherited else record.metadata or None
     return Transaction(record.id, legs, record.conditions, metadata, record.reverses)

@@ -1,12 +1,12 @@
 """Keeps `raftpay reconcile` from bringing back what a point-in-time restore was meant to undo.
 
-Only the operator knows which of the missing transfers were mistakes. Until they are named, nothing is brought back.
-Once they are, the rest is, except what may have depended on them:
+Only the operator knows which of the missing transfers were mistakes. Until the mistakes are named, nothing is brought
+back. After that, everything else is brought back, except transfers that may have depended on a mistake:
 
 1. a post, void or reversal of a withheld transfer, and the rest of its linked chain or transaction;
 2. a payment out of an account that a withheld transfer had funded, and so on downstream;
-3. a payment into an account that a mistake had drained: it may be a refund;
-4. a balancing transfer on any of these accounts: its amount came from their balances.
+3. a payment into an account that a mistake had drained, because it may be a refund;
+4. a balancing transfer on any of these accounts, because its amount came from their balances.
 """
 
 from collections.abc import Collection, Sequence
@@ -23,14 +23,12 @@ _REPEATED: Final = "This mistake was sent again after the restore: reverse it, a
 
 
 class MistakeFilter:
-    """Revises the findings of one comparison, which it must be given in their order.
+    """Withholds the mistakes, and what depended on them, from the findings of one comparison, taken in order.
 
-    mistakes: ids of transfers, transactions or accounts; one that ends with * stands for all that begin so.
-        None named: all may be.
-    unaffected: accounts whose later payments did not depend on the mistakes.
-    known: mistakes that the restore has named. They stay undone too, but may be only the first of many.
-    _withheld, _funded, _drained: transfers and accounts, each with the mistake that it goes back to.
-    _chain: the same for the linked chain that the next transfer belongs to, or "".
+    `mistakes` holds ids of transfers, transactions or accounts, where a final * matches any suffix. If it is empty,
+    every lost transfer may be a mistake. `unaffected` names accounts whose later payments did not depend on the
+    mistakes. `known` holds the mistakes that the restore itself named, which stay undone too, but may be only the first
+    of many.
     """
 
     def __init__(
@@ -40,9 +38,11 @@ class MistakeFilter:
         self._ids, self._unaffected = {*mistakes, *known}, set(unaffected)
         self._prefixes = [name.removesuffix("*") for name in mistakes if name.endswith("*")]
         self._unseen = dict.fromkeys(mistakes)
+        # These map each withheld transfer, and each account that it funded or drained, to the mistake that caused it.
         self._withheld: dict[str, str] = {}
         self._funded: dict[str, str] = {}
         self._drained: dict[str, str] = {}
+        # The mistake that affects the linked chain of the next transfer, or "".
         self._chain = ""
 
     def is_mistake(self, id_: str) -> bool:
@@ -53,7 +53,7 @@ class MistakeFilter:
         return bool(names)
 
     def check_all_seen(self) -> None:
-        """Raises ConfigError if a name matched nothing: after a typing error the real mistake would be paid."""
+        """Raise ConfigError if a named mistake matched nothing, because after a typo the real mistake would be paid."""
         if self._unseen:
             raise ConfigError(
                 f"--mistake {', '.join(self._unseen)} matches nothing that the restore left out, so no file was "
@@ -62,7 +62,7 @@ class MistakeFilter:
             )
 
     def revise_all(self, legs: Sequence[TransferFinding]) -> list[TransferFinding]:
-        """legs: a single transfer, or all of a transaction. What withholds one of them withholds all."""
+        """Revise the findings for one transfer or for all legs of a transaction. If one leg is withheld, all are."""
         if len(legs) > 1:
             records = [leg.record for leg in legs]
             self._chain = next(
@@ -71,7 +71,7 @@ class MistakeFilter:
         return [self.revise(leg) for leg in legs]
 
     def _is_named(self, then: TransferRecord) -> bool:
-        # No short cut: each name that matches must count as seen.
+        # Every name is tested, without stopping at the first match, so that each matching name is marked as seen.
         names = filter(None, (then.id, then.transaction_id, then.debit_account, then.credit_account))
         return sum(map(self.is_mistake, names)) > 0
 
@@ -100,7 +100,7 @@ class MistakeFilter:
         )
 
     def _cause(self, then: TransferRecord) -> str:
-        """The mistake that the transfer may have depended on, or ""."""
+        """Return the id of the mistake that this transfer may have depended on, or ""."""
         causes = [
             self._chain,
             self._withheld.get(then.target_id),
@@ -115,7 +115,7 @@ class MistakeFilter:
         funded, drained = then.credit_account, then.debit_account
         if then.flags & TransferFlag.VOID_PENDING:
             funded, drained = drained, funded
-        # Without the mistake, a drained account has the money that a refund would have given it.
+        # A refund does not make its account suspect: without the mistake, the account has that money anyway.
         is_refund = cause != then.id and funded in self._drained
         if funded not in self._unaffected and not is_refund:
             self._funded.setdefault(funded, cause)

@@ -1,7 +1,7 @@
-"""Finds the old ledger in the directories that an operator names, and says what a comparison with it cannot show.
+"""Finds the ledger from before a loss in the directories that an operator names, and says what it cannot show.
 
-A comparison with the wrong data finds nothing missing. So data that cannot have any lost request is refused, and data
-that may have only some of them is reported as such.
+A comparison with the wrong data would find nothing missing. So data that cannot contain any lost request is refused,
+and data that may contain only some of the lost requests causes a warning.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -23,17 +23,18 @@ from raftpay.storage.overlay import OverlayDisk
 
 @dataclass(frozen=True, slots=True)
 class Ancestry:
-    """Where the new ledger comes from."""
+    """Describes which clusters held the new ledger before the current cluster did."""
 
     cluster_id: str
     bootstrap_id: int
-    # The bootstrap ids of the clusters that had the ledger before, the oldest first.
+    # The bootstrap ids of the clusters that had the ledger before, oldest first.
     ancestors: Sequence[int]
     epoch: Epoch | EpochInfo
 
     @property
     def lost_id(self) -> int:
-        """The bootstrap id of the cluster that was lost last. Without a loss, that of the predecessor, or 0."""
+        """Return the bootstrap id of the cluster that was lost last. Without a loss, return the predecessor's
+        id, or 0."""
         predecessors = {after: before for before, after in pairwise([*self.ancestors, self.bootstrap_id])}
         return (
             predecessors.get(self.epoch.lineage, self.epoch.origin_id) if self.epoch.is_open else self.epoch.origin_id
@@ -44,9 +45,9 @@ class Ancestry:
 def old_ledger_in(
     paths: Sequence[Path], new: Ancestry, *, to_index: int | None, say: Callable[[str], None]
 ) -> Iterator[RebuiltLedger]:
-    """Read the old ledger from these directories, or from the folders into which a rejoin has moved it.
+    """Read the old ledger from these directories, or from the subfolders into which a rejoin has moved it.
 
-    Raises ConfigError if they do not have it, and otherwise like `survey_disks`.
+    Raises ConfigError if the directories do not contain the old ledger, and the errors of `survey_disks`.
     """
     with ExitStack() as opened:
         try:
@@ -74,21 +75,21 @@ def _read(paths: Sequence[Path], new: Ancestry, to_index: int | None) -> Iterato
 
 
 def _try_find(path: Path, new: Ancestry) -> Path | None:
-    """Return the directory if it is of the lost cluster, or else the newest folder set aside in it that is."""
+    """Return `path` if it has the lost cluster's data, or else its newest set-aside subfolder that does, or None."""
     for folder in (path, *sorted(path.glob(f"{ASIDE_PREFIX}*"), reverse=True)):
         try:
             bootstrap_id = HardStateFile.open(OverlayDisk(folder), read_identity(folder)[0]).bootstrap_id
         except StorageError:
             if not folder.is_dir():
                 raise
-            continue  # A node that was rebuilt has set damaged data aside, too.
+            continue  # Skip unreadable folders, because `raftpay node rebuild` sets damaged data aside here too.
         if bootstrap_id == new.lost_id != 0:
             return folder
     return None
 
 
 def check_old_ledger(old: RebuiltLedger, new: Ancestry) -> None:
-    """Raise ConfigError if this ledger cannot have acknowledged anything that the new one has lost."""
+    """Raise ConfigError if `old` is the wrong data: it cannot have acknowledged anything that the new ledger lost."""
     if old.cluster_id != new.cluster_id:
         raise ConfigError(
             f"the old ledger belongs to cluster {old.cluster_id}, the new one to {new.cluster_id}. Nothing was "
@@ -113,9 +114,9 @@ def check_old_ledger(old: RebuiltLedger, new: Ancestry) -> None:
 
 
 def unchecked(old: RebuiltLedger, new: Ancestry, *, is_backup: bool) -> Iterator[str]:
-    """Yield a sentence for each place where requests may have been lost that a comparison with `old` cannot see."""
+    """Yield a warning for each way in which requests may have been lost that a comparison with `old` cannot detect."""
     epoch = old.replica.machine.epoch
-    # A ledger that was closed for its successor acknowledged nothing after that entry.
+    # A ledger that was closed for its successor is complete, because it acknowledged nothing after its closing entry.
     if not old.is_of_majority and not epoch.successor:
         source = "this backup" if is_backup else "these disks, which are not a majority of its voters"
         yield f"The old cluster may have acknowledged requests that never reached {source}."
@@ -123,7 +124,7 @@ def unchecked(old: RebuiltLedger, new: Ancestry, *, is_backup: bool) -> Iterator
         yield "The requests after --to-index were not compared."
     others = [after.origin_id for before, after in pairwise(epoch.line) if after.lineage != before.lineage]
     if old.bootstrap_id in new.ancestors and new.lost_id in new.ancestors:
-        # The new cluster does not report which of the changes in between were switches without a loss.
+        # Warn about every cluster in between, because the new cluster does not report which switchovers were lossless.
         others += new.ancestors[new.ancestors.index(old.bootstrap_id) : new.ancestors.index(new.lost_id)]
     for other in dict.fromkeys([*others, new.lost_id]):
         if other not in (0, old.bootstrap_id):

@@ -1,4 +1,5 @@
-"""The types of a plan for `raftpay reconcile --apply`. planner.py makes a plan, and replay.py sends it."""
+"""Defines the items and options of a plan for `raftpay reconcile --apply`. planner.py makes it, and replay.py
+sends it."""
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -21,7 +22,7 @@ from raftpay.reconcile.mistakes import MistakeFilter
 
 
 class LiveLedger(LedgerReader, Protocol):
-    """The Client of the new cluster."""
+    """Lists the methods of the new cluster's `Client` that are needed to make and send a plan."""
 
     def lookup_refusals(self, ids: Sequence[str], /) -> list[int]: ...
 
@@ -33,24 +34,25 @@ class LiveLedger(LedgerReader, Protocol):
 class PlanVerdict(Enum):
     BRING = "bring back"
     LEFT = "left"
-    """A person must decide. The ledgers do not agree until then."""
+    """A person must decide about the item. Until then, the ledgers do not agree."""
     OMITTED = "omitted"
-    """It is meant to stay out."""
+    """The item is left out on purpose."""
 
 
 class PlanItem(Struct, frozen=True, array_like=True):
-    """Something that is missing: a chain, a transaction, a change, or a refused id.
+    """Describes one thing that the new ledger lacks: a chain of transfers, a transaction, a change or a refused id."""
 
-    kind: a row of the summary. ids: what --include and --skip match; a transaction's own comes first.
-    step: brings it back; None with any other verdict. why: the reason for that. what: a change or an act in words.
-    """
-
+    # The row of the summary under which this item is counted.
     kind: str
+    # The ids that --include and --skip match. A transaction's own id comes first.
     ids: Sequence[str]
+    # The step that brings the item back, or None unless the verdict is BRING.
     step: Step | None
     verdict: PlanVerdict = PlanVerdict.BRING
+    # The reason why the item does not come back.
     why: str = ""
     records: Sequence[TransferRecord] = ()
+    # A description of the account change or audit event, if the item is one.
     what: str = ""
 
     def with_verdict(self, verdict: PlanVerdict, why: str) -> "PlanItem":
@@ -59,17 +61,16 @@ class PlanItem(Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, kw_only=True)
 class PlanOptions:
-    """What the operator has said. A name that ends with * stands for all ids that begin so.
+    """Holds the operator's choices for a plan. In `include` and `skip`, a final * matches any suffix."""
 
-    certain_until, now_ns: as for `compare_transfers`. undoing: makes one for each plan, or None if all was lost by
-    accident. matched: the names that have matched something so far.
-    """
-
+    # Transfers in the old ledger after this ledger time may never have been committed.
     certain_until: int
     now_ns: int
+    # Creates a new filter for each plan, or returns None if the loss was accidental and nothing was to be undone.
     mistake_filter: Callable[[], MistakeFilter | None] = lambda: None
     include: Collection[str] = ()
     skip: Collection[str] = ()
+    # The names in `include` and `skip` that have matched an id so far.
     matched: set[str] = field(default_factory=set)
 
     @cached_property

@@ -1,12 +1,13 @@
-"""Plans what `raftpay reconcile --apply` brings back. replay.py sends it.
+"""Plans what `raftpay reconcile --apply` brings back from the old ledger. replay.py sends the plan.
 
-A plan follows from the two ledgers alone, so an interrupted run needs no file: the next plan lacks what has come back.
-It is made page by page: to show it, again to send it if the ledger has changed since, and to see that nothing is left.
+A plan follows from the two ledgers alone, so an interrupted run needs no progress file: the next plan omits what has
+come back. A plan is made page by page. It is made once to show it, again to send it if the ledger has changed since,
+and finally to confirm that nothing is left.
 
-1. Refused ids come first: without them a sender who repeats a refused payment would pay it after all.
-2. All else comes in its old order, by chains and transactions.
+1. Refused ids come first, because without them a sender who repeats a refused payment would pay it after all.
+2. Everything else comes in its original order, in whole chains and transactions.
 3. What has been decided in the new ledger stands. An older freeze, limit or grant never overrides it.
-4. A transfer counts on its old day, unless that is closed now. A period is closed again only with its old figures.
+4. A transfer keeps its value date, unless that day is closed now. A period is closed again only with its old figures.
 5. A capture whose hold has ended comes back as a plain transfer, unless another payment may have replaced it.
 6. A request that does not come back is listed with the reason, even if it would change nothing now.
 """
@@ -66,14 +67,14 @@ from raftpay.reconcile.comparison import (
 )
 from raftpay.reconcile.plan import LiveLedger, PlanItem, PlanOptions, PlanVerdict
 
-# So many records fit into one reply, even if all have the most metadata.
+# Lookups ask for at most this many records, which fit into one reply even with the largest metadata.
 _ASKED_MAX: Final = 400
 _ACTIONS: Final = {
     "account.frozen": OperatorAction.FREEZE,
     "account.unfrozen": OperatorAction.UNFREEZE,
     "account.limit_set": OperatorAction.SET_OVERDRAFT_LIMIT,
 }
-# The first that fits.
+# The summary counts a transfer under the first of these flags that it has.
 _KINDS: Final = {FORCED: "forced transfers", PENDING: "holds", POST: "posts", ADJUST: "adjustments", VOID: "voids"}
 REDATED: Final = "moved to today"
 CLOSINGS: Final = "period locks"
@@ -87,18 +88,19 @@ T = TypeVar("T")
 
 
 def all_missing(old: Ledger, archive: Archive | None, new: LiveLedger, choices: PlanOptions) -> Iterator[PlanItem]:
-    """A plan. Raises ConfigError at its end if a mistake was named that is not in it.
+    """Yield a plan item for everything that the new ledger lacks.
 
-    old: nothing else uses it. archive: has its sealed rows, if it has dropped any.
+    Nothing else may use `old` meanwhile. `archive` holds the old ledger's sealed rows, if any have left memory. Raises
+    ConfigError at the end if a named mistake matched nothing.
     """
     yield from lost_refusals(old, archive, new)
     yield from _Planner(old, new, choices).items()
 
 
 def lost_refusals(old: Ledger, archive: Archive | None, new: LiveLedger | Ledger) -> Iterator[PlanItem]:
-    """The ids that the old ledger had refused, and that are unused in the new one."""
+    """Yield a plan item for each id that the old ledger had refused, and that is unused in the new ledger."""
     row = run_slices(old.changes.before(max(0, shared_until(old, new) - 1))).row
-    # One from before command version 4 has no result, and nobody can ask whether a ledger has it.
+    # Refusals from before command version 4 are skipped. They have no result code, so they cannot be looked up.
     refused = (pair for pair in _refused_since(old, archive, row) if pair[1].result)
     while some := dict(islice(refused, _ASKED_MAX)):
         ids = [*some]
@@ -114,7 +116,7 @@ def lost_refusals(old: Ledger, archive: Archive | None, new: LiveLedger | Ledger
 
 
 def _refused_since(old: Ledger, archive: Archive | None, row: int) -> Iterator[tuple[str, Refusal]]:
-    """A refusal has no time, so these are all from the segment of that row on."""
+    """Yield the old ledger's refusals from the segment that contains `row` onwards. Refusals have no timestamps."""
     if archive is not None:
         for manifest in (header.manifest for header in archive.sealed.headers[: old.boundaries[0].number]):
             if manifest.rows.last >= row and manifest.failed.count:
@@ -127,25 +129,25 @@ def _refused_since(old: Ledger, archive: Archive | None, row: int) -> Iterator[t
 
 
 class _Planner(LedgerComparison):
-    """Makes one plan. Its items may be sent while it goes on.
-
-    _absent: the verdicts on the transfers, and on ("account", id), that do not come back.
-    _differs_from: the first day whose figures by value date will not be those of the old ledger.
-    _expired: the requests of the current page after which their holds ran out.
-    """
+    """Makes one plan for `raftpay reconcile --apply`. Its items may be sent while planning continues."""
 
     def __init__(self, old: Ledger, new: LiveLedger, choices: PlanOptions) -> None:
         super().__init__(old, new, choices.certain_until, choices.now_ns)
         if old.changes.end is None:
-            old.apply(Command(old.time + 1, []))  # Only since command version 4 is everything an event.
+            # An empty command upgrades an older ledger, because the change feed covers everything only from command
+            # version 4.
+            old.apply(Command(old.time + 1, []))
         self._live, self._choices, self._mistake_filter = new, choices, choices.mistake_filter()
         self._since = max(0, shared_until(old, new) - 1)
+        # The verdict for each transfer id, and each ("account", id), that does not come back.
         self._absent: dict[str | tuple[str, str], PlanVerdict] = {}
+        # `_differs_from` is the first value date whose figures will differ from the old ledger's. `_expired` holds the
+        # requests of the current page after which their holds timed out.
         self._calendar, self._differs_from, self._expired = Calendar.of(old.settings), DAY_MAX, set[str]()
         self._today = self._calendar.day_of(choices.now_ns)
-        # The lost captures of the current page whose holds have ended in the new ledger, and those holds.
+        # Maps each lost capture of the current page to its hold, if that hold has ended in the new ledger.
         self._ended_holds: dict[str, TransferRecord] = {}
-        # The transfers of the old ledger that count, or will count, on another day in the new one, with that day.
+        # Maps each old transfer that has, or will get, another value date in the new ledger to that day's number.
         self._new_days: dict[str, int] = {}
 
     def items(self) -> Iterator[PlanItem]:
@@ -190,16 +192,19 @@ class _Planner(LedgerComparison):
                 yield from self._transfers(legs, unit[-1].transaction, spent)
 
     def _last_before_expiry(self, rows: Sequence[TransferRecord]) -> set[str]:
-        """A successor follows the request that made it."""
+        """Return the ids of the requests among these rows that were the last to change a hold before it expired.
+
+        A row that continues a hold directly follows the request that caused it.
+        """
         makers = {row.id: rows[at - row.is_successor].id for at, row in enumerate(rows) if row.flags & PENDING}
         found = _looked_up(self._old.lookup_transfers, [*makers, *map(next_successor_id, makers)])
         newest = (found[id_] for id_ in makers if found[next_successor_id(id_)] is None)
         return {makers[row.id] for row in newest if row and self.pending_status(row) == "expired"}
 
-    # ---- periods
+    # ---- value dates and closed periods
 
     def _counted_on(self, record: TransferRecord) -> int:
-        """The number of its value date; DAY_MAX if it moved no money."""
+        """Return the day number of the transfer's value date, or DAY_MAX if the transfer moved no money."""
         if record.flags & (PENDING | VOID) or not record.amount:
             return DAY_MAX
         return self._calendar.value_day(day_number(record.value_date) if record.value_date else 0, record.timestamp)
@@ -212,7 +217,8 @@ class _Planner(LedgerComparison):
                 self._new_days[now.id] = self._counted_on(now)
 
     def _moves_to_today(self, record: TransferRecord) -> bool:
-        """Whether its old day is closed now, or is before the day of the transfer that it reverses."""
+        """Return whether a transfer must be redated: its day is closed now, or precedes the transfer that it
+        reverses."""
         day, earliest = self._counted_on(record), 0
         if day >= self._today:
             return False
@@ -222,7 +228,7 @@ class _Planner(LedgerComparison):
 
     @cached_property
     def _closed(self) -> int:
-        """The last day that has been closed in the new ledger since they parted, or 0."""
+        """Return the number of the last day that the new ledger has closed since the recovery, or 0."""
         days = (subject.removeprefix("period ") for subject in self._decided if subject.startswith("period "))
         return max(map(day_number, map(date.fromisoformat, days)), default=0)
 
@@ -264,7 +270,7 @@ class _Planner(LedgerComparison):
             yield PlanItem("accounts", [one.id for one in missing], Step(CreateAccounts(events, chain[0].by)))
 
     def _was_opened_otherwise(self, then: AccountRecord, now: AccountRecord) -> bool:
-        """Whether its limit or metadata differs, and no later change in the new ledger explains that."""
+        """Return whether an account was reopened with another limit or other metadata, and not changed afterwards."""
         differs = {
             "limit_set": now.overdraft_limit != then.overdraft_limit,
             "metadata_set": now.metadata != then.metadata,
@@ -274,11 +280,12 @@ class _Planner(LedgerComparison):
     def _is_mistake(self, id_: str) -> bool:
         return self._mistake_filter is not None and self._mistake_filter.is_mistake(id_)
 
-    # ---- changes to accounts, and acts
+    # ---- account changes and audit events
 
     @cached_property
     def _decided(self) -> dict[str, set[int]]:
-        """When each subject was changed in the new ledger. What has come back has its old time there."""
+        """Return the times at which each `_subject` was changed in the new ledger. Replayed changes keep their old
+        time."""
         times: dict[str, set[int]] = {}
         for event in self._live.changes(f"@{self._since}" if self._since else "start", follow=False):
             if event.by and (subject := _subject(event)):
@@ -299,7 +306,9 @@ class _Planner(LedgerComparison):
         elif self._is_mistake(name):
             yield item.with_verdict(PlanVerdict.OMITTED, _MISTAKE)
         elif isinstance(change, SetSetting) and not change.key.startswith(PERIOD_SETTINGS):
-            yield item  # With other decimals now, the ledger stops here: later amounts would mean something else.
+            # If the unit has other decimals now, the ledger refuses this step, because later amounts would change
+            # meaning.
+            yield item
         elif event.time < max(times, default=0):
             yield item.with_verdict(PlanVerdict.OMITTED, "It was changed again in the new ledger, and that stands")
         elif isinstance(change, SetSetting):
@@ -314,11 +323,13 @@ class _Planner(LedgerComparison):
             yield item.with_verdict(PlanVerdict.LEFT, _SUSPECT)
 
     def _effect(self, event: Change) -> _Effect | None:
-        """None for an act of which only the record comes back, such as a change of members."""
+        """Return the change that repeats an event, or None if only its audit record comes back, as for a member
+        change."""
         if event.metadata is not None:
             return UpdateAccount(event.account_id, dict(event.metadata), event.by)
         if event.account_id:
-            # An event does not say whether its limit was forced, and either way it is meant to hold.
+            # The limit is always forced. An event does not say whether it was forced originally, and it must hold
+            # either way.
             action = _ACTIONS[event.kind] if event.overdraft_limit is None else OperatorAction.FORCE_OVERDRAFT_LIMIT
             return Operate(action, event.account_id, event.overdraft_limit or 0, event.by)
         kind, _, name = _subject(event).partition(" ")
@@ -328,7 +339,7 @@ class _Planner(LedgerComparison):
             return day_offset_setting(int(event.act.split(" ")[1]))
         if kind == "unit":
             return SetSetting(f"unit/{name}", self._old.settings.get(f"unit/{name}", b""), expected=b"")
-        # As it was in the end: a token that was revoked later must not be valid for a moment.
+        # Replay the token's final state, so that a token that was revoked later is not valid even for a moment.
         return self._old.access[name] if kind == "access" else None
 
     def _step(self, unit: list[Change], change: _Effect | None) -> Step:
@@ -364,7 +375,7 @@ class _Planner(LedgerComparison):
         return TransferFinding(TransferFate.LOST, then)
 
     def _would_charge_twice(self, capture: TransferRecord, hold: TransferRecord) -> bool:
-        """Whether the hold, which has ended in the new ledger, would get a second final capture or exceed its total."""
+        """Return whether this capture would give an ended hold a second final capture, or exceed the hold's total."""
         if not self._may_be_captured_since(hold):
             return False
         if hold.pending_status == "posted" and not capture.flags & KEEP_REST:
@@ -378,7 +389,8 @@ class _Planner(LedgerComparison):
         self, legs: list[TransferFinding], whole: TransactionRecord | None, spent: set[str]
     ) -> Iterator[PlanItem]:
         if legs[0].record.debit_account == FILES and any(leg.fate is TransferFate.LOST for leg in legs):
-            # `raftpay pay` ties its own records together, but reads each by itself.
+            # `raftpay pay` links its own bookkeeping records, but reads each separately, so only the lost records are
+            # resent.
             legs = [leg for leg in legs if leg.fate is TransferFate.LOST]
         revised = legs if self._mistake_filter is None else self._mistake_filter.revise_all(legs)
         if all(leg.fate is TransferFate.AGAIN for leg in revised):
@@ -386,7 +398,8 @@ class _Planner(LedgerComparison):
         records = [leg.record for leg in legs]
         ids = [*([whole.id] if whole else []), *(record.id for record in records)]
         if all(leg.fate is TransferFate.AGAIN or leg.why == REPEATED_TOO_LATE for leg in revised):
-            # What --include has brought back looks like its sender's repeat, and has been decided.
+            # A request that --include brought back looks like a late repeat by its sender, but needs no second
+            # decision.
             if not self._choices.is_among(self._choices.include, ids) or self._choices.is_among(
                 self._choices.skip, ids
             ):
@@ -404,7 +417,7 @@ class _Planner(LedgerComparison):
         yield self._unless_doubtful(item, revised) if verdict is PlanVerdict.BRING else item.with_verdict(verdict, why)
 
     def _obstacle(self, legs: list[TransferFinding], revised: list[TransferFinding]) -> tuple[PlanVerdict, str]:
-        """What no --include can lift."""
+        """Return the verdict and the reason if these transfers cannot come back even with --include, or else BRING."""
         if any(leg.fate is TransferFate.UNDONE for leg in revised):
             return PlanVerdict.OMITTED, _MISTAKE
         if legs[0].fate is TransferFate.NOTHING:
@@ -426,7 +439,8 @@ class _Planner(LedgerComparison):
         why = next((leg.why.rpartition(": ")[0] for leg in legs if leg.is_withheld), "")
         why = why or next(filter(None, map(self._replacement, ended)), "")
         if why:
-            # It may be the refund of a mistake or a second charge, which no prefix is to sweep in.
+            # This may be the refund of a mistake or a second charge, so --include must name its exact id and not a
+            # prefix.
             include = [id_ for id_ in item.ids if id_ in include and not id_.endswith("*")]
         else:
             why = next(filter(None, map(self.doubt, filter(self._can_be_doubtful, item.records))), "")
@@ -450,7 +464,7 @@ class _Planner(LedgerComparison):
 
 
 def events_since(ledger: Ledger, time: int) -> Iterator[Change]:
-    """As `Client.changes` with "@time"."""
+    """Yield the ledger's events from `time` onwards, as `Client.changes` does for the cursor "@time"."""
     at = run_slices(ledger.changes.before(time))
     while not ledger.changes.is_end(at):
         page = run_slices(ledger.changes.page(at, limit=_ASKED_MAX, lineages=Lineages("0"), since=time))
@@ -461,9 +475,11 @@ def events_since(ledger: Ledger, time: int) -> Iterator[Change]:
 
 
 def _units(events: Iterable[Change]) -> Iterator[list[Change]]:
-    """Chains, transactions, and changes with the acts that record them.
+    """Group events into the units that are replayed together: chains, transactions, and changes with their audit
+    events.
 
-    Expiries and the ledger's own accounts, which have a space in their ids, follow by themselves.
+    Expiries and the ledger's own accounts, whose ids contain a space, are skipped, because the new ledger creates them
+    itself.
     """
     unit: list[Change] = []
     for event in (event for event in events if event.kind != "hold.expired" and " " not in event.account_id):
@@ -491,7 +507,7 @@ def _looked_up(lookup: Callable[[Sequence[str]], list[T]], ids: Sequence[str]) -
 
 
 def _subject(event: Change) -> str:
-    """What a change or an act decides, as "KIND NAME"; "" for other events."""
+    """Return what an account change or audit event affects, as "KIND NAME". Other events give ""."""
     if event.act:
         verb, name = [*event.act.split(" "), ""][:2]
         if verb == "set_day_offset":
@@ -509,7 +525,10 @@ def _described(event: Change) -> str:
 
 
 def _is_in_force(event: Change, now: AccountRecord) -> bool:
-    """Of the notes with which a ledger sums up its state at the switch to command version 4."""
+    """Return whether the account already has the freeze or limit that this event describes.
+
+    This applies to the events with which a ledger summarizes its state when it switches to command version 4.
+    """
     return now.status == "frozen" if event.kind == "account.frozen" else now.overdraft_limit == event.overdraft_limit
 
 
@@ -527,14 +546,17 @@ def _as_opened(then: AccountRecord, *, is_last: bool) -> Account:
 def _as_made(then: TransferRecord, *, is_linked: bool) -> Transfer:
     event = as_sent(then)
     flags = (event.flags or then.flags) & ~LINKED | LINKED * is_linked
-    # A void releases whatever is left, also if a capture before it stays out.
+    # A void is sent without an amount, so it releases whatever is left, even if an earlier capture does not come back.
     amount = None if flags & VOID else event.amount
     event = replace(event, amount=amount, flags=flags, timestamp=then.timestamp if flags & IMPORTED else 0)
     return replace(event, debit_account="", credit_account="") if flags & REVERSAL else event
 
 
 def _without_hold(capture: Transfer) -> Transfer:
-    """The nodes do this themselves for an expired hold, because a hold can expire after the plan was made."""
+    """Turn a capture into a plain transfer, because its hold has ended in the new ledger.
+
+    For an expired hold the nodes do this themselves, because a hold can expire after the plan was made.
+    """
     return replace(capture, flags=capture.flags & ~(POST | KEEP_REST), target_id="")
 
 

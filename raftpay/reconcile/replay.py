@@ -1,4 +1,7 @@
-"""Sends a plan (planner.py) to the new ledger, and sums it up. ledger/rules/replays.py has the rules that the nodes apply."""
+"""Summarizes a plan from planner.py, and sends it to the new ledger.
+
+ledger/rules/replays.py has the rules by which the nodes apply the steps.
+"""
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
@@ -25,10 +28,10 @@ from raftpay.reconcile.plan import LiveLedger, PlanItem, PlanVerdict
 from raftpay.reconcile.planner import CLOSINGS
 from raftpay.reconcile.report import FindingTotals
 
-# Of one request, unless a single chain is larger. Nodes apply it without compiled code.
+# A request has at most this many events, unless one chain is longer, because nodes apply replays in plain Python.
 _EVENTS_MAX: Final = 1000
 _BYTES_MAX: Final = 1 << 19
-# A plan is made anew after each reply that was lost.
+# The plan is made again after each lost reply, up to this many times.
 _PLANS_MAX: Final = 10
 _RESULTS: Final[dict[type, type[Result]]] = {
     CreateAccounts: CreateAccountResult,
@@ -42,9 +45,11 @@ _OTHER_RESULTS: Final = {AHEAD: "it is dated after the nodes' clocks", MALFORMED
 
 @dataclass(slots=True)
 class PlanSummary:
-    """A plan in short. kinds: what can come back. ids: of all of that, if they were asked for."""
+    """Summarizes a plan for display."""
 
+    # The totals of the items that can come back, keyed by kind.
     kinds: dict[str, FindingTotals] = field(default_factory=lambda: defaultdict(FindingTotals))
+    # The ids of all items that can come back. It is filled only on request.
     ids: list[str] = field(default_factory=list)
     left: list[PlanItem] = field(default_factory=list)
     omitted: list[PlanItem] = field(default_factory=list)
@@ -55,7 +60,7 @@ class PlanSummary:
 
 
 def spool_plan(file: IO[bytes], items: Iterator[PlanItem]) -> Iterator[PlanItem]:
-    """Passes a plan on, and writes it down for `read_spooled_plan`: that is much faster than to make it again."""
+    """Yield the plan's items and write them to `file`, because reading them back is much faster than planning again."""
     while some := list(islice(items, _EVENTS_MAX)):
         file.write(msgspec.json.encode(some) + b"\n")
         yield from some
@@ -83,9 +88,9 @@ def summarize_plan(items: Iterable[PlanItem], *, with_ids: bool = False) -> Plan
 
 
 def dropped_since(plan: PlanSummary, rest: PlanSummary, items: Iterable[PlanItem]) -> PlanSummary:
-    """Sum up those items of `plan` that were to come back, and that the later plan `rest` leaves out.
+    """Summarize the items that `plan` was going to bring back, but that the later plan `rest` leaves out.
 
-    That happens if the new ledger changes meanwhile. Only then are the items read.
+    That happens if the new ledger changes in between. `items` is read only in that case.
     """
     before, after = ({tuple(item.ids) for item in (*one.left, *one.omitted)} for one in (plan, rest))
     dropped = after - before
@@ -97,17 +102,17 @@ def dropped_since(plan: PlanSummary, rest: PlanSummary, items: Iterable[PlanItem
 
 
 def _concludes(item: PlanItem) -> bool:
-    """Whether it says that a file is paid. That must not come back while one of its payments may be missing."""
+    """Return whether the item marks a payment file as complete. It must wait until all the file's payments are back."""
     return any(map(is_conclusion, item.records))
 
 
 def replay_plan(
     plan: Callable[[], Iterable[PlanItem]], new: LiveLedger, *, planned_at: int, keeps_going: bool
 ) -> list[PlanItem]:
-    """Send what can come back. Returns what the ledger would have refused: the first only, unless it keeps going.
+    """Send the items that can come back, and return those that the ledger would have refused.
 
-    plan: makes one from the ledgers as they are. planned_at: a time that the new ledger has reached.
-    Raises ClientError. It is always safe to call this again.
+    It stops at the first refusal unless `keeps_going` is set. `plan` makes a fresh plan from the current ledgers.
+    `planned_at` is a time that the new ledger has reached. Raises ClientError; it is always safe to call this again.
     """
     for _ in range(_PLANS_MAX):
         sender = _Sender(new, planned_at, keeps_going=keeps_going)
@@ -133,15 +138,16 @@ def _batches(items: Iterable[PlanItem]) -> Iterator[list[PlanItem]]:
 
 
 class _Sender:
-    """Sends one plan. is_stale: the ledger has changed so that it needs a new one."""
+    """Sends one plan to the new ledger, batch by batch."""
 
     def __init__(self, new: LiveLedger, planned_at: int, *, keeps_going: bool) -> None:
         self._new, self._keeps_going = new, keeps_going
+        # `is_stale` becomes true if the ledger has changed so that a new plan is needed.
         self.planned_at, self.is_stale = planned_at, False
         self.refused: list[PlanItem] = []
 
     def send(self, batch: list[PlanItem]) -> bool:
-        """Returns whether to go on."""
+        """Send one batch of plan items, and return whether to continue with the next batch."""
         waiting, size = deque(batch), len(batch)
         while waiting:
             batch = [waiting.popleft() for _ in range(min(size, len(waiting)))]
@@ -155,7 +161,7 @@ class _Sender:
             firsts = accumulate((step.weight for step in steps), initial=0)
             place, number = next((place, results[first]) for place, first in enumerate(firsts) if results[first])
             reason = "" if number == STALE else _reason(steps[place], number)
-            # Another transfer has just taken the id, and later steps must not post or reverse that one.
+            # If another transfer has just taken the id, plan again: later steps must not post or reverse that transfer.
             if number == STALE or reason.startswith("exists_with"):
                 self.is_stale = True
                 return False
@@ -165,7 +171,8 @@ class _Sender:
                 )
                 if not self._keeps_going:
                     return False
-            # What follows a refusal was sent in vain, so send little while they are frequent.
+            # The items after a refusal were not applied and must be resent, so batches stay small while refusals are
+            # frequent.
             waiting.extendleft(reversed(batch[place + 1 :]))
             size = 2 * (place + 1)
         return True

@@ -1,9 +1,9 @@
-"""Sums up what a comparison of two books has found, and writes what is missing into files that bring it back.
+"""Summarizes the comparison of the old and the new ledger, and writes what is missing into files that bring it back.
 
-There are four files: accounts for `raftpay account load`, payments for `raftpay pay`, transactions and
-whatever has metadata for `raftpay transaction load`, and what a person has to decide, each with the command that does
-it. Nothing that is missing is left out of them, except transfers that moved no money in the end, and mistakes that the
-restore was meant to undo.
+There are four files: accounts for `raftpay account load`; payments for `raftpay pay`; transactions and anything with
+metadata for `raftpay transaction load`; and the cases that a person must decide, each with its command. Together they
+contain everything that is missing, except transfers that moved no money in the end, and mistakes that the restore was
+meant to undo.
 """
 
 import os
@@ -49,7 +49,7 @@ from raftpay.reconcile.comparison import (
 from raftpay.reconcile.mistakes import MistakeFilter
 
 DECISION_COLUMNS: Final = ("why", "command", "id", "debit_account", "credit_account", "amount", "currency", "time")
-# How many of a kind a summary names.
+# A summary lists at most this many ids for each kind of finding.
 _NAMED_MAX: Final = 20
 _TARGETED: Final = {
     TransferFlag.POST_PENDING: "--post",
@@ -72,10 +72,12 @@ _LIMITS: Final = {
 
 @dataclass(slots=True)
 class FindingTotals:
-    """Findings of one kind. amounts: minor units by currency. first: the ids of the first ones."""
+    """Counts the findings of one kind, and sums their amounts."""
 
     count: int = 0
+    # The total amount for each currency, in minor units.
     amounts: dict[str, int] = field(default_factory=dict)
+    # The ids of the first few findings.
     first: list[str] = field(default_factory=list)
 
     def add(self, id_: str, currency: str = "", amount: int = 0) -> None:
@@ -91,23 +93,22 @@ class FindingTotals:
 
 @dataclass(slots=True)
 class ReconcileSummary:
-    """open_holds: pending transfers that are open only because their post or void is missing.
-
-    altered_accounts: those with another identity, status, overdraft limit or metadata than before.
-    missing_refusals: ids that only the old ledger has refused. The caller adds them from `lost_refusals`.
-    """
+    """Holds the totals of all differences between the old and the new ledger."""
 
     transfers: dict[TransferFate, FindingTotals] = field(
         default_factory=lambda: {fate: FindingTotals() for fate in TransferFate}
     )
+    # The pending transfers that are open only because their post or void was lost.
     open_holds: FindingTotals = field(default_factory=FindingTotals)
     missing_accounts: FindingTotals = field(default_factory=FindingTotals)
+    # The accounts that have another identity, status, overdraft limit or metadata than before.
     altered_accounts: FindingTotals = field(default_factory=FindingTotals)
+    # The ids that only the old ledger has refused. The caller adds them from `lost_refusals`.
     missing_refusals: FindingTotals = field(default_factory=FindingTotals)
 
     @property
     def is_good(self) -> bool:
-        """Whether everything that was in the old books is in the new ones."""
+        """Return whether the new ledger has everything that was in the old ledger."""
         missing = (TransferFate.OTHERWISE, TransferFate.LOST, TransferFate.DECIDE)
         counts = [self.transfers[fate].count for fate in missing]
         return not any((*counts, self.missing_accounts.count, self.altered_accounts.count, self.missing_refusals.count))
@@ -122,10 +123,10 @@ def reconcile(
     files: "ReportFiles | None" = None,
     mistake_filter: MistakeFilter | None = None,
 ) -> ReconcileSummary:
-    """Compare the ledgers, and add what is missing to the files.
+    """Compare the ledgers, write what is missing to `files`, and return a summary.
 
-    undoing: None if everything was lost by accident. Other arguments as for `compare_transfers`.
-    Raises ConfigError if a mistake was named that is not among the differences.
+    `mistake_filter` is None if the loss was accidental. `compare_transfers` explains the other arguments. Raises
+    ConfigError if a named mistake is not among the differences.
     """
     summary, order = ReconcileSummary(), _DecisionOrder(old)
     if files is not None:
@@ -162,33 +163,37 @@ def reconcile(
 
 
 def _unit_of(found: TransferFinding) -> tuple[str, object]:
-    """The same for the legs of one transaction of the old ledger, and for nothing else."""
+    """Return a grouping key that is equal for the legs of one old transaction, and unique for any other finding."""
     if found.then is not None and found.then.transaction_id:
         return found.then.transaction_id, None
     return "", (found.record.id, found.then is None)
 
 
 class _DecisionOrder:
-    """The files are paid before the decisions. So a payment becomes a decision too, if an earlier one may be what it
-    needs, or may need what it takes: a refusal would spend an id.
+    """Moves a lost payment into the decisions file if it must follow an earlier payment that needs a decision.
 
-    _waits: by account and side, the last decision that such payments must follow, and whether all so far have commands.
+    The other files are paid before the decisions. A payment may need the money of an earlier payment, or take money
+    that the earlier payment needs, and a refusal would use up an id.
     """
 
     def __init__(self, old: Ledger) -> None:
         self._old = old
+        # For each account and side, the last decision that payments must follow, and whether all decisions so far have
+        # a command.
         self._waits: dict[tuple[str, str], tuple[str, bool]] = {}
 
     def revise(self, legs: list[TransferFinding], conditions: Sequence[Condition]) -> list[TransferFinding]:
-        """legs: a single transfer, or all of a transaction."""
+        """Revise the findings for one transfer, or for all legs of a transaction, to keep their original order."""
         fate, records = legs[0].fate, [leg.record for leg in legs]
-        # mistakes.py follows the money of what it withholds, and the operator can overrule it.
+        # Transfers withheld as mistakes are skipped: mistakes.py tracks what depends on them, and the operator can
+        # overrule it.
         if fate not in (TransferFate.LOST, TransferFate.DECIDE) or (
             legs[0].is_withheld and legs[0].why not in UNSAFE_TO_RESEND
         ):
             return legs
         sides = [side for one in records for side in ((one.debit_account, "debit"), (one.credit_account, "credit"))]
-        # These depend on the exact balance, whatever the account's limits.
+        # Conditions, balancing transfers and closing transfers depend on the exact balance, whatever the account's
+        # limits.
         exact = [one.account_id for one in conditions]
         exact += [name for one in records if one.flags & _EXACT for name in (one.debit_account, one.credit_account)]
         earlier = [self._waits[key] for key in (*sides, *((name, "any") for name in exact)) if key in self._waits]
@@ -215,24 +220,27 @@ class _DecisionOrder:
 
 
 class ReportFiles:
-    """The files that bring back what is missing: NAME.csv, NAME.accounts.csv, NAME.jsonl and NAME.decide.csv.
+    """Writes the files that bring back what was lost: NAME.csv, NAME.accounts.csv, NAME.jsonl and NAME.decide.csv.
 
-    Used as a context. At its end the files with something in them are in their places; after an error there are none.
+    Use it as a context manager. On exit, the files that are not empty get their final names. After an error, no file is
+    left.
     """
 
     def __init__(self, path: Path) -> None:
-        """Raises ConfigError if one of them exists: it may be from an earlier comparison, and partly paid."""
-        # Those of the old ledger, once it is read.
+        """Raise ConfigError if any of the files exists, because it may be from an earlier comparison, and
+        partly paid."""
+        # The decimals of the old ledger's custom units, which are filled in once that ledger has been read.
         self.units: dict[str, int] = {}
         self.payments = _OutputFile(path, PAYMENT_COLUMNS, self.units)
         self.accounts = _OutputFile(path.with_suffix(f".accounts{path.suffix}"), ACCOUNT_COLUMNS, self.units)
         self.decisions = _OutputFile(path.with_suffix(f".decide{path.suffix}"), DECISION_COLUMNS)
         self.rest = _OutputFile(path.with_suffix(".jsonl" if path.suffix != ".jsonl" else ".rest.jsonl"), ())
-        # The accounts that it uses. Their later payments go there too, so that each account sees the same order.
+        # The accounts that appear in the JSON lines file. Their later payments go there too, to keep each account's
+        # order.
         self._in_rest: set[str] = set()
-        # How many of the first decisions are about accounts; payments may depend on them.
+        # This many of the first decisions concern accounts. They come first, because payments may depend on them.
         self.of_accounts = 0
-        # Freezes and lower limits: why, the command, and the account.
+        # The freezes and lowered limits to write last, each as a reason, a command and an account id.
         self._restrictions: list[tuple[str, list[str], str]] = []
 
     def __enter__(self) -> Self:
@@ -269,7 +277,8 @@ class ReportFiles:
         self.of_accounts = self.decisions.count
 
     def add_suspect_account(self, found: AccountFinding, *, may_open: bool) -> None:
-        """The same after a restore that undid something: a changed limit or status may have been the mistake."""
+        """Report an account after a point-in-time restore, where a changed limit or status may have been the
+        mistake."""
         then = found.then
         if found.now is None and may_open:
             self._open(then)
@@ -294,12 +303,12 @@ class ReportFiles:
         self._in_rest.update(accounts)
 
     def add_transaction(self, event: Transaction, legs: Sequence[TransferFinding]) -> None:
-        """legs: from `revise_transaction`."""
+        """Write a lost transaction to the right file. `legs` must come from `revise_transaction`."""
         if legs[0].fate is TransferFate.LOST:
             used = [name for leg in legs for name in (leg.record.debit_account, leg.record.credit_account)]
             self._add_to_rest(event, [*used, *(one.account_id for one in event.conditions)])
             return
-        # The command is on the line of the first leg.
+        # The command for the whole transaction is written only on the line of its first leg.
         words = ["transaction", "load", "--line", line_of(event)]
         for leg in legs:
             if leg.fate is TransferFate.DECIDE:
@@ -326,7 +335,7 @@ class ReportFiles:
             self._decide(found.why or "Its id stands for another transfer now", [], record.id, record)
 
     def add_restrictions(self) -> None:
-        """Call this last: payments that were made before them would be refused."""
+        """Write the freezes and lowered limits. Call this last, because they would make earlier payments fail."""
         for restriction in self._restrictions:
             self._decide(*restriction)
 
@@ -339,9 +348,9 @@ class ReportFiles:
 
 
 class _OutputFile:
-    """A CSV file, or without columns one of plain lines. It has another name until it is complete. count: of its lines.
+    """Writes one report file, as CSV or, without columns, as plain lines. It has a temporary name until it is complete.
 
-    options: with these `raftpay` reads it: they confirm currencies unknown to ISO 4217.
+    `options` gives the command-line options that `raftpay` needs to accept the file's currencies outside ISO 4217.
     """
 
     def __init__(self, path: Path, columns: Sequence[str], units: Units = NO_UNITS) -> None:
@@ -376,7 +385,8 @@ class _OutputFile:
         if self._file is None:
             return
         if not is_complete:
-            with suppress(OSError):  # Why it is not complete is known already.
+            # Errors from closing are ignored, because an earlier error is already being raised.
+            with suppress(OSError):
                 self._file.close()
             self._partial.unlink()
             return
@@ -393,7 +403,7 @@ class _OutputFile:
 
 
 def _command(record: TransferRecord) -> list[str]:
-    """The words after `raftpay` that make the transfer again under its id; none if only its sender can."""
+    """Return the `raftpay` arguments that resend a transfer under its id, or [] if no command can express it."""
     sent = as_sent(record)
     flags = TransferFlag(sent.flags)
     metadata = _metadata_options(record.metadata)
@@ -416,7 +426,7 @@ def _command(record: TransferRecord) -> list[str]:
 
 
 def _metadata_options(metadata: Mapping[str, str]) -> list[str] | None:
-    """None if a command line cannot say it."""
+    """Return the `--metadata` options for this metadata, or None if a key contains "=" and so cannot be expressed."""
     return (
         None if any("=" in key for key in metadata) else [f"--metadata={key}={text}" for key, text in metadata.items()]
     )

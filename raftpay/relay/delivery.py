@@ -1,9 +1,9 @@
-"""Sends an endpoint's events in their order, and retries.
+"""Sends the events for one endpoint in order, and retries each event until the receiver confirms it.
 
-1. An event is sent only after, or together with, those before it: all of them, or with `concurrency` those that share
-   an account with it.
-2. The position is before the oldest event that is not confirmed, so a crash repeats events and loses none.
-3. Only a few pages are in memory, however long the backlog is.
+1. An event is sent only after, or together with, all earlier events. With `concurrency`, that holds only for the
+   earlier events that share an account with it.
+2. The stored position stays before the oldest unconfirmed event, so a crash repeats events but loses none.
+3. Only a few pages of events are in memory, however long the backlog is.
 """
 
 import asyncio
@@ -34,14 +34,16 @@ Sender = WebhookSender | JetStreamSender
 
 
 class Delivery:
-    """not_before: the end of a Retry-After, by the monotonic clock. confirmed, failures: counts of events, attempts."""
+    """Queues the events for one endpoint, sends them through its sender, and advances its position."""
 
     def __init__(self, sender: Sender, position: EndpointPosition) -> None:
         self.sender, self._position, self._name = sender, position, position.path.name
+        # The number of confirmed events, and the number of failed attempts, for the metrics.
         self.confirmed = self.failures = 0
+        # No request starts before this monotonic time, which comes from the receiver's Retry-After.
         self.not_before = -math.inf
         self._in_flight, self._is_draining = 0, False
-        # From the oldest unconfirmed event on.
+        # The queue of events, starting with the oldest event that is not confirmed.
         self._waiting: deque[RelayEvent] = deque()
         self._waiting_bytes = 0
         self._failing: dict[str, int] = {}
@@ -52,19 +54,23 @@ class Delivery:
         self._position.progress.event, self._position.progress.is_stopped = "", False
 
     async def drain(self) -> None:
-        """Begins no more requests, and waits for those in flight."""
+        """Stop starting new requests, and wait for the requests in flight to finish."""
         self._is_draining = True
-        while self._in_flight:  # noqa: ASYNC110 - rare, and so it costs a request nothing
+        while self._in_flight:  # noqa: ASYNC110 - draining is rare, and polling adds no cost to each request
             await asyncio.sleep(_LOOK_S / 10)
 
     async def run(self, pages: AsyncIterator[list[RelayEvent]]) -> None:
-        """Until the pages end. What is not confirmed by then is dropped. Raises their error, in a group."""
+        """Deliver events until `pages` ends, and then drop those that are not confirmed yet.
+
+        An error from `pages` is raised inside an ExceptionGroup.
+        """
         slots, latest = asyncio.Semaphore(self.sender.concurrency), dict[str, asyncio.Task[None]]()
         tasks = set[asyncio.Task[None]]()
 
         async def send_after(earlier: list[asyncio.Task[None]], event: RelayEvent) -> None:
             while earlier:
-                # Unshielded, cancelling would recurse through all the tasks that wait for each other.
+                # Without the shield, a cancellation would recurse through the whole chain of tasks that wait for each
+                # other.
                 await asyncio.shield(earlier.pop())
             async with slots:
                 await self.deliver([event])
@@ -88,7 +94,7 @@ class Delivery:
                 task.cancel()
 
     async def _add(self, events: list[RelayEvent]) -> None:
-        """Returns when there is room for more."""
+        """Add events to the queue, and wait until the queue has room for more."""
         self._waiting += events
         self._waiting_bytes += sum(len(event.body) for event in events)
         self._advance()
@@ -115,7 +121,7 @@ class Delivery:
             self._added.clear()
 
     async def deliver(self, events: Sequence[RelayEvent]) -> None:
-        """Returns when the first is confirmed, and perhaps more."""
+        """Send the events, with retries, until at least the first event is confirmed."""
         first, pause_s = events[0], PAUSE_S_FIRST
         while not first.is_done:
             try:

@@ -1,4 +1,4 @@
-"""The relay's configuration file. Nothing else names an endpoint, least of all a payment."""
+"""Parses the relay's configuration file. Endpoints come only from this file, never from the data in a payment."""
 
 import re
 import ssl
@@ -23,46 +23,50 @@ _EXAMPLE: Final = "docs/guides/relay.md has an example"
 
 
 class DeliveryError(RaftpayError):
-    """An endpoint has not confirmed an event. pause_s: how long it asks to be left alone; inf for good."""
+    """Reports that an endpoint did not confirm an event."""
 
     def __init__(self, message: str, pause_s: float = 0.0) -> None:
         super().__init__(message)
+        # The number of seconds that the receiver asks the relay to wait. Infinity means that it wants no more events.
         self.pause_s = pause_s
 
 
 class Endpoint(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """after: where to begin while it has no position. No default would be harmless: one repeats, the other skips.
-
-    kinds: patterns such as "hold.*". ca_file: instead of the system's CAs.
-    rewinds: its receiver handles `ledger.rewound`. internal: it also gets the events of raftpay's own rows.
-    bytes_max: of a request or message; a larger event goes in its short form.
-    """
+    """Holds the settings that webhook and NATS endpoints have in common."""
 
     url: Text
+    # The cursor at which to begin while the endpoint has no stored position. There is no default, because "start" could
+    # repeat events and "end" could skip some.
     after: Text
+    # Only events whose kind matches one of these patterns, such as "hold.*", are sent.
     kinds: Annotated[tuple[str, ...], Meta(min_length=1)] = ("*",)
+    # A file of CAs to trust instead of the system's CAs.
     ca_file: str = ""
     certificate_file: str = ""
     key_file: str = ""
+    # True if the receiver handles the event `ledger.rewound`.
     rewinds: bool = False
+    # True if the endpoint also gets events for the rows that raftpay itself writes.
     internal: bool = True
+    # The size limit for a request or message. A larger event is sent in its short form.
     bytes_max: Annotated[int, Meta(ge=2 * SHORT_BYTES_MAX, le=BYTES_MAX)] | None = None
 
     @property
     def target(self) -> str:
-        """Tells apart endpoints that two files call by one name. Passwords are left out."""
+        """Return a hash of the URL, kinds and subject, to tell apart endpoints with one name. Passwords are
+        left out."""
         said = re.sub(r"//[^, ]*@", "//", self.url), sorted(self.kinds), self.subject if isinstance(self, Nats) else ""
         return blake2b(msgspec.json.encode(said), digest_size=6).hexdigest()
 
     def tls(self, folder: Path) -> ssl.SSLContext:
-        """Raises ConfigError."""
+        """Build the TLS context for this endpoint, from files relative to `folder`. Raises ConfigError."""
         named = f"ca_file: {self.ca_file}"
         try:
             tls = ssl.create_default_context(cafile=folder / self.ca_file if self.ca_file else None)
             if self.certificate_file or self.key_file:
                 key_file = self.key_file or self.certificate_file
                 named = f"certificate_file: {self.certificate_file!r} with the key in {key_file!r}"
-                # Without a password, OpenSSL would ask for one at the terminal.
+                # The empty password keeps OpenSSL from prompting at the terminal if the key is encrypted.
                 tls.load_cert_chain(folder / self.certificate_file, folder / key_file, password="")
         except (OSError, ValueError) as error:
             raise ConfigError(f"{named} cannot be used: {error}") from error
@@ -73,12 +77,15 @@ class Endpoint(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 
 class Webhook(Endpoint, frozen=True, kw_only=True):
-    """allow_http: also to another machine. batch: events in a request. concurrency: requests at a time."""
+    """Holds the settings of a webhook endpoint."""
 
     secret_file: Text
+    # True if plain HTTP is allowed to other machines, and not only to loopback.
     allow_http: bool = False
     proxy: str = ""
+    # The maximum number of events in one request, or None to send each event on its own.
     batch: Annotated[int, Meta(ge=1, le=10_000)] | None = None
+    # The maximum number of requests in flight at a time.
     concurrency: Annotated[int, Meta(ge=1, le=256)] = 1
 
     def __post_init__(self) -> None:
@@ -87,16 +94,17 @@ class Webhook(Endpoint, frozen=True, kw_only=True):
 
 
 class Nats(Endpoint, frozen=True, kw_only=True):
-    """subject: events go to SUBJECT.KIND. stream: created for these subjects if it is missing, with `replicas`.
+    """Holds the settings of a NATS JetStream endpoint."""
 
-    duplicate_window_s: for how long that stream remembers ids. A relay repeats few events, but only once it is back.
-    """
-
+    # Each event is published to the subject SUBJECT.KIND.
     subject: Annotated[str, Meta(pattern=r"^[\w-]+(\.[\w-]+)*\Z")] = "raftpay"
+    # If this stream does not exist, the relay creates it for these subjects, with `replicas` replicas.
     stream: Name | None = None
     replicas: Annotated[int, Meta(ge=1, le=5)] | None = None
     credentials_file: str = ""
     in_flight: Annotated[int, Meta(ge=1, le=4096)] = 1
+    # How long a stream that the relay creates remembers message ids. A relay repeats only a few events, but it does so
+    # after its restart, so the window must cover an outage.
     duplicate_window_s: Annotated[int, Meta(ge=1, le=7 * 86_400)] | None = None
 
     def __post_init__(self) -> None:
@@ -107,8 +115,9 @@ class Nats(Endpoint, frozen=True, kw_only=True):
 
 
 class Endpoints(Struct, frozen=True, forbid_unknown_fields=True):
-    """By name. positions: the folder of their cursor files. Paths are relative to the file."""
+    """Holds the content of the relay's configuration file. Paths in it are relative to that file."""
 
+    # The folder that holds the cursor file of each endpoint.
     positions: Text = "relay-positions"
     webhook: dict[Name, Webhook] = {}
     nats: dict[Name, Nats] = {}
@@ -120,7 +129,7 @@ class Endpoints(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def load(path: Path) -> Endpoints:
-    """Raises ConfigError."""
+    """Read and validate the relay's configuration file. Raises ConfigError."""
     try:
         return parse(path.read_text(encoding="utf-8-sig"), path)
     except (OSError, UnicodeDecodeError) as error:
@@ -128,7 +137,7 @@ def load(path: Path) -> Endpoints:
 
 
 def _check_each_endpoint(document: dict[str, object], path: Path) -> None:
-    """Raises a ConfigError that names the endpoint, which msgspec's error about the whole file does not."""
+    """Validate each endpoint separately, so that a ConfigError can name it. msgspec's error for the file does not."""
     for section, kind in (("webhook", Webhook), ("nats", Nats)):
         tables = document.get(section)
         for name, table in tables.items() if isinstance(tables, dict) else ():
@@ -150,7 +159,7 @@ def parse(text: str, path: Path) -> Endpoints:
         raise ConfigError(f"{path}: found no endpoint, expected [webhook.NAME] or [nats.NAME]; {_EXAMPLE}")
     for name, endpoint in (*endpoints.webhook.items(), *endpoints.nats.items()):
         for pattern in endpoint.kinds:
-            # A mistyped one would skip those events for good.
+            # A pattern that matches no kind is probably a typo, which would skip the intended events permanently.
             if not any(fnmatchcase(kind, pattern) for kind in CHANGE_KINDS):
                 raise ConfigError(f"{path}: kinds of {name}: {pattern!r} matches none of {', '.join(CHANGE_KINDS)}")
     return endpoints

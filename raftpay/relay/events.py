@@ -1,4 +1,4 @@
-"""What a relay sends: the ledger's events, their short form, and the relay's own two kinds."""
+"""Defines the events that a relay sends: ledger changes, their short form, `ledger.rewound` and `relay.test`."""
 
 import secrets
 import time
@@ -13,29 +13,35 @@ from raftpay.ledger.change_feed import lineage_of, try_position
 from raftpay.ledger.records import Loss
 from raftpay.times import timestamp_of
 
-# Every short form fits, and so does a plain transfer.
+# Every event's short form fits into this size, and so does the full event of a plain transfer.
 SHORT_BYTES_MAX: Final = 1024
 _KEPT_IN_SHORT: Final = ("sequence", "cursor", "kind", "time", "by", "is_linked", "is_internal")
 
 
 class RelayEvent(Struct, gc=False):
-    """cursor: also its id. body: JSON. is_done: it is confirmed, or is not to be sent."""
+    """Holds one event on its way to an endpoint."""
 
+    # The event's position in the change feed, which also serves as its id.
     cursor: str
     kind: str = ""
     time: int = 0
+    # The event encoded as JSON.
     body: bytes = b""
     accounts: Collection[str] = ()
+    # True if the receiver has confirmed the event, or if the event is not to be sent.
     is_done: bool = False
 
     @classmethod
     def of(cls, change: Change, body: bytes) -> Self:
-        """Events of no account count as those of the account ""."""
+        """Wrap a ledger change. Changes that affect no account are ordered together, under the account id ""."""
         return cls(change.cursor, change.kind, change.time, body, tuple(change.balances) or (change.account_id,))
 
     @classmethod
     def rewound(cls, loss: Loss) -> Self:
-        """Its cursor names the last surviving place in the new lineage, as that of no other event does."""
+        """Create the `ledger.rewound` event for a loss.
+
+        Its cursor is the last surviving position in the new lineage, which no other event has.
+        """
         cursor = f"{loss.lineage}-{loss.rewind_to.partition('-')[2]}"
         return cls._own(cursor, "ledger.rewound", loss.time, sequence=loss.sequence, rewind_to=loss.rewind_to)
 
@@ -49,7 +55,10 @@ class RelayEvent(Struct, gc=False):
         return cls(cursor, kind, time_ns, msgspec.json.encode(fields))
 
     def within(self, size_bytes_max: int) -> bytes:
-        """Its body, or else the short form. That keeps the kind, so that no receiver skips it as unknown."""
+        """Return the event's body, or a short form with a link to the full event if the body exceeds the limit.
+
+        The short form keeps the kind, so that no receiver skips it as unknown.
+        """
         if len(self.body) <= max(size_bytes_max, SHORT_BYTES_MAX):
             return self.body
         whole, after = msgspec.json.decode(self.body), cursor_before(self.cursor, self.kind)
@@ -60,7 +69,7 @@ class RelayEvent(Struct, gc=False):
 
 
 def cursor_before(cursor: str, kind: str) -> str:
-    """Where to read from to get this event first. An event is one account, or one row."""
+    """Return the cursor just before an event. Each event advances the cursor by either one account or one row."""
     at = try_position(cursor)
     assert at is not None
     is_account = kind == "account.opened"

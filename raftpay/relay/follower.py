@@ -1,10 +1,11 @@
-"""Follows the ledger for one endpoint, while this relay has its lease.
+"""Reads the ledger's change feed for one endpoint and has the events delivered, while this relay holds the lease.
 
 1. No event is skipped, unless an operator has named it.
-2. After a loss, `ledger.rewound` comes before any other event. That holds even if the position has survived: the
-   receiver may have got further from a relay that was lost too.
-3. An endpoint whose receiver is not known to handle that event stops instead.
-4. The position that the cluster keeps outranks `after`, even in a new folder. A warning says how to get earlier events.
+2. After a data loss, `ledger.rewound` is sent before any other event. That holds even if the stored position has
+   survived, because the receiver may have got later events from a relay that was lost too.
+3. If the receiver is not known to handle `ledger.rewound`, the endpoint stops instead.
+4. The position stored in the cluster takes precedence over `after`, even with a new folder. A warning then says how to
+   get earlier events.
 """
 
 import asyncio
@@ -44,7 +45,7 @@ async def retry_until_answered(ask: Callable[[], Awaitable[Reply]]) -> Reply:
 
 
 class EventSource:
-    """The ledger, as all endpoints of a relay read it."""
+    """Reads pages of the change feed for all endpoints of a relay, and refuses a test copy unless that is allowed."""
 
     def __init__(self, client: AsyncClient, *, allows_copy: bool) -> None:
         self.client, self.encoder, self.allows_copy = client, ChangeEncoder(), allows_copy
@@ -65,31 +66,34 @@ class EventSource:
 
 
 def _lineage_of(page: ChangePage) -> str:
-    """The ledger's newest."""
+    """Return the ledger's current lineage, which changes each time a recovery loses events."""
     return page.losses[-1].lineage if page.losses else lineage_of(page.cursor)
 
 
 class EndpointFollower:
-    """lost: why it cannot go on from its position, if so. next_sender: to take the place of the present one."""
+    """Holds the lease for one endpoint, and feeds the ledger's events to its delivery queue."""
 
     def __init__(self, source: EventSource, endpoint: Endpoint, sender: Sender, position: EndpointPosition) -> None:
         self._source, self._endpoint, self._takes = source, endpoint, cache(endpoint.takes)
         self.name, self.position, self.delivery = position.path.name, position, Delivery(sender, position)
+        # The error that keeps this endpoint from continuing at its position, or None.
         self.lost: Rejected | None = None
+        # A sender with reloaded secrets, which replaces the current sender at the next step.
         self.next_sender: Sender | None = None
         self._orders = RelayOrders()
         self._sending: asyncio.Task[None] | None = None
         self._role = ""
         if position.is_edited and not endpoint.rewinds:
-            # After a loss, that is how an operator says where to go on.
+            # After a data loss, an operator edits the cursor file to say where to continue, so the loss is not
+            # announced.
             position.progress.lineage = None
 
     async def run(self) -> None:
-        """Until it is cancelled. Then it waits for requests in flight, and leaves the lease to another relay."""
+        """Follow the ledger until cancelled. Then wait for the requests in flight, and release the endpoint's lease."""
         position, task = self.position, asyncio.current_task()
         assert task is not None
         try:
-            # The library of NATS swallows a cancellation that comes while it closes a connection.
+            # Check for cancellation explicitly, because the NATS library swallows it while closing a connection.
             while not task.cancelling():
                 await self._step()
                 await position.save()
@@ -155,7 +159,7 @@ class EndpointFollower:
         log_line(_log, logging.WARNING, message, endpoint=self.name, kept=self.position.progress.cursor)
 
     def _end_stop(self) -> None:
-        """A 410 is tried once more; a Retry-After still holds."""
+        """Resume an endpoint that stopped on HTTP 410, so that it is tried once more. A Retry-After stays in force."""
         if self.delivery.not_before == math.inf:
             self.delivery.not_before = -math.inf
 
@@ -165,14 +169,16 @@ class EndpointFollower:
             log_line(_log, logging.INFO, role, endpoint=self.name, **fields)
 
     async def _begin(self) -> None:
-        """Chooses the first position."""
+        """Choose the starting position for an endpoint that has no stored position yet."""
         position, after, namesake = self.position, self._endpoint.after, self.position.reply.namesake
         page = await self._source.page(after)
         position.progress.cursor = page.cursor if after == "end" else after
         position.progress.lineage = _lineage_of(page)
-        # With a new token or address on a new host, "end" would skip what happened meanwhile.
+        # If the cluster knows an endpoint with this name under another token or address, continue from its position.
+        # Starting at "end" would skip the events in between.
         if after == "end" and namesake is not None and not page.is_copy:
-            # Never later than "end", because another token may have reported it.
+            # The position is capped at the end of the feed, because another token may have reported it and cannot be
+            # trusted.
             earlier = namesake.progress.cursor.partition("@")[0] or page.cursor
             position.progress.cursor = min(page.cursor, earlier, key=order_of)
             position.progress.lineage = namesake.progress.lineage
@@ -202,7 +208,10 @@ class EndpointFollower:
                 self.lost = type(error)(*error.args, advice, code=error.code)
 
     async def _replay(self) -> None:
-        """Only ever moves back, unless the position is of no use in this ledger."""
+        """Move the position back if `raftpay relay replay` has asked for that.
+
+        The position never moves forward, unless it is invalid in this ledger.
+        """
         progress, orders = self.position.progress, self._orders
         if orders.replay_time <= progress.replayed:
             return
@@ -219,7 +228,8 @@ class EndpointFollower:
         log_line(_log, logging.INFO, "replaying", endpoint=self.name, after=cursor)
 
     async def _rewind(self) -> None:
-        """Announces the losses that the endpoint has not been told of. Raises CursorLost if it cannot."""
+        """Announce the data losses that the endpoint has not been told of. Raises CursorLost if that is not
+        possible."""
         progress = self.position.progress
         cursor, announced = progress.cursor, progress.lineage
         try:
@@ -239,14 +249,18 @@ class EndpointFollower:
         progress.cursor, progress.lineage = cursor, _lineage_of(page)
 
     async def _announce(self, event: RelayEvent, sequence: int, after: str) -> None:
-        """after: where the endpoint goes on."""
+        """Send a `ledger.rewound` event, or stop the endpoint if its receiver cannot handle that event.
+
+        `after` is the cursor at which the endpoint continues.
+        """
         if event.cursor in self._orders.skips:
             return
         self.position.progress.waiting_since = event.time
         if not self._endpoint.rewinds:
             then = f"run `raftpay relay skip {self.name} {event.cursor}`"
             if not self.position.reply.is_kept:
-                # In the new lineage, so that it differs from what the file says now.
+                # The suggested cursor uses the new lineage, so that it differs from the file's content and counts as an
+                # edit.
                 place = f"{lineage_of(event.cursor)}-{after.partition('-')[2]}" if order_of(after) else "@0"
                 then = f"write {place} into its position file"
             why = (
@@ -259,7 +273,7 @@ class EndpointFollower:
         log_line(_log, logging.WARNING, "rewound after a loss", endpoint=self.name, sequence=sequence)
 
     async def _pages(self) -> AsyncIterator[list[RelayEvent]]:
-        """Ends where the ledger no longer goes on as it was read; `_rewind` then finds out why."""
+        """Yield pages of events to send. Stop if a recovery has changed the ledger's history, so `_rewind` can run."""
         source, cursor, skips = self._source, self.position.progress.cursor, set(self._orders.skips)
         with contextlib.suppress(CursorLost):
             while True:

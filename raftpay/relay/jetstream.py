@@ -1,14 +1,14 @@
-"""Connects to one of an endpoint's NATS servers, logs in, and creates the stream.
+"""Connects to NATS, creates the stream if needed, and publishes events to JetStream, many at a time.
 
-Delivers events to NATS JetStream, many at a time.
-
-1. The stream drops a repeat by its Nats-Msg-Id, within its duplicate window.
-2. One message goes ahead. Those that follow it together each name the stream's sequence before their own. So if one is
-   lost or refused, the stream refuses the rest, and none overtakes it.
-3. Another publisher could fill that gap. So only a stream that is this endpoint's alone gets more than one at a time.
-   Nats-Expected-Last-Msg-Id would not have this weakness, but a mismatch takes a replicated stream of NATS 2.15 down.
-4. In NATS 2.10, the leader of a replicated stream remembers the id of a message that it has refused, and calls the next
-   attempt a duplicate with sequence 0; later, "in process". That is no acknowledgement: the event gets another id.
+1. The stream drops a repeated message by its Nats-Msg-Id, within its duplicate window.
+2. One message is sent first. The next messages are sent together, and each names the stream sequence that it must
+   follow. So if a message is lost or refused, the stream refuses the rest, and none overtakes it.
+3. Another publisher could fill that gap. So several messages are in flight only if this endpoint is the stream's only
+   publisher. Nats-Expected-Last-Msg-Id would not have this weakness, but a mismatch takes down a replicated stream of
+   NATS 2.15.
+4. In NATS 2.10, the leader of a replicated stream remembers the id of a message that it has refused. It calls the next
+   attempt a duplicate with sequence 0, and later "in process". That is not an acknowledgement, so the event gets a new
+   id.
 """
 
 import asyncio
@@ -39,26 +39,31 @@ from raftpay.relay.events import SHORT_BYTES_MAX, RelayEvent
 
 _log: Final = logging.getLogger("raftpay.relay")
 _DUPLICATE_WINDOW_DEFAULT_S: Final = 3600
-# A stream can be edited while the relay is connected.
+# A stream's configuration is checked again at this interval, because it can be edited while the relay is connected.
 _CHECK_AGAIN_S: Final = 60.0
 _ASK_AGAIN_S_FIRST: Final = 1.0
 _NO_ANSWER: Final = "NATS has not described the stream; the relay will ask again"
 _CLOSE_S_MAX: Final = 1.0
 _SERVER: Final = re.compile(r"((?:nats|tls)://)(?:(.*)@)?([^@]+)")
 _CREDENTIALS: Final = re.compile(r"-\s+(eyJ[\w.=-]+)\s+-.*-\s+(SU[A-Z2-7]{56})\s+-", re.DOTALL | re.ASCII)
-Options = dict[str, Any]  # Any: the arguments of Client.connect
+Options = dict[str, Any]  # These are the keyword arguments of Client.connect, which have many types.
 
 
 class _Check(NamedTuple):
-    """The last look at a stream. obstacle: why it gets one event at a time, or "". time: by the monotonic clock."""
+    """Caches whether a stream may have several messages in flight."""
 
+    # The reason why the stream gets only one event at a time, or "".
     obstacle: str
+    # The monotonic time of the check.
     time: float
     valid_s: float
 
 
 def _credentials_in(path: Path) -> Options:
-    """A .creds file has a user's JWT and NKey seed: in base32, two bytes of type, an Ed25519 key and a checksum."""
+    """Read a NATS .creds file, and return the connect options that log in with it.
+
+    The file has a user's JWT and NKey seed. The seed is the base32 of two type bytes, an Ed25519 key and a checksum.
+    """
     try:
         found = _CREDENTIALS.search(path.read_text("utf-8", errors="replace"))
     except OSError as error:
@@ -70,7 +75,7 @@ def _credentials_in(path: Path) -> Options:
 
 
 def _connect_options(server: str) -> list[Options]:
-    """Two if its password may or may not be percent-encoded."""
+    """Return the connect options for a server URL: two variants if its password may or may not be percent-encoded."""
     found = _SERVER.fullmatch(server)
     if found is None:
         raise ConfigError("url: expected nats://HOST:PORT or tls://HOST:PORT; several are separated by commas")
@@ -81,9 +86,10 @@ def _connect_options(server: str) -> list[Options]:
 
 
 class NatsConnection:
-    """subjects: of all endpoints that name its stream. on_closed: called when it breaks. Raises ConfigError.
+    """Connects to one of an endpoint's NATS servers, logs in, and creates the stream if it is missing.
 
-    error: what the library last reported.
+    `subjects` holds the subjects of all endpoints that use the same stream. `on_closed` is called when the connection
+    breaks. The constructor raises ConfigError.
     """
 
     def __init__(self, endpoint: Nats, folder: Path, subjects: list[str], on_closed: Callable[[], None]) -> None:
@@ -92,15 +98,16 @@ class NatsConnection:
         )
         self._options = _credentials_in(folder / endpoint.credentials_file) if endpoint.credentials_file else {}
         if endpoint.ca_file or endpoint.certificate_file or endpoint.key_file or "tls://" in endpoint.url:
-            # With this, the library refuses a server without TLS before it sends anything.
+            # With a TLS context, the library refuses a server without TLS before it sends anything.
             self._options["tls"] = endpoint.tls(folder)
         self._endpoint, self._subjects, self._on_closed = endpoint, subjects, on_closed
         self.client: Client | None = None
+        # The last error that the NATS library reported, or "".
         self.error = ""
         self._checks: dict[str, _Check] = {}
 
     async def open(self) -> Client:
-        """Begins with another server each time. Raises DeliveryError, and whatever the library does."""
+        """Connect, starting with a different server each time. Raises DeliveryError, and the NATS library's errors."""
 
         async def note(error: Exception) -> None:
             self.error = str(error)
@@ -108,7 +115,7 @@ class NatsConnection:
         async def closed() -> None:
             self._on_closed()
 
-        # The relay does the retrying, so that no event waits in a buffer of the library.
+        # Reconnects are disabled because the relay retries by itself, so no event waits in the library's buffer.
         once: Options = {"allow_reconnect": False, "max_reconnect_attempts": 1, "reconnect_time_wait": 0}
         for _ in range(len(self._ways)):
             await self.aclose()
@@ -131,7 +138,7 @@ class NatsConnection:
         try:
             found = (await streams.stream_info(name)).config.num_replicas or 1
         except nats.js.errors.NotFoundError:
-            # NATS refuses subjects that overlap.
+            # Leave out subjects that a wider subject covers, because NATS refuses a stream with overlapping subjects.
             widest = {one for one in self._subjects if not any(one.startswith(f"{other}.") for other in self._subjects)}
             subjects = sorted(f"{one}.>" for one in widest)
             window_s = self._endpoint.duplicate_window_s or _DUPLICATE_WINDOW_DEFAULT_S
@@ -142,14 +149,14 @@ class NatsConnection:
                 raise DeliveryError(f"replicas of the stream {name}: found {found}, expected {replicas}; {advice}")
 
     async def is_own(self, stream: str) -> bool:
-        """Whether several events may be in flight to the stream. False while that is not known."""
+        """Return whether several events may be in flight to the stream. Returns False while that is not known."""
         last = self._checks.get(stream)
         if last is not None and time.monotonic() < last.time + last.valid_s:
             return not last.obstacle
         try:
             obstacle, valid_s = await self._find_obstacle(stream), _CHECK_AGAIN_S
         except nats.errors.Error:
-            # A forbidden question is not answered either, but the server reports that separately.
+            # A request that lacks permission also gets no reply, but the server reports the violation separately.
             if "permissions violation" in self.error.lower():
                 obstacle, valid_s = "the relay may not read the stream's description", math.inf
             else:
@@ -168,7 +175,8 @@ class NatsConnection:
         config = (await self.client.jetstream().stream_info(stream)).config
         if config.subjects != [f"{self._endpoint.subject}.>"] or config.sources:
             return "the stream may be shared"
-        # A stream that gets a copy with that header checks the sequence against its own, and drops the event.
+        # A republished copy keeps the expected-sequence header. A stream that gets the copy would check that header
+        # against its own sequence, and drop the event.
         if config.republish:
             return "the stream republishes its messages"
         version = self.client.connected_server_version
@@ -181,7 +189,7 @@ class NatsConnection:
     async def aclose(self) -> None:
         client, self.client = self.client, None
         if client is not None:
-            # The library fails in many ways on a connection that is half open.
+            # Errors are ignored, because the library fails in many ways when it closes a half-open connection.
             with contextlib.suppress(Exception):
                 await asyncio.wait_for(client.close(), _CLOSE_S_MAX)
 
@@ -190,7 +198,7 @@ _IN_FLIGHT_BYTES_MAX: Final = 1024 * 1024
 _HEADER_BYTES: Final = 256
 _ACK_S_MAX: Final = 5.0
 _QUIET_S: Final = 1.0
-# Error codes of JetStream.
+# These are error codes of the JetStream API.
 _TOO_LARGE: Final = 10054
 _WRONG_SEQUENCE: Final = 10071
 _ID_IN_PROCESS: Final = 10158
@@ -209,9 +217,11 @@ class _Ack(Struct, frozen=True, gc=False):
 
 
 class _Attempts(Struct):
-    """Of an event that the stream has not taken. spent_ids: see rule 4. is_refused: the last one was, for certain."""
+    """Tracks the failed attempts to publish one event that the stream has not stored yet."""
 
+    # The number of message ids that NATS has blocked without storing the event (rule 4 of the module docstring).
     spent_ids: int = 0
+    # True if the stream definitely refused the last attempt.
     is_refused: bool = False
     is_too_large: bool = False
 
@@ -221,7 +231,10 @@ _FIRST: Final = _Attempts()
 
 
 class JetStreamSender:
-    """subjects: of all endpoints that name its stream. Raises ConfigError."""
+    """Publishes one endpoint's events to a JetStream stream.
+
+    `subjects` holds the subjects of all endpoints that use the same stream. The constructor raises ConfigError.
+    """
 
     concurrency = 1
 
@@ -230,18 +243,19 @@ class JetStreamSender:
         self._connection = NatsConnection(endpoint, folder, subjects, self._answered.set)
         self.events_max = self._in_flight = endpoint.in_flight
         self._inbox, self._published = "", 0
-        # Of the messages in flight, by reply subject; and how many have none.
+        # `_acks` holds the acknowledgement of each message in flight, by reply subject. `_missing` counts those still
+        # due.
         self._acks: dict[str, _Ack | None] = {}
         self._missing = 0
         self._attempts: dict[str, _Attempts] = {}
-        # Since when the stream calls ids "in process", with no message unanswered.
+        # The time since which the stream has answered every message, but called some ids "in process".
         self._doubted_at = math.inf
 
     async def send(self, events: Sequence[RelayEvent]) -> int:
-        """Returns how many of the first events a stream has stored; 0 to be called again. Raises DeliveryError."""
+        """Publish the events, and return how many from the start were stored. 0 means retry. Raises DeliveryError."""
         async with self._connected() as client:
             (first,) = acks = await self._publish(client, events[:1])
-            # Only a new message tells where the stream ends.
+            # Only the acknowledgement of a new message, not of a duplicate, gives the stream's last sequence number.
             is_new = bool(first.seq) and not first.duplicate
             is_wide = is_new and self._in_flight > 1 and await self._connection.is_own(first.stream)
             self.events_max = self._in_flight if is_wide else 1
@@ -259,7 +273,8 @@ class JetStreamSender:
         return count
 
     async def send_test(self) -> None:
-        """Only into a quiet stream, because of rule 3. Raises DeliveryError."""
+        """Publish a test event, but only while the stream is idle, so it cannot disturb the order. Raises
+        DeliveryError."""
         async with self._connected() as client:
             (ack,) = await self._publish(client, [RelayEvent.test()], 0)
             if ack.error and ack.error.err_code == _WRONG_SEQUENCE:
@@ -275,7 +290,7 @@ class JetStreamSender:
             async with asyncio.timeout(ANSWER_S_MAX):
                 yield await self._client()
         except Exception as error:
-            # The library lets errors of any type through, such as those of a reply that is no JSON.
+            # Catch everything, because the library lets errors of any type through, for example if a reply is not JSON.
             why = str(error) if isinstance(error, DeliveryError) else self._connection.error or str(error)
             self._doubted_at = math.inf
             for tried in self._attempts.values():
@@ -292,14 +307,15 @@ class JetStreamSender:
         return client
 
     async def _publish(self, client: Client, events: Sequence[RelayEvent], after: int | None = None) -> list[_Ack]:
-        """after: the sequence at which the stream must end."""
+        """Publish events and wait for their acknowledgements. `after` is the sequence that the first event must
+        follow."""
         subject, room = self._endpoint.subject, _IN_FLIGHT_BYTES_MAX
         bytes_max = min(self._endpoint.bytes_max or BYTES_MAX, client.max_payload) - _HEADER_BYTES - len(subject)
         self._acks, self._missing = {}, 0
         for event in events:
             tried = self._attempts.get(event.cursor, _FIRST)
             body = event.within(0 if tried.is_too_large else bytes_max)
-            # With the subject, because two endpoints may feed one stream.
+            # The message id includes the subject, because two endpoints may publish the same event to one stream.
             id_ = f"{subject}:{event.cursor}#{tried.spent_ids}" if tried.spent_ids else f"{subject}:{event.cursor}"
             headers = {"Nats-Msg-Id": id_}
             if after is not None:
@@ -320,7 +336,7 @@ class JetStreamSender:
         return [ack for ack in self._acks.values() if ack is not None]
 
     async def _take(self, message: Msg) -> None:
-        """Any subscriber may reply. Only what a stream or the server says counts."""
+        """Record an acknowledgement. Any subscriber may reply, so only replies from a stream or the server count."""
         try:
             ack = _decode(message.data)
         except ValueError:
@@ -333,7 +349,10 @@ class JetStreamSender:
             self._answered.set()
 
     def _handle_refusals(self, events: Sequence[RelayEvent], acks: Sequence[_Ack], *, is_first: bool) -> None:
-        """From the replies after the last event that was stored. Raises DeliveryError if no retry at once can help."""
+        """Adjust the next attempt for the events that the stream did not store.
+
+        Raises DeliveryError if an immediate retry cannot help.
+        """
         problems = []
         for event, ack in zip(events, acks, strict=False):
             tried = self._attempts.setdefault(event.cursor, _Attempts())
@@ -349,7 +368,8 @@ class JetStreamSender:
             problems.append(None if is_fixed else problem)
         if is_first and problems[0]:
             if not problems[0].err_code:
-                # Another server may reach the stream, or it has to be created again.
+                # Force a reconnect, because another server may reach the stream, or the stream may have to be created
+                # again.
                 self._inbox = ""
             raise DeliveryError(problems[0].description)
 

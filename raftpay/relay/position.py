@@ -1,10 +1,11 @@
-"""An endpoint's position and lease: in the cluster (server/relay_positions.py), with a copy in the relay's folder.
+"""Tracks an endpoint's position and lease, which the cluster stores, and keeps a copy in the relay's folder.
 
-1. The file NAME has the cursor. NAME.state has what the relay last wrote, so an edit by hand is noticed, and obeyed.
-2. Otherwise the later report counts. That may be the folder's, because a restore takes the cluster's back.
-3. While the cluster cannot keep a position, the folder alone does, and the endpoint has no lease.
-4. If the cluster has a lease from its backup target, the relay stops before that ends. Otherwise it could deliver lost
-   events after the relay of a successor has announced the loss.
+1. The file NAME holds the cursor. NAME.state holds what the relay last wrote, so a manual edit is noticed and obeyed.
+2. Otherwise the more recent position wins. That may be the folder's, because a restore rolls back the cluster's
+   position (server/relay_positions.py).
+3. While the cluster cannot store a position, only the folder stores it, and the endpoint has no lease.
+4. If the cluster itself holds a lease from its backup target, the relay stops before that lease ends. Otherwise it
+   could deliver lost events after the relay of a successor cluster has announced the loss.
 """
 
 import asyncio
@@ -34,40 +35,43 @@ _log: Final = logging.getLogger("raftpay.relay")
 REPORT_S: Final = 1.0
 IDLE_REPORT_S: Final = 4.0
 _DEADLINE_S: Final = 4.0
-# A short permission to send is renewed after this share of it, but with at least this interval.
+# The permission to send is renewed after this fraction of its length, but no more often than the minimum interval.
 _RENEWAL_SHARE: Final = 0.4
 _RENEWAL_S_MIN: Final = 0.2
-# This much of a cluster's lease is needed to renew it without a break, so none of it is reserved for answers.
+# The first seconds of a cluster's lease are needed to renew it without a break. Only the rest can be reserved for
+# requests in flight.
 _UNRESERVED_S: Final = 5.0
-# One thread, so that writes keep their order.
+# A single thread writes all position files, so that the writes stay in order.
 _disk: Final = ThreadPoolExecutor(1)
 
 
 class _State(Struct, frozen=True):
-    """time: of the last record that went into it. previous: what the cursor file says until it is written too."""
+    """Holds the content of the file NAME.state, which records what the relay last saved."""
 
     target: str
+    # The time of the cluster's last position record that this state includes.
     time: int
     cursor: str
     lineage: str | None
     replayed: int
+    # The cursor file's content before this save. The cursor file is written second, so it may still have this value.
     previous: str = ""
 
 
 def sending_time_s(reply: RelayReply) -> float:
-    """Return for how long after its report the holder of an endpoint may begin requests."""
+    """Return for how many seconds after its report the holder of an endpoint's lease may start requests."""
     own_s, lease = LEASE_S / 2 if reply.is_kept else math.inf, reply.cluster_lease
     if lease is None:
         return own_s
-    # The last request should also be answered before a successor opens.
+    # Reserve time for the last request to be answered before a successor cluster can open its ledger.
     reserved_s = min(ANSWER_S_MAX, lease.length_s / 2, max(0.0, lease.length_s - _UNRESERVED_S))
     return min(own_s, lease.left_s - reserved_s)
 
 
 class EndpointPosition:
-    """path: of the cursor file, which has the endpoint's name. Raises ConfigError.
+    """Holds one endpoint's cursor and lease, and saves them in the cluster and in the relay's folder.
 
-    progress: its cursor is "" until a beginning is chosen. replaces: the endpoint's target before its file was changed.
+    `path` is the cursor file, which is named after the endpoint. The constructor raises ConfigError.
     """
 
     def __init__(self, path: Path, *, target: str, holder: str) -> None:
@@ -78,7 +82,9 @@ class EndpointPosition:
             raise Rejected(f"{path}: found {cursor[:80]!r}, expected a cursor, start or end", field="after")
         self._saved = state = self._read_state() if cursor else None
         self.is_edited = state is not None and cursor not in (state.cursor, state.previous)
+        # The endpoint's progress. Its cursor is "" until a starting position has been chosen.
         self.progress = RelayProgress(cursor, lineage_of(cursor) if try_position(cursor) else None)
+        # `replaces` is the endpoint's `target` hash from before its configuration was changed, or "".
         self._time, self.replaces = 0, ""
         if state is not None:
             self.progress = RelayProgress(cursor if self.is_edited else state.cursor, state.lineage, state.replayed)
@@ -97,12 +103,12 @@ class EndpointPosition:
 
     @property
     def is_held(self) -> bool:
-        """Whether this relay may begin a request. That ends well before another one may take over."""
+        """Return whether this relay may start a request. That ends well before another relay can take the lease."""
         return self._now_s() < self._held_until
 
     @property
     def is_mine(self) -> bool:
-        """By the last reply, however old."""
+        """Return whether the cluster's last reply, however old, left the endpoint to this relay."""
         return not self.reply.is_kept or (self.reply.record is not None and self.reply.record.holder == self._holder)
 
     @property
@@ -115,7 +121,10 @@ class EndpointPosition:
         self._reported_at = -math.inf
 
     async def report(self, client: AsyncClient, *, is_leaving: bool = False) -> None:
-        """Stores the progress, unless another relay has the lease or has got further. Raises ClientError."""
+        """Store the progress in the cluster and renew the lease, unless another relay holds the lease or is ahead.
+
+        Raises ClientError.
+        """
         self._reported, self._reported_at = replace(self.progress), (began := self._now_s())
         progress = self._reported if self._reported.cursor else None
         known = self.reply.record.time if self.reply.record else 0
@@ -134,7 +143,8 @@ class EndpointPosition:
             self._time, self.is_edited = self.reply.record.time if self.reply.record else self._time, False
 
     def follow(self, record: RelayRecord) -> None:
-        """Takes what another relay has reported, if that counts. Only while this one sends nothing."""
+        """Adopt the position that another relay has reported, if it takes precedence. Call this only while not
+        sending."""
         if self.is_edited and not record.is_held:
             self.progress.replayed = record.progress.replayed
             return
@@ -144,10 +154,10 @@ class EndpointPosition:
             self.progress, self._time, self.is_edited = replace(record.progress), record.time, False
 
     async def save(self) -> None:
-        """To the folder. Raises ConfigError."""
+        """Write the position to the relay's folder if it has changed. Raises ConfigError."""
         progress = self.progress
         state = _State(self._target, self._time, progress.cursor, progress.lineage, progress.replayed, self._written)
-        # An edit stays one until the cluster has it.
+        # A manually edited cursor is not saved, so that it still counts as an edit until the cluster has stored it.
         if state.cursor and state != self._saved and not self.is_edited:
             self._saved, self._written = state, state.cursor
             await asyncio.shield(asyncio.wrap_future(_disk.submit(self._write, state)))

@@ -1,6 +1,6 @@
-"""A relay's /metrics, in the text format of Prometheus, and /healthz.
+"""Runs all endpoints of one configuration file, and serves the relay's Prometheus /metrics and /healthz.
 
-Runs the endpoints of one file. Each has its own position and lease, so one that is down delays no other.
+Each endpoint has its own position and lease, so an endpoint that is down does not delay the others.
 """
 
 import asyncio
@@ -58,7 +58,7 @@ def _lines(followers: Sequence[EndpointFollower]) -> Iterator[str]:
 
 @contextlib.asynccontextmanager
 async def serving_metrics(address: str, followers: Sequence[EndpointFollower]) -> AsyncIterator[None]:
-    """Raises ConfigError."""
+    """Serve /metrics and /healthz at `address` while the context is open. Raises ConfigError."""
 
     async def answer(request: web.Request) -> web.Response:
         return web.Response(text="".join(_lines(followers)) if request.path == "/metrics" else "ok\n")
@@ -81,14 +81,15 @@ _log: Final = logging.getLogger("raftpay.relay")
 
 
 def sender_of(endpoints: Endpoints, name: str, folder: Path) -> Sender:
-    """Reads its secrets and certificates. Raises ConfigError."""
+    """Create the sender for the named endpoint, reading its secrets and certificates. Raises ConfigError."""
     endpoint = endpoints.by_name[name]
     try:
         if isinstance(endpoint, Webhook):
             return WebhookSender(endpoint, folder)
         near = [one for one in endpoints.nats.values() if one.url == endpoint.url]
         if sum(f"{one.subject}.".startswith(f"{endpoint.subject}.") for one in near) > 1:
-            # Another endpoint publishes within its subjects, which the stream cannot tell.
+            # Send one event at a time: another endpoint publishes within these subjects, and the stream does not show
+            # that.
             endpoint = replace(endpoint, in_flight=1)
         return JetStreamSender(endpoint, folder, [one.subject for one in near if one.stream == endpoint.stream])
     except ConfigError as error:
@@ -96,14 +97,17 @@ def sender_of(endpoints: Endpoints, name: str, folder: Path) -> Sender:
 
 
 async def send_test(sender: Sender) -> None:
-    """Raises DeliveryError."""
+    """Send one test event through the sender, and close the sender. Raises DeliveryError."""
     async with contextlib.aclosing(sender):
         await sender.send_test()
 
 
 @contextlib.contextmanager
 def _holding(positions: Path) -> Iterator[str]:
-    """Locks the folder, and yields this relay's name. That outlasts a restart, which so need not wait for the lease."""
+    """Lock the positions folder, and yield the name under which this relay holds leases.
+
+    The name survives a restart, so a restarted relay need not wait for its own lease to expire.
+    """
     with contextlib.ExitStack() as stack:
         try:
             positions.mkdir(parents=True, exist_ok=True)
@@ -114,20 +118,24 @@ def _holding(positions: Path) -> Iterator[str]:
             raise ConfigError(f"positions: {positions} cannot be written: {error.strerror}") from error
         if not (path := positions / "id").exists():
             save_cursor(path, secrets.token_hex(8))
-        # With the inode, because a copy of the folder is another relay.
+        # The name includes the file's inode, so that a copy of the folder counts as a different relay.
         id_ = blake2b(f"{saved_cursor(path)} {path.stat().st_ino}".encode(), digest_size=6).hexdigest()
         yield f"{re.sub(r'[^A-Za-z0-9_.-]', '?', socket.gethostname())[:64]}/{id_}"
 
 
 class Relay:
-    """folder: that of the configuration file. allows_copy: also send the events of a test copy."""
+    """Delivers the ledger's events to all configured endpoints.
+
+    `folder` contains the configuration file. `allows_copy` permits sending the events of a test copy of a ledger.
+    """
 
     def __init__(self, client: AsyncClient, endpoints: Endpoints, folder: Path, *, allows_copy: bool = False) -> None:
         self._source, self._endpoints, self._folder = EventSource(client, allows_copy=allows_copy), endpoints, folder
         self.followers: list[EndpointFollower] = []
 
     async def run(self) -> None:
-        """Until it is cancelled. Raises ConfigError, and Rejected if the nodes refuse the token or every position."""
+        """Deliver events until cancelled. Raises ConfigError, or Rejected if the nodes refuse the token or all
+        cursors."""
         positions = self._folder / self._endpoints.positions
         with _holding(positions) as holder:
             for name, endpoint in self._endpoints.by_name.items():
@@ -154,7 +162,7 @@ class Relay:
                 raise lost[0]
 
     def reload(self) -> None:
-        """Reads secrets, certificates and credentials again. The client reads its own for each connection."""
+        """Reload every endpoint's secrets and certificates. The ledger client rereads its own on each connection."""
         for follower in self.followers:
             try:
                 follower.next_sender = sender_of(self._endpoints, follower.name, self._folder)

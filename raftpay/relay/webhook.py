@@ -1,4 +1,4 @@
-"""Delivers events as Standard Webhooks (standardwebhooks.com): a POST, signed over its id, its time and its body."""
+"""Delivers events as Standard Webhooks (standardwebhooks.com): POST requests signed over their id, time and body."""
 
 import base64
 import contextlib
@@ -23,10 +23,10 @@ from raftpay.relay.endpoints import ANSWER_S_MAX, BYTES_MAX, DeliveryError, Webh
 from raftpay.relay.events import SHORT_BYTES_MAX, RelayEvent
 from raftpay.times import timestamp_of
 
-# Under the 1 MiB that nginx takes by default.
+# The default batch size stays below 1 MiB, which is the default request limit of nginx.
 BATCH_BYTES: Final = 1_000_000
 RETRY_AFTER_S_MAX: Final = 86_400.0
-# After a 413, requests stay smaller for so long.
+# After an HTTP 413 (request too large), the relay sends smaller batches for this long.
 _SMALLER_S: Final = 60.0
 _ENVELOPE_BYTES: Final = 100
 _REPLY_BYTES_MAX: Final = 256 * 1024
@@ -35,7 +35,10 @@ _RECIPE: Final = 'echo "whsec_$(openssl rand -base64 32)"'
 
 
 def _secrets_in(path: Path) -> list[bytes]:
-    """One on each line. Each signs, so that a receiver can change its secret at any time while two are listed."""
+    """Read the signing secrets from a file, one per line.
+
+    Requests are signed with every secret, so a receiver can switch to a new secret at any time while both are listed.
+    """
     try:
         secrets = [
             base64.b64decode(line.removeprefix("whsec_"), validate=True) for line in path.read_text("utf-8-sig").split()
@@ -51,7 +54,10 @@ def _secrets_in(path: Path) -> list[bytes]:
 
 
 def _url_of(key: str, text: str) -> tuple[URL, str]:
-    """It without user and password, and those as the value of a header. Raises ConfigError, which quotes neither."""
+    """Split a URL into the URL without credentials, and a Basic authorization value or "".
+
+    Raises ConfigError, whose message never quotes the URL, because it may contain a password.
+    """
     try:
         url = URL(text)
         is_valid = url.scheme in ("http", "https") and url.host
@@ -65,7 +71,7 @@ def _url_of(key: str, text: str) -> tuple[URL, str]:
 
 
 def parse_retry_after(retry_after: str) -> float:
-    """Seconds or a date (RFC 9110, 10.2.3), in seconds from now; 0 if it is neither."""
+    """Convert a Retry-After header (RFC 9110, 10.2.3) into seconds from now. Returns 0 if the header is invalid."""
     pause_s = 0.0
     with contextlib.suppress(ValueError, OverflowError):
         if retry_after.isdigit():
@@ -76,7 +82,7 @@ def parse_retry_after(retry_after: str) -> float:
 
 
 class WebhookSender:
-    """folder: that of the configuration file. Raises ConfigError."""
+    """Posts signed events to one webhook. `folder` contains the configuration file. Raises ConfigError on creation."""
 
     def __init__(self, endpoint: Webhook, folder: Path) -> None:
         self._url, login = _url_of("url", endpoint.url)
@@ -89,7 +95,8 @@ class WebhookSender:
         self._headers = {"Content-Type": "application/json", "User-Agent": f"raftpay/{raftpay.__version__}"}
         self._headers |= {"Authorization": login} if login else {}
         self._proxy_headers = {"Proxy-Authorization": proxy_login} if proxy_login else {}
-        if self._url.scheme == "http":  # There is no CONNECT to carry them.
+        # Plain HTTP sends no CONNECT request, so the proxy's headers go into each request.
+        if self._url.scheme == "http":
             self._headers |= self._proxy_headers
         self.events_max, self.concurrency = endpoint.batch or 1, endpoint.concurrency
         self._is_batch = endpoint.batch is not None
@@ -98,10 +105,10 @@ class WebhookSender:
         self._session: aiohttp.ClientSession | None = None
 
     async def send(self, events: Sequence[RelayEvent]) -> int:
-        """Returns how many of the first events got a 2xx; 0 to be called again. Raises DeliveryError."""
+        """Post the events, and return how many from the start got a 2xx reply. 0 means retry. Raises DeliveryError."""
         bodies = self._fitting(events)
         status, retry_after = await self._post(events[: len(bodies)], bodies)
-        # With Retry-After, a 413 is temporary.
+        # A 413 with Retry-After is temporary, so the request is made smaller only if that header is missing.
         if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and not retry_after:
             if len(bodies) > 1:
                 self._smaller_bytes, self._smaller_until = sum(map(len, bodies)) // 2, time.monotonic() + _SMALLER_S
@@ -131,7 +138,8 @@ class WebhookSender:
     def _signed(self, events: Sequence[RelayEvent], bodies: Sequence[bytes]) -> tuple[bytes, dict[str, str]]:
         id_, kind, data = events[0].cursor, events[0].kind, bodies[0]
         if self._is_batch:
-            # A retry may hold more events, and must then not pass for a repeat.
+            # A batch's id is a hash of all its cursors, so that a retry with more events is not mistaken for a
+            # duplicate.
             cursors = " ".join(event.cursor for event in events).encode()
             id_, kind, data = (
                 f"batch-{blake2b(cursors, digest_size=16).hexdigest()}",
@@ -150,7 +158,7 @@ class WebhookSender:
         return body, self._headers | {"webhook-id": id_, "webhook-timestamp": now, "webhook-signature": signature}
 
     async def _post(self, events: Sequence[RelayEvent], bodies: Sequence[bytes]) -> tuple[int, str]:
-        """The status of the reply, and its Retry-After."""
+        """Send one signed POST request, and return the reply's status and its Retry-After header."""
         body, headers = self._signed(events, bodies)
         self._session = self._session or aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=self.concurrency, ssl=self._tls),
@@ -163,10 +171,11 @@ class WebhookSender:
         try:
             async with self._session.post(
                 self._url,
-                # aiohttp warns of bytes above 1 MiB.
+                # A large body is passed as a stream, because aiohttp warns about bytes objects above 1 MiB.
                 data=body if len(body) <= BATCH_BYTES else io.BytesIO(body),
                 headers=headers,
-                # A redirect would name an endpoint that the configuration does not.
+                # Redirects are not followed, because they would send events to a URL that the configuration does not
+                # name.
                 allow_redirects=False,
                 proxy=self._proxy,
                 proxy_headers=self._proxy_headers or None,
@@ -179,7 +188,8 @@ class WebhookSender:
         except aiohttp.ClientConnectorError as error:
             raise DeliveryError(f"no connection: {error.os_error}") from error
         except Exception as error:
-            # aiohttp lets errors of other types through. Their text may quote the URL, and so a secret in it.
+            # aiohttp lets other error types through. Only the type is reported, because the text may quote a secret in
+            # the URL.
             raise DeliveryError(f"no valid answer ({type(error).__name__})") from error
 
     async def aclose(self) -> None:

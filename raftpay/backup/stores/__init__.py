@@ -1,1 +1,1 @@
-"""Where backups are kept: folders and S3 buckets."""
+"""Provides the object stores that hold backups and exports: folders and S3 buckets."""

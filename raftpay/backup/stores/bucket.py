@@ -1,9 +1,9 @@
-"""Backups in an S3 bucket: what each reply means. Sends nothing itself; s3.py does, or a simulation.
+"""Implements an object store on an S3 bucket, by interpreting S3's replies. s3.py or the simulator sends the requests.
 
 1. An object is missing only if the reply is 404 with the code NoSuchKey. Gateways and missing buckets answer 404 too.
-2. An object is stored only after 200 or 412. 409 asks for another upload (PutObject, If-None-Match).
+2. An object is stored only after 200 or 412. A 409 asks for another upload (PutObject, If-None-Match).
 3. An empty listing counts only if S3 itself answers: the library reads any page with status 200 as an empty listing.
-4. Every other reply is an error, and says what to do.
+4. Every other reply becomes an error that tells the operator what to do.
 """
 
 import time
@@ -14,15 +14,15 @@ from typing import Final, Protocol
 
 from raftpay.errors import StorageError
 
-# Nobody writes this object.
+# This object is never written, so reading it tests that the server reports a missing object as S3 does.
 _ABSENT: Final = "parts/absent"
-# After each 409.
+# An upload is retried after each of these pauses when S3 answers 409 Conflict.
 _CONFLICT_PAUSES_S: Final = (0.05, 0.2, 0.8)
 _POLICY: Final = "the bucket policy in docs/guides/backup-targets.md"
 _KEYS: Final = "Check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. A node reads them when it starts"
 _REGION: Final = "Set AWS_REGION to the bucket's region"
 NOT_S3: Final = "This is not a reply of S3. Check AWS_ENDPOINT_URL, and any proxy or gateway in front of the store"
-# By the code of an error, or else by its status.
+# The advice for an error message is looked up by S3's error code, or else by the HTTP status.
 _ADVICE: Final[Mapping[str | int, str]] = {
     "NoSuchBucket": "Check the bucket's name, AWS_REGION and AWS_ENDPOINT_URL. raftpay does not create buckets",
     "InvalidAccessKeyId": _KEYS,
@@ -40,7 +40,7 @@ _ADVICE: Final[Mapping[str | int, str]] = {
     HTTPStatus.CONFLICT: "Other requests for the same object kept interfering. Try again",
     HTTPStatus.NOT_IMPLEMENTED: "The store must support `If-None-Match: *` on PUT: upgrade it, or use another",
 }
-# What a request needs, if it is denied.
+# When access is denied, the error message names the permission that the request needs.
 _NEEDS: Final = {
     "writing": "Writing needs s3:PutObject",
     "reading": "Reading needs s3:GetObject, and s3:ListBucket: without it a missing object is denied too",
@@ -50,13 +50,11 @@ _NEEDS: Final = {
 
 
 class S3ReplyError(StorageError):
-    """A request failed.
-
-    status: of HTTP; 0 if no reply came. code: S3's error code, such as "NoSuchKey"; "" if the reply has none.
-    """
+    """Reports that a request to S3 failed."""
 
     def __init__(self, status: int, code: str = "", message: str = "") -> None:
         super().__init__(message or f"{status} {code}".strip())
+        # `status` is the HTTP status, or 0 if no reply came. `code` is S3's error code, such as "NoSuchKey", or "".
         self.status, self.code = status, code
 
     @property
@@ -65,24 +63,25 @@ class S3ReplyError(StorageError):
 
 
 class BucketRequests(Protocol):
-    """The requests of S3, for names below a bucket's prefix. Each raises S3ReplyError unless it succeeds."""
+    """Sends S3 requests for objects below a bucket's prefix. Each method raises S3ReplyError unless it succeeds."""
 
     def put(self, name: str, data: bytes, *, has_checksum: bool) -> None:
-        """PutObject with `If-None-Match: *`."""
+        """Send PutObject with `If-None-Match: *`, which fails if the object exists."""
 
     def get(self, name: str) -> bytes: ...
 
     def peek(self, name: str) -> None:
-        """GetObject for the first byte. Unlike HeadObject, it has an error code when it fails."""
+        """Send GetObject for the first byte. Unlike HeadObject, this request returns an error code when it fails."""
 
     def pages(self, folder: str, after: str) -> Iterator[Mapping[str, int]]:
-        """ListObjectsV2 from "folder/after" or just before, a request a page: sizes by whole names, "folder/name"."""
+        """Send ListObjectsV2 from "folder/after" or just before, and yield each page as sizes keyed by
+        "folder/name"."""
 
     def delete(self, name: str) -> None: ...
 
 
 class BucketStore:
-    """The objects below a prefix of a bucket. url: names it in errors. pause: waits for so many seconds."""
+    """Stores objects below a prefix of an S3 bucket. `url` appears in errors, and `pause` sleeps between retries."""
 
     def __init__(self, requests: BucketRequests, url: str, pause: Callable[[float], None] = time.sleep) -> None:
         self._requests, self._url, self._pause = requests, url, pause
@@ -107,7 +106,11 @@ class BucketStore:
                     return False
 
     def _put(self, name: str, data: bytes) -> None:
-        """Object Lock demands a checksum header, and some other stores refuse one. The signature covers the data."""
+        """Upload an object, and retry with or without the checksum header if the store rejects the request.
+
+        Object Lock requires that header, and some other stores reject it. The request's signature covers the data
+        anyway.
+        """
         has_checksum = self._has_checksum
         try:
             self._requests.put(name, data, has_checksum=has_checksum)
@@ -138,7 +141,8 @@ class BucketStore:
                 is_empty &= not page
                 for whole, size in page.items():
                     name = whole[len(folder) + 1 :]
-                    # The same hidden files as in a folder, which may have been copied here.
+                    # Skip hidden files as `FolderStore` does, because a backup folder may have been copied into this
+                    # bucket.
                     if name > after and "/." not in f"/{name}":
                         found[name] = size
                 if limit is not None and len(found) >= limit:

@@ -1,7 +1,7 @@
-"""Sends requests to S3, of AWS or any other store that speaks it. bucket.py decides what the replies mean.
+"""Sends requests to AWS S3 or a compatible store, with the obstore library. bucket.py interprets the replies.
 
 Credentials, region and endpoint come from the usual environment variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
-AWS_REGION, AWS_ENDPOINT_URL. Objects are small enough (backup/objects.py) to be sent in one request each.
+AWS_REGION and AWS_ENDPOINT_URL. Objects are small enough (backup/objects.py) to be sent in one request each.
 """
 
 import os
@@ -22,13 +22,13 @@ from raftpay.errors import ConfigError
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, S3Config
 
-# For 8 MiB over a slow link.
+# This timeout allows for an object of 8 MiB over a slow link.
 _REQUEST_TIMEOUT_S: Final = 60
 _CONNECT_TIMEOUT_S: Final = 5
-# How long a store may stay silent. An upload counts as silence, so a large one has only the limit above.
+# A store may stay silent for this long. Upload time counts as silence, so large uploads have only the request timeout.
 _READ_TIMEOUT: Final = "4s"
 _SMALL_BYTES_MAX: Final = 256 << 10
-# No retry begins later than this, so a request that timed out is sent once more.
+# No retry begins later than this, so a request that hit the read timeout is retried exactly once.
 _RETRY_TIMEOUT_S: Final = 6
 _RETRIES_MAX: Final = 2
 _PAGE_KEYS: Final = 1000
@@ -40,15 +40,15 @@ _ENDPOINT: Final = re.compile(
 )
 _PORT_MAX: Final = 65_535
 
-# The library has one exception for several replies (404 with any body; 409 and 412), so only its text tells them
-# apart: object_store 0.14, src/client/retry.rs and src/aws/client.rs. Text that does not match is an error, never
-# "missing" or "stored".
+# obstore raises the same exception for several replies (404 with any body; 409 and 412), so they are told apart by its
+# message (object_store 0.14, src/client/retry.rs and src/aws/client.rs). A message that does not match is treated as an
+# error, never as "missing" or "stored".
 _REPLY: Final = re.compile(r"non-2xx status code: ((\d{3})[^:]*): ?(.*?)(?:\n\nDebug source:|\Z)", re.DOTALL)
 _NOT_DELETED: Final = re.compile(r"DeleteObjects request failed for key .* \(code: (\w+)\)")
 _NO_REGION: Final = "Received redirect without LOCATION"
 _NO_RANGE: Final = "Received non-partial response when range requested"
 _TIMED_OUT: Final = "The store did not answer in time. If it is only slow, allow it more, such as AWS_READ_TIMEOUT=30s"
-# By what the text contains, if S3 has not replied.
+# If S3 did not reply at all, the advice is chosen by a substring of the library's error message.
 _ADVICE: Final = {
     "builder error": "If the endpoint is http://, use https://, or set AWS_ALLOW_HTTP=true if you trust the network",
     "/latest/api/token": "Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY: this machine has no credentials of its own",
@@ -63,10 +63,10 @@ _Answer = TypeVar("_Answer")
 
 
 class S3Requests:
-    """The requests for the objects below a prefix of a bucket."""
+    """Sends the real S3 requests for the objects below a prefix of a bucket."""
 
     def __init__(self, bucket: str, prefix: str) -> None:
-        """Raises ConfigError."""
+        """Create the S3 client. Raises ConfigError if the bucket name or the AWS variables are invalid."""
         _check_settings(bucket)
         self._bucket, self._prefix = bucket, prefix
         self._clients: dict[tuple[bool, bool], S3Store] = {}
@@ -78,7 +78,8 @@ class S3Requests:
         try:
             _send(lambda: obstore.put(client, name, data, mode="create"))
         except S3ReplyError as error:
-            # The library does not repeat a write that timed out. This one replaces nothing, so it is safe to.
+            # obstore does not retry a write that timed out. Retrying is safe here, because the write never replaces an
+            # object.
             if is_large or _TIMED_OUT not in str(error):
                 raise
             _send(lambda: obstore.put(client, name, data, mode="create"))
@@ -90,13 +91,13 @@ class S3Requests:
         try:
             _send(lambda: _body(obstore.get(self._usual, name, options={"range": (0, 1)})))
         except S3ReplyError as error:
-            # An empty object has no first byte, and a server may ignore the range.
+            # The range request fails on an empty object, or if the server ignores ranges. Then read the whole object.
             if error.status != HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE and _NO_RANGE not in str(error):
                 raise
             self.get(name)
 
     def pages(self, folder: str, after: str) -> Iterator[Mapping[str, int]]:
-        # A directory bucket (S3 Express) lists in no order, so any page may have the first name.
+        # A directory bucket (S3 Express) lists names unsorted, so all names are fetched as a single page.
         size = _ALL_KEYS if self._bucket.endswith(("--x-s3", "--xa-s3")) else _PAGE_KEYS
         stream = obstore.list(
             self._usual, folder, offset=f"{folder}/{_start(after)}" if after else None, chunk_size=size
@@ -108,7 +109,7 @@ class S3Requests:
         _send(lambda: obstore.delete(self._usual, name))
 
     def _client(self, *, is_large: bool, has_checksum: bool) -> S3Store:
-        """The library fixes timeouts and checksums for each client."""
+        """Return a cached client for this kind of request, because obstore sets timeouts and checksums per client."""
         if (is_large, has_checksum) not in self._clients:
             options: ClientConfig = {
                 "allow_http": os.environ.get("AWS_ALLOW_HTTP", "").lower() == "true",
@@ -136,7 +137,10 @@ class S3Requests:
 
 
 def _check_settings(bucket: str) -> None:
-    """The library panics at its first request if these do not make a valid URL and valid headers."""
+    """Raise ConfigError if the bucket name or the AWS variables would make an invalid URL or header.
+
+    obstore would panic on such values at its first request.
+    """
     if not _BUCKET.fullmatch(bucket):
         raise ConfigError(f"found {bucket!r} as the bucket, expected a name of letters, digits, dots and hyphens")
     for variable in ("AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION"):
@@ -152,9 +156,9 @@ def _check_settings(bucket: str) -> None:
 
 
 def _start(after: str) -> str:
-    """Where to begin a listing: `after`, or just before it if it may name a subfolder.
+    """Return the start-after key for a listing: `after` itself, or a key just before it if it may name a subfolder.
 
-    The library drops a final "/", and SeaweedFS skips all of a folder whose name is given as start-after.
+    obstore drops a final "/", and SeaweedFS skips a whole folder whose name is given as start-after.
     """
     path = after.rstrip("/")
     if not path.rpartition("/")[2].isdigit():
@@ -169,7 +173,7 @@ def _body(found: "obstore.GetResult") -> bytes:
 
 
 def _send(request: Callable[[], _Answer]) -> _Answer:
-    """The answer to a request, which another thread sends: the library does not notice Ctrl-C before it has one."""
+    """Run an S3 request on another thread and return its result, because obstore ignores Ctrl-C while it waits."""
     try:
         return parallel_map(lambda _: request(), [None])[0]
     except (BaseError, OSError) as error:
@@ -177,14 +181,14 @@ def _send(request: Callable[[], _Answer]) -> _Answer:
 
 
 def _failure(error: Exception) -> S3ReplyError:
-    """The reply in the library's report, and what a person needs of that."""
+    """Convert an obstore exception into an S3ReplyError with the status, the error code and a short message."""
     report = str(error)
     reason = " ".join(report.partition("\n\n")[0].split())
     if found := _NOT_DELETED.search(reason):
         return S3ReplyError(HTTPStatus.NOT_FOUND if found[1] == "NoSuchKey" else 0, found[1], found[0])
     if _NO_REGION in reason:
         return S3ReplyError(HTTPStatus.MOVED_PERMANENTLY, message="301 Moved Permanently")
-    # A failed request for credentials says nothing about the object.
+    # A failed request for credentials is not a reply from S3, so its status says nothing about the object.
     if (found := _REPLY.search(report)) and "/latest/api/token" not in reason:
         code, message = (_element(found[3], tag) for tag in ("Code", "Message"))
         said = ": ".join(filter(None, (found[1], code, message if code else " ".join(found[3].split()))))

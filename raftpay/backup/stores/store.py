@@ -1,8 +1,8 @@
-"""Where backups are kept: a folder or an S3 bucket. Knows names and bytes, not what they mean.
+"""Defines the interface of an object store, implements it for a folder, and opens a folder or a bucket by URL.
 
-An object is written once and never replaced, whoever tries: so nodes, clusters and promotions can share a store without
-locks. That rests on writes that fail if the object exists, and `check_put_new` finds stores that only pretend to have
-them.
+An object is written once and never replaced, so nodes, clusters and promotions can share a store without locks. That
+relies on writes that fail if the object exists. `check_put_new` detects stores that only pretend to support such
+writes.
 """
 
 import errno
@@ -24,60 +24,64 @@ from raftpay.backup.stores.threads import parallel_map
 from raftpay.errors import ConfigError, StorageError
 from raftpay.storage.disk import RealDisk, storage_error
 
-# Unfinished files, by the time of their beginning. `abandoned_parts` names those that nobody will finish.
+# This folder holds unfinished files, named by their start time. `abandoned_parts` finds those that were left behind.
 _PARTS: Final = "parts"
 _PART: Final = re.compile(r"([0-9]+)-[0-9a-f]+")
 _PART_AGE_MAX_NS: Final = 86_400 * 10**9
-# One object for all probes, which stays: nodes may lack the right to remove it.
+# `check_put_new` always tests with this one object and leaves it in place, because nodes may not be allowed to delete.
 _PROBE: Final = "probe/create-only"
-# Writers of one object at once, when a store is probed.
+# `check_put_new` tests a store with this many concurrent writers of one object.
 _RIVALS: Final = 4
-# An empty folder may be removed or replaced just before a writer uses it.
+# A write is tried this many times, because another process may remove an empty folder just before it is used.
 _ATTEMPTS_MAX: Final = 8
 
 T = TypeVar("T")
 
 
 class ObjectStore(Protocol):
-    """Objects by name: "folder/name", or "folder/12/345/name" with subfolders named by digits.
+    """Stores immutable objects under names such as "folder/name" or "folder/12/345/name". Subfolders are numeric.
 
-    An object is there completely or not at all, and never changes. An object counts as missing only if the store itself
-    says so. All methods raise StorageError otherwise: S3 within seconds unless much is written, while a mounted folder
-    may hang for ever.
+    An object exists completely or not at all. It counts as missing only if the store itself says so; in case of doubt,
+    all methods raise StorageError. S3 fails within seconds unless much is written, but a mounted folder may hang
+    forever.
     """
 
     def put_new(self, name: str, data: bytes) -> bool:
-        """Store an object durably, unless there is one of that name.
+        """Store an object durably, unless an object with that name exists. Returns whether this call created it.
 
-        True: this call has created it. False: it is there, from another writer or from an attempt of this call whose
-        reply was lost; read it to know whose it is. After an error it may be there all the same.
+        False means that the object came from another writer, or from an attempt of this call whose reply was lost; read
+        the object to find out. After an error, the object may exist all the same.
         """
 
     def get(self, name: str) -> bytes | None:
-        """None if there is none."""
+        """Return the content of an object, or None if the object does not exist."""
 
     def has(self, name: str) -> bool: ...
 
     def list(self, folder: str, *, after: str = "", limit: int | None = None) -> dict[str, int]:
-        """The objects below the folder at any depth, by their path relative to it, with their sizes in bytes.
+        """Return the size in bytes of each object below the folder, at any depth, keyed by its relative path.
 
-        Sorted as strings, which is S3's order. Only paths greater than `after`, and the first `limit` of them: fewer
-        means that there are no more. With a limit, the cost does not depend on how many come before or after. Other
-        people's files may be among them.
+        Paths are sorted as strings, which is S3's order. Only the first `limit` paths greater than `after` are
+        returned, so a shorter result means that there are no more. With a limit, the cost does not depend on how many
+        objects come before or after. The result may include files that raftpay did not write.
         """
 
     def remove(self, name: str) -> None:
-        """Nothing happens if there is none."""
+        """Remove an object. Nothing happens if the object does not exist."""
 
     def check(self) -> None:
-        """Raises ConfigError or StorageError if the store cannot be reached."""
+        """Raise ConfigError or StorageError if the store cannot be reached."""
 
     def identity(self) -> str:
-        """Changes if something else takes the store's place, as the mount point does for a volume. "" for a bucket."""
+        """Return a value that changes if the folder is swapped, as when its volume is unmounted. A bucket
+        returns ""."""
 
 
 class FolderStore:
-    """A folder on another disk, best on another machine. What it creates is open to all who may write to `root`."""
+    """Stores objects as files in a folder, which should be on another machine, or at least on another disk.
+
+    New files and folders are accessible to everyone who may write to `root`.
+    """
 
     def __init__(self, root: Path) -> None:
         self._root, self._disk = root, RealDisk(root)
@@ -85,12 +89,13 @@ class FolderStore:
     def put_new(self, name: str, data: bytes) -> bool:
         with self._mapped(f"writing {name}"):
             is_new = not _is_file(self._root / name) and self._create(name, data)
-            # Also for an object or folder of another writer, who may have been killed before this.
+            # Sync the folders even if another writer created the object, because that writer may have been killed
+            # before it synced them.
             for folder in (*reversed(_folders(name)), ""):
                 try:
                     self._disk.fsync_folder(folder)
                 except StorageError as error:
-                    # Unless the object has expired already, and its folder with it.
+                    # A missing folder is no error: the object may have expired already, and its folder with it.
                     if not (folder and isinstance(error.__cause__, FileNotFoundError)):
                         raise
         return is_new
@@ -109,7 +114,7 @@ class FolderStore:
                 self._disk.remove(part)
 
     def _in_folders(self, name: str, root: os.stat_result, create: Callable[[], T]) -> T:
-        """Make the folders of a name, then create it."""
+        """Create the parent folders of `name` and then call `create`. Retry if a folder disappears in between."""
         for attempts_left in reversed(range(_ATTEMPTS_MAX)):
             try:
                 for folder in _folders(name):
@@ -131,8 +136,8 @@ class FolderStore:
         with self._mapped(f"reading {name}"), suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
             with suppress(FileNotFoundError):
                 return read(file)
-            # An NFS client remembers for up to a minute what was missing, and does not ask the server, unless somebody
-            # opens the folder (nfs(5), "Close-to-open cache consistency"). A leader must not miss its heir so long.
+            # An NFS client caches for up to a minute that a file is missing, unless its folder is opened (nfs(5),
+            # "Close-to-open cache consistency"). A leader must notice its successor's record sooner than that.
             for folder in ("", *_folders(name)):
                 os.close(os.open(self._root / folder, os.O_RDONLY | os.O_DIRECTORY))
             return read(file)
@@ -148,7 +153,7 @@ class FolderStore:
     def remove(self, name: str) -> None:
         with self._mapped(f"removing {name}"):
             (self._root / name).unlink(missing_ok=True)
-        # Only an empty folder can be removed, so this never takes another writer's object along.
+        # rmdir removes only empty folders, so this never deletes another writer's object.
         with suppress(OSError):
             for folder in reversed(_folders(name)[1:]):
                 os.rmdir(self._root / folder)
@@ -156,7 +161,7 @@ class FolderStore:
     def check(self) -> None:
         with self._mapped("looking for backups"):
             if not self._root.is_dir():
-                # Creating it could fill the disk that an unmounted volume hides.
+                # The folder is not created, because if its volume is unmounted, backups would fill the disk underneath.
                 raise ConfigError(
                     f"there is no folder {self._root}. Check the path, and that its volume is mounted. Only for a new "
                     "backup target, create it"
@@ -164,7 +169,7 @@ class FolderStore:
 
     def identity(self) -> str:
         self.check()
-        # Not the device: its number differs between machines and mounts.
+        # Only the inode is used, because the device number differs between machines and mounts.
         with self._mapped("looking for backups"):
             return str(self._root.stat().st_ino)
 
@@ -192,11 +197,11 @@ def _is_file(path: Path) -> bool:
 
 
 def _link(part: Path, file: Path) -> bool:
-    """Whether the file is now the part. Unlike a rename, a link fails if another writer was faster."""
+    """Hard-link `part` as `file`, and return False if another writer was faster. A rename would overwrite instead."""
     try:
         os.link(part, file)
     except OSError as error:
-        # On NFS a link may be made and reported as failed: link(2), BUGS.
+        # On NFS, link(2) may succeed and still report an error (see BUGS in its manual page).
         with suppress(OSError):
             if part.samefile(file):
                 return True
@@ -211,7 +216,10 @@ def _link(part: Path, file: Path) -> bool:
 
 
 def _make_folder(path: Path, root: os.stat_result) -> None:
-    """Under another name first: whoever is killed half way must not leave a folder that locks others out."""
+    """Create a folder under a temporary name, set its permissions, and rename it.
+
+    That way a writer that is killed halfway never leaves a folder that locks other users out.
+    """
     if path.is_dir():
         return
     new = path.with_name(f".{path.name}-{secrets.token_hex(8)}")
@@ -224,7 +232,7 @@ def _make_folder(path: Path, root: os.stat_result) -> None:
             new.rmdir()
         if error.errno == errno.ENOTDIR:
             raise StorageError(f"{path} is not a folder, and a backup needs its name: move it away") from error
-        # Unless another writer was faster.
+        # The error is ignored if another writer has created the folder first.
         if error.errno not in (errno.ENOTEMPTY, errno.EEXIST) and not path.is_dir():
             raise
 
@@ -232,14 +240,14 @@ def _make_folder(path: Path, root: os.stat_result) -> None:
 def _share(path: Path, root: os.stat_result) -> None:
     """Give a new file or folder the owner, group and permissions of the root folder, as far as this user can.
 
-    Backups may be unencrypted, and most folders are made with mode 755 without a thought. So the group gets its
-    permissions only if it may write or the root is setgid, and others only if they may write.
+    Backups may be unencrypted, and most folders get mode 755 by default. So the group gets its permissions only if it
+    may write to the root or the root is setgid, and others get theirs only if they may write to the root.
     """
     fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW)
     try:
         mode = stat.S_IRWXU | root.st_mode & (stat.S_ISGID | stat.S_ISVTX)
         is_public = root.st_mode & stat.S_IWOTH
-        # Some file systems have no owners or modes, and NFS may not trust the superuser.
+        # Errors are ignored, because some file systems have no owners or modes, and NFS may not trust the superuser.
         with suppress(OSError):
             os.fchown(fd, root.st_uid if os.geteuid() == 0 else -1, root.st_gid)
         found = os.fstat(fd)
@@ -259,12 +267,12 @@ def _share(path: Path, root: os.stat_result) -> None:
 
 
 def _folders(name: str) -> list[str]:
-    """The folders that contain an object, the outermost first."""
+    """Return the folders that contain an object, from the outermost to the innermost."""
     return [name[:end] for end, character in enumerate(name) if character == "/"]
 
 
 def _walk(top: str, below: str, after: str, batch: int | None) -> Iterator[tuple[str, int]]:
-    """The files in the subfolder `below` of `top`, in order, with their sizes. Holds `batch` names of each folder."""
+    """Yield the path and size of each file under `top + below`, sorted, keeping `batch` names per folder in memory."""
     done = ""
     while True:
         keys = (key for key in _keys(top, below) if key > done and (key > after or _is_inside(after, key)))
@@ -276,9 +284,10 @@ def _walk(top: str, below: str, after: str, batch: int | None) -> Iterator[tuple
                 else:
                     yield key, os.stat(top + key).st_size
             except FileNotFoundError:
-                continue  # It has just expired.
+                continue  # The file has expired since the folder was listed.
             except PermissionError:
-                # Skipping one of our own would make a backup look shorter than it is.
+                # Only foreign folders may be skipped. Skipping one of raftpay's numeric folders would hide a part of
+                # the backup.
                 if all(folder.isdigit() for folder in key.split("/")[:-1]):
                     raise
         if batch is None or len(found) < batch:
@@ -291,10 +300,11 @@ def _is_inside(path: str, key: str) -> bool:
 
 
 def _keys(top: str, below: str) -> Iterator[str]:
-    """The paths of the files and subfolders in one folder. A subfolder ends with "/", and so sorts as its files do."""
+    """Yield the files and subfolders in one folder. A subfolder's path ends with "/", so it sorts like its files."""
     with os.scandir(top + below) as entries:
         for entry in entries:
-            # Hidden names are those of file managers, editors and NFS. Unprintable ones may not even be UTF-8.
+            # Skip hidden names, which file managers, editors and NFS create, and unprintable names, which may not be
+            # UTF-8.
             if entry.name.startswith(".") or not entry.name.isprintable():
                 continue
             if entry.is_symlink():
@@ -309,10 +319,10 @@ def _keys(top: str, below: str) -> Iterator[str]:
 
 
 def open_store(url: str) -> ObjectStore:
-    """The store at a URL such as file:///mnt/backup or s3://bucket/prefix. Raises ConfigError."""
+    """Open the store at a URL such as file:///mnt/backup or s3://bucket/prefix. Raises ConfigError."""
     parts = urlsplit(url)
     if parts.scheme == "s3" and parts.netloc:
-        from raftpay.backup.stores.s3 import S3Requests  # noqa: PLC0415 - only those who use S3 need its library
+        from raftpay.backup.stores.s3 import S3Requests  # noqa: PLC0415 - obstore is needed only for S3
 
         prefix = unquote(parts.path).strip("/")
         return BucketStore(S3Requests(parts.netloc, prefix), f"s3://{parts.netloc}/{prefix}")
@@ -326,14 +336,15 @@ def open_store(url: str) -> ObjectStore:
 
 
 def check_put_new(store: ObjectStore) -> None:
-    """Raises ConfigError if several writers of one object can all succeed. Only the first probe adds an object."""
+    """Raise ConfigError if the store lets several writers create the same object. The test leaves one small object."""
     writers = 1 if store.has(_PROBE) else _RIVALS
-    # Nobody may be told that they won: another node was faster, or the winner's reply was lost.
+    # Zero successful writers is acceptable: another node may have been faster, or the winner's reply may be lost.
     created = sum(parallel_map(lambda _: store.put_new(_PROBE, b"probe"), range(writers)))
     if created:
         created += store.put_new(_PROBE, b"probe")
     if created > 1:
-        # A store that fails only under a race must face one the next time, too.
+        # If the store failed only under concurrent writes, remove the probe object so that the next test is concurrent
+        # too.
         if created <= writers:
             with suppress(StorageError):
                 store.remove(_PROBE)
@@ -345,11 +356,11 @@ def check_put_new(store: ObjectStore) -> None:
 
 
 def part_name(now_ns: int, writer: str) -> str:
-    """Of an object that is needed only for a moment. writer: in hex."""
+    """Return the name for a temporary object. `writer` is a hexadecimal string that identifies the writer."""
     return f"{_PARTS}/{now_ns}-{writer}"
 
 
 def abandoned_parts(store: ObjectStore, now_ns: int) -> list[str]:
-    """What writers that were killed left behind."""
+    """Return the temporary objects that are more than a day old, which killed writers have left behind."""
     parts = filter(None, map(_PART.fullmatch, store.list(_PARTS)))
     return [f"{_PARTS}/{part[0]}" for part in parts if int(part[1]) < now_ns - _PART_AGE_MAX_NS]

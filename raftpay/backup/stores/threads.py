@@ -1,4 +1,4 @@
-"""Threads that wait for a store."""
+"""Runs blocking calls to an object store in parallel, on daemon threads."""
 
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -7,7 +7,8 @@ from contextvars import ContextVar
 from typing import Final, TypeVar
 
 _THREADS: Final = 16
-# A Ctrl-C that goes to another thread, or comes just before a wait, does not end that wait.
+# Threads are joined in short waits, because a Ctrl-C does not end a wait if it arrives just before or on another
+# thread.
 _WAIT_S: Final = 0.1
 
 _Item = TypeVar("_Item")
@@ -18,7 +19,7 @@ _is_one_by_one = ContextVar("is_one_by_one", default=False)
 
 @contextmanager
 def sequential_mode() -> Iterator[None]:
-    """Meanwhile `parallel_map` works in order on the calling thread, as a simulation needs to be repeatable."""
+    """Make `parallel_map` run its items in order on the calling thread, so that a simulation is repeatable."""
     token = _is_one_by_one.set(True)
     try:
         yield
@@ -27,10 +28,10 @@ def sequential_mode() -> Iterator[None]:
 
 
 def parallel_map(work: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
-    """The results of `work` for each item, on several threads: a store far away answers many questions in the time of
-    one. Raises the first error of `work`, and begins no more items after it.
+    """Return `work(item)` for each item, computed on several threads to hide the latency of a remote store.
 
-    Unlike those of an executor, threads that hang in a store do not hold up the end of the process.
+    Raises the first error from `work`, and starts no more items after that error. Unlike an executor's threads, these
+    threads do not keep the process from exiting if they hang in a store.
     """
     if _is_one_by_one.get():
         return [work(item) for item in items]
@@ -44,7 +45,7 @@ def parallel_map(work: Callable[[_Item], _Result], items: Sequence[_Item]) -> li
                 if errors:
                     return
                 results[place] = work(items[place])
-        except Exception as error:  # noqa: BLE001  the thread's outermost frame: raised again below
+        except Exception as error:  # noqa: BLE001  the calling thread raises the error again
             errors.append(error)
 
     threads = [threading.Thread(target=run, daemon=True) for _ in range(min(_THREADS, len(items)))]
