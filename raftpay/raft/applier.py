@@ -1,8 +1,7 @@
-"""Applies committed entries to the state machine in order, and returns the results to their proposers. Owned by the
-engine.
+"""Applies committed entries to the state machine in order, and returns the results to their proposers.
 
-It works in slices, so that messages and heartbeats are handled in between. An entry that the machine must prepare ends
-a slice.
+The engine has it work in short slices, so that messages and heartbeats are handled in between. A slice also ends at an
+entry that the state machine is still preparing.
 """
 
 from collections.abc import Callable
@@ -11,12 +10,12 @@ from raftpay.errors import EngineStoppedError, EntryFailedError, LeadershipLostE
 from raftpay.raft.log import MEMBERS, NO_OP, REGULAR, RaftLog
 from raftpay.raft.pysyncobj_state import RaftState
 
-# Called once with a proposal's result: what apply returned, or why this node will not learn it.
+# A callback that gets a proposal's outcome once: the result of applying it, or an error if this node will not learn it.
 ProposalDone = Callable[[object, Exception | None], None]
 
 
 class Applier:
-    """prepare, apply: as of `Engine`."""
+    """Feeds committed entries to the state machine's `prepare` and `apply` functions (see `Engine`)."""
 
     def __init__(
         self,
@@ -26,23 +25,23 @@ class Applier:
         apply: Callable[[int, bytes], object],
     ) -> None:
         self._log, self._state, self.prepare, self.apply = log, state, prepare, apply
-        # Applying has begun up to here, and goes on slice by slice.
+        # The commit index at the last slice. Entries up to it are applied without waiting for a tick.
         self.due_index = 0
-        # The next entry is not ready yet; each slice prepares it a bit further.
+        # True while the state machine is preparing the next entry. Each slice continues the preparation.
         self._is_preparing = False
-        # The preparation waits for something else than its turn.
+        # True while the state machine waits for background work, such as a disk read. Nothing is applied then.
         self.is_paused = False
-        # Entries proposed here and not answered yet.
+        # The callbacks of the entries that were proposed on this node and are not answered yet, by index.
         self._proposals: dict[int, ProposalDone] = {}
 
     def proposed(self, index: int, done: ProposalDone) -> None:
-        """Remember the proposer of an entry that was appended."""
+        """Register `done` to receive the outcome of the entry just appended at `index`."""
         self._proposals[index] = done
 
     def abandon(self) -> None:
-        """Tell every proposer that this node will not learn the outcome.
+        """Fail every pending proposal with LeadershipLostError, which means that its outcome is unknown.
 
-        S11, S14: the next leader may commit these entries or not; this node will not learn it in time to say.
+        The next leader may or may not commit these entries, so "failed" would be wrong (PySyncObj defects S11, S14).
         """
         proposals, self._proposals = self._proposals, {}
         for index, done in proposals.items():
@@ -52,7 +51,7 @@ class Applier:
         self.is_paused = False
 
     def advance(self) -> None:
-        """Apply some of what is committed. Raises EngineStoppedError if that is impossible (S8, S18)."""
+        """Apply one slice of committed entries. Raises EngineStoppedError if an entry cannot be applied (S8, S18)."""
         state = self._state
         first, last = state.applied_index + 1, state.commit_index
         if first > last or self.is_paused:
@@ -60,7 +59,7 @@ class Applier:
         self.due_index = last
         for entry in self._log.committed(first, first if self._is_preparing else last):
             kind, command = entry.payload[:1], entry.payload[1:]
-            # A configuration has been in force since its entry was appended.
+            # A MEMBERS entry needs no work here, because a configuration takes effect when it is appended.
             if kind not in (REGULAR, NO_OP, MEMBERS):
                 raise EngineStoppedError(
                     f"entry {entry.index} is of the unknown type {kind!r}; this release cannot apply it"
@@ -72,7 +71,7 @@ class Applier:
                 result = self.apply(entry.index, command) if kind == REGULAR else None
             except RaftpayError as error:
                 raise EngineStoppedError(f"entry {entry.index} could not be applied: {error}") from error
-            except Exception as error:  # the engine's outermost frame: it stops for good
+            except Exception as error:  # Any other exception is a bug, and stops the node.
                 raise EntryFailedError(entry.index, entry.payload, error) from error
             state.applied_index = entry.index
             done = self._proposals.pop(entry.index, None)

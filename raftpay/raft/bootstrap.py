@@ -1,8 +1,8 @@
-"""How a node comes to belong to a cluster: an operator founds it, once, or a leader fills it. Owned by the engine.
+"""Bootstraps a new cluster at an operator's request, and tells the engine which bootstrap an empty node belongs to.
 
-Nothing here starts by itself. Empty directories, or unreachable peers, do not found a cluster: volumes may not be
-mounted, and the nodes with the books may be down. When connecting, a node says which founding it belongs to
-(members.bootstrap_id), and peers of another one refuse it (transport.refusal).
+A cluster never bootstraps by itself. Empty directories or unreachable peers may only mean that volumes are not mounted,
+or that the nodes with the data are down. A node sends its bootstrap id when it connects, and peers with a different id
+refuse it (`transport.refusal`).
 """
 
 import contextlib
@@ -25,9 +25,10 @@ from raftpay.raft.options import RaftOptions
 
 
 class Bootstrapper:
-    """send: drops messages for peers that are not connected. on_members: called when the first configuration exists.
-    on_hello_changed: called when this node's description of its directory has changed, so that all peers must be greeted
-    again.
+    """Creates the cluster's first configuration, or adopts it from a peer.
+
+    `send` drops messages for peers that are not connected. `on_members` is called once the first configuration exists.
+    `on_hello_changed` is called when this node's hello has changed, so that it must reconnect to all peers.
     """
 
     def __init__(
@@ -46,10 +47,11 @@ class Bootstrapper:
     # ---- the operator's request
 
     def found(self, founders: Iterable[str]) -> bool:
-        """Found the cluster with these members. Returns False if it exists already: then nothing changes.
+        """Bootstrap the cluster with these initial members. Return False, and change nothing, if it exists already.
 
-        Every founder must be up with an empty directory, and nobody may have books. Only the first founder by name does
-        it, so that no two start at once. Raises MembershipError or DiskFullError with nothing written.
+        Every initial member must be up with an empty directory, and no known node may have data. Only the first member
+        by name may do this, so that two bootstraps cannot race. Raises MembershipError or DiskFullError with nothing
+        written.
         """
         if self._membership.members:
             return False
@@ -62,7 +64,7 @@ class Bootstrapper:
         if name != expected[0]:
             raise MembershipError(f"{expected[0]}, the first by name, bootstraps the cluster: ask that node")
         hellos = {**self._membership.hellos, name: self._membership.hello(name)}
-        # A node that has met one with books belongs to its founding, and says so: see `introduced`.
+        # An empty node that has met a node with data reports that node's bootstrap id: see `hello_received`.
         belonging = sorted(other for other, hello in hellos.items() if hello.bootstrap_id or not hello.is_fresh)
         if belonging:
             raise MembershipError(
@@ -92,10 +94,10 @@ class Bootstrapper:
     # ---- messages from peers
 
     def hello_received(self, hello: Hello) -> None:
-        """A peer has said who it is. An empty directory belongs to the first founding that it hears of, for good.
+        """Adopt the peer's bootstrap id if this node has none. An empty directory keeps the first id permanently.
 
-        From then on it can only be filled. A directory of an earlier release that joined later has data but does not
-        know its founding: it believes the peers named by its own configuration.
+        From then on it can only be filled by a leader. A directory that joined under an earlier release has data but no
+        bootstrap id, and accepts one only from the peers in its own configuration.
         """
         if hello.bootstrap_id and not self._log.bootstrap_id:
             member = self._membership.members.get(hello.sender)
@@ -106,7 +108,7 @@ class Bootstrapper:
         self.tell(hello.sender)
 
     def tell(self, peer: str) -> None:
-        """Tell a founder about the foundation if it may not know of it."""
+        """Send the first configuration to a peer that is an initial member and has no configuration yet."""
         hello, member = self._membership.hellos.get(peer), self._membership.members.get(peer)
         if (
             self._membership.index == BOOTSTRAP_INDEX
@@ -118,9 +120,9 @@ class Bootstrapper:
             self._send(peer, BootstrapNotice(encode_members(self._membership.members)))
 
     def told(self, message: BootstrapNotice) -> None:
-        """A peer reports the foundation: start with it if it means this directory.
+        """Adopt the first configuration from a peer's notice, if it lists this data directory as a member.
 
-        Entries may have arrived before it.
+        Log entries may have arrived before the notice.
         """
         members = decode_members(message.members)
         me = members.get(self._options.name)
@@ -130,20 +132,20 @@ class Bootstrapper:
             and me is not None
             and me.incarnation == self._log.hard_state.incarnation
         ):
-            with contextlib.suppress(DiskFullError):  # The next connection sends it again.
+            with contextlib.suppress(DiskFullError):  # The peer resends the notice when it reconnects.
                 self._begin_with(members)
 
-    # ---- waiting
+    # ---- what an empty node waits for
 
     @property
     def awaited(self) -> list[str]:
-        """The other founders that are not connected."""
+        """Return the other initial members that are not connected to this node."""
         heard = {*self._membership.heard, self._options.name}
         return [name for name in sorted(self._options.founders) if name not in heard]
 
     @property
     def waits_for(self) -> str:
-        """What keeps a node without data from taking part, and what to do; "" if nothing does."""
+        """Tell the operator why this empty node cannot take part yet and what to do. Return "" if it can."""
         if self._membership.members:
             return ""
         if self._log.bootstrap_id:

@@ -1,22 +1,19 @@
-"""Who belongs to the group: the configurations in the log, and the rules for the next one (Raft thesis chapter 4).
+"""Cluster configurations (the member lists in the log), and pure functions that derive the next one.
 
-A configuration is an entry that lists all members. The last one in the log is in force, committed or not (thesis 4.1;
-S23: stock forgets an uncommitted one on restart). Each differs from the previous one in one voter, so that any
-majority of one overlaps any majority of the other. The next is proposed only when the last has been applied (S10: stock
-lets several overlap).
+Following chapter 4 of the Raft thesis, the last configuration in the log is in force, committed or not. Each differs
+from the previous one in at most one voter, so that their majorities overlap. The next is proposed only when the last
+has been applied. PySyncObj breaks both rules (S23, S10).
 
-A member counts with one incarnation: the memory, on its disk, of its votes and acknowledgements. A replaced disk has
-another incarnation. Its votes and acknowledgements are not counted until a configuration lists that incarnation as a
-learner (a change of one member, like removing the old one) and, once it has everything, another as a voter. Numbers and
-names only: no sockets, no clock, no PySyncObj.
+A configuration names each member's incarnation, the random id of the data directory that remembers its votes and
+acknowledgements. A replaced disk has a new incarnation. It is not counted until one configuration lists it as a learner
+and, once it has caught up, another lists it as a voter.
 
-Holding an upgrade: the command version stays as it is, so that the nodes can go back to their old release.
-
-The cluster's version is the lowest that its configuration lists for a member.
-1. A node that holds announces the old version in its hello, which any leader, of any release, puts into the
-   configuration. So one such node is enough, and it holds while it is down.
-2. An operator finishes the upgrade with a configuration in which all have the new version.
-3. A hold never lowers a version that the cluster has had. So it ends with rule 2, whatever the nodes go on announcing.
+The cluster's command version is the lowest that the configuration lists. Holding an upgrade keeps that version
+unchanged, so that the nodes can go back to their old release:
+1. A node that holds the upgrade announces the old version in its hello, and a leader of any release puts that into the
+   configuration. So one such node is enough, even while it is down.
+2. An operator finishes the upgrade with a configuration in which all members have the new version.
+3. Holding never lowers a version that the cluster has had. So rule 2 ends it, whatever the nodes go on announcing.
 """
 
 import hashlib
@@ -30,40 +27,45 @@ from msgspec.structs import replace
 from raftpay.errors import MembershipError, ProtocolError
 from raftpay.raft.messages import Hello
 
-# Entry 1 is PySyncObj's own, the same in every log. The first configuration counts as being there.
+# Entry 1 is written by PySyncObj and is the same in every log. The first configuration counts as being at this index.
 BOOTSTRAP_INDEX: Final = 1
 VOTERS_MAX: Final = 7
-# With one voter left, losing one disk would lose money.
+# With a single voter, losing one disk would lose payments.
 VOTERS_MIN: Final = 2
-# The first command version whose nodes know spares. An older leader would give them a vote.
+# The first command version whose nodes understand spares. An older leader would promote a spare to voter.
 SPARES_VERSION: Final = 5
 
 
 class Replaced(Struct, frozen=True, array_like=True):
-    """by: the spare that took a member's vote. time_ns: by the cluster's clock. evidence: why, in words."""
+    """Records how a failed voter was automatically replaced by a spare."""
 
+    # The name of the spare that took over the vote.
     by: str
+    # When the replacement began, by the cluster's clock.
     time_ns: int
+    # The leader's reasons for the replacement, as text for the operator.
     evidence: str
 
 
 class Member(Struct, frozen=True, array_like=True):
-    """peer, client: addresses "host:port". is_voter: False for a learner, which gets the log but is not counted.
+    """Describes one node in a cluster configuration."""
 
-    incarnation: of its data directory; 0 until it has been met. command_version: the newest that it can apply.
-    is_spare: it is not to vote. If it still does, it has been replaced, and the next change takes its vote.
-    zone: as given when it was added. replaces: the member whose place it takes, and that is then removed.
-    replaced: how it became a spare, unless an operator made it one.
-    """
-
+    # The node's addresses for peers and for clients, as "host:port".
     peer: str
     client: str
+    # False for a learner, which receives the log but does not count towards a majority.
     is_voter: bool
+    # The random id of the node's data directory, or 0 until the node has first connected.
     incarnation: int
+    # The newest command version that the node can apply.
     command_version: int
+    # A spare is not meant to vote. A spare that still votes has been replaced, and the next change takes its vote.
     is_spare: bool = False
+    # The zone that the operator gave when adding the node.
     zone: str = ""
+    # The member whose place this node is taking. That member is removed afterwards.
     replaces: str = ""
+    # Set if this node became a spare because another spare replaced it automatically.
     replaced: Replaced | None = None
 
 
@@ -73,18 +75,18 @@ _decoder = msgspec.msgpack.Decoder(dict[str, Member])
 
 
 def encode_members(members: Members) -> bytes:
-    """A member without the newer fields has the same bytes in every release: the bootstrap id is their hash."""
+    """Encode a configuration. Unused newer fields are omitted, so that every release derives the same bootstrap id."""
     rows = {name: msgspec.structs.astuple(member) for name, member in sorted(members.items())}
     return msgspec.msgpack.encode({name: row if any(row[5:]) else row[:5] for name, row in rows.items()})
 
 
 def bootstrap_id(bootstrap_config: bytes) -> int:
-    """A founding's number, from its first configuration: as random as the incarnations in it."""
+    """Hash a cluster's first configuration into its bootstrap id, which is as random as the incarnations in it."""
     return int.from_bytes(hashlib.sha256(bootstrap_config).digest()[:6], "big") + 1
 
 
 def decode_members(data: bytes) -> Members:
-    """Raises ProtocolError."""
+    """Decode a configuration. Raises ProtocolError if the bytes are invalid."""
     try:
         return _decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -92,16 +94,15 @@ def decode_members(data: bytes) -> Members:
 
 
 class Configurations:
-    """The configurations of one log, starting with the oldest that still matters.
-
-    members: those in force; empty while this node knows of none. index: of the entry that says so; 0 for none.
-        generation: grows with every change.
-    """
+    """Tracks the configurations in one node's log, from the oldest that still matters to the one in force."""
 
     def __init__(self) -> None:
         self._found: list[tuple[int, Members]] = []
+        # The configuration in force. It is empty while this node knows of none.
         self.members: Members = {}
+        # The log index of the configuration in force, or 0 if there is none.
         self.index = 0
+        # This counter grows with every change, so that callers can detect changes cheaply.
         self.generation = 0
 
     def _become(self, found: list[tuple[int, Members]]) -> None:
@@ -110,11 +111,11 @@ class Configurations:
         self.generation += 1
 
     def at(self, index: int) -> Members | None:
-        """The members at that entry; None if they are not known here."""
+        """Return the configuration in force at a log index, or None if this node does not know it."""
         return next((members for at, members in reversed(self._found) if at <= index), None)
 
     def since(self, index: int) -> list[Members]:
-        """The members at that entry and at any later one."""
+        """Return the configuration in force at a log index, followed by all later configurations."""
         before = self.at(index)
         return ([] if before is None else [before]) + [members for at, members in self._found if at > index]
 
@@ -122,12 +123,12 @@ class Configurations:
         self._become([*self._found, (index, members)])
 
     def truncate_from(self, index: int) -> None:
-        """The log was truncated from that entry on."""
+        """Forget the configurations from `index` on, because the log was truncated there."""
         if self.index >= index:
             self._become([found for found in self._found if found[0] < index])
 
     def install(self, index: int, members: Members, *, keeps_log: bool) -> None:
-        """Take the configuration of a snapshot of that entry. keeps_log: keep later configurations in the log."""
+        """Adopt the configuration of a snapshot taken at `index`. Keep later configurations only if `keeps_log`."""
         later = [found for found in self._found if found[0] > index] if keeps_log else []
         self._become([(index, members), *later])
 
@@ -137,17 +138,17 @@ def voters(members: Members) -> list[str]:
 
 
 def intended_voters(members: Members) -> list[str]:
-    """Those that are meant to vote: the voters that have not been replaced, and the learners that have been met."""
+    """Return the members that are meant to vote: all that are not spares and have connected at least once."""
     return [name for name, member in members.items() if member.incarnation and not member.is_spare]
 
 
 def new_member(peer: str, client: str, *, is_spare: bool = False, zone: str = "", replaces: str = "") -> Member:
-    """A member that has not been met. One that replaces another is a spare until it has caught up."""
+    """Describe a node that has not connected yet. A node that replaces another is a spare until it has caught up."""
     return Member(peer, client, False, 0, 0, is_spare or bool(replaces), zone, replaces)
 
 
 def with_member(members: Members, name: str, new: Member) -> Members:
-    """The configuration with one more member. Raises MembershipError."""
+    """Return the configuration with a new member added. Raises MembershipError if it cannot be added."""
     if name in members:
         raise MembershipError(
             f"{name} is already a member, at {members[name].peer}. To move it to another address, change the cluster "
@@ -175,7 +176,7 @@ def _check_replaceable(members: Members, old: str) -> None:
 
 
 def without_member(members: Members, name: str) -> Members:
-    """The configuration with one member less. Raises MembershipError."""
+    """Return the configuration without the named member. Raises MembershipError if it cannot be removed."""
     if name not in members:
         raise MembershipError(f"{name} is not a member; the members are {', '.join(members)}")
     left = {other: member for other, member in members.items() if other != name}
@@ -191,7 +192,10 @@ def without_member(members: Members, name: str) -> Members:
 
 
 def check_no_idle_spare(members: Members, name: str) -> None:
-    """Raises MembershipError if removing this voter leaves two: a spare only ever takes the place of a member."""
+    """Raise MembershipError if removing this voter would leave two voters and an unused spare.
+
+    A spare only takes the place of a failed member, so it would never become the third voter.
+    """
     left = without_member(members, name)
     spares = [other for other, member in left.items() if member.is_spare]
     if spares and not members[name].is_spare and len(left) - len(spares) <= VOTERS_MIN:
@@ -202,9 +206,9 @@ def check_no_idle_spare(members: Members, name: str) -> None:
 
 
 def updated_from_hellos(members: Members, met: Mapping[str, Hello]) -> Members | None:
-    """The configuration updated with what one member said of itself; None if all match.
+    """Update the first member whose hello differs from the configuration. Return None if all hellos match.
 
-    An incarnation other than the one that counts has forgotten that one's promises: it starts over as a learner.
+    A member with a new incarnation has forgotten its votes and acknowledgements, so it starts over as a learner.
     """
     for name, hello in met.items():
         member = members.get(name)
@@ -219,7 +223,7 @@ def updated_from_hellos(members: Members, met: Mapping[str, Hello]) -> Members |
 
 
 def with_voter(members: Members, name: str) -> Members:
-    """The configuration in which a learner becomes a voter."""
+    """Return the configuration with the named learner promoted to voter."""
     return {**members, name: replace(members[name], is_voter=True)}
 
 
@@ -228,7 +232,7 @@ def without_vote(members: Members, name: str) -> Members:
 
 
 def with_replacement_begun(members: Members, *, old: str, new: str, why: Replaced | None = None) -> Members:
-    """The first half of a replacement: a spare votes, and the old member is marked to lose its vote."""
+    """Return the configuration in which the spare `new` votes, and `old` is marked to lose its vote next."""
     return {
         **members,
         new: replace(members[new], is_voter=True, is_spare=False, replaced=None),
@@ -239,7 +243,7 @@ def with_replacement_begun(members: Members, *, old: str, new: str, why: Replace
 def initial_members(
     founders: Iterable[str], hellos: Mapping[str, Hello], clients: Mapping[str, str], spares: Container[str] = ()
 ) -> Members:
-    """The first configuration: the founders as they described themselves."""
+    """Build the cluster's first configuration from the hellos of its initial members."""
     return {
         name: Member(
             hellos[name].address,
@@ -254,12 +258,15 @@ def initial_members(
 
 
 def version_of(members: Members) -> int:
-    """0 while no member has been met."""
+    """Return the lowest command version of the members, or 0 if none of them has connected yet."""
     return min((member.command_version for member in members.values() if member.incarnation), default=0)
 
 
 def with_effective_version(hello: Hello, reached: int) -> Hello:
-    """The hello under rule 3. reached: the newest version that the cluster has had."""
+    """Raise the hello's command version to `reached`, the highest that the cluster has had, if the node knows it.
+
+    This keeps a node that holds an upgrade from lowering the cluster's version (rule 3).
+    """
     version = min(reached, hello.known_version)
     return replace(hello, command_version=version) if version > hello.command_version else hello
 
@@ -269,7 +276,10 @@ def upgrade_holders(hellos: Iterable[Hello], reached: int) -> list[str]:
 
 
 def with_upgrade_finished(members: Members, met: Mapping[str, Hello], version: int) -> Members:
-    """The configuration of rule 2. Raises MembershipError unless every member has just shown that it knows it."""
+    """Return the configuration in which all members have the new command version.
+
+    Raises MembershipError unless every member is connected and knows that version.
+    """
     listed = [name for name, member in members.items() if member.incarnation]
     for name in listed:
         if name not in met:

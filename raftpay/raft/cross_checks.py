@@ -1,19 +1,14 @@
-"""The cluster's time: what a majority of the members' clocks show, whatever a single one says. Owned by cross_checks.py.
+"""Compares the members' clocks and ledger digests, using data that travels with every heartbeat and its reply.
 
-A follower reads its clock between receiving a leader's message and answering it, so the leader knows that clock to
-within the round trip, however asymmetric the link is and wherever a process was delayed. The time of a command must
-certainly be within `reach_ns` of the clocks of a majority. No messages and no PySyncObj; wall clock and monotonic clock
-are passed in, both in nanoseconds.
+`ClusterClock` finds the cluster's time, which is what the clocks of a majority show. A follower reads its clock between
+receiving a heartbeat and answering it. So the leader knows that clock to within one round trip, however asymmetric the
+link is. The time of a command must be provably within `reach_ns` of the clocks of a majority.
 
-Checks that all members keep the same books. Owned by cross_checks.py.
+`DivergenceDetector` checks that all members have the same ledger state. Each node takes a digest of part of its state
+after the same entries (replica/state_machine.py), and reports the latest in its heartbeat replies. The leader announces
+the majority's digest, and a node that has a different one stops.
 
-Each node takes a sample of its books after the same entries (machine.py) and reports the latest with its heartbeat
-replies. From these the leader learns what a majority has, and tells everybody; a node with different books stops. Here
-digests are just numbers.
-
-What the members tell each other besides the log, with every heartbeat and its reply: their clocks and their books.
-
-The engine passes the notes on; cross_checks.py and cross_checks.py draw the conclusions.
+`CrossChecks` connects both to the engine's messages.
 """
 
 import logging
@@ -28,32 +23,31 @@ from raftpay.raft.options import RaftOptions
 from raftpay.raft.timing import now
 from raftpay.times import utc_text
 
-# How far a monotonic clock may drift: one part in so many of the time since it was compared. Crystals do ten times
-# better.
+# A monotonic clock is assumed to drift by at most one part in this many. Real crystals are ten times better.
 _DRIFT_PARTS: Final = 1000
-# The log has no room for later times, from the year 2262 on.
+# The latest time that fits into a log entry, in the year 2262.
 _CLOCK_MAX: Final = 2**63 - 1
 
 IsMajority = Callable[[Iterable[str]], bool]
 
 
 class ClockOffset(NamedTuple):
-    """How far a peer's clock is ahead of our monotonic one: between low and high, at that moment of the latter."""
+    """Bounds how far a peer's wall clock is ahead of our monotonic clock, as measured at our time `at_ns`."""
 
     low: int
     high: int
     at_ns: int
 
     def at(self, now_ns: int) -> tuple[int, int]:
-        """Low and high later on, when it is less certain."""
+        """Return the lower and upper bound at a later time, widened by the possible drift since the measurement."""
         drift = (now_ns - self.at_ns) // _DRIFT_PARTS
         return self.low - drift, self.high + drift
 
 
 def agreed_time(own: int, clocks: Mapping[str, tuple[int, int]], reach: int, is_majority: IsMajority) -> int | None:
-    """A time within reach of the clocks of a majority: `own` if it is one, else one from among them, or None.
+    """Return a time that is within `reach` of the clocks of a majority, preferring `own`. Return None if none is.
 
-    clocks: the least and the most that each may show.
+    `clocks` gives the earliest and the latest time that each member's clock may show.
     """
 
     def is_agreed(time: int) -> bool:
@@ -67,53 +61,56 @@ def agreed_time(own: int, clocks: Mapping[str, tuple[int, int]], reach: int, is_
 
 
 class ClusterClock:
-    """What one node knows of all members' clocks. name: this node."""
+    """Tracks the clocks of all members, as seen by the node `name`, and derives the cluster's time from them."""
 
     def __init__(self, name: str, reach_ns: int, wall_ns: Callable[[], int], steady_ns: Callable[[], int]) -> None:
         self._name, self.reach_ns, self._wall_ns, self._steady_ns = name, reach_ns, wall_ns, steady_ns
         self._readings: dict[str, ClockOffset] = {}
-        # The cluster's time minus our monotonic clock when a majority last agreed, as far as this node has heard.
+        # The cluster's time minus our monotonic clock, as of the last agreement of a majority that this node knows.
         self._agreed: int | None = None
 
     def wall_ns(self) -> int:
-        """This node's own clock, clamped to what fits into the log (1970 to 2262)."""
+        """Return this node's wall clock, clamped to the range that fits into the log (1970 to 2262)."""
         return min(max(self._wall_ns(), 0), _CLOCK_MAX)
 
     # ---- messages between the members
 
     def told(self, time_ns: int) -> None:
-        """The leader has sent the cluster's time."""
+        """Adopt the cluster's time from the leader's heartbeat."""
         self._agreed = time_ns - self._steady_ns()
 
     def answered(self, peer: str, sent_ns: int, clock_ns: int) -> None:
-        """A peer's reply to a message sent at sent_ns of our monotonic clock. clock_ns: the peer's own clock."""
+        """Update a peer's clock offset from its reply to a heartbeat.
+
+        `sent_ns` is our monotonic time when the heartbeat was sent, and `clock_ns` is the peer's wall clock.
+        """
         now_ns = self._steady_ns()
         if not 0 < sent_ns <= now_ns:
             return
         reading = ClockOffset(clock_ns - now_ns, clock_ns - sent_ns, now_ns)
         if peer in self._readings:
-            # Both readings hold, unless the clock was set in between.
+            # The old and the new bounds both hold, unless the peer's clock was set in between.
             low, high = self._readings[peer].at(now_ns)
             both = ClockOffset(max(low, reading.low), min(high, reading.high), now_ns)
             reading = both if both.low <= both.high else reading
         self._readings[peer] = reading
 
     def forget(self, peer: str) -> None:
-        """The peer is gone: its clock may be set while nobody can ask it."""
+        """Forget the clock of a disconnected peer, because it may be reset while the peer is unreachable."""
         self._readings.pop(peer, None)
 
     # ---- conclusions
 
     @property
     def known(self) -> list[str]:
-        """Members whose clocks are known here."""
+        """Return the members whose clocks this node knows, including itself."""
         return [self._name, *self._readings]
 
     def time_ns(self, is_majority: IsMajority) -> int:
-        """The cluster's time: this node's own clock, unless the clocks of a majority say that it is wrong.
+        """Return the cluster's time, which is this node's own clock unless a majority of clocks disagrees with it.
 
-        If no majority agrees, because members are down and the others' clocks differ, it continues at the pace of this
-        node's monotonic clock from when one last did. Raises ClockError if that is not known either.
+        If no majority agrees, time continues on this node's monotonic clock from the last agreement. Raises ClockError
+        if this node knows of no such agreement.
         """
         steady_ns, clocks = self._steady_ns(), self._shown()
         time = agreed_time(clocks[self._name][0], clocks, self.reach_ns, is_majority)
@@ -129,25 +126,25 @@ class ClusterClock:
 
     @property
     def agreed_ns(self) -> int | None:
-        """The cluster's time, on a follower too; None while it is not known."""
+        """Return the cluster's time as last agreed or heard from the leader, or None while it is unknown."""
         return None if self._agreed is None else self._steady_ns() + self._agreed
 
     def offsets_ns(self) -> dict[str, int]:
-        """How far each known clock is ahead of the cluster's time; empty while that is not known."""
+        """Return how far each known clock is ahead of the cluster's time. Empty while that time is unknown."""
         if self._agreed is None:
             return {}
         time_ns = self._steady_ns() + self._agreed
         return {name: (low + high) // 2 - time_ns for name, (low, high) in self._shown().items()}
 
     def is_off(self, name: str) -> bool:
-        """Whether that member's clock is known to be out of reach of the cluster's time."""
+        """Return whether the member's clock is known to differ from the cluster's time by more than `reach_ns`."""
         if name == self._name and self._agreed is not None:
-            # Asked with every tick of a leader.
+            # This is a fast path, because a leader checks its own clock on every tick.
             return abs(self.wall_ns() - self._steady_ns() - self._agreed) > self.reach_ns
         return abs(self.offsets_ns().get(name, 0)) > self.reach_ns
 
     def _shown(self) -> dict[str, tuple[int, int]]:
-        """The least and the most that each clock may show now."""
+        """Return the earliest and the latest time that each member's clock may show now."""
         now_ns, wall_ns = self._steady_ns(), self.wall_ns()
         shown = {self._name: (wall_ns, wall_ns)}
         for peer, reading in self._readings.items():
@@ -161,48 +158,48 @@ def _shown_utc(low: int, high: int) -> str:
 
 
 _KEPT: Final = 64
-# Followers apply an entry a moment after the leader, and report it with the next heartbeat.
+# Differing digests block requests only after this delay, because followers report theirs a heartbeat later.
 _DOUBT_S: Final = 1.0
 
 
 @dataclass(slots=True)
 class DigestDispute:
-    """Members differ, and no majority agrees. left: how many later samples must agree, so that everything is
-    compared. replaced: those of them that have lost their disks since.
-    """
+    """Records that members reported different ledger digests, and that no digest has a majority."""
 
     index: int
     names: list[str]
     since_s: float
+    # How many later samples must agree to end the dispute, so that the whole ledger has been compared.
     left: int
+    # The members whose disks have been replaced since the dispute began.
     replaced: set[str] = field(default_factory=set)
 
 
 class DivergenceDetector:
-    """What one node knows of the samples, by index of their entry; the newest _KEPT. name: this node."""
+    """Compares the ledger digests of the node `name` with those of the majority, for the newest sampled entries."""
 
     def __init__(self, name: str, is_majority: IsMajority) -> None:
         self._name, self._is_majority = name, is_majority
-        # This node's samples, those of a majority, and, on a leader, what each member reported.
+        # Digests by log index: this node's own, the majority's, and (on a leader) those that each member reported.
         self._own: dict[int, int] = {}
         self._right: dict[int, int] = {}
         self._told: dict[int, dict[str, int]] = {}
-        # How many samples it takes to cover everything once.
+        # The number of samples that it takes to cover the whole ledger once.
         self._turns = 1
         self._doubt: DigestDispute | None = None
         self._is_leader_in_doubt = False
 
     def record_sample(self, index: int, digest: int, turns: int = 1) -> None:
-        """This node has applied that entry. The sample is compared with the next heartbeat sent or received."""
+        """Record this node's ledger digest after entry `index`. It is compared at the next heartbeat."""
         self._turns = turns
         _keep(self._own, index, digest)
 
     def to_followers(self) -> tuple[int, int, bool]:
-        """For heartbeats: the newest entry on which a majority agrees, its digest, and whether there is a doubt."""
+        """Return the newest index and digest on which a majority agrees, and whether there is a dispute."""
         return *next(reversed(self._right.items()), (0, 0)), self._doubt is not None
 
     def from_leader(self, index: int, digest: int, is_in_doubt: bool) -> None:
-        """Raises DivergedLedgerError if a majority has other books than this node."""
+        """Record the majority's digest from a heartbeat. Raises DivergedLedgerError if this node's differs."""
         self._doubt, self._is_leader_in_doubt = None, is_in_doubt
         self._told.clear()
         if index:
@@ -210,11 +207,11 @@ class DivergenceDetector:
         self._check()
 
     def to_leader(self) -> tuple[int, int]:
-        """For heartbeat replies: this node's newest sample."""
+        """Return the index and digest of this node's newest sample, for a heartbeat reply."""
         return next(reversed(self._own.items()), (0, 0))
 
     def from_follower(self, peer: str, index: int, digest: int) -> None:
-        """Raises DivergedLedgerError if a majority has other books than this node."""
+        """Record a follower's digest. Raises DivergedLedgerError if a majority disagrees with this leader."""
         self._is_leader_in_doubt = False
         if index in self._own and index not in self._right:
             told = self._told.setdefault(index, {})
@@ -224,7 +221,7 @@ class DivergenceDetector:
         self._check()
 
     def note_replaced(self, peer: str) -> None:
-        """The peer has come back with another disk, and so without the books that it reported."""
+        """Record that the peer has returned with a new disk, and so no longer has the state that it reported."""
         if self._doubt is not None:
             self._doubt.replaced.add(peer)
 
@@ -252,19 +249,19 @@ class DivergenceDetector:
 
     @property
     def may_have_diverged(self) -> bool:
-        """Whether members differ and this node may be the wrong one: then it must not write its state into a
-        snapshot.
-        """
+        """Return whether digests differ and this node may be the wrong one, so that it should not take snapshots."""
         return self._doubt is not None or self._is_leader_in_doubt
 
     @property
     def has_last_disputed_copy(self) -> bool:
-        """Whether of all the books that differed, only this leader's still exist."""
+        """Return whether every other member in the digest dispute has lost its disk, leaving only this leader's
+        state."""
         return self._doubt is not None and set(self._doubt.names) <= {self._name, *self._doubt.replaced}
 
     @property
     def doubt(self) -> str:
-        """Why this leader must not answer, "" if it may: members differ, and nobody can tell who is right."""
+        """Explain why this leader must refuse requests while digests differ without a majority. Otherwise return an
+        empty string."""
         doubt = self._doubt
         if doubt is None or now() - doubt.since_s <= _DOUBT_S:
             return ""
@@ -281,25 +278,25 @@ def _keep(samples: dict[int, int], index: int, digest: int) -> None:
     _forget(samples)
 
 
-def _forget(by_index: dict[int, Any]) -> None:  # Any: values of any kind
+def _forget(by_index: dict[int, Any]) -> None:  # Any: the values do not matter here.
     while len(by_index) > _KEPT:
         del by_index[next(iter(by_index))]
 
 
 logger = logging.getLogger("raftpay.raft")
 
-# Not for each command: in between, the cluster's time goes on with the monotonic clock.
+# Clocks are compared at this interval, not for each command. In between, time advances with the monotonic clock.
 _COMPARE_EVERY_NS: Final = 10_000_000
 
 
 class CrossChecks:
-    """The notes that one node sends and receives. wall_ns: its wall clock."""
+    """Writes and reads the clock and digest fields of one node's heartbeats and heartbeat replies."""
 
     def __init__(self, options: RaftOptions, membership: Membership, wall_ns: Callable[[], int]) -> None:
         self._name, self._membership = options.name, membership
         self.clocks = ClusterClock(options.name, int(options.clock_error_max_s * 5e8), wall_ns, _steady_ns)
         self._has_heard = False
-        # When the clocks were last compared, by the monotonic clock, and how far the cluster's time was ahead of that.
+        # The monotonic time of the last clock comparison, and the offset of the cluster's time that it found.
         self._compared: tuple[int, int] | None = None
         self.divergence = DivergenceDetector(options.name, self._is_majority)
         self._doubt = ""
@@ -327,7 +324,7 @@ class CrossChecks:
         self.divergence.from_follower(peer, reply.note.sample_index, reply.note.sample_digest)
 
     def time_ns(self) -> int:
-        """The cluster's time, for a leader. Raises ClockError."""
+        """Return the cluster's time, on a leader. Raises ClockError if no majority of clocks has agreed yet."""
         steady_ns = _steady_ns()
         if self._compared is None or steady_ns - self._compared[0] > _COMPARE_EVERY_NS:
             time_ns = self.clocks.time_ns(self._is_majority)
@@ -337,12 +334,12 @@ class CrossChecks:
 
     @property
     def has_heard(self) -> bool:
-        """Whether the clocks of a majority are known here: true soon after a node becomes leader, and from then on."""
+        """Return whether this node has learned the clocks of a majority. Once true, this stays true."""
         self._has_heard = self._has_heard or self._is_majority(self.clocks.known)
         return self._has_heard
 
     def _is_majority(self, names: Iterable[str]) -> bool:
-        """Whether these members are a majority of the voters. This node counts only if it is named."""
+        """Return whether the named members are a majority of the voters. This node counts only if it is named."""
         reached = dict.fromkeys(names, 1)
         return self._membership.reached_by_majority(reached.pop(self._name, 0), reached.items()) > 0
 

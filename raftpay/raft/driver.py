@@ -1,7 +1,7 @@
-"""Runs the engine: on events, on a timer, and after each fsync. Owned by raft/node.py.
+"""Runs the Raft engine for `RaftNode`: on network events, on a timer, and after each fsync.
 
-Everything runs on one asyncio loop except fsync, which has its own thread. A fatal error of the engine ends in
-`failure`; after that nothing happens here.
+Everything runs on one asyncio loop, except fsync, which has its own thread. A fatal engine error completes the
+`failure` future, and after that the engine is never called again.
 """
 
 import asyncio
@@ -29,8 +29,9 @@ FsyncRunnerFactory = Callable[[asyncio.AbstractEventLoop, Callable[[SyncJob, Sto
 
 
 class Driver:
-    """failure: completes when the engine has stopped itself, with the reason. on_tick: called after each of its
-    ticks. on_fsync: called with the seconds that each fsync took.
+    """Schedules the engine's work and the journal's fsyncs on the event loop.
+
+    `on_tick` is called after each engine tick, and `on_fsync` with the duration of each fsync in seconds.
     """
 
     def __init__(
@@ -39,14 +40,15 @@ class Driver:
         self._engine, self._journal, self._on_tick, self._on_fsync = engine, journal, on_tick, on_fsync
         self._sync_begun_s = 0.0
         self._loop = asyncio.get_running_loop()
+        # This future completes with the error when the engine has stopped itself.
         self.failure: asyncio.Future[Exception] = self._loop.create_future()
         self._syncs: FsyncRunner | None = None
         self._is_syncing = False
-        # An fsync has started that has not postponed a step yet.
+        # True after an fsync has started. A follower then skips one step, so that it can acknowledge sooner.
         self._is_acknowledging = False
         self._is_step_due = False
         self._timer: asyncio.TimerHandle | None = None
-        # Wakes all waiters after every step; stays set when there will be no more steps.
+        # This event wakes the callers of `until` after every step. It stays set once the driver has stopped.
         self._stepped = asyncio.Event()
         self._waiters = 0
 
@@ -59,19 +61,19 @@ class Driver:
             self._timer.cancel()
 
     async def stop(self) -> None:
-        """Finish the running fsync."""
+        """Wait for the running fsync to finish, then wake all callers of `until`."""
         if self._syncs is not None:
             await asyncio.to_thread(self._syncs.stop)
         self._stepped.set()
 
     def act(self, act: Callable[..., None], *args: object) -> None:
-        """Call the engine, and step soon after if that has left anything to do. A fatal error stops it."""
+        """Call an engine method, and schedule a step if work remains. A fatal error in the call stops the node."""
         if self.failure.done():
             return
         try:
             act(*args)
         except WireError:
-            raise  # The transport closes the connection that it came from.
+            raise  # The transport closes the connection of the bad message.
         except Exception as error:  # noqa: BLE001  as in _step; asyncio would swallow some of them, OSError for one
             self.fail(error)
             return
@@ -92,7 +94,7 @@ class Driver:
         self._step(is_timer=True)
 
     def _step(self, *, is_timer: bool = False) -> None:
-        """Fsync what was appended; commit, apply and elect if due; wake the waiters."""
+        """Start an fsync of new entries, let the engine do what is due, and wake the callers of `until`."""
         self._is_step_due = False
         if self.failure.done():
             return
@@ -103,8 +105,8 @@ class Driver:
                 self._on_tick()
                 self.sync()
             elif self._is_acknowledging and self._engine.state.role == FOLLOWER:
-                # Applying now would delay the fsync thread (the GIL), and thus the leader's reply. The end of this
-                # fsync triggers another step.
+                # Applying now would hold the GIL and delay the fsync thread, and so the acknowledgement to the leader.
+                # The end of the fsync triggers another step.
                 self._is_acknowledging = False
                 return
             else:
@@ -120,7 +122,7 @@ class Driver:
             self._step_soon()
 
     def sync(self) -> None:
-        """Start an fsync of what was appended, unless one is running: its end starts the next."""
+        """Start an fsync of the new entries. If an fsync is running, the next one starts when it ends."""
         if self._is_syncing or self._syncs is None:
             return
         job = self._journal.begin_sync()
@@ -131,7 +133,7 @@ class Driver:
 
     @property
     def syncing_s(self) -> float:
-        """How long the running fsync has taken so far; 0 if none is running."""
+        """Return how long the running fsync has taken so far, or 0 if none is running."""
         return now() - self._sync_begun_s if self._is_syncing else 0.0
 
     def _sync_done(self, job: SyncJob, error: StorageError | None) -> None:
@@ -149,9 +151,7 @@ class Driver:
         self._on_fsync(job.took_s)
 
     async def until(self, is_met: Callable[[], bool]) -> None:
-        """Return once the condition is met; checked after every step. Raises LeadershipLostError if this node stops
-        first.
-        """
+        """Wait until `is_met` is true after an engine step. Raises LeadershipLostError if this node stops first."""
         while not is_met():
             if self._stepped.is_set():
                 raise LeadershipLostError("this node has stopped")
@@ -162,7 +162,7 @@ class Driver:
                 self._waiters -= 1
 
     def fail(self, error: Exception) -> None:
-        """Stop for good: no more messages, no more acknowledgements."""
+        """Stop the engine permanently because of a fatal error. It sends and acknowledges nothing afterwards."""
         logger.critical("raft stops error=%s", error, exc_info=not isinstance(error, RaftError | StorageError))
         if not self.failure.done():
             self.failure.set_result(error)

@@ -1,7 +1,8 @@
-"""How a node becomes leader and stops being one: pre-vote, votes counted by voter, terms, and who may stand at all.
+"""Raft elections: timeouts, pre-vote, vote counting, term changes, and who may campaign.
 
-PySyncObj runs the election itself (pysyncobj_state.py): candidacy, the up-to-date log rule, one vote per term. Owned by
-the engine, which sends the messages returned here. S.. refer to the defects listed in docs/internals/raft.md.
+PySyncObj (pysyncobj_state.py) starts the candidacy and grants votes, by the up-to-date log rule and once per term. The
+engine sends the messages that are returned here. Ids such as S16 refer to PySyncObj's defects in
+docs/internals/raft.md.
 """
 
 import contextlib
@@ -17,44 +18,47 @@ from raftpay.raft.pysyncobj_state import CANDIDATE, FOLLOWER, LEADER, RaftState
 from raftpay.raft.read_index import PendingReads
 from raftpay.raft.timing import now
 
-# Voters have so many tries before a learner stands.
+# A learner campaigns only after it has refused this many pre-votes, so that the voters get their tries first.
 REFUSALS_MIN: Final = 4
-# A busy leader may be silent for so many more election timeouts, and waits so many times as long for a majority.
+# A leader that is busy with long work may be silent for this many extra election timeouts. It also waits this many
+# times as long for a majority to answer.
 BUSY_PATIENCE: Final = 4
 
 
 class Elections:
-    """Terms and votes. reads: those waiting for a leader are abandoned when it is gone or replaced."""
+    """Decides when this node campaigns, whom it follows, and when it has won an election.
+
+    Reads that wait for a leader are abandoned when that leader is gone or replaced.
+    """
 
     def __init__(
         self, state: RaftState, log: RaftLog, membership: Membership, reads: PendingReads, rng: random.Random
     ) -> None:
         self._state, self._log, self._membership, self._reads = state, log, membership, reads
         self._timeouts, self._rng = membership.timeouts, rng
-        # The term whose leader, this node or another, has said in its last heartbeat that it is busy; else None.
+        # The current term if its leader said in its last heartbeat that it is busy, else None.
         self._busy_term: int | None = None
-        # When this node stands for election, unless it hears a leader. After a start it waits a whole timeout, because
-        # an existing leader speaks within a heartbeat.
+        # This node campaigns at this time unless it hears a leader first. After a start it waits a whole timeout,
+        # because an existing leader sends a heartbeat before then.
         self.deadline_s = 0.0
         self._wait()
-        # When the leader of the current term last spoke; far in the past once it is known to be gone. After a start it
-        # counts as just heard: before this node helps to elect another leader, its peers tell it whether it has
-        # forgotten something (membership.py).
+        # When this node last heard the current leader, or minus infinity if the leader is known to be gone. A start
+        # counts as contact, so that peers can report a rolled-back disk (membership.py) before this node votes.
         self._leader_contact_s = now()
-        # The term and the granters of the current pre-vote, or None.
+        # The term of the running pre-vote and the peers that granted it, or None.
         self._pre_vote: tuple[int, set[str]] | None = None
-        # Voters counted in the current candidacy (S17: stock counts votes, not voters).
+        # The peers that voted for this candidate. A set cannot count a voter twice (PySyncObj defect S17).
         self._votes: set[str] = set()
-        # Pre-votes refused for their older logs since a leader was last heard.
+        # How many pre-votes this node has refused for an outdated log since it last heard a leader.
         self._refusals = 0
 
     def _wait(self) -> None:
-        """Give others a whole timeout to speak as leader, drawn anew each time (Raft paper 5.2)."""
+        """Restart the election timer with a new random timeout (Raft paper 5.2)."""
         timeouts = self._timeouts
         timeout_s = self._rng.uniform(timeouts.election_timeout_min_s, timeouts.election_timeout_max_s)
         self.deadline_s = now() + timeout_s + self._grace_s
 
-    # ---- long work, which strikes all nodes alike and which no other leader would do faster -------------------------
+    # ---- long work, which slows all nodes alike and so must not cause an election
 
     @property
     def _grace_s(self) -> float:
@@ -62,12 +66,12 @@ class Elections:
         return BUSY_PATIENCE * self._timeouts.election_timeout_max_s if is_busy else 0.0
 
     def note_busy(self, *, is_busy: bool) -> None:
-        """What a heartbeat of the current term says. It holds until the next one."""
+        """Extend the election deadline while the leader's heartbeats say that it is busy, and restore it after."""
         grace_s, self._busy_term = self._grace_s, self._state.term if is_busy else None
         self.deadline_s += self._grace_s - grace_s
 
     def working(self) -> Outgoing:
-        """This follower is applying a long entry: a sign of life for its leader, whose heartbeats are unread."""
+        """Return a keep-alive for the leader if this follower is too busy applying entries to answer heartbeats."""
         leader = self._state.leader
         is_late = now() - self._leader_contact_s > 2 * self._timeouts.heartbeat_s
         return [(leader, self._sign_of_life())] if leader is not None and is_late else []
@@ -78,12 +82,12 @@ class Elections:
     # ---- who leads --------------------------------------------------------------------------------------------------
 
     def is_led_by(self, peer: str, term: int) -> bool:
-        """Whether a peer that speaks as leader is the leader. If so, follow it and note the contact."""
+        """Return whether `peer` is the valid leader of `term`. If so, follow it and restart the election timer."""
         state = self._state
         if term < state.term:
             return False
         if term > state.term and not self.adopt_term(term):
-            # It leads, but there is no room to save its term: neither stand against it nor help another to.
+            # The peer leads, but our disk is too full to save its term. Neither campaign nor support a rival.
             self._leader_contact_s = now()
             self._wait()
             return False
@@ -98,10 +102,9 @@ class Elections:
         return True
 
     def receiving(self, peer: str) -> Outgoing:
-        """Entries or files are arriving, at least in part: a sign of life from a leader whose heartbeats may be queued
-        behind them.
+        """Treat a partly received message from the leader as a heartbeat, since heartbeats may be queued behind it.
 
-        The leader gets one in return, because it is waiting for replies to these heartbeats.
+        Return a keep-alive for the leader, which is waiting for replies to those heartbeats.
         """
         term = self._state.term
         is_led = peer == self._state.leader and self._state.role == FOLLOWER
@@ -111,36 +114,35 @@ class Elections:
         return [(peer, self._sign_of_life())]
 
     def leader_hung_up(self, *, may_campaign: bool) -> None:
-        """The leader has closed its connection: stand for election soon, or leave the first try to others.
+        """Forget the leader, which has closed its connection. If `may_campaign`, start a pre-vote soon.
 
-        This is only a hint, and safe: in a pre-vote the others say whether they still hear the leader.
+        Acting on this hint is safe, because peers that still hear the leader refuse the pre-vote.
         """
         self._reads.abandon(None)
         self._leader_contact_s = float("-inf")
         self.note_busy(is_busy=False)
-        self._state.forget_leader()  # It cannot answer questions until it is back.
+        self._state.forget_leader()  # The leader cannot serve clients until it is back.
         if may_campaign:
             self.deadline_s = min(self.deadline_s, now() + self._rng.uniform(0.1, 1.0) * self._timeouts.heartbeat_s)
 
     def is_followed_by(self, peer: str, term: int) -> bool:
-        """Whether a reply was meant for this leader in this term. If so, note that the peer was heard."""
+        """Return whether a peer's reply is meant for this leader in this term. If so, record the contact."""
         state, membership = self._state, self._membership
         if not membership.is_member(peer):
-            return False  # Raft thesis 4.2.3: a removed node must not depose anyone.
+            return False  # A removed node must not depose a leader (Raft thesis 4.2.3).
         if term > state.term:
             self.adopt_term(term)
         if state.role != LEADER or term != state.term:
-            return False  # S2: an acknowledgement from another term means nothing in this one.
+            return False  # A reply from another term must not count (PySyncObj defect S2).
         if membership.counts(peer):
-            state.heard(peer)  # Members that do not count do not keep a leader in office.
+            state.heard(peer)  # Only replies from voters keep a leader in office.
         membership.watermarks.note(peer, term=term)
         return True
 
     def adopt_term(self, term: int) -> bool:
-        """A higher term exists: step down (Raft paper 5.1; S16).
+        """Save a higher term and step down (Raft paper 5.1).
 
-        Returns False if there is no room on disk to save it. Then nothing changes, as if the message with that term had
-        been lost, until a later one finds room.
+        Return False if the disk is too full to save the term. Then nothing changes, as if the message had been lost.
         """
         try:
             self._state.save_term(term)
@@ -150,10 +152,10 @@ class Elections:
         self._pre_vote = None
         return True
 
-    # ---- before standing: pre-vote (Raft thesis 9.6) ----------------------------------------------------------------
+    # ---- pre-vote (Raft thesis 9.6)
 
     def tick(self) -> Outgoing:
-        """Ask whether to stand, once no leader has been heard for a whole timeout."""
+        """Start a pre-vote if no leader has been heard for a whole election timeout."""
         if self._state.role == LEADER or self.deadline_s >= now():
             return []
         # Clients must not be redirected to a leader that may be gone.
@@ -163,14 +165,15 @@ class Elections:
         return self._ask_for_pre_votes() if self._may_campaign() else []
 
     def _may_campaign(self) -> bool:
-        """A voter may; and a learner, without a vote of its own, if it keeps others from winning (Raft thesis 4.2.2).
+        """Return whether this node may campaign: a voter may, and so may a learner that blocks elections.
 
-        They take it for a voter by an entry that was never committed, and only its newer log can replace that entry.
+        A learner blocks them if the others take it for a voter because of an uncommitted entry, which only its newer
+        log can replace (Raft thesis 4.2.2). Its own vote does not count.
         """
         return self._membership.counts_self or (self._refusals >= REFUSALS_MIN and self._membership.is_learner)
 
     def _ask_for_pre_votes(self) -> Outgoing:
-        """S16: a node that merely lost touch must not depose a leader that others hear."""
+        """Start a pre-vote, which keeps an isolated node from deposing a leader that the others still hear (S16)."""
         term, journal = self._state.term + 1, self._log.journal
         self._pre_vote = (term, set())
         question = PreVote(term, journal.last_index, journal.last_term)
@@ -184,7 +187,7 @@ class Elections:
         return PreVoteReply(message.term if granted else term, granted)
 
     def _has_leader(self) -> bool:
-        """Whether a leader is heard here, or this node leads and a majority answers it: nobody else should stand."""
+        """Return whether this node has recently heard a leader, or leads itself and is answered by a majority."""
         horizon_s = now() - self._timeouts.election_timeout_min_s - self._grace_s
         is_leading = self._state.role == LEADER and self._membership.is_majority(self._state.heard_since(horizon_s))
         return is_leading or self._leader_contact_s > horizon_s
@@ -199,10 +202,10 @@ class Elections:
         self._pre_vote[1].add(peer)
         return self._campaign() if self._membership.is_majority(self._pre_vote[1]) else []
 
-    # ---- standing ---------------------------------------------------------------------------------------------------
+    # ---- campaigning and voting
 
     def _campaign(self) -> Outgoing:
-        """Ask for votes, now or not at all: a node that cannot reach a majority would only raise the term."""
+        """Become a candidate and return the vote requests. Skip it without a reachable majority, as it cannot win."""
         self._pre_vote, self._votes = None, set()
         requests: Outgoing = []
         if self._state.hasQuorum and self._may_campaign():
@@ -211,7 +214,7 @@ class Elections:
         return requests
 
     def _unless_full(self, act: Callable[[], None]) -> None:
-        """A node without room on disk for its term, or for its no-op, neither stands nor leads."""
+        """Run an election step. If the disk is too full for the new term or the no-op, step down and wait."""
         try:
             act()
         except DiskFullError:
@@ -219,9 +222,9 @@ class Elections:
             self.deadline_s = now() + 2 * self._timeouts.election_timeout_max_s
 
     def on_timeout_now(self, peer: str, message: TimeoutNow) -> Outgoing:
-        """The leader asks to be replaced (Raft thesis 3.10), which needs no pre-vote.
+        """Campaign at once, without a pre-vote, because the leader is handing over to this node (Raft thesis 3.10).
 
-        Stock remembers the request until it reaches a majority (line 635), and then deposes a leader that leads again.
+        The request is not remembered. PySyncObj keeps it until it reaches a majority, and may then depose a leader.
         """
         is_asked = peer == self._state.leader and message.term >= self._state.term
         return self._campaign() if is_asked else []
@@ -230,16 +233,16 @@ class Elections:
         self._membership.watermarks.note(peer, term=message.term)
         votes: Outgoing = []
         if message.term <= self._state.term or self.adopt_term(message.term):
-            with contextlib.suppress(DiskFullError):  # A vote that cannot be saved is not given.
+            with contextlib.suppress(DiskFullError):  # A vote that cannot be saved is not granted.
                 votes = self._state.vote(peer, message)
         if votes:
             self._wait()
         return votes
 
     def on_vote(self, peer: str, message: Vote) -> bool:
-        """Count a vote. Returns whether it makes this node the leader.
+        """Count a vote, and return whether it makes this node the leader.
 
-        S17: counted by voter; stock's own count (line 1065) knows no learners and no replaced disks.
+        PySyncObj's own count is not used, because it knows neither learners nor replaced disks (S17).
         """
         state = self._state
         if message.term != state.term or state.role != CANDIDATE:

@@ -1,11 +1,10 @@
-"""One member of the group: combines the rules of Raft, and sends the messages that they return.
+"""The Raft engine of one node. It dispatches messages and ticks to the rules, and sends the messages they return.
 
-PySyncObj (pysyncobj_state.py) holds role, term and votes. elections.py, replication.py, replication.py, membership.py and
-read_index.py decide; here their decisions meet the log, the state machine and the peers. S.. and D.. refer to PySyncObj's
-defects listed in docs/internals/raft.md.
+The rules are in elections.py, replication.py, membership.py and read_index.py. PySyncObj (pysyncobj_state.py) holds the
+role, term and vote. Ids such as S1 and D1 refer to PySyncObj's defects in docs/internals/raft.md.
 
-No sockets, threads or event loop: messages enter through `receive` and leave through the `send` callback, and time
-passes by `tick`. The journal is written at once; the caller fsyncs it and then calls `synced`.
+The engine has no sockets, threads or event loop. Messages enter through `receive` and leave through the `send`
+callback, and time passes by `tick`. The journal is written at once; the caller fsyncs it and then calls `synced`.
 """
 
 import random
@@ -51,23 +50,21 @@ from raftpay.storage.snapshots import SnapshotInfo
 
 __all__ = ["CANDIDATE", "FOLLOWER", "LEADER", "Engine"]
 
-# So much log is applied in a few milliseconds.
+# A backlog of up to this many bytes of log can be applied in a few milliseconds.
 SMALL_BACKLOG_BYTES: Final = 64 * 1024
 
 
 class Engine:
-    """One member of the group.
+    """Runs the Raft protocol for one node, without doing any network I/O itself.
 
-    options: names, times and sizes. log: opened journal and hard state.
-    apply: called with index and payload of each committed entry, in order; its result goes to the proposer.
-    prepare: called with the same arguments before, until it returns True: the entry can be applied in one go.
-    send: takes a message for a connected peer.
-    on_role: called with the role after each change.
-    on_members: called when another configuration is in force, and when it is committed.
-    on_hello_changed: called when `hello` describes this node's directory differently: all peers must be greeted again.
-    rng: draws the election timeouts. snapshots: the machine has been restored from the newest; None to keep the whole
-        log.
-    clock_ns: the wall clock, used only by cross_checks.py.
+    `apply` is called with the index and payload of each committed entry, in order, and its result goes to the proposer.
+    Before that, `prepare` is called with the same arguments until it returns True.
+
+    `on_role` is called after each change of role. `on_members` is called when a new configuration takes effect, and
+    again when it is committed. `on_hello_changed` is called when this node must reconnect to send a new hello.
+
+    `rng` draws the election timeouts. If `snapshots` is given, the state machine must have been restored from the
+    newest snapshot; None keeps the whole log. `clock_ns` is the wall clock, which only cross_checks.py reads.
     """
 
     def __init__(
@@ -108,13 +105,13 @@ class Engine:
         self.bootstrapper = Bootstrapper(
             options, log, self.membership, send=send, on_members=self._check_members, on_hello_changed=on_hello_changed
         )
-        # From the latest heartbeat; None before the first. This node's own commit index stops where its log does.
+        # The commit index in the leader's latest heartbeat, or None. It may be beyond the end of this node's log.
         self.leader_commit_index: int | None = None
-        # When a leader next speaks to its followers.
+        # When this node, as leader, sends its next heartbeats.
         self._heartbeat_due_s = 0.0
         self._kept_alive_s = float("-inf")
         if snapshots is not None and snapshots.index > 0:
-            # Everything in the snapshot is committed and applied. Stock loads its dump on the first tick (line 623).
+            # Everything in the snapshot is committed and applied already.
             self.state.applied_index = self.state.commit_index = snapshots.index
         self.membership.has_changed()
         self.state.set_other_voters(self.membership.other_voters)
@@ -147,9 +144,9 @@ class Engine:
 
     @property
     def is_behind(self) -> bool:
-        """Whether committed entries should be applied now.
+        """Return whether committed entries should be applied now, without waiting for a tick.
 
-        A follower leaves a few to the next tick, unless a read waits for them: together they take less time.
+        A follower leaves a small backlog to the next tick unless a read is waiting, because batches apply faster.
         """
         state = self.state
         if state.applied_index >= state.commit_index or self.applier.is_paused:
@@ -166,43 +163,43 @@ class Engine:
 
     @property
     def is_ready(self) -> bool:
-        """Leads, and has applied everything from earlier terms."""
+        """Return whether this node leads and has applied all entries of earlier terms."""
         return self.state.is_ready
 
     @property
     def may_answer(self) -> bool:
-        """Leads, has all that was committed, and no other member's books raise a doubt (cross_checks.py)."""
+        """Return whether this node may serve as leader: its state is current, and no ledger digests are disputed."""
         return (self.state.is_ready or self.full_disks.needs_no_commit) and not self.cross_checks.divergence.doubt
 
     def match_index(self, peer: str) -> int | None:
-        """How far a follower's journal is known to equal ours; None if this node does not lead."""
+        """Return how far a follower's log is known to match this leader's, or None if this node does not lead."""
         progress = self.replication.followers.get(peer)
         return None if progress is None else progress.match_index
 
     # ---- connections ------------------------------------------------------------------------------------------------
 
     def hello(self, receiver: str) -> Hello:
-        """What to tell a peer when dialling it."""
-        # A machine that lost its power has not hung up.
+        """Return the hello with which this node introduces itself to a peer."""
+        # Update the watermarks now, because a peer that lost power never closed its previous connection.
         self.replication.record_watermarks()
         return self.membership.hello(receiver)
 
     def hello_received(self, hello: Hello) -> None:
-        """A peer has opened its connection to us, and said who it is."""
+        """Handle the hello of a peer that has connected to this node."""
         self.replication.record_watermarks()
         is_replaced = self.membership.met(hello)
         self.replication.met(hello, is_replaced=is_replaced)
         if is_replaced:
             self.cross_checks.divergence.note_replaced(hello.sender)
         if self.membership.watermarks.is_broken(hello.known):
-            # This node's disk used to hold more. It takes a new incarnation, and starts over as a learner.
+            # The peer knows that our disk once held more, so it was rolled back. Rejoin as a learner.
             self.membership.renew()
             self.state.step_down()
             self._on_hello_changed()
         self.bootstrapper.hello_received(hello)
 
     def connected(self, peer: str) -> None:
-        """From now on messages to the peer are sent."""
+        """Handle a new connection to the peer, to which messages can be sent from now on."""
         self.state.connected(peer)
         if peer in self.replication.followers:
             self.replication.followers[peer].reset_connection()
@@ -210,16 +207,16 @@ class Engine:
         self.bootstrapper.tell(peer)
 
     def disconnected(self, peer: str) -> None:
-        """From now on messages to the peer are lost, and some earlier ones may be."""
+        """Handle the loss of our connection to the peer. Recent messages to it may be lost too."""
         self.state.disconnected(peer)
         self.cross_checks.clocks.forget(peer)
         if peer == self.leader:
             self.reads.abandon(peer)
 
     def peer_hung_up(self, peer: str) -> None:
-        """The peer closed its connection to us. If it led, it is gone: stand for election soon.
+        """Handle the closing of a peer's connection to this node. If the peer was the leader, campaign soon.
 
-        A node with many entries left to apply could not serve at once, and leaves the first try to the others.
+        A node with many entries left to apply could not serve at once, so it leaves the first try to the others.
         """
         self.membership.heard.discard(peer)
         is_led = self.leader == peer
@@ -230,13 +227,13 @@ class Engine:
             self.elections.leader_hung_up(may_campaign=not self.is_behind)
 
     def receiving(self, peer: str) -> None:
-        """Part of a long message has arrived."""
+        """Handle the arrival of part of a long message, which shows that the peer is alive."""
         self._send_all(self.elections.receiving(peer))
 
     # ---- time and the disk ------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Let time pass: elections, heartbeats, commit, apply. Raises EngineStoppedError on a fatal error."""
+        """Do the periodic work: elections, heartbeats, commit, apply. Raises EngineStoppedError on a fatal error."""
         self.full_disks.tick()
         if self.state.role == LEADER:
             self._tick_as_leader()
@@ -245,7 +242,7 @@ class Engine:
             self.applier.advance()
         self._advance_reads()
         divergence, snapshots = self.cross_checks.divergence, self.snapshots
-        # Books in doubt are written only if they are the last there are. Whoever loads them checks that they add up.
+        # A state that may have diverged is snapshotted only if it is the last copy. It is validated when loaded.
         if snapshots is not None and (
             not divergence.may_have_diverged or (divergence.has_last_disputed_copy and snapshots.has_gap)
         ):
@@ -253,7 +250,7 @@ class Engine:
 
     def _tick_as_leader(self) -> None:
         self._commit()
-        # After long work the replies are still unread, and the followers have the same work to do.
+        # Wait longer after long work: replies are still unread, and the followers have the same work to do.
         patience = BUSY_PATIENCE if self._is_busy else 1
         self.state.tick_as_leader(fallback_timeout_s=patience * 2 * self.timeouts.election_timeout_max_s)
         self.applier.advance()
@@ -263,14 +260,13 @@ class Engine:
 
     @property
     def _is_busy(self) -> bool:
-        """This leader has just done long work, and more may follow."""
+        """Return whether this leader has recently done long blocking work, so that more may follow."""
         return now() - self._kept_alive_s < BUSY_PATIENCE * self.timeouts.election_timeout_max_s
 
     def keep_alive(self, *, expects_work: bool = False) -> None:
-        """Long work is making progress: send the heartbeats or replies that are overdue. Changes nothing else, so it
-        may be called while an entry is applied.
+        """Send overdue heartbeats or replies during long work. It is safe to call while an entry is being applied.
 
-        expects_work: the next step may be long, and cannot call this. A leader tells its followers now.
+        Pass `expects_work` before a long step that cannot call this method. A leader then warns its followers at once.
         """
         if self.state.role != LEADER:
             if now() > self._kept_alive_s + self.timeouts.heartbeat_s and (replies := self.elections.working()):
@@ -281,41 +277,42 @@ class Engine:
             self._send_heartbeats(self.replication.connected())
 
     def advance(self) -> None:
-        """Do what an event has made possible: apply, answer reads. The rest needs a tick."""
+        """Apply committed entries and answer waiting reads. All other work is done by `tick`."""
         if self.is_behind:
             self.applier.advance()
         self._advance_reads()
 
     def synced(self) -> None:
-        """An fsync of the journal has ended: count it, or send the acknowledgement that waited for it (D1)."""
+        """Handle the end of a journal fsync: a leader may commit, and a follower sends its acknowledgement (D1)."""
         if self.state.role == LEADER:
             self._commit()
         elif (reply := self.follower_log.synced()) is not None:
             self._send(self.follower_log.leader, reply)
 
     def _commit(self) -> None:
-        """Stock's own loop (lines 658-672) reads every entry from the commit index on, after a restart the whole log;
-        without match indexes it ends at once.
+        """Advance the leader's commit index to what a majority has fsynced.
+
+        PySyncObj's commit loop is disabled, because it reads every entry from the commit index on.
         """
         if self.state.role == LEADER and self.state.commit_index < self.log.journal.last_index:
             self._commit_to(self.replication.committed())
             if self.state.applied_index < self.state.commit_index and self._is_little_left():
-                self.applier.advance()  # Clients wait: before whatever else has arrived.
+                self.applier.advance()  # Apply at once, because clients are waiting.
 
     def _commit_to(self, commit_index: int) -> None:
         before = self.state.commit_index
         if commit_index > before:
             self.state.commit_index = self.log.journal.committed_index = commit_index
             if before < self.log.configurations.index <= commit_index:
-                self._on_members()  # Members of earlier configurations are disconnected now.
+                self._on_members()  # Nodes that are no longer members can be disconnected now.
 
     # ---- proposals --------------------------------------------------------------------------------------------------
 
     def propose(self, payload: bytes, done: ProposalDone) -> int:
-        """Append an entry and send it to the followers; the caller fsyncs. Returns its index.
+        """Append an entry, send it to the followers, and return its index. The caller fsyncs the journal.
 
-        done is called once, with the result of apply, or with LeadershipLostError if this node will not learn it.
-        Raises NotLeaderError or DiskFullError with nothing written.
+        `done` is called once, with the result of `apply`, or with LeadershipLostError if the outcome is unknown. Raises
+        NotLeaderError or DiskFullError with nothing written.
         """
         if not self.state.is_ready:
             raise NotLeaderError(self.leader)
@@ -323,7 +320,7 @@ class Engine:
 
     def _add(self, entry: bytes, done: ProposalDone) -> int:
         index = self.log.journal.last_index + 1
-        # Not through stock's queue: if the process is delayed for a heartbeat, the command is stuck there (line 510).
+        # Append directly, because a command can get stuck in PySyncObj's queue if the process is delayed.
         self.log.add(entry, index, self.state.term)
         self.applier.proposed(index, done)
         self._check_members()
@@ -334,10 +331,10 @@ class Engine:
     # ---- reads (Raft thesis 6.4; S15) -------------------------------------------------------------------------------
 
     def request_read(self, done: ReadDone) -> None:
-        """Call done once this node's state is as new as any answer given before.
+        """Call `done` once this node's state is new enough for a linearizable read.
 
-        A leader confirms its leadership in a new round; a follower asks the leader. If neither is possible, done gets
-        NotLeaderError; nothing was changed, so the read may be tried again on any node.
+        A leader confirms its leadership with a new round of heartbeats, and a follower asks the leader. If neither is
+        possible, `done` gets NotLeaderError, and the read may be retried on any node.
         """
         leader = self.leader
         if self.may_answer:
@@ -406,7 +403,7 @@ class Engine:
 
     def _on_append_entries(self, peer: str, message: AppendEntries) -> None:
         if not self.elections.is_led_by(peer, message.term):
-            # S16: stock says nothing, and a leader of an old term goes on believing that it leads.
+            # Reply with our term, so that a stale leader learns that it must step down (PySyncObj defect S16).
             self._send(peer, AppendReply(self.term, False, 0, message.prev_index))
             return
         reply = self.follower_log.append(message)
@@ -418,7 +415,7 @@ class Engine:
             self._send(peer, reply)
 
     def _on_heartbeat(self, peer: str, message: Heartbeat) -> None:
-        """It may have overtaken entries, so it says nothing about the log. An old leader gets a reply, too (S16)."""
+        """Handle a heartbeat, which may have overtaken entries. A stale leader gets a reply too, to learn the term."""
         if self.elections.is_led_by(peer, message.term):
             self.leader_commit_index = message.commit_index
             self.timeouts.follow(message.round_trip_us)
@@ -432,7 +429,7 @@ class Engine:
 
     @property
     def is_full(self) -> bool:
-        """This node has no room for entries, or for the snapshot that it needs first."""
+        """Return whether this node lacks disk space for new entries, or for a snapshot that it must fetch first."""
         return self.log.journal.is_full or (self.snapshots is not None and self.snapshots.fetcher.is_out_of_space)
 
     def _on_heartbeat_reply(self, peer: str, reply: HeartbeatReply) -> None:
@@ -441,14 +438,14 @@ class Engine:
             progress.heard_s = now()
             progress.confirmed_round = max(progress.confirmed_round, reply.round)
             self.full_disks.told(peer, is_full=reply.is_full)
-            if reply.sent_us:  # 0 if it answers entries, or a part of them (`receiving`): no time to measure.
+            if reply.sent_us:  # A reply that answers no heartbeat has 0 here, and gives no round trip.
                 self.membership.measured(peer, int(now() * 1e6) - reply.sent_us)
                 self.cross_checks.from_follower(peer, reply)
 
     # ---- messages of a leader ---------------------------------------------------------------------------------------
 
     def hand_over(self, peer: str) -> None:
-        """Ask a follower with the whole log to take over at once (Raft thesis 3.10)."""
+        """Ask a follower that has the whole log to take over as leader at once (Raft thesis 3.10)."""
         self._send(peer, TimeoutNow(self.term))
 
     def _speak(self) -> None:
@@ -456,7 +453,7 @@ class Engine:
         self._speak_to(self.replication.connected())
 
     def _speak_to(self, peers: Iterable[str]) -> None:
-        """Send heartbeats, and what each follower lacks, or ask how far it is. S21: stock spins without a snapshot."""
+        """Send each peer a heartbeat, then its missing entries or a probe, and a snapshot offer if it needs one."""
         self._send_heartbeats(peers)
         for peer in peers:
             self._send_all(self.replication.entries_for(peer) or self.replication.probe_for(peer))
@@ -493,35 +490,34 @@ class Engine:
     # ---- snapshots (Raft paper 7) -----------------------------------------------------------------------------------
 
     def _on_snapshot_offer(self, peer: str, offer: SnapshotOffer) -> None:
-        """Only from the current term: an offer follows a heartbeat, which told who leads."""
+        """Start fetching an offered snapshot, but only from the known leader of the current term."""
         is_of_leader = self.role == FOLLOWER and self.leader == peer and offer.term == self.term
-        # S4: a snapshot older than the state is not even fetched.
+        # A snapshot that is older than the applied state is never fetched (PySyncObj defect S4).
         if self.snapshots is not None and is_of_leader and not self._has_applied(offer.index):
             self.snapshots.fetcher.offered(peer, offer)
 
     def _has_applied(self, index: int) -> bool:
-        """Whether a snapshot of that entry would bring nothing new, or take the state back (S4)."""
+        """Return whether entry `index` is applied, so that a snapshot of it would be useless or roll the state back."""
         return index <= self.applied_index
 
     def install(self, info: SnapshotInfo, become: Callable[[], None]) -> bool:
-        """Install a verified snapshot unless the state is already newer (S4). Returns whether the state now covers it.
+        """Install a verified, durable snapshot unless the state is newer. Return whether the state now covers it.
 
-        become: replaces the machine's state with the snapshot's. Raises DiskFullError with the state unchanged.
+        `become` replaces the state machine's state with the snapshot's. Raises DiskFullError with the state unchanged.
 
-        The snapshot is durable already. The log is kept if it has the same entry, else it starts anew after the
-        snapshot. Both happen before anything is acknowledged (S5). After a crash in between, the next start completes
-        it (log.py).
+        The log is kept if it has the snapshot's last entry, and is otherwise reset to start after it. This is done
+        before anything is acknowledged (S5). After a crash in between, `align_journal` completes it.
         """
         if self._has_applied(info.index):
             return True
         if self.role == LEADER:
-            return False  # Its log has everything committed, and must not be touched.
+            return False  # A leader has all committed entries, and its log must not be reset.
         self.log.install(info, keeps_log=holds_entry(self.log.journal, info.index, info.term))
         self._check_members()
         become()
         self.state.applied_index = info.index
         self._commit_to(info.index)
-        self.applier.abandon()  # S14: proposals covered by the snapshot are answered as unknown.
+        self.applier.abandon()  # Proposals covered by the snapshot get "outcome unknown" (S14).
         self.reads.advance(0, self.applied_index)
         if self.leader is not None and self.role == FOLLOWER:
             self.follower_log.verify(info.index)
@@ -529,7 +525,7 @@ class Engine:
         return True
 
     def _check_members(self) -> None:
-        """Switch to the configuration now in force, if it has changed."""
+        """Switch to the configuration that is now in force, if it has changed."""
         if self.membership.has_changed():
             self.state.set_other_voters(self.membership.other_voters)
             if self.role == LEADER:

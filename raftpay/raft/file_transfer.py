@@ -1,9 +1,9 @@
-"""Exchanges files between peers: snapshots, sealed history, and intact copies of what is corrupt on one disk.
+"""Transfers files between peers: snapshots, sealed history, and intact copies of data that is corrupt on one disk.
 
-A node asks any other for a file by name, or for a log entry by index and term, which is the same wherever it exists
-(Raft paper 5.3). Votes, terms and acknowledgements are not involved. A file comes in chunks, several in flight at once;
-if a peer does not have it or is silent, the next one is asked. The requester verifies what arrives, and tells the peer
-if it was corrupt. Driven by node.py.
+A node can ask any peer for a file by name, or for a log entry by index and term, which identify it on every node (Raft
+paper 5.3). A file arrives in chunks, several in flight at once. If a peer lacks the file or is silent, the next peer is
+asked. The requester verifies the file, and tells the peer if it was corrupt. `RaftNode` drives this module,
+independently of the engine.
 """
 
 import re
@@ -19,16 +19,16 @@ from raftpay.raft.timing import now
 from raftpay.storage.disk import Disk
 from raftpay.storage.journal import Journal
 
-# Messages for `FileTransfers`; all others are for the engine.
+# `RaftNode` passes these messages to `FileTransfers` instead of the engine.
 FILE_MESSAGES: Final = (FileFetch, FileChunk, FileDamaged)
 
-# In flight to one node: 32 MiB/s over a round trip of 100 ms need 3.2 MiB.
+# The most bytes that a node requests ahead. A rate of 32 MiB/s over a round trip of 100 ms needs 3.2 MiB.
 WINDOW_BYTES: Final = 4 << 20
-# If a peer sends no chunk for so long, the next one is asked.
+# If a peer sends no chunk for this long, the next peer is asked.
 TIMEOUT_S: Final = 5.0
-# Requests queued per peer; a well-behaved one sends fewer. The oldest are dropped.
+# The most requests that are queued for one peer. Beyond that, the oldest are dropped.
 WAITING_MAX: Final = 4096
-# Unused time that may be made up for later: chunks are sent only now and then.
+# The rate limit allows bursts that use up this much idle time, because chunks are not sent continuously.
 CATCH_UP_S: Final = 0.05
 _ENTRY: Final = re.compile(r"entry/([0-9]+)-([0-9]+)")
 
@@ -38,7 +38,7 @@ def entry_name(index: int, term: int) -> str:
 
 
 def write_chunk(disk: Disk, name: str, data: bytes, offset: int) -> None:
-    """Write a chunk into a file. The first one starts it anew."""
+    """Write a downloaded chunk into a file. A chunk at offset 0 recreates the file."""
     if not offset and disk.exists(name):
         disk.remove(name)
     file = disk.open(name) if offset else disk.create(name)
@@ -50,7 +50,7 @@ def write_chunk(disk: Disk, name: str, data: bytes, offset: int) -> None:
 
 @dataclass(slots=True)
 class ByteRateLimit:
-    """A limit in bytes per second."""
+    """Limits sending to a number of bytes per second."""
 
     bytes_s: float
     _next_s: float = float("-inf")
@@ -64,23 +64,23 @@ class ByteRateLimit:
 
 @dataclass(slots=True, eq=False)
 class Download:
-    """A file being fetched. peers: those left to ask; the first is being asked.
-
-    have_bytes: received so far, from the beginning. asked_bytes: requested so far. total_bytes: None until known.
-    """
+    """Tracks the progress of one file that is being fetched."""
 
     name: str
     size_max: int
     take: Callable[[bytes, int], None]
     done: Callable[[str | None], None]
+    # The peers that may still have the file. The first is being asked now.
     peers: list[str]
+    # How many bytes have been received, counted from the start of the file.
     have_bytes: int = 0
     asked_bytes: int = 0
+    # The size of the file, or None until the first chunk arrives.
     total_bytes: int | None = None
 
     @property
     def is_asked(self) -> bool:
-        """Whether nothing more can be requested now: the first chunk tells how many there are."""
+        """Return whether no more chunks can be requested now. Only one is requested until the file size is known."""
         return self.asked_bytes >= (self.have_bytes + 1 if self.total_bytes is None else self.total_bytes)
 
     def begin_again(self) -> None:
@@ -90,26 +90,25 @@ class Download:
 
 @dataclass(slots=True)
 class FileTransfers:
-    """The files that one node fetches and serves. disk: None if there is only a journal. connected: peers that can be
-    asked now.
-
-    is_reached: whether messages to a peer are sent; it need not be a member.
-    on_damaged: called with the name of a local file that is unreadable, or arrived corrupt at a peer.
-    """
+    """Fetches files from peers for one node, and serves the node's own files to them."""
 
     journal: Journal
+    # None if the node has only a journal, and no files to serve.
     disk: Disk | None
     options: SnapshotOptions
     send: Send
+    # Returns the members that can be asked for a file now.
     connected: Callable[[], Sequence[str]]
+    # Returns whether messages can be sent to a peer, which need not be a member.
     is_reached: Callable[[str], bool] = lambda peer: True
+    # Called with the name of a local file that is unreadable, or that a peer received corrupt.
     on_damaged: Callable[[str], None] = lambda name: None
     downloads: list[Download] = field(default_factory=list)
     heard_s: dict[str, float] = field(default_factory=dict)
-    # Requests of each peer not yet served, in order.
+    # The requests of each peer that have not been served yet, oldest first.
     waiting: dict[str, deque[FileFetch]] = field(default_factory=dict)
-    # Requests that came while the way back was closed, and when. A peer asks as soon as it has accepted our call, which
-    # may be before we learn that it has.
+    # Requests that arrived before our connection to the peer was open, with their arrival times. A peer may ask as soon
+    # as it has accepted our hello, before we get its reply.
     early: dict[str, deque[tuple[float, FileFetch]]] = field(default_factory=dict)
     rate: ByteRateLimit = field(init=False)
 
@@ -117,7 +116,7 @@ class FileTransfers:
         self.rate = ByteRateLimit(self.options.rate_bytes_s)
 
     def tick(self) -> None:
-        """Ask the next peer if one is silent, and send what the rate limit held back."""
+        """Retry stalled downloads with the next peer, and send the chunks that the rate limit held back."""
         if self.downloads:
             now_s = now()
             for download in list(self.downloads):
@@ -141,7 +140,7 @@ class FileTransfers:
                 self.on_damaged(message.name)
 
     def reconnected(self, peer: str) -> None:
-        """Whatever was in flight to or from the peer may be lost."""
+        """Restart the transfers with a peer that has reconnected, because messages in flight may be lost."""
         self.waiting.pop(peer, None)
         if peer in self.early and self.is_reached(peer):
             for asked_s, message in self.early.pop(peer):
@@ -163,11 +162,11 @@ class FileTransfers:
         peers: Iterable[str],
         have_bytes: int = 0,
     ) -> Download:
-        """Fetch a file from the first of the peers that delivers it completely.
+        """Fetch a file from the first of `peers` that delivers it completely.
 
-        take: gets each chunk and its offset; starts over at 0 with another peer. done: called with that peer, or None
-            if no peer has it. size_max: longer files are refused. have_bytes: left from an earlier fetch from these
-            peers.
+        `take` gets each chunk and its offset, and starts again at 0 when the peer changes. `done` gets the peer that
+        delivered the file, or None if none did. Files longer than `size_max` are refused. `have_bytes` resumes an
+        earlier fetch from the same peers.
         """
         download = Download(name, size_max, take, done, list(peers), have_bytes, have_bytes)
         if download.peers:
@@ -178,12 +177,12 @@ class FileTransfers:
         return download
 
     def cancel(self, downloads: Iterable[Download]) -> None:
-        """`done` is not called."""
+        """Stop these downloads without calling their `done` callbacks."""
         gone = list(downloads)
         self.downloads = [download for download in self.downloads if download not in gone]
 
     def _ask(self) -> None:
-        """Request as much as may be in flight."""
+        """Request more chunks until the window of bytes in flight is full."""
         room = WINDOW_BYTES - sum(download.asked_bytes - download.have_bytes for download in self.downloads)
         for download in self.downloads:
             while room > 0 and not download.is_asked:
@@ -197,14 +196,14 @@ class FileTransfers:
                 room -= size
 
     def _take(self, peer: str, chunk: FileChunk) -> None:
-        """Take the next chunk of a download; ignore any other, which came late."""
+        """Store a chunk if it is the next one that a download expects. Ignore any other chunk as stale."""
         self.heard_s[peer] = now()
         wanted = chunk.name, peer, chunk.offset
         download = next((one for one in self.downloads if (one.name, one.peers[0], one.have_bytes) == wanted), None)
         if download is None:
             return
         end = chunk.offset + len(chunk.data)
-        # The file may have been replaced by a shorter one: then the peer has nothing at this offset.
+        # The peer may lack the file, or may have replaced it with a shorter one that ends before this offset.
         if not max(end, 1) <= chunk.total_bytes <= download.size_max:
             self._pass_on(download)
             return
@@ -222,7 +221,7 @@ class FileTransfers:
         self._ask()
 
     def _pass_on(self, download: Download) -> None:
-        """Start over with the next peer."""
+        """Restart a download with the next peer, or give it up if no peer is left."""
         del download.peers[0]
         download.begin_again()
         if not download.peers:
@@ -236,7 +235,7 @@ class FileTransfers:
     # ---- serving
 
     def _serve(self) -> None:
-        """Send requested chunks as far as the rate allows, to one peer after another."""
+        """Send requested chunks, taking the peers in turn, as far as the rate limit allows."""
         now_s = now()
         while self.waiting and self.rate.is_due(now_s):
             peer = next(iter(self.waiting))

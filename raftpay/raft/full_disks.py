@@ -1,13 +1,12 @@
-"""Keeps a cluster with full disks readable. Owned by the engine.
+"""Keeps a cluster readable when its disks are full, by telling the engine when to refuse writes.
 
-A leader answers reads once a majority has stored its no-op, and so everything before it. There must be room for that
-after any election:
-1. A full journal still takes entries, out of its reserve (storage/disk_space.py). Its node tells the leader at once.
-2. A leader takes new writes only while it has room itself, and so has a majority. So the reserves have to hold only
-   what was in flight, and no-ops.
-3. A follower whose disk filled earlier may lack more than its reserve holds. A leader that depends on it cannot commit
-   its no-op, but need not if it has applied everything else in its log: it has all committed entries (Raft paper 5.4),
-   so its state is current. Each read still has its leadership confirmed by a majority.
+A leader answers reads once a majority has stored its no-op. There must be disk space for that after any election:
+1. A full journal still accepts entries, using its reserve (storage/disk_space.py). Its node tells the leader at once.
+2. A leader accepts new writes only while it and a majority have space. So the reserves have to hold only the entries
+   that were in flight, and no-ops.
+3. A follower whose disk filled earlier may lag by more than its reserve holds. A leader that depends on it cannot
+   commit its no-op. It may answer reads anyway if it has applied everything else in its log, because it has all
+   committed entries (Raft paper 5.4). A majority still confirms its leadership for each read.
 
 Nothing here changes what is stored, acknowledged or committed, or who is elected.
 """
@@ -24,11 +23,11 @@ _LOOK_EVERY_S: Final = 0.25
 
 
 class FullDisks:
-    """What the node with this name knows of its own disk and, as leader, of its followers'."""
+    """Tracks whether this node's disk is full and, on a leader, which followers' disks are."""
 
     def __init__(self, name: str, journal: Journal, state: RaftState, membership: Membership) -> None:
         self._name, self._journal, self._state, self._membership = name, journal, state, membership
-        # The followers whose latest reply in this term said that they are full.
+        # The followers whose latest reply in this term said that their disk is full.
         self.followers: set[str] = set()
         self._look_due_s = 0.0
 
@@ -45,7 +44,7 @@ class FullDisks:
 
     @property
     def blocking(self) -> list[str]:
-        """The nodes because of whose disks this leader must refuse writes (rule 2); empty if it need not."""
+        """Return the nodes whose full disks force this leader to refuse writes. Empty if it may accept writes."""
         own = [self._name] if self._journal.is_full else []
         if not own and (not self.followers or self.has_majority_with_space):
             return []
@@ -53,14 +52,17 @@ class FullDisks:
 
     @property
     def has_majority_with_space(self) -> bool:
-        """Whether the voters that have room and answer are a majority."""
+        """Return whether a majority of the voters is responsive and has free disk space."""
         heard = self._state.heard_since(now() - 2 * self._membership.timeouts.election_timeout_max_s)
         able = [(peer, 1) for peer in heard if peer in self._state.reached and peer not in self.followers]
         return self._membership.reached_by_majority(not self._journal.is_full, able) > 0
 
     @property
     def needs_no_commit(self) -> bool:
-        """Rule 3."""
+        """Return whether full disks block this leader's writes, but it has applied everything except no-ops.
+
+        Its state is then current, so it may answer reads without committing its no-op (rule 3).
+        """
         if self._state.role != LEADER or not self.blocking:
             return False
         unapplied = range(self._state.applied_index + 1, self._journal.last_index + 1)
@@ -68,6 +70,6 @@ class FullDisks:
 
 
 def describe_full_disks(names: list[str]) -> str:
-    """That the disks of these nodes are full."""
+    """Return a phrase such as "the disks of n1 and n2 are full"."""
     *others, last = names
     return f"the disks of {', '.join(others)} and {last} are full" if others else f"the disk of {last} is full"

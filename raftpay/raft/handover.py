@@ -1,5 +1,7 @@
-"""Hands leadership to another node (Raft thesis 3.10): on request, because this node cannot serve, is sick, its clock
-is wrong or its books are in doubt, or because other nodes are preferred as leaders. Owned by raft/node.py.
+"""Transfers leadership to another node for `RaftNode` (Raft thesis 3.10).
+
+A leader hands over on request, or when it cannot serve, is unhealthy, has a wrong clock, may have a diverged ledger,
+has been replaced, or is not a preferred leader.
 """
 
 import asyncio
@@ -18,31 +20,31 @@ from raftpay.raft.timing import now
 
 logger = logging.getLogger("raftpay.raft")
 
-# A leader that cannot serve asks a follower to take over, and the next one after so long.
+# A leader that cannot serve asks one follower to take over, and asks the next after this interval.
 _CANNOT_SERVE_EVERY_S: Final = 5.0
-# One with a wrong clock asks less often: it gives commands the right time all the same.
+# A leader with a wrong clock asks less often, because it still stamps commands with the majority's time.
 _WRONG_CLOCK_EVERY_S: Final = 60.0
-# A member being filled asks again after RETRY_S if a file could not be had: each leader has time for that.
+# While ledgers differ, each leader stays this long, so that an empty member has time to retry its fetch (RETRY_S).
 _DOUBT_EVERY_S: Final = RETRY_S + 1.0
-# If all clocks are set at once, the leader learns of the others' a moment later.
+# A clock must be wrong for this long first. If all clocks are set at once, the leader sees the others' a moment later.
 _WRONG_CLOCK_MIN_S: Final = 0.5
 
-# A leader that is not preferred hands over once all has been well for so long, and then not again for a while: if
-# leadership does not stay with a preferred node, there is a reason.
+# A non-preferred leader hands over after the cluster has been healthy for this long. It then waits _PREFERRED_EVERY_S
+# before trying again, because leadership that leaves a preferred node does so for a reason.
 _CALM_MIN_S: Final = 10.0
 _PREFERRED_EVERY_S: Final = 600.0
-# Entries that a follower may lack and be well: under load some are always in flight.
+# A follower may lag by this many entries and still count as current, because under load some are always in flight.
 _LACKING_MAX: Final = 16
-# A handover takes so many at most: the last entries, another measurement, the request and the news of its success.
+# A handover is allowed this many round trips, for the last entries, a new measurement, the request and its result.
 _ROUND_TRIPS: Final = 3
 
 Until = Callable[[Callable[[], bool]], Awaitable[None]]
 
 
 class Handover:
-    """until: waits for a condition. successors: the connected voters that lack at most so many entries.
+    """Decides when this leader should hand over, picks the successor, and waits for it to take over.
 
-    on_step_aside: called when this node asks another to take over because it is sick.
+    `until` waits for a condition. `successors` returns the connected voters that lag by at most a number of entries.
     """
 
     def __init__(
@@ -55,23 +57,24 @@ class Handover:
     ) -> None:
         self._engine, self._until, self._successors = engine, until, successors
         self._health, self._step_aside_policy = health, step_aside_policy
+        # Called when this node asks another node to take over because this one is unhealthy.
         self.on_step_aside: Callable[[], None] = lambda: None
-        # The members that should not lead, as of the last second of this term.
+        # The members that should not lead, according to the latest health check in this term.
         self._unfit: list[str] = []
-        # Since when all has been well; in the future after a handover to a preferred node.
+        # Since when the cluster has been healthy. A handover to a preferred node sets it to a future time.
         self._calm_s = now()
         self._moving: asyncio.Task[None] | None = None
-        # The node asked last, and when the next may be asked.
+        # The node that was last asked to take over, and the earliest time for the next request.
         self._asked, self._next_s = "", float("-inf")
         self._pending_until_s = float("-inf")
-        # Whether this node led at the last tick.
+        # True if this node was the leader at the last tick.
         self._is_leading = False
-        # When its clock was last right, and when it last had no doubt about the books, while it has led.
+        # The last times in this leadership at which our clock was right, and at which no ledger digest was disputed.
         self._clock_right_s = self._no_doubt_s = now()
 
     @property
     def is_pending(self) -> bool:
-        """Whether another node is about to take over, so that nothing new should start here."""
+        """Return whether another node is about to take over, so that this node should accept no new requests."""
         return now() < self._pending_until_s
 
     def stop(self) -> None:
@@ -79,15 +82,13 @@ class Handover:
             self._moving.cancel()
 
     async def to_another(self, timeout_s: float) -> bool:
-        """Hand over to a follower that has everything, at best a healthy and preferred one. Returns whether another
-        node leads now.
-        """
+        """Hand over to a current follower, at best a healthy and preferred one. Return whether another leads now."""
         others, preferred = self._engine.membership.other_voters, self._engine.membership.preferred_leaders
         ranked = sorted(others, key=lambda name: (name in self._unfit, name not in preferred))
         return await self.to_one_of(ranked, timeout_s)
 
     def check_successor(self, name: str) -> None:
-        """Raises NotLeaderError or MembershipError unless this node can hand over to that one, or is it."""
+        """Raise NotLeaderError or MembershipError unless `name` is this leader or a node that can take over from it."""
         engine = self._engine
         if not engine.is_ready or self.is_pending:
             raise NotLeaderError(engine.leader)
@@ -104,9 +105,9 @@ class Handover:
     async def to_one_of(
         self, names: Sequence[str], timeout_s: float, may_go: Callable[[], Awaitable[bool]] | None = None
     ) -> bool:
-        """Hand over to the first of these that has everything. Returns whether another node leads now.
+        """Hand over to the first of `names` that has the whole log. Return whether another node leads now.
 
-        may_go: has the last word, when nothing is in flight any more.
+        `may_go` is awaited when no entries are in flight any more, and can still cancel the handover.
         """
         engine, term = self._engine, self._engine.term
         if engine.role != LEADER:
@@ -116,11 +117,11 @@ class Handover:
             level = self._successors(0)
             return [name for name in names if name in level]
 
-        # With new entries this node's log would stay ahead of the successor's, and nobody would vote for that one.
+        # Pause writes. New entries would keep our log ahead of the successor's, which then could not win votes.
         self._pending_until_s = now() + timeout_s
         try:
             async with asyncio.timeout(timeout_s):
-                # Without a majority nobody can be elected: a whole cluster being stopped must not wait for itself.
+                # Give up without a majority, since no election can succeed, as when the whole cluster is stopping.
                 await self._until(lambda: bool(ready()) or not engine.state.hasQuorum or engine.term != term)
                 successors = ready()[:1] if engine.term == term else []
                 if may_go is not None and not (successors and await may_go()):
@@ -138,13 +139,13 @@ class Handover:
         return self._engine.leader not in (None, self._engine.options.name)
 
     def cannot_serve(self, why: str) -> None:
-        """This node refuses writes for a reason that another one may not have."""
+        """Ask another node to lead, because this one refuses writes for a reason that others may not have."""
         disks = self._engine.full_disks
         if not disks.blocking or disks.has_majority_with_space:
             self._ask(why, [name for name in self._successors(0) if name not in disks.followers], _CANNOT_SERVE_EVERY_S)
 
     def tick(self) -> None:
-        """Ask another node to lead if it is better suited."""
+        """Check whether this leader has a reason to hand over, and start the handover if so."""
         if self._engine.state.role != LEADER:
             self._is_leading = False
             return
@@ -160,13 +161,13 @@ class Handover:
         self._hand_over_if_replaced()
 
     def _hand_over_if_replaced(self) -> None:
-        """Hand over if another member has taken this node's place: only the next leader can take its vote."""
+        """Hand over if another member has replaced this node, because only the next leader can remove its vote."""
         if self._engine.membership.is_spare and not self.is_pending and now() >= self._next_s:
             self._next_s = now() + _CANNOT_SERVE_EVERY_S
             self._moving = asyncio.create_task(self._to_preferred(self._engine.membership.other_voters))
 
     def _hand_over_if_clock_wrong(self) -> None:
-        """Hand over to a node whose clock is right, if this node's is wrong."""
+        """Hand over to a node whose clock is right, if this node's clock is wrong."""
         clocks, options = self._engine.cross_checks.clocks, self._engine.options
         if not self._engine.is_ready or not clocks.is_off(options.name):
             self._clock_right_s = now()
@@ -178,21 +179,21 @@ class Handover:
             self._pending_until_s = now() + options.election_timeout_min_s
 
     def _hand_over_if_disputed(self) -> None:
-        """Let another node lead while books differ and no majority agrees.
+        """Let another node lead while the ledger digests differ and no majority agrees.
 
-        If a member has yet to be filled, only a leader with the right books can do it, and then there is a majority.
+        An empty member can be filled only by a leader with the correct ledger, and the two then form a majority.
         """
         engine = self._engine
         if not engine.cross_checks.divergence.doubt:
             self._no_doubt_s = now()
         elif now() - self._no_doubt_s >= _DOUBT_EVERY_S:
-            # Whether or not everything is committed: that may take the very members that have to be filled.
+            # Do not wait for all entries to commit, because that may need the very members that are still empty.
             connected = [name for name in engine.membership.other_voters if name in engine.state.reached]
             level = [name for name in connected if engine.match_index(name) == engine.last_index]
             self._ask("this node's ledger may have diverged", level, _DOUBT_EVERY_S)
 
     def step_aside_if_sick(self) -> None:
-        """Step aside if this leader is clearly worse than a healthy node. Called once a second."""
+        """Hand over if this leader performs clearly worse than a healthy node. Called once a second."""
         engine, name, own = self._engine, self._engine.options.name, self._health.own
         if not self._is_leading or not engine.is_ready:
             return
@@ -214,7 +215,11 @@ class Handover:
             self._moving = asyncio.create_task(self._step_aside(able, sickness, slow_s, is_quiet=is_quiet))
 
     async def _step_aside(self, successors: Sequence[str], sickness: str, slow_s: float, *, is_quiet: bool) -> None:
-        """slow_s: the round trip if that is what is wrong, else 0. is_quiet: this node's traffic is not the reason."""
+        """Hand over to one of `successors` because this leader is unhealthy.
+
+        `slow_s` is the round trip if slow links are the problem, else 0. Unless `is_quiet`, this node's own traffic may
+        be the cause, so the round trip is measured again with writes paused.
+        """
         is_doubted = slow_s > 0 and not is_quiet
 
         async def may_go() -> bool:
@@ -225,16 +230,16 @@ class Handover:
             self.on_step_aside()
             return True
 
-        with contextlib.suppress(LeadershipLostError):  # this node has stopped
-            # Writes pause during each attempt: one that fails must not be repeated every second.
+        with contextlib.suppress(LeadershipLostError):  # The error means that this node has stopped.
+            # Writes pause during each attempt, so a failed attempt must not be repeated every second.
             self._step_aside_policy.begin_attempt()
-            # The election times have yet to follow a link that has just become slow.
+            # Allow extra time, because the election timeouts have not adapted to a link that just became slow.
             timeout_s = 2 * self._engine.timeouts.election_timeout_max_s + _ROUND_TRIPS * slow_s
             if not await self.to_one_of(successors, timeout_s, may_go) and is_doubted:
                 self._step_aside_policy.was_busy(now())
 
     async def _quiet_round_trip_s(self) -> float:
-        """How long a majority takes to answer once the links are empty; 0 if this node no longer leads."""
+        """Measure the round trip to a majority once no entries are in flight. Return 0 if leadership was lost."""
         engine, errors = self._engine, list[Exception | None]()
         connected = engine.replication.connected()
         await self._until(lambda: all(engine.match_index(peer) == engine.last_index for peer in connected))
@@ -244,7 +249,7 @@ class Handover:
         return 0.0 if errors[0] else now() - begun_s
 
     def hand_over_if_not_preferred(self) -> None:
-        """Hand over to a preferred node after a calm time: every voter is there and well, and so is the cluster."""
+        """Hand over to a preferred leader once all voters have been connected and healthy for a while."""
         engine, preferred = self._engine, self._engine.membership.preferred_leaders
         if not preferred or engine.options.name in preferred:
             return
@@ -258,14 +263,12 @@ class Handover:
             self._moving = asyncio.create_task(self._to_preferred(fit))
 
     async def _to_preferred(self, preferred: Sequence[str]) -> None:
-        with contextlib.suppress(LeadershipLostError):  # this node has stopped
+        with contextlib.suppress(LeadershipLostError):  # The error means that this node has stopped.
             is_done = await self.to_one_of(preferred, self._engine.timeouts.election_timeout_min_s)
             logger.info("a preferred node was asked to lead leader=%s done=%s", self._engine.leader, is_done)
 
     def _ask(self, why: str, successors: Sequence[str], every_s: float) -> bool:
-        """Returns whether a node was asked. If none does better, leadership comes back, and the next one is asked after
-        a while.
-        """
+        """Ask the next of `successors` to take over, at most once in `every_s`. Return whether one was asked."""
         if not successors or now() < self._next_s:
             return False
         self._next_s = now() + every_s

@@ -1,14 +1,11 @@
-"""The kinds of log entries, by the first byte of their payload. PySyncObj's are 0 to 3; 2 and 3 are never used here.
+"""The Raft log of one node: its entry types, the configurations in it, and its restoration at startup.
 
-The engine's log: the journal, and the configurations that come and go with its entries (configurations.py).
+`RaftLog` wraps the journal and the hard state. It is also the journal object that PySyncObj uses.
 
-It also serves PySyncObj as its journal object, and keeps term and vote for it in the hard state.
+The first byte of an entry's payload is its type. PySyncObj defines 0 to 3, of which 2 and 3 are never used here.
 
-Whether a data directory's journal and snapshots fit together, and how to repair them after a crash in between.
-
-Called once, when a node opens its data directory. An install first makes the snapshot durable, then restarts the
-journal after it. So a journal that lacks the newest snapshot's entry, or has another in its place, has not been reset
-yet.
+Installing a snapshot first makes it durable, and then resets the journal. So at startup, a journal that lacks the
+newest snapshot's last entry was interrupted before its reset, which `align_journal` completes.
 """
 
 from collections.abc import Callable, Iterable
@@ -28,23 +25,22 @@ from raftpay.storage.journal import Entry, Journal
 from raftpay.storage.journal_format import REBUILD_ADVICE, without_advice
 from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore, expand_file_lists
 
-# A command for the state machine.
+# This entry type carries a command for the state machine.
 REGULAR: Final = b"\x00"
-# The first entry of a leader's term.
+# A new leader appends an entry of this type to begin its term.
 NO_OP: Final = b"\x01"
-# A configuration: the members from this entry on.
+# This entry type carries a configuration, which lists the members from this entry on.
 MEMBERS: Final = b"\x10"
 
 
-# Limits how much is applied in one go on the loop, or sent as one message; stock PySyncObj takes the whole rest of the
-# log.
+# At most this many bytes of entries are applied in one go, so that the event loop is never blocked for long.
 SLICE_BYTES_MAX: Final = 256 * 1024
 
 
 class RaftLog:
-    """The log of one node. Methods with names likeThis are PySyncObj's.
+    """Combines one node's journal, hard state and configurations. PySyncObj calls the methods with camelCase names.
 
-    snapshot: the one that the machine was restored from.
+    `snapshot` is the snapshot from which the state machine was restored, if any.
     """
 
     def __init__(self, journal: Journal, hard_state: HardStateFile, snapshot: SnapshotInfo | None = None) -> None:
@@ -58,13 +54,13 @@ class RaftLog:
         for index in journal.indexes_starting_with(MEMBERS[0]):
             if index > self.configurations.index:
                 self.configurations.append(index, decode_members(journal.entry(index).payload[1:]))
-        # A directory of an earlier release stores at most the configuration that the cluster was founded with.
+        # A directory from an earlier release stores no bootstrap id, so derive it from the first configuration.
         self._bootstrap_id = hard_state.bootstrap_id or (
             bootstrap_id(hard_state.bootstrap_config) if hard_state.bootstrap_config else 0
         )
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """Append an entry: written, not yet fsynced. Raises DiskFullError with the log unchanged."""
+        """Append an entry without fsyncing it. Raises DiskFullError with the log unchanged."""
         members = decode_members(command[1:]) if command[:1] == MEMBERS else None
         self.journal.append(idx, term, command)
         if members is not None:
@@ -74,16 +70,17 @@ class RaftLog:
         return self.journal.last_index
 
     def __getitem__(self, place: int) -> tuple[bytes, int, int]:
-        """PySyncObj reads only index and term of the last entry, since it neither applies nor sends entries."""
+        """Return the last entry's index and term, which is all that PySyncObj reads: it never applies or sends
+        entries."""
         assert place == -1, f"the engine reads the entry at place {place} of its log"
         return b"", self.journal.last_index, self.journal.last_term
 
     def committed(self, first: int, last: int) -> list[Entry]:
-        """The entries from first to last that are applied in one go: at most a slice, at least one."""
+        """Return the next slice of entries to apply, from `first` up to at most `last`."""
         return self.journal.entries(first, last, bytes_max=SLICE_BYTES_MAX) if first <= last else []
 
     def install(self, info: SnapshotInfo, *, keeps_log: bool) -> None:
-        """Continue after a snapshot; without keeps_log the log starts anew there, durably before this returns.
+        """Adopt a snapshot's configuration. Unless `keeps_log`, durably reset the log to start after the snapshot.
 
         Raises DiskFullError with the log unchanged.
         """
@@ -97,39 +94,39 @@ class RaftLog:
             self.configurations.install(info.index, members, keeps_log=keeps_log)
 
     def truncate_from(self, index: int) -> None:
-        """Remove the entries from index on, durably before this returns."""
+        """Durably remove the entries from `index` on."""
         self.journal.truncate_from(index)
         self.configurations.truncate_from(index)
 
     def members_at(self, index: int) -> bytes | None:
-        """The configuration in force at an entry, for a snapshot of it; None where it is not known here."""
+        """Return the encoded configuration in force at `index`, for a snapshot, or None if it is unknown here."""
         members = self.configurations.at(index)
         return None if members is None else encode_members(members)
 
     @property
     def is_fresh(self) -> bool:
-        """Nothing has been written except what is in every log."""
+        """Return whether the log has no configuration and only entry 1, which every log starts with."""
         return (self.journal.first_index, self.journal.last_index, self.configurations.index) == (1, 1, 0)
 
     @property
     def bootstrap_id(self) -> int:
-        """Which founding of the cluster this log belongs to; 0 while that is not known."""
+        """Return the id of the cluster bootstrap that this log belongs to, or 0 while it is unknown."""
         return self._bootstrap_id
 
     def found(self, members: Members) -> None:
-        """Start with these members, durably."""
+        """Durably record the cluster's first configuration, and the bootstrap id derived from it."""
         bootstrap_config = encode_members(members)
         self.hard_state.found(bootstrap_config, bootstrap_id(bootstrap_config))
         self._bootstrap_id = self.hard_state.bootstrap_id
         self.configurations.append(BOOTSTRAP_INDEX, members)
 
     def join(self, bootstrap_config: int) -> None:
-        """Belong to that founding from now on, durably."""
+        """Durably record the bootstrap id of the existing cluster that this node joins."""
         self.hard_state.join(bootstrap_config)
         self._bootstrap_id = bootstrap_config
 
     def setCurrentTerm(self, term: int, voted_for: str | None) -> None:
-        """Save term and vote before sending anything that depends on them (Raft paper 5.2)."""
+        """Durably save the term and vote, before any message that depends on them is sent (Raft paper 5.2)."""
         if (term, voted_for) != (self.hard_state.term, self.hard_state.voted_for):
             self.hard_state.save(term, voted_for)
 
@@ -140,15 +137,15 @@ class RaftLog:
         return self.hard_state.voted_for
 
     def getRaftCommitIndex(self) -> int:
-        # A commit index from disk may be ahead of a log that lost its tail; then one node could acknowledge alone
-        # (defect D16). The leader sends it after each start; the engine sets what its snapshot proves.
+        # A stored commit index could be ahead of a log that lost its tail, and then one node could commit alone
+        # (PySyncObj defect D16). Instead, the engine starts from its snapshot and learns the rest from the leader.
         return 1
 
     def setRaftCommitIndex(self, commit_index: int) -> None:
-        """Not stored, for the reason given in getRaftCommitIndex."""
+        """Do nothing, because the commit index is deliberately not stored: see `getRaftCommitIndex`."""
 
     def onOneSecondTimer(self) -> None:
-        """PySyncObj writes its meta file here; our hard state is written when it changes."""
+        """Do nothing. PySyncObj would write its metadata here, but our hard state is saved whenever it changes."""
 
 
 class Restorable(Protocol):
@@ -158,14 +155,14 @@ class Restorable(Protocol):
 
 
 def holds_entry(journal: Journal, index: int, term: int) -> bool:
-    """Whether the journal has this entry with this term, or starts right after it."""
+    """Return whether the journal has the entry with this index and term, or starts right after it."""
     return journal.first_index - 1 <= index <= journal.last_index and journal.term_at(index) == term
 
 
 def align_journal(journal: Journal, snapshots: SnapshotStore) -> SnapshotInfo | None:
-    """The snapshot to start from, None for the beginning of the log. The journal continues after it.
+    """Make the journal continue after the newest snapshot, and return that snapshot, or None if there is none.
 
-    Raises CorruptionError if neither yields the whole state (D8): an empty state would be taken for the truth.
+    Raises CorruptionError if snapshot and journal leave a gap, rather than start from an incomplete state (D8).
     """
     newest = snapshots.newest
     reached = 0 if newest is None else newest.index
@@ -185,16 +182,14 @@ def align_journal(journal: Journal, snapshots: SnapshotStore) -> SnapshotInfo | 
 
 
 def restore_state_machine(journal: Journal, snapshots: SnapshotStore, machine: Restorable) -> None:
-    """Restore the machine to the state at which the log continues. Raises like `align_journal`, and the machine's
-    errors.
-    """
+    """Load the newest snapshot into the state machine at startup. Raises CorruptionError if that is impossible."""
     info = align_journal(journal, snapshots)
     if info is None:
         return
     try:
         become = machine.load(snapshots.chunks(info))
     except CorruptionError as error:
-        # Checked only now: a missing file does no harm if the state contains everything that was in it.
+        # Look for missing files only after a failure, because the state may not need every file that is listed.
         files = expand_file_lists(snapshots.disk, info.header.files)
         lacking = [file.name for file, is_here in files if not is_here]
         if not lacking:

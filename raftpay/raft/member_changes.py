@@ -1,11 +1,11 @@
-"""Changes of the members by a leader, one at a time (Raft thesis chapter 4). Owned by the engine.
+"""Proposes membership changes on the leader, one at a time (Raft thesis chapter 4).
 
-An operator adds and removes members. The leader itself makes a replaced disk start over as a learner, and a learner
-vote once it has caught up. configurations.py has the rules for a single configuration.
+An operator adds and removes members. The leader itself demotes a member with a replaced disk to learner, and promotes a
+learner once it has caught up. configurations.py computes each new configuration.
 
-A replacement is two changes: the new member gets a vote, then the old one loses its own. So there are never fewer
-voters than before. The first change marks the old member, and any later leader makes the second. spares.py decides when
-a spare replaces a voter unasked. That voter stays a member; one that an operator has replaced is removed.
+Replacing a member takes two changes: the new member gains a vote, then the old member loses its vote. So the number of
+voters never drops. The first change marks the old member, so that any later leader can make the second. A member that
+an operator replaces is then removed. One that a spare replaces automatically (spares.py) stays, as a spare.
 """
 
 import contextlib
@@ -40,14 +40,17 @@ from raftpay.raft.timing import now
 
 @dataclass(slots=True)
 class CatchUpRound:
-    """One round of a learner's catch-up (thesis 4.2.1): to reach the end that the log had when the round began."""
+    """One catch-up round of a learner, which must reach the index at which the log ended when the round began."""
 
     target_index: int
     began_s: float
 
 
 class MemberChanges:
-    """append: adds an entry to the log and calls `done` with its result, like `Engine.propose`."""
+    """Validates and proposes changes to the cluster's members.
+
+    `append` adds an entry to the log and reports its outcome to a callback, like `Engine.propose`.
+    """
 
     def __init__(
         self,
@@ -69,20 +72,20 @@ class MemberChanges:
 
     @property
     def is_under_way(self) -> bool:
-        """Whether a change is in progress: the next may start only when it is applied (S10)."""
+        """Return whether a membership change is not applied yet. The next change must wait until it is (S10)."""
         return self._membership.index > self._state.applied_index
 
     # ---- by an operator
 
     def add(self, name: str, new: Member, done: ProposalDone) -> None:
-        """Add a node. Unless it is a spare, it votes once it has caught up. done: as for `Engine.propose`.
+        """Propose adding a node, which votes once it has caught up unless it is a spare. `done` gets the outcome.
 
         Raises NotLeaderError, MembershipError or DiskFullError with nothing written.
         """
         self._change(lambda members: self._with(members, name, new), done)
 
     def remove(self, name: str, done: ProposalDone) -> None:
-        """Remove a node, but not this one: hand over leadership first. done, errors: as for `add`."""
+        """Propose removing a node other than this leader. Reports and raises like `add`."""
 
         def change(members: Members) -> Members:
             left = self._without(members, name)
@@ -92,7 +95,7 @@ class MemberChanges:
         self._change(change, done)
 
     def finish_upgrade(self, version: int, done: ProposalDone) -> None:
-        """Give all members this command version, whoever holds an older one. done, errors: as for `add`."""
+        """Propose giving all members this command version, which ends a held upgrade. Reports and raises like `add`."""
         self._change(lambda members: with_upgrade_finished(members, self._membership.in_touch(), version), done)
 
     def _change(self, change: Callable[[Members], Members], done: ProposalDone) -> None:
@@ -115,7 +118,7 @@ class MemberChanges:
         return with_member(members, name, new)
 
     def _without(self, members: Members, name: str) -> Members:
-        """Raises MembershipError if no working majority would be left."""
+        """Return the configuration without `name`. Raises MembershipError if no reachable majority would be left."""
         if name == self._state.leader:
             raise MembershipError(f"{name} leads: hand over leadership before removing it")
         left = without_member(members, name)
@@ -128,7 +131,7 @@ class MemberChanges:
         return left
 
     def _reached_voters(self, members: Members) -> int:
-        """How many voters of a configuration are connected with the incarnation that it names."""
+        """Count the voters of a configuration that are connected and still have the data directory that it names."""
         met = self._membership.in_touch()
         return len(
             [name for name in voters(members) if name in met and met[name].incarnation == members[name].incarnation]
@@ -140,7 +143,7 @@ class MemberChanges:
     # ---- by the leader itself
 
     def tick(self) -> None:
-        """Propose a change if one is due."""
+        """Propose an automatic membership change if one is due."""
         if not self._state.is_ready or self.is_under_way or not self._membership.members:
             return
         members = self._next()
@@ -149,13 +152,13 @@ class MemberChanges:
                 self._append(MEMBERS + encode_members(members), lambda _result, _error: None)
 
     def _next(self) -> Members | None:
-        """The configuration to propose now; None if nothing needs to change. At most one voter differs."""
+        """Return the configuration to propose now, which differs in at most one voter, or None if none is due."""
         members, met = self._membership.members, self._membership.in_touch()
         if self._state.leader is not None and self._membership.is_learner:
-            return with_voter(members, self._state.leader)  # It was elected, so it has everything.
+            return with_voter(members, self._state.leader)  # A learner that was elected has the whole log.
         changed = updated_from_hellos(members, met)
         if changed is not None:
-            # A change that could not be committed would also lock out a lost disk that comes back.
+            # Propose it only if it can commit. Otherwise it would also lock out the old disk, should that return.
             return self._if_committable(changed)
         for name, member in members.items():
             if member.is_voter or member.incarnation == 0 or name not in self._membership.heard:
@@ -163,27 +166,30 @@ class MemberChanges:
             elif not member.is_spare and self._is_fit_to_vote(name):
                 return with_voter(members, name)
         if replaced := [name for name, member in members.items() if member.is_voter and member.is_spare]:
-            # What it waits for may be the replacement of another member.
+            # The demotion may have to wait for the replacement of another member, so let that proceed.
             return self._demoted(members, replaced[0]) or self._as_asked(members)
         return self._as_asked(members) or self._spares.look(
             self._replication.followers, self._state.commit_index, now()
         )
 
     def _demoted(self, members: Members, name: str) -> Members | None:
-        """A leader hands over first (handover.py). A disk that was lost since the first change is refilled first."""
+        """Return the configuration in which a replaced member no longer votes, or None if that must wait.
+
+        A replaced leader hands over first (handover.py), and a member that lost its disk is refilled first.
+        """
         if name == self._state.leader or not all(members[other].is_voter for other in intended_voters(members)):
             return None
         return self._if_committable(without_vote(members, name))
 
     def _as_asked(self, members: Members) -> Members | None:
-        """The next step of a replacement that an operator has asked for. A spare's successor stays a spare."""
+        """Return the next step of a replacement that an operator requested. A node replacing a spare stays a spare."""
         for name, member in members.items():
             if not member.replaces or (member.is_spare and not self._is_fit_to_vote(name)):
                 continue
             if member.is_spare and not members[member.replaces].is_spare:
                 return with_replacement_begun(members, old=member.replaces, new=name)
             if not members[member.replaces].is_voter:
-                with contextlib.suppress(MembershipError):  # Until enough voters are back.
+                with contextlib.suppress(MembershipError):  # The removal waits until enough voters are back.
                     return self._without(members, member.replaces)
         return None
 
@@ -197,9 +203,9 @@ class MemberChanges:
         )
 
     def _has_caught_up(self, name: str, last_index: int, now_s: float) -> bool:
-        """Whether a learner receives new entries within an election timeout, apart from its network delay.
+        """Return whether a learner receives new entries within an election timeout, plus its network delay.
 
-        Otherwise the cluster would have to wait for it as a voter.
+        A slower learner is not promoted, because commits would have to wait for it.
         """
         timeouts, round_ = self._membership.timeouts, self._rounds.setdefault(name, CatchUpRound(last_index, now_s))
         if self._replication.followers[name].match_index < round_.target_index:

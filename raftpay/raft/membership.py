@@ -1,18 +1,12 @@
-"""What each peer's disk is known to hold, so that an older copy of it is noticed. Owned by the engine.
+"""Decides whose votes and acknowledgements the engine counts, and detects data directories that were rolled back.
 
-A data directory never goes back by itself: it keeps every term in which its node has spoken, and every committed entry
-that it has acknowledged. In its hello a node tells each peer how far that peer has been. A node that has been further
-than its own disk says is running on an older copy, restored from a backup or a snapshot of the machine. Like an empty
-disk, that copy has forgotten votes and acknowledgements, so the node takes a new incarnation and starts over as a
-learner.
+`Membership` combines the log's configurations with the hellos that peers send when they connect. A voter counts only
+while it has the incarnation (the random id of its data directory) that the configuration names.
 
-This knowledge is saved in the hard state whenever a leader and a follower lose touch, so it survives restarts. No
-sockets, no clock, no PySyncObj.
-
-Whose votes and acknowledgements count. Owned by the engine.
-
-Combines the log's configurations (configurations.py) with what the peers say of themselves when they connect. No sockets, no
-PySyncObj, no messages.
+`PeerWatermarks` remembers the highest term and committed entry that each peer has acknowledged, and tells the peer in
+every hello. A node whose disk is behind its watermark is running on an older copy, such as a machine snapshot. That
+copy has forgotten votes and acknowledgements, so the node takes a new incarnation and starts over as a learner.
+Watermarks are saved in the hard state whenever a leader and a follower lose touch, so they survive restarts.
 """
 
 import contextlib
@@ -32,36 +26,36 @@ _decoder = msgspec.msgpack.Decoder(dict[str, Watermark])
 
 
 class PeerWatermarks:
-    """The promises of all peers that this node has met."""
+    """Remembers the highest term and committed index that each peer's disk is known to have held."""
 
     def __init__(self, log: RaftLog) -> None:
         self._log = log
         self._known = _decoder.decode(log.hard_state.watermarks) if log.hard_state.watermarks else {}
 
     def of(self, peer: str) -> Watermark:
-        """How far the peer has been; all 0 if it was never met."""
+        """Return a peer's watermark, which is all zeros if the peer has never connected."""
         return self._known.get(peer, Watermark(0, 0, 0))
 
     def met(self, hello: Hello) -> None:
-        """A peer has said what is on its disk."""
+        """Update a peer's watermark from its hello. A new data directory starts again from zero."""
         if self.of(hello.sender).incarnation != hello.incarnation:
             self._known[hello.sender] = Watermark(hello.incarnation, 0, 0)
         self.note(hello.sender, term=hello.term)
 
     def note(self, peer: str, *, term: int = 0, index: int = 0) -> None:
-        """The peer has spoken in that term, or has acknowledged that committed entry."""
+        """Raise a peer's watermark to a term in which it sent a message, or a committed index that it acknowledged."""
         known = self._known.get(peer)
         if known is not None and (term > known.term or index > known.index):
             self._known[peer] = Watermark(known.incarnation, max(term, known.term), max(index, known.index))
 
     def is_broken(self, promise: Watermark) -> bool:
-        """Whether this node has been further, according to a peer, than its own disk says."""
+        """Return whether this node's disk is behind the watermark that a peer remembers, and so was rolled back."""
         log = self._log
         has_less = log.getCurrentTerm() < promise.term or log.journal.last_index < promise.index
         return promise.incarnation == log.hard_state.incarnation and has_less
 
     def save(self) -> None:
-        """Save what is known. If the disk is full, only memory keeps it."""
+        """Save the watermarks in the hard state. If the disk is full, they are kept only in memory."""
         known = msgspec.msgpack.encode(self._known)
         if known != self._log.hard_state.watermarks:
             with contextlib.suppress(DiskFullError):
@@ -69,21 +63,23 @@ class PeerWatermarks:
 
 
 class Membership:
-    """hellos: each peer's latest. heard: peers with an open connection to us. promises: how far each has been."""
+    """Knows the cluster's current members, which of them are connected, and what counts as a majority."""
 
     def __init__(self, options: RaftOptions, log: RaftLog) -> None:
         self._options, self._log = options, log
         self._name = options.name
         self.timeouts = AdaptiveTimeouts(options)
         self.watermarks = PeerWatermarks(log)
+        # The latest hello of each peer.
         self.hellos: dict[str, Hello] = {}
+        # The peers that have an open connection to this node.
         self.heard: set[str] = set()
         self._seen = -1
-        # The other voters that are connected with the incarnation that counts, and whether this node is such a voter.
+        # The other voters whose hello shows the data directory that the configuration names. Only they are counted.
         self._counted: frozenset[str] = frozenset()
         self._counts_self = False
         self._voters_count = 0
-        # The newest that every member can apply, and the highest that this has been, as far as the log tells.
+        # The newest command version that every member can apply, and the highest that it has been in the log.
         self.command_version = self._reached_version = 0
 
     # ---- the configuration
@@ -98,7 +94,7 @@ class Membership:
 
     @property
     def others(self) -> list[str]:
-        """All members except this node, including learners; from the cluster file while no configuration is known."""
+        """Return all other members, including learners. Without a configuration, use those in the cluster file."""
         known = self.members or self._options.peers
         return sorted(name for name in known if name != self._name)
 
@@ -107,7 +103,7 @@ class Membership:
         return [name for name in voters(self.members) if name != self._name] if self.members else self.others
 
     def zone_of(self, name: str) -> str:
-        """Of a member: from the cluster file, or else from when it was added; "" for none."""
+        """Return a member's zone from the cluster file, or else from the configuration. "" means no zone."""
         return self._options.zones.get(name) or self.members[name].zone
 
     @property
@@ -116,10 +112,10 @@ class Membership:
         return tuple(name for name in self.members if self.zone_of(name) == zone) if zone else named
 
     def addresses(self, commit_index: int) -> dict[str, str]:
-        """Where to dial the others: the members of every configuration that may be in force.
+        """Return the addresses of the other members of every configuration that may still be in force.
 
-        An uncommitted removal may be undone, with the removed node as leader; a node that had disconnected it would not
-        learn of that (thesis 4.1). The cluster file is the operator's word and takes precedence.
+        An uncommitted removal may be undone with the removed node as leader, so that node must stay connected (Raft
+        thesis 4.1). Addresses in the cluster file take precedence over those in the log.
         """
         possible = self._log.configurations.since(commit_index)
         found = {name: member.peer for members in possible for name, member in members.items()}
@@ -127,7 +123,7 @@ class Membership:
         return {name: address for name, address in known.items() if name != self._name}
 
     def has_changed(self) -> bool:
-        """Whether the configuration has changed since the last call."""
+        """Return whether the configuration has changed since the last call, and recount the voters if so."""
         if self._seen == self._log.configurations.generation:
             return False
         self._seen = self._log.configurations.generation
@@ -155,7 +151,7 @@ class Membership:
         )
 
     def met(self, hello: Hello) -> bool:
-        """A peer has said who it is. Returns whether its incarnation has changed."""
+        """Record a peer's hello, and return whether the peer has a different data directory than before."""
         before = self.hellos.get(hello.sender)
         self.hellos[hello.sender] = hello
         self.heard.add(hello.sender)
@@ -164,7 +160,7 @@ class Membership:
         return before is not None and before.incarnation != hello.incarnation
 
     def in_touch(self) -> dict[str, Hello]:
-        """The latest hello of this node and of every peer that is connected to us."""
+        """Return the latest hello of this node and of every peer that is connected to it."""
         met = {name: self.hellos[name] for name in sorted(self.heard) if name in self.hellos}
         met[self._name] = self.hello(self._name)
         return {
@@ -173,14 +169,14 @@ class Membership:
 
     @property
     def holders(self) -> list[str]:
-        """The members that hold an upgrade, of those that this node has met since its start."""
+        """Return the members that hold back an upgrade, among those that have connected since this node started."""
         hellos = self.hellos | {self._name: self.hello(self._name)}
         return configurations.upgrade_holders(
             (hellos[name] for name in self.members if name in hellos), self._reached_version
         )
 
     def renew(self) -> None:
-        """Take a new incarnation: this node has forgotten the old one's promises. It starts over as a learner."""
+        """Give the data directory a new incarnation after a rollback, so that this node rejoins as a learner."""
         self._log.hard_state.renew()
         self._count()
 
@@ -190,7 +186,7 @@ class Membership:
         voting = voters(self.members)
         self.command_version = configurations.version_of(self.members)
         if any(member.is_spare for member in self.members.values()):
-            # A node that returns with an older release stops at the next command, rather than misread a spare.
+            # A node that returns with an older release then stops at the next command, rather than misread a spare.
             self.command_version = max(self.command_version, SPARES_VERSION)
         earlier = map(configurations.version_of, self._log.configurations.since(0))
         self._reached_version = max([self.command_version, *earlier])
@@ -206,27 +202,27 @@ class Membership:
 
     @property
     def counts_self(self) -> bool:
-        """Whether this node is a voter with the incarnation that counts.
+        """Return whether the configuration lists this node, with its current data directory, as a voter.
 
-        A node never receives the entry that removes it, because the leader stops sending. A leader is removed only
-        after handing over.
+        A node never receives the entry that removes it, because the leader stops sending to it. A leader is removed
+        only after handing over.
         """
         return self._counts_self
 
     @property
     def is_learner(self) -> bool:
-        """Whether this node is a member with its present incarnation, and no voter."""
+        """Return whether the configuration lists this node, with its current data directory, as a non-voter."""
         own = self.members.get(self._name)
         return own is not None and not own.is_voter and own.incarnation == self._log.hard_state.incarnation
 
     @property
     def is_spare(self) -> bool:
-        """Whether this node is marked as a spare, with its present incarnation. It may not have lost its vote yet."""
+        """Return whether the configuration marks this node as a spare. It may not have lost its vote yet."""
         own = self.members.get(self._name)
         return own is not None and own.is_spare and own.incarnation == self._log.hard_state.incarnation
 
     def counts(self, peer: str) -> bool:
-        """Whether this peer is a voter with the incarnation that counts."""
+        """Return whether the peer is a voter and still has the data directory that the configuration names."""
         return peer in self._counted
 
     def is_member(self, peer: str) -> bool:
@@ -234,12 +230,12 @@ class Membership:
         return not members or peer in members
 
     def is_majority(self, names: Iterable[str]) -> bool:
-        """Whether these others, plus this node if it counts, are a majority of the voters."""
+        """Return whether the named peers, plus this node if it is a voter, are a majority of the voters."""
         count = len(self._counted.intersection(names)) + self._counts_self
         return self._voters_count > 0 and count > self._voters_count // 2
 
     def reached_by_majority(self, own: int, others: Iterable[tuple[str, int]]) -> int:
-        """The highest number that a majority of the voters has reached; those that do not count have 0."""
+        """Return the highest value that a majority of the voters has reached, given our own value and the peers'."""
         reached = [own] if self._counts_self else []
         for name, number in others:
             if name in self._counted:
@@ -249,7 +245,7 @@ class Membership:
         return reached[-needed] if len(reached) >= needed else 0
 
     def measured(self, peer: str, round_trip_us: int) -> None:
-        """A heartbeat and its reply took so long. The leader uses the round trip of its nearest majority."""
+        """Record a heartbeat's round trip, and adapt the timeouts to the round trip of the nearest majority."""
         self.timeouts.measured(peer, round_trip_us)
         nearest = ((name, -round_trip_us) for name, round_trip_us in self.timeouts.round_trips_us.items())
         self.timeouts.follow(-self.reached_by_majority(0, nearest))

@@ -1,7 +1,6 @@
-"""The messages between peers, as typed msgpack structs: decoding validates them, so nothing malformed reaches the
-engine.
+"""The messages between Raft peers, as typed msgpack structs. Decoding validates them before they reach the engine.
 
-A message is an array whose first element is its kind. Stock PySyncObj unpickles whatever it receives.
+On the wire, a message is an array whose first element is its tag. Unlike in PySyncObj, nothing is ever unpickled.
 """
 
 from typing import Annotated, Final
@@ -12,19 +11,19 @@ from msgspec import Meta, Struct
 from raftpay.errors import ProtocolError
 from raftpay.wire.frames import FramePriority
 
-# Incremented when a message changes its meaning; peers with another version are refused at the hello. A field
-# may be added at the end with a default, since older releases skip it.
+# Increment this when a message changes its meaning: peers with another version are refused at the hello. Adding a field
+# with a default at the end needs no new version, because older releases skip it.
 PROTOCOL_VERSION: Final = 4
 
 
-# Terms and rounds start at 0, indexes at 1.
+# Terms and rounds start at 0, and log indexes start at 1.
 Count = Annotated[int, Meta(ge=0)]
 Index = Annotated[int, Meta(ge=1)]
 Measure = Annotated[float, Meta(ge=0)]
 
 
 class Watermark(Struct, frozen=True, array_like=True):
-    """How far a node is known to have been with that data directory: it spoke in this term, and had this entry."""
+    """Records the highest term and committed index that one data directory (incarnation) is known to have held."""
 
     incarnation: Count
     term: Count
@@ -32,40 +31,43 @@ class Watermark(Struct, frozen=True, array_like=True):
 
 
 class Hello(Struct, frozen=True, array_like=True, tag=1):
-    """Opens a connection. The dialler says who it is and whom it wants; `sender` speaks on it, `receiver` listens.
-
-    address: where to dial the sender. incarnation: of its data directory. is_fresh: the directory is empty.
-    members_index: of the sender's configuration, 0 for none. command_version: the newest that it can apply.
-    bootstrap_id: of the founding that its data directory belongs to, 0 for none yet. term, last_index: on its disk.
-    known: what the sender knows of the receiver (membership.py). knows_pings: False in releases that cannot decode one.
-    known_version: above command_version if it holds an upgrade (configurations.py); 0 in releases that cannot.
-    """
+    """The first message on a connection, in which the dialling node identifies itself and names the peer it expects."""
 
     version: int
     cluster_id: str
     sender: str
     receiver: str
+    # The address at which the sender can be dialled.
     address: str
+    # The random id of the sender's data directory.
     incarnation: Index
+    # True if the sender's data directory is empty.
     is_fresh: bool
+    # The log index of the sender's configuration, or 0 if it has none.
     members_index: Count
+    # The newest command version that the sender agrees to apply.
     command_version: Count
+    # The id of the cluster bootstrap that the sender's data belongs to, or 0 if it has none yet.
     bootstrap_id: Count
     term: Count
     last_index: Count
+    # What the sender knows the receiver's disk to have held. The receiver uses it to detect a rollback.
     known: Watermark = Watermark(0, 0, 0)
+    # False in releases that cannot decode a `Ping`.
     knows_pings: bool = False
+    # The newest command version of the sender's release, or 0 in old releases. It exceeds `command_version` while the
+    # sender holds an upgrade.
     known_version: Count = 0
 
 
 class HelloReply(Struct, frozen=True, array_like=True, tag=2):
-    """Accepts a connection (refusal empty) or says why not."""
+    """Answers a `Hello`. `refusal` is empty if the connection is accepted, and otherwise says why it is not."""
 
     refusal: str
 
 
 class RequestVote(Struct, frozen=True, array_like=True, tag=3):
-    """Raft paper 5.2 and 5.4.1."""
+    """A candidate asks a peer for its vote (Raft paper 5.2 and 5.4.1)."""
 
     term: Count
     last_log_index: Index
@@ -73,13 +75,13 @@ class RequestVote(Struct, frozen=True, array_like=True, tag=3):
 
 
 class Vote(Struct, frozen=True, array_like=True, tag=4):
-    """A granted vote. A refused one gets no reply."""
+    """Grants a vote to a candidate. A refused request gets no reply."""
 
     term: Count
 
 
 class PreVote(Struct, frozen=True, array_like=True, tag=5):
-    """Raft thesis 9.6: would you vote for me in this term? Nothing is promised and no term changes."""
+    """Asks whether a peer would vote for the sender in `term`, without changing any state (Raft thesis 9.6)."""
 
     term: Count
     last_log_index: Index
@@ -87,7 +89,7 @@ class PreVote(Struct, frozen=True, array_like=True, tag=5):
 
 
 class PreVoteReply(Struct, frozen=True, array_like=True, tag=6):
-    """term: the requested term if granted, else the voter's own, which a candidate that fell behind adopts."""
+    """Answers a `PreVote`. `term` is the requested term if granted, else the voter's own, for the sender to adopt."""
 
     term: Count
     granted: bool
@@ -100,7 +102,7 @@ class LogEntry(Struct, frozen=True, array_like=True, gc=False):
 
 
 class AppendEntries(Struct, frozen=True, array_like=True, tag=7):
-    """Raft paper 5.3. Without entries it asks whether the log reaches prev_index; Heartbeat is the sign of life."""
+    """Replicates entries to a follower (Raft paper 5.3). Without entries it probes whether the logs match."""
 
     term: Count
     commit_index: Index
@@ -110,34 +112,30 @@ class AppendEntries(Struct, frozen=True, array_like=True, tag=7):
 
 
 class AppendReply(Struct, frozen=True, array_like=True, tag=8):
-    """The reply to AppendEntries, with the replying node's term, so that a late one cannot count in another term.
-
-    matched: True: the log equals the leader's up to match_index, and is fsynced up to there.
-             False: the log differs at prev_index of the request; match_index + 1 is where to try next.
-    """
+    """Answers `AppendEntries`. It carries the follower's term, so that a late reply cannot count in another term."""
 
     term: Count
+    # If true, the follower's log matches the leader's and is fsynced up to `match_index`. If false, the logs differ at
+    # `prev_index`, and the leader should retry from `match_index + 1`.
     matched: bool
     match_index: Count
     prev_index: Index
 
 
 class LeaderCrossCheck(Struct, frozen=True, array_like=True, gc=False):
-    """What a leader tells along with a heartbeat (cross_checks.py). time_ns: the cluster's time, 0 if unknown.
+    """The part of a heartbeat that carries the cluster's time and the majority's ledger digest (cross_checks.py)."""
 
-    sample_digest: of a majority's books after entry sample_index. is_in_doubt: members differ, and no majority agrees.
-    """
-
+    # The cluster's time, or 0 if the leader does not know it.
     time_ns: Count = 0
     sample_index: Count = 0
+    # The ledger digest that a majority has after the entry at `sample_index`.
     sample_digest: Count = 0
+    # True if the members' digests differ and none has a majority.
     is_in_doubt: bool = False
 
 
 class FollowerCrossCheck(Struct, frozen=True, array_like=True, gc=False):
-    """What a follower adds to its reply. clock_ns: its wall clock. sample_digest: of its books after entry
-    sample_index.
-    """
+    """The part of a heartbeat reply that carries the follower's wall clock, and its ledger digest at `sample_index`."""
 
     clock_ns: Count = 0
     sample_index: Count = 0
@@ -145,25 +143,25 @@ class FollowerCrossCheck(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Heartbeat(Struct, frozen=True, array_like=True, tag=18):
-    """A leader's sign of life. Small, and never queued behind entries.
-
-    round: grows with each requested confirmation of leadership. sent_us: microseconds on the leader's own clock. Both
-        are returned in the reply. round_trip_us: determines the election times of all members (timing.py). held_index:
-        the last committed entry that is fsynced on the leader's own disk. is_busy: the next heartbeat may be late.
-    """
+    """Tells a follower that the leader is alive. It is small, and is never queued behind entries."""
 
     term: Count
     commit_index: Index
+    # The leader increments this to confirm its leadership for reads. The reply returns it.
     round: Count
+    # The time of sending on the leader's monotonic clock. The reply returns it.
     sent_us: Count
     note: LeaderCrossCheck = LeaderCrossCheck()
+    # The leader's round trip to a majority, to which all members adapt their timeouts (timing.py).
     round_trip_us: Count = 0
+    # The last committed entry that is fsynced on the leader's own disk.
     held_index: Count = 0
+    # True if the leader is doing long work, so that its next heartbeat may be late.
     is_busy: bool = False
 
 
 class HeartbeatReply(Struct, frozen=True, array_like=True, tag=19):
-    """The reply to a Heartbeat, with the replying node's term. is_full: its disk is (full_disks.py)."""
+    """Answers a `Heartbeat` with the follower's term. `is_full` reports that the follower's disk is full."""
 
     term: Count
     round: Count
@@ -173,41 +171,42 @@ class HeartbeatReply(Struct, frozen=True, array_like=True, tag=19):
 
 
 class LinkStats(Struct, frozen=True, array_like=True, gc=False):
-    """The round trip to a peer (node_health.py).
+    """Summarizes the recent ping round trips from a node to one peer (node_health.py)."""
 
-    round_trip_s: the shortest recent one, which spent no time in either process. usual_s: the best that it has been.
-    answer_s: three in four recent ones took no longer, with resent packets and the time in both processes.
-    """
-
+    # The shortest recent round trip, which is taken as the pure network delay.
     round_trip_s: Measure
+    # The link's normal round trip: the shortest ever seen, rising slowly if the link stays slow.
     usual_s: Measure
+    # The 75th percentile of recent round trips, which includes retransmissions and delays in both processes.
     answer_s: Measure
 
 
 class HealthStats(Struct, frozen=True, array_like=True):
-    """How well a node ran in the last second (node_health.py).
+    """Reports how well a node ran in the last second (node_health.py)."""
 
-    late_s: the mean delay of its timer. stalled: the share of the time for which its loop was late although the process
-    used no processor. busy: the share of a processor that it used. fsync_s: the recent median, 0 if
-    unknown. links: to the peers that answer. aside_s: how long ago it last stepped aside as a sick leader.
-    is_resting: it should not lead again yet (node_health.py). is_refusing: it leads, and takes no payments.
-    has_seen_target: the backup target would not keep it from leading (spares.py); None if it has no target.
-    """
-
+    # The mean delay of the node's timer.
     late_s: Measure = 0.0
+    # The share of time in which the event loop was late although the process used no CPU.
     stalled: Measure = 0.0
+    # The share of one CPU that the process used.
     busy: Measure = 0.0
+    # The median duration of recent fsyncs, or 0 if it is unknown.
     fsync_s: Measure = 0.0
     sent_bytes_s: Count = 0
+    # The round trips to each peer that answers pings.
     links: dict[str, LinkStats] = {}
+    # How long ago the node last gave up leadership because it was unhealthy.
     aside_s: Measure | None = None
+    # True if the node stepped aside so recently that it should not lead again yet.
     is_resting: bool = False
+    # True if the node leads but refuses payments.
     is_refusing: bool = False
+    # True if the node has reached the backup target, which it needs in order to lead. None if it has no target.
     has_seen_target: bool | None = False
 
 
 class Ping(Struct, frozen=True, array_like=True, tag=20):
-    """From any node to any other whose hello allows it. sent_us: by the sender's clock; the pong returns it."""
+    """Carries a node's health to a peer, and measures the round trip: the `Pong` returns `sent_us`."""
 
     sent_us: Count
     health: HealthStats
@@ -218,36 +217,35 @@ class Pong(Struct, frozen=True, array_like=True, tag=21):
 
 
 class TimeoutNow(Struct, frozen=True, array_like=True, tag=9):
-    """Raft thesis 3.10: the leader asks its successor to stand for election at once."""
+    """The leader asks its chosen successor to start an election at once (Raft thesis 3.10)."""
 
     term: Count
 
 
 class ReadIndex(Struct, frozen=True, array_like=True, tag=10):
-    """A follower asks its leader from which index on its state is new enough for a read (Raft thesis 6.4)."""
+    """A follower asks its leader which index it must apply before it may serve a read (Raft thesis 6.4)."""
 
     number: Count
 
 
 class ReadIndexReply(Struct, frozen=True, array_like=True, tag=11):
-    """read_index: the leader's commit index when asked, with its leadership confirmed since; 0: it does not lead.
-
-    is_fenced: another cluster may have newer state than this one.
-    """
+    """Answers a `ReadIndex` request, after the leader has confirmed its leadership."""
 
     number: Count
+    # The leader's commit index when it was asked, or 0 if the node does not lead.
     read_index: Count
+    # True if a standby cluster may have taken over, and so may have newer state.
     is_fenced: bool = False
 
 
-# SHA-256.
+# A SHA-256 hash.
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class SnapshotOffer(Struct, frozen=True, array_like=True, tag=12):
-    """Raft paper 7: the leader's log no longer reaches back to what the follower needs; this replaces the missing part.
+    """Offers a snapshot to a follower that needs entries which the leader has compacted away (Raft paper 7).
 
-    index, snapshot_term: of the last entry in it. size_bytes, digest: of the file, which lists what else belongs to it.
+    `index` and `snapshot_term` identify the snapshot's last entry. `size_bytes` and `digest` describe its file.
     """
 
     term: Count
@@ -258,15 +256,12 @@ class SnapshotOffer(Struct, frozen=True, array_like=True, tag=12):
 
 
 class BootstrapNotice(Struct, frozen=True, array_like=True, tag=15):
-    """To a node with an empty directory: the cluster is founded with these members, and its incarnation is one of them.
-
-    members: a configuration (configurations.py).
-    """
+    """Tells an initial member that the cluster was bootstrapped. `members` is the encoded first configuration."""
 
     members: bytes
 
 
-# A snapshot, a file of sealed history, or a log entry by index and term.
+# Peers may request only a file of sealed history, a snapshot, or a log entry by index and term.
 FileName = Annotated[
     str,
     Meta(pattern=r"^(archive/[0-9A-Za-z][0-9A-Za-z._-]*|snapshots/[0-9]+-[0-9]+\.snap|entry/[0-9]+-[0-9]+)$"),
@@ -274,7 +269,7 @@ FileName = Annotated[
 
 
 class FileFetch(Struct, frozen=True, array_like=True, tag=13):
-    """Asks any node for a piece of a file that is missing, or corrupt, on the sender's disk."""
+    """Asks a peer for a chunk of a file that is missing or corrupt on the sender's disk."""
 
     name: FileName
     offset: Count
@@ -282,9 +277,9 @@ class FileFetch(Struct, frozen=True, array_like=True, tag=13):
 
 
 class FileChunk(Struct, frozen=True, array_like=True, tag=14):
-    """The piece. total_bytes: of the whole file; 0 if the node does not have it.
+    """Answers a `FileFetch`. `total_bytes` is the size of the whole file, or 0 if the node does not have it.
 
-    Only its frame has a crc. The requester knows how to verify the whole file.
+    A chunk has no checksum beyond its frame's. The requester verifies the whole file.
     """
 
     name: FileName
@@ -294,7 +289,7 @@ class FileChunk(Struct, frozen=True, array_like=True, tag=14):
 
 
 class FileDamaged(Struct, frozen=True, array_like=True, tag=16):
-    """The receiver's copy of this file, as it arrived here, was corrupt."""
+    """Tells a peer that the file which it sent was corrupt, so that it checks its own copy."""
 
     name: FileName
 
@@ -322,10 +317,10 @@ Message = (
     | FileDamaged
 )
 
-# Messages to send, in this order, each with its peer. Peers that are not connected miss theirs.
+# A list of (peer, message) to send in order. Messages to peers that are not connected are dropped.
 Outgoing = list[tuple[str, Message]]
 
-# All others are small, and wait for neither. They may overtake, so Raft's rules here need no order between lanes.
+# All other messages are small and urgent. They may overtake these two types, which the Raft rules here tolerate.
 _LANES: Final[dict[type, FramePriority]] = {AppendEntries: FramePriority.ENTRIES, FileChunk: FramePriority.FILES}
 
 _encoder = msgspec.msgpack.Encoder()

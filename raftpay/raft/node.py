@@ -1,6 +1,6 @@
-"""A member of the Raft group as the rest of raftpay sees it: its state, and the requests that it takes.
+"""`RaftNode`, the interface through which the rest of raftpay reads a node's Raft state and makes requests.
 
-driver.py runs its engine, and reports when that has stopped (`failure`); then the owner exits.
+It wires the engine to the transport and the driver. When the engine stops (`failure`), the process must exit.
 """
 
 import asyncio
@@ -42,7 +42,7 @@ from raftpay.storage.journal import Journal
 
 logger = logging.getLogger("raftpay.raft")
 
-# When a node that knows no members logs why, and how often it repeats that.
+# A node without a configuration logs what it is waiting for after HINT_FIRST_S, and then every HINT_EVERY_S.
 HINT_FIRST_S = 3.0
 HINT_EVERY_S = 30.0
 
@@ -51,7 +51,7 @@ ROLE_NAMES = {raft_engine.FOLLOWER: "follower", raft_engine.CANDIDATE: "candidat
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """is_voter: False for a learner. is_connected: our connection to it. match_index: known only to its leader."""
+    """Describes a peer as this node sees it. `match_index` is None unless this node is the leader."""
 
     name: str
     is_voter: bool
@@ -61,9 +61,7 @@ class PeerStatus:
 
 @dataclass(frozen=True, slots=True)
 class RaftParts:
-    """What a node uses of its machine. The simulator has its own. clock_ns: the wall clock. cpu_s: the
-    processor time of the process.
-    """
+    """Holds a node's network, fsync thread, randomness and clocks, so that the simulator can replace them."""
 
     links: Callable[[RaftOptions, PeerEvents], PeerNetwork] = PeerTransport
     syncs: FsyncRunnerFactory = SyncThread
@@ -73,13 +71,9 @@ class RaftParts:
 
 
 class RaftNode:
-    """One member. Construct it with an opened journal and hard state, then call `start`.
+    """One member of the Raft cluster. Construct it with an opened journal and hard state, then call `start`.
 
-    snapshots: None to keep the whole log.
-
-    failure: completes when the engine has stopped itself, with the reason. snapshots, files: of this node.
-    vitals: how well this node and its peers run.
-    on_role_change: called on the loop with "leader", "follower" or "candidate".
+    If `snapshots` is None, the node keeps its whole log.
     """
 
     def __init__(
@@ -95,6 +89,7 @@ class RaftNode:
         assert snapshots is not None or journal.first_index == 1
         self.options, self._journal = options, journal
         self._parts = parts or RaftParts()
+        # Each of these is called on the event loop with the new role: "leader", "follower" or "candidate".
         self.on_role_change: list[Callable[[str], None]] = []
         self._loop = asyncio.get_running_loop()
         self._engine: Engine
@@ -143,6 +138,7 @@ class RaftNode:
             asides=step_aside_policy.told,
         )
         self._driver = Driver(self._engine, journal, self._ticked, self.health.fsyncs.add)
+        # This future completes with the error when the engine has stopped itself.
         self.failure = self._driver.failure
         self._hint: asyncio.TimerHandle | None = None
         self._greeting: asyncio.Handle | None = None
@@ -170,7 +166,7 @@ class RaftNode:
     # ---- start and stop ---------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Listen, dial the peers, start ticking. Raises ConfigError if the peer port is not available."""
+        """Listen for peers, dial them, and start the engine. Raises ConfigError if the peer port is not available."""
         self._transport.set_peers(self.addresses())
         await self._transport.start()
         self.health.start()
@@ -178,7 +174,7 @@ class RaftNode:
         self._hint = self._loop.call_later(HINT_FIRST_S, self._tell_waiting)
 
     async def stop(self) -> None:
-        """Close all connections and finish the running fsync. The journal stays open: it belongs to the caller."""
+        """Close all connections and finish the running fsync. The caller still has to close the journal."""
         self._driver.stop_timer()
         self._handover.stop()
         for timer in (self._hint, self._greeting):
@@ -195,7 +191,7 @@ class RaftNode:
 
     @property
     def standing(self) -> tuple[int, int, int, int]:
-        """Role, term, commit index, index of the members: cheap to poll for changes."""
+        """Return the role, term, commit index and configuration index, for callers that poll for changes."""
         state = self._engine.state
         return state.role, state.term, state.commit_index, self._engine.log.configurations.index
 
@@ -205,7 +201,7 @@ class RaftNode:
 
     @property
     def is_ready(self) -> bool:
-        """Leads, and has applied everything from earlier terms: serves proposals and linearizable reads."""
+        """Return whether this node is a leader that can serve proposals and linearizable reads now."""
         engine = self._engine
         return (
             engine.may_answer
@@ -224,7 +220,7 @@ class RaftNode:
 
     @property
     def leader_commit_index(self) -> int | None:
-        """The commit index of the leader last heard, however far behind this node is; None if none was heard."""
+        """Return the commit index in the last heartbeat from a leader, or None if no leader has been heard."""
         return self._engine.leader_commit_index
 
     @property
@@ -241,7 +237,7 @@ class RaftNode:
 
     @property
     def snapshot_index(self) -> int:
-        """The last entry in the newest snapshot on this node's disk; 0 for none."""
+        """Return the index of the last entry in this node's newest snapshot, or 0 if it has no snapshot."""
         return 0 if self.snapshots is None else self.snapshots.index
 
     @property
@@ -250,41 +246,41 @@ class RaftNode:
 
     @property
     def sent_bytes(self) -> int:
-        """To all peers, since the start."""
+        """Return how many bytes this node has sent to all peers since it started."""
         return self._transport.sent_bytes
 
     @property
     def syncing_s(self) -> float:
-        """How long the running fsync of the journal has taken so far; 0 if none is running."""
+        """Return how long the running fsync of the journal has taken so far, or 0 if none is running."""
         return self._driver.syncing_s
 
     def retransmits(self) -> dict[str, int]:
-        """How many TCP segments were sent again on the present connection to each peer, if the system tells."""
+        """Return the number of TCP retransmissions on the current connection to each peer, if the system reports it."""
         return self._transport.retransmits()
 
     @property
     def has_quorum(self) -> bool:
-        """Whether this node reaches a majority, itself included."""
+        """Return whether this node is connected to a majority of the voters, counting itself."""
         return bool(self._engine.state.hasQuorum)
 
     @property
     def members(self) -> Members:
-        """The configuration in force; empty while this node knows of none."""
+        """Return the cluster configuration in force, which is empty while this node knows of none."""
         return self._engine.membership.members
 
     @property
     def members_index(self) -> int:
-        """The index of the entry with the current members; 0 while this node knows of none."""
+        """Return the log index of the current configuration, or 0 while this node knows of none."""
         return self._engine.membership.index
 
     @property
     def configurations(self) -> list[Members]:
-        """All that may be in force: the one at the commit index, and any later one, which may still be undone."""
+        """Return the committed configuration and all later ones, which may still be undone."""
         return self._engine.log.configurations.since(self._engine.commit_index)
 
     @property
     def is_voter(self) -> bool:
-        """Whether this node's vote counts, as far as it knows."""
+        """Return whether this node's vote counts, as far as it knows."""
         return self._engine.membership.counts_self
 
     @property
@@ -293,7 +289,7 @@ class RaftNode:
 
     @property
     def command_version(self) -> int:
-        """The newest that every member can apply; 0 while no configuration is known."""
+        """Return the newest command version that every member can apply, or 0 without a configuration."""
         return self._engine.membership.command_version
 
     @property
@@ -301,7 +297,7 @@ class RaftNode:
         return self._engine.membership.holders
 
     def addresses(self) -> dict[str, str]:
-        """Where to dial the others."""
+        """Return the peer address of each other member."""
         return self._engine.membership.addresses(self._engine.commit_index)
 
     def peers(self) -> list[PeerStatus]:
@@ -317,7 +313,7 @@ class RaftNode:
 
     @property
     def cross_checks(self) -> CrossChecks:
-        """What the members tell each other about their clocks and books."""
+        """Return the object that compares the members' clocks and ledger digests."""
         return self._engine.cross_checks
 
     # ---- requests ---------------------------------------------------------------------------------------------------
@@ -328,15 +324,15 @@ class RaftNode:
 
     @property
     def full_disk_reason(self) -> str:
-        """Whose full disks keep this leader from taking writes; "" if none do."""
+        """Return a phrase that names the full disks which block writes on this leader, or "" if none do."""
         full = self._engine.full_disks.blocking
         return describe_full_disks(full) if full else ""
 
     def propose(self, payload: bytes) -> asyncio.Future[object]:
-        """Append an entry. The future returns the result of apply, or raises LeadershipLostError: committed or not is
-        unknown.
+        """Append an entry, and return a future for the result of applying it.
 
-        Raises NotLeaderError or DiskFullError at once, with nothing written.
+        LeadershipLostError from the future means that the outcome is unknown. NotLeaderError and DiskFullError are
+        raised at once, with nothing written.
         """
         if lack := self.full_disk_reason:
             self.cannot_serve(lack)
@@ -344,9 +340,9 @@ class RaftNode:
         return self._settled(partial(self.propose_then, payload))
 
     def propose_then(self, payload: bytes, done: ProposalDone) -> None:
-        """The same despite `full_disk_reason`, and without a future, whose callbacks would wait a turn of the loop.
+        """Append an entry without checking for full disks, and report to `done`, which is faster than a future.
 
-        done: called from within the engine, perhaps at once. It must not call this node.
+        `done` is called from within the engine, perhaps at once. It must not call this node.
         """
         if len(payload) > self.options.entry_bytes_max:
             raise ValueError(f"an entry has at most {self.options.entry_bytes_max} bytes, found {len(payload)}")
@@ -376,55 +372,50 @@ class RaftNode:
             done(None, LeadershipLostError(f"this node stopped: {error}"))
 
     def found(self, founders: Iterable[str]) -> bool:
-        """Found the cluster at an operator's request. Returns False if it exists already. Raises like
-        `Foundation.found`.
-        """
+        """Bootstrap the cluster at an operator's request. Return False if it exists already. See `Bootstrapper`."""
         if self.failure.done():
             raise NotLeaderError(None)
         return self._engine.bootstrapper.found(founders)
 
     @property
     def waits_for(self) -> str:
-        """What keeps this node from taking part, and what to do; "" if nothing does. Peers that refuse it know best."""
+        """Tell the operator what keeps this node from taking part, such as a peer's refusal. "" means nothing."""
         why, refusal = self._engine.bootstrapper.waits_for, self._transport.refusal()
         mismatch = version_problem(refusal)
         return (mismatch or refusal or why) if why else (self.cross_checks.divergence.doubt or mismatch)
 
     @property
     def bootstrap_id(self) -> int:
-        """Which founding of the cluster this node belongs to; 0 for none yet."""
+        """Return the id of the cluster bootstrap that this node belongs to, or 0 if it has none yet."""
         return self._engine.log.bootstrap_id
 
     async def add_member(self, name: str, new: Member) -> None:
-        """Add a node; returns once that is committed. new: from `members.newcomer`.
+        """Add a node, described by `configurations.new_member`, and wait until the change is committed.
 
-        Raises NotLeaderError, MembershipError or DiskFullError with nothing written; LeadershipLostError: outcome
-        unknown.
+        Raises NotLeaderError, MembershipError or DiskFullError with nothing written, or LeadershipLostError if the
+        outcome is unknown.
         """
         await self._proposed(lambda done: self._engine.changes.add(name, new, done))
 
     async def remove_member(self, name: str) -> None:
-        """Remove a node; returns once that is committed. Raises like `add_member`. To be removed, a leader hands over
-        first.
-        """
+        """Remove a node, and wait for the commit. Raises like `add_member`. A leader to be removed hands over first."""
         if name == self.options.name and self._engine.is_ready:
             await self.transfer_leadership(self.options.election_timeout_max_s * 4)
             raise NotLeaderError(self.leader)
         await self._proposed(lambda done: self._engine.changes.remove(name, done))
 
     async def finish_upgrade(self) -> None:
-        """End a hold (configurations.py); returns once that is committed. Raises like `add_member`."""
+        """End a held upgrade (configurations.py), and wait until that is committed. Raises like `add_member`."""
         await self._proposed(partial(self._engine.changes.finish_upgrade, self.options.command_version))
 
     async def read_barrier(self) -> None:
-        """Return when this node's state is as new as any answer that any node gave before the call.
+        """Wait until this node's state is as new as any answer that any node gave before the call.
 
-        Raft thesis 6.4: a leader has a majority confirm its leadership in a round started after the call; a follower
-        asks its leader to do so, and waits until it has applied as far. No clock is trusted. Raises NotLeaderError if
-        no leader could be asked.
+        A leader has a majority confirm its leadership. A follower asks its leader to do so, and waits until it has
+        applied as far (Raft thesis 6.4). No clock is trusted. Raises NotLeaderError if no leader could be asked.
         """
-        # Without a name for the future: an error's traceback would keep it, and it the error, until the next garbage
-        # collection. Without a leader there are thousands.
+        # The future is not kept in a variable, because an error's traceback would then form a reference cycle with it.
+        # Without a leader, thousands of those would pile up until the next garbage collection.
         await self._request_read()
 
     def _request_read(self) -> asyncio.Future[object]:
@@ -440,18 +431,18 @@ class RaftNode:
         return future
 
     async def transfer_leadership(self, timeout_s: float) -> bool:
-        """Hand leadership to a follower that has everything (Raft thesis 3.10). The caller must stop proposing.
+        """Hand leadership to a follower that has the whole log (Raft thesis 3.10). The caller must stop proposing.
 
-        Returns whether another node leads now; False if this node did not lead, or nobody took over in time.
+        Return whether another node leads now: False if this node did not lead, or nobody took over in time.
         """
         return not self.failure.done() and await self._handover.to_another(timeout_s)
 
     def check_successor(self, name: str) -> None:
-        """Raises NotLeaderError or MembershipError unless `hand_over_to` can be tried."""
+        """Raise NotLeaderError or MembershipError if leadership cannot be handed over to the named node."""
         self._handover.check_successor(name)
 
     async def hand_over_to(self, name: str) -> int:
-        """Return the term once that other member leads. Raises like `add_member`."""
+        """Hand leadership to the named member, and return its new term. Raises like `add_member`."""
         self.check_successor(name)
         timeout_s = 4 * self.timeouts.election_timeout_max_s
         await self._handover.to_one_of([name], timeout_s)
@@ -464,21 +455,21 @@ class RaftNode:
         return self.term
 
     def pause_applying(self) -> Callable[[], None]:
-        """Apply nothing until the returned function is called. For a machine whose `prepare` waits for a read."""
+        """Stop applying entries until the returned function is called, for example during a disk read."""
         self._engine.applier.is_paused = True
         return lambda: self._driver.act(self._engine.applier.resume)
 
     def keep_alive(self, *, expects_work: bool = False) -> None:
-        """Call it during work that blocks the event loop, so that no other leader is elected. See Engine."""
+        """Send overdue heartbeats. Call this during work that blocks the event loop, to prevent an election."""
         if not self.failure.done():
             self._engine.keep_alive(expects_work=expects_work)
 
     def cannot_serve(self, why: str) -> None:
-        """Ask another node to lead, unless one was asked a moment ago."""
+        """Ask another node to take over as leader, unless one was asked a moment ago."""
         self._handover.cannot_serve(why)
 
     async def take_snapshot(self, timeout_s: float) -> None:
-        """Take a snapshot to speed up the next start, unless there is little log to apply. Failures are ignored."""
+        """Take a snapshot to speed up the next start, unless there is little log to replay. Failures are ignored."""
         snapshots = self.snapshots
         if (
             snapshots is None
@@ -494,7 +485,7 @@ class RaftNode:
                 await self._driver.until(lambda: not (snapshots.is_writing or snapshots.is_due(now())))
 
     def _successors(self, lacking_max: int) -> list[str]:
-        """The connected voters that lack at most so many entries, if as many at most are not committed."""
+        """Return the connected voters that lag by at most `lacking_max` entries; none if more are uncommitted."""
         index = self.last_index - lacking_max
         if self._engine.commit_index < index:
             return []
@@ -538,18 +529,18 @@ class RaftNode:
         self.files.tick()
 
     def fail(self, error: Exception) -> None:
-        """Stop for good because of an error found outside the engine."""
+        """Stop this node permanently because of an error that was found outside the engine."""
         self._driver.fail(error)
 
     def _tell_waiting(self) -> None:
-        """Log what keeps a new node from taking part, again and again while it lasts."""
+        """Log periodically why a node without a configuration cannot take part yet."""
         if self.members or self.failure.done():
             return
         logger.warning("this node waits: %s", self.waits_for)
         self._hint = self._loop.call_later(HINT_EVERY_S, self._tell_waiting)
 
     def _greet_again(self) -> None:
-        """Reconnect, because every connection depends on what both sides said when it was opened."""
+        """Reconnect to all peers, because this node's hello has changed since the connections were opened."""
 
         def greet() -> None:
             if self._incarnation != self._engine.log.hard_state.incarnation:
@@ -560,7 +551,7 @@ class RaftNode:
                 )
             self._transport.set_peers(self.addresses())
 
-        # Send nothing more under the old identity.
+        # Disconnect at once, so that nothing more is sent under the old identity.
         self._transport.set_peers({})
         self._greeting = self._loop.call_soon(greet)
 
@@ -583,7 +574,7 @@ class RaftNode:
 
 
 def _settling(future: asyncio.Future[object]) -> ProposalDone:
-    """Complete a future that nobody may be waiting for any more (S9)."""
+    """Return a callback that completes the future, unless its waiter has already cancelled it (S9)."""
 
     def done(result: object, error: Exception | None) -> None:
         if not future.done():

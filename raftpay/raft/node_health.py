@@ -1,18 +1,16 @@
-"""How well each member runs: its event loop, its disk and its links. Owned by raft/node.py.
+"""Measures each node's event loop, disk and links, and decides when an unhealthy ("sick") leader should step aside.
 
-Every node pings every other, followers too, because only their links to each other tell a badly linked leader from a
-slow network. A ping carries the sender's figures of the last second, so each node knows those of all. Nothing is judged
-here: see node_health.py.
+`HealthMonitor` measures. Every node pings every other, because only the links between followers can distinguish a badly
+connected leader from a slow network. A ping carries the sender's statistics for the last second.
 
-Which members are sick, and when a leader should step aside. Pure: handover.py feeds it the figures of node_health.py.
-
-1. Sick means clearly worse than another member, or than the node's own past. A machine or network that is slow as a
-   whole makes nobody sick, and neither does distance or work.
-2. A leader steps aside for a member that was well and clearly better in most of the last seconds.
-3. Nobody steps aside shortly after another node has.
-4. A leader that has been sick ever since it took over from a sick one waits far longer: it is the leading that makes
-   these nodes sick, or leadership has come back for a reason.
-5. A node that has stepped aside rests, for longer each time. It may look well only because it has less to do.
+`HealthSurvey` and `StepAsidePolicy` judge these statistics for handover.py, by these rules:
+1. A node is sick if it is clearly worse than another member, or than its own past. Distance, heavy work, and a machine
+   or network that is slow as a whole make no node sick.
+2. A leader steps aside for a member that was healthy and clearly better in most of the last seconds.
+3. No leader steps aside shortly after another has.
+4. A leader that has been sick ever since it took over from a sick leader waits far longer, because leading itself may
+   be what makes these nodes sick.
+5. A node that has stepped aside rests, for longer each time. It may look healthy only because it has less to do.
 """
 
 from collections import defaultdict, deque
@@ -27,21 +25,21 @@ from raftpay.raft.timing import now
 
 PING_EVERY_S: Final = 0.25
 PINGS_PER_SECOND: Final = 4
-# A peer's figures are believed for so long.
+# A peer's health statistics expire after this long.
 FRESH_S: Final = 2.5
-# A link's round trip is the shortest of this time, in which some ping will have found both processes awake.
+# A link's round trip is the shortest ping in this window, in which some ping will have found both processes awake.
 SHORTEST_OF_S: Final = 2.0
 ANSWERS_KEPT: Final = 16
-# A link that stays slow becomes its own normal: each second the usual round trip may grow so much, twofold in an hour.
+# A link's usual round trip may grow by this factor per second (twofold per hour), so lasting slowness becomes normal.
 USUAL_RISE: Final = 1.0002
-# Timers are this coarse.
+# Timers have this resolution, so smaller delays do not count as stalls.
 TIMER_S: Final = 0.001
-# A disk is judged by so many seconds with fsyncs, since an idle node makes only one in each.
+# A disk is judged over this many seconds that had fsyncs, because an idle node makes only one fsync per second.
 FSYNC_SECONDS: Final = 5
 
 
 class Timings:
-    """Durations in seconds. last: those of the last second, sorted."""
+    """Collects durations in seconds. `last` holds those of the last complete second, sorted."""
 
     def __init__(self) -> None:
         self.last: list[float] = []
@@ -54,14 +52,10 @@ class Timings:
 
 
 class HealthMonitor:
-    """Measures this node and collects the figures of its peers.
+    """Measures this node's health, and collects the statistics of its peers.
 
-    tick_s: how often `tick` is due. cpu_s, sent_bytes: used by this process, and sent to peers, since the start.
-    pinged: the connected peers whose release knows pings. asides: `Fitness.told`.
-    own: the figures of the last second. on_second: called when they and all timings are renewed.
-    commits: from the arrival of a command's oldest request to its result. loop_delays: of each tick.
-    round_trips: by peer, of pings and heartbeats, including the time in both processes.
-    refusal: why this node takes no payments although it leads; set by whoever knows, as is has_seen_target.
+    `tick` must be called every `tick_s`. `cpu_s` and `sent_bytes` return the CPU time used and the bytes sent so far.
+    `pinged` returns the connected peers whose release understands pings. `asides` is `StepAsidePolicy.told`.
     """
 
     def __init__(
@@ -76,13 +70,18 @@ class HealthMonitor:
     ) -> None:
         self._tick_s, self._cpu_s, self._sent_bytes = tick_s, cpu_s, sent_bytes
         self._pinged, self._send, self._asides = pinged, send, asides
+        # This node's statistics for the last second.
         self.own = HealthStats()
+        # The server sets these two. `refusal` returns why this node refuses payments although it leads.
         self.refusal: Callable[[], str] = lambda: ""
         self.has_seen_target: Callable[[], bool | None] = lambda: False
+        # Each of these is called once a second, after the statistics and timings have been updated.
         self.on_second: list[Callable[[], None]] = []
+        # A commit is timed from the arrival of the command's oldest request to its result.
         self.fsyncs, self.commits, self.loop_delays = Timings(), Timings(), Timings()
+        # The round trips of pings and heartbeats to each peer, including the time spent in both processes.
         self.round_trips: defaultdict[str, Timings] = defaultdict(Timings)
-        # By peer: its latest figures and when they came; when its latest pongs came, and how long they took.
+        # For each peer: its latest statistics with their arrival time, and the arrival and duration of recent pongs.
         self._told: dict[str, tuple[float, HealthStats]] = {}
         self._answers: dict[str, deque[tuple[float, float]]] = {}
         self._usual_s: dict[str, float] = {}
@@ -91,7 +90,7 @@ class HealthMonitor:
         self.start()
 
     def start(self) -> None:
-        """Ticks are due from now on."""
+        """Start measuring. The caller must call `tick` regularly from now on."""
         self._ticked_s, self._used_s = now(), self._cpu_s()
         self._ping_due_s = self._ticked_s + PING_EVERY_S
         self._begin_second()
@@ -102,13 +101,13 @@ class HealthMonitor:
 
     @property
     def peers(self) -> dict[str, HealthStats]:
-        """The figures of the peers that have told them just now."""
+        """Return the health statistics of the peers that have reported recently."""
         horizon_s = now() - FRESH_S
         return {peer: health for peer, (at_s, health) in self._told.items() if at_s > horizon_s}
 
     @property
     def silent(self) -> list[str]:
-        """The connected peers that should have told their figures, and have not."""
+        """Return the connected peers whose health report is overdue."""
         known = self.peers
         return [peer for peer in self._pinged() if peer not in known]
 
@@ -134,7 +133,7 @@ class HealthMonitor:
         if isinstance(message, Ping):
             self._send(peer, Pong(message.sent_us))
             self._told[peer] = now_s, message.health
-        # The answer may be meant for an earlier process, with another clock.
+        # Ignore implausible times: the pong may answer a ping from before a restart, with another clock.
         elif 0 < (took_s := now_s - message.sent_us / 1e6) < ANSWERS_KEPT * PING_EVERY_S:
             self._answers.setdefault(peer, deque(maxlen=ANSWERS_KEPT)).append((now_s, took_s))
             self.round_trips[peer].add(took_s)
@@ -178,44 +177,45 @@ STARVED: Final = "it gets too little processor time"
 SLOW_LINKS: Final = "its links have become slow"
 SLOW_DISK: Final = "its disk is slow"
 
-# A starved node is stalled for at least this share of the time, for so many times as long as another, and for so many
-# times as long as it runs. A node that runs more is busy.
+# A node is starved of CPU if it is stalled for at least this share of the time, STALLED_TIMES_PEER times as long as a
+# peer, and STALLED_TIMES_BUSY times as long as it runs. A node that runs more is merely busy.
 STALLED_MIN: Final = 0.25
 STALLED_TIMES_PEER: Final = 4
 STALLED_TIMES_BUSY: Final = 2
-# Slow links take so many times as long to a majority as usual, and this much on top.
+# Links are slow if the round trip to a majority exceeds this many times the usual one, plus ROUND_TRIP_MORE_S.
 ROUND_TRIP_TIMES: Final = 2
 ROUND_TRIP_MORE_S: Final = 0.003
-# Answers that come this much later than the fastest one are no sign of lost packets.
+# A ping may take this much longer than the fastest ping without suggesting packet loss.
 JITTER_S: Final = 0.005
 FSYNC_MIN_S: Final = 0.015
 FSYNC_TIMES_PEER: Final = 5
-# A node that sends more may fill the queues of its own links and disk.
+# A node that sends faster than this may be slowing down its own links and disk.
 BULK_BYTES_S: Final = 256 * 1024
 
-# The share of the last seconds in rule 2.
+# A successor must have been better than the leader in this share of the recent seconds (rule 2).
 MOST: Final = 0.75
-# As multiples of `step_aside_s`: the gap of rule 3, and the first wait of rule 4 and rest of rule 5.
+# These three are multiples of `step_aside_s`: the gap between handovers (rule 3), the first wait of a leader that was
+# sick from its start (rule 4), and the first rest after stepping aside (rule 5).
 GAP: Final = 2.5
 SICK_BACKOFF_FACTOR: Final = 15
 REST: Final = 4
-# Waits and rests grow by this factor with each time that the node has stepped aside in the last two hours.
+# Waits and rests grow by this factor for each time that the node has stepped aside in the last two hours.
 GROWTH: Final = 4
 REMEMBERED_S: Final = 7200.0
 WAIT_MAX_S: Final = 3600.0
-# So many seconds in a row show that a node can lead.
+# A leader that is healthy for this many seconds in a row has shown that it can lead.
 WELL_S: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
 class HealthSurvey:
-    """One second of the cluster. vitals: by name, of those members whose figures are known."""
+    """Compares the members' health statistics for one second. `health` has those that are known, by member name."""
 
     health: Mapping[str, HealthStats]
     voters: Sequence[str]
 
     def sickness(self, name: str) -> str:
-        """What is wrong with a member; "" if nothing is known to be."""
+        """Return why a member is unhealthy, or "" if nothing is known to be wrong with it."""
         others = [other for other in self.voters if other != name and other in self.health]
         if name not in self.health:
             return ""
@@ -227,7 +227,8 @@ class HealthSurvey:
         return SLOW_DISK if len(faster) > len(others) / 2 else ""
 
     def better_than(self, name: str) -> list[str]:
-        """The voters that are well, and clearly better at what ails this member."""
+        """Return the healthy voters that are clearly better than the named member in the respect in which it is
+        sick."""
         sickness = self.sickness(name)
         if not sickness:
             return []
@@ -239,7 +240,7 @@ class HealthSurvey:
         return [other for other in well if ROUND_TRIP_TIMES * self.round_trip_s(other) < self.round_trip_s(name)]
 
     def round_trip_s(self, name: str) -> float:
-        """What the links add to each commit if this member leads; infinite if that is not known."""
+        """Return the member's round trip to a majority, which each commit would take if it led. Infinite if unknown."""
         return self._to_majority([self._delay_s(name, other) for other in self.voters if other != name])
 
     def _usual_s(self, name: str) -> float:
@@ -250,13 +251,13 @@ class HealthSurvey:
         return sorted([0.0, *times_s])[len(self.voters) // 2]
 
     def _ends(self, one: str, other: str) -> list[LinkStats]:
-        """A link as both of its ends see it; empty unless both do."""
+        """Return the statistics of a link from both of its ends, or an empty list unless both have reported."""
         ways = (one, other), (other, one)
         links = [self.health[a].links[b] for a, b in ways if a in self.health and b in self.health[a].links]
         return links if len(links) == len(ways) else []
 
     def _delay_s(self, one: str, other: str) -> float:
-        """The round trip with the cost of lost packets, less what the two processes may have added."""
+        """Estimate a link's round trip, including the cost of packet loss but not the delays in the two processes."""
         ends = self._ends(one, other)
         if not ends:
             return inf
@@ -275,30 +276,33 @@ class HealthSurvey:
 
 
 class StepAsidePolicy:
-    """Rules 2 to 5 for one node. sick_s: for how long it is sick before it steps aside. Times are monotonic."""
+    """Decides when the node `name` gives up leadership, after it has been unhealthy for `sick_s` seconds.
+
+    It implements rules 2 to 5 of this module. All times are monotonic.
+    """
 
     def __init__(self, name: str, sick_s: float) -> None:
         self._name, self._sick_s = name, sick_s
-        # The better members in each of the last seconds of this term.
+        # For each recent second of this term, the members that were clearly healthier than this node.
         self._better: deque[list[str]] = deque(maxlen=max(1, ceil(sick_s)))
         self._own_asides_s: list[float] = []
         self._latest_aside_s = -inf
         self._led_since_s = self._patient_until_s = self._rests_until_s = -inf
         self._well_s = 0
-        # It has asked another node to take over in this term, in vain.
+        # True if this node has already asked another to take over in this term, and still leads.
         self._has_asked = False
 
     def told(self, now_s: float) -> tuple[float | None, bool]:
-        """For the peers: how long ago this node stepped aside, and whether it rests."""
+        """Return how long ago this node stepped aside, and whether it is still resting, for its pings."""
         return now_s - self._own_asides_s[-1] if self._own_asides_s else None, now_s < self._rests_until_s
 
     def begin_term(self, now_s: float) -> None:
-        """This node leads."""
+        """Reset the collected evidence, because this node has just become the leader."""
         self._better.clear()
         self._led_since_s, self._well_s, self._has_asked = now_s, 0, False
 
     def successors(self, survey: HealthSurvey, now_s: float) -> list[str]:
-        """For whom this leader should step aside now, the best first. Call it once a second."""
+        """Return the members to which this leader should hand over now, best first. Call it once a second."""
         for health in survey.health.values():
             if health.aside_s is not None:
                 self._latest_aside_s = max(self._latest_aside_s, now_s - health.aside_s)
@@ -318,17 +322,17 @@ class StepAsidePolicy:
         return max(end_s, self._patient_until_s)
 
     def begin_attempt(self) -> None:
-        """This leader tries to step aside. Another attempt needs new evidence."""
+        """Clear the evidence when an attempt to step aside begins, so that another attempt needs new evidence."""
         self._better.clear()
 
     def stepped_aside(self, now_s: float) -> None:
-        """This node has asked another to take over."""
+        """Record that this node has asked another to take over, and start its rest."""
         self._rests_until_s = now_s + self._grown_s(REST, now_s)
         self._own_asides_s = [*self._remembered(now_s), now_s]
         self._latest_aside_s, self._has_asked = now_s, True
 
     def was_busy(self, now_s: float) -> None:
-        """This leader's links turned out to be full rather than slow."""
+        """Postpone the next attempt to step aside, because the links turned out to be saturated rather than slow."""
         self._patient_until_s = now_s + SICK_BACKOFF_FACTOR * self._sick_s
 
     def _remembered(self, now_s: float) -> list[float]:

@@ -1,4 +1,4 @@
-"""The engine's settings, checked once. The node fills them from the cluster's TOML file."""
+"""The settings of the Raft engine, which the node fills in from the cluster's TOML file."""
 
 from dataclasses import dataclass, field
 
@@ -8,51 +8,54 @@ from raftpay.wire.tls import NodeTls
 
 @dataclass(frozen=True, slots=True)
 class RaftOptions:
-    """Times in seconds, sizes in bytes.
+    """Configures one Raft node. The values are validated on construction."""
 
-    name: this node. peers: peer addresses "host:port" by name from the cluster file, including this node's; they take
-        precedence over those in the log, which are for nodes missing from the file.
-    listen: where this node listens, if not at its address in `peers`. tls: None if all nodes are on one machine.
-    clients: client addresses by name, told to the others. founders: the members of the first configuration.
-    spares: the founders without a vote. replace_after_s: a spare replaces a voter that is silent for so long.
-    zones: by name, from the cluster file. leader_zone: members that were added in this zone are preferred leaders too.
-    command_version: the newest that this node can apply. held_version: the one that it holds (configurations.py), or 0.
-    election_timeout_min_s, _max_s: a follower that hears nothing for a random time between them stands for election.
-    heartbeat_s: how often an idle leader speaks; less than a third of election_timeout_min_s.
-    election_round_trips_min: on long links these three grow until a follower waits for so many round trips (timing.py).
-    entry_bytes_max: largest payload of one entry, inclusive.
-    append_bytes_max: a message takes more entries until it is this large.
-    window_bytes_max: entries in flight to one follower.
-    preferred_leaders: another node hands leadership over to one of these (handover.py).
-    steps_aside: a leader that has been sick for step_aside_s hands over to a healthy node (node_health.py).
-    clock_error_max_s: the times of commands stay within half of it of the clocks of a majority (cross_checks.py).
-    """
-
+    # The name of this node.
     name: str
     cluster_id: str
+    # The peer address ("host:port") of each node in the cluster file, including this one. These take precedence over
+    # the addresses in the log.
     peers: dict[str, str] = field(hash=False)
+    # A follower campaigns if it hears no leader for a random time between these two timeouts.
     election_timeout_min_s: float = 0.3
     election_timeout_max_s: float = 0.6
+    # The interval between heartbeats. It must be less than a third of `election_timeout_min_s`.
     heartbeat_s: float = 0.05
+    # On slow links the times above grow until the election timeout is this many round trips (timing.py).
     election_round_trips_min: float = 10.0
+    # The largest allowed payload of one entry.
     entry_bytes_max: int = 8 * 1024 * 1024
+    # Entries are batched into one message until it has this size.
     append_bytes_max: int = 1024 * 1024
+    # The most bytes of entries that may be in flight to one follower.
     window_bytes_max: int = 16 * 1024 * 1024
     reconnect_min_s: float = 0.02
     reconnect_max_s: float = 0.5
+    # The client address of each node, which the first configuration records.
     clients: dict[str, str] = field(default_factory=dict, hash=False)
+    # The members of the cluster's first configuration.
     founders: tuple[str, ...] = ()
+    # Any other leader hands over to one of these nodes (handover.py).
     preferred_leaders: tuple[str, ...] = ()
+    # The initial members that start as spares, without a vote.
     spares: tuple[str, ...] = ()
+    # A spare replaces a voter that has been silent for this long.
     replace_after_s: float = 600.0
     zones: dict[str, str] = field(default_factory=dict, hash=False)
+    # Members in this zone are preferred leaders, including those that were added later.
     leader_zone: str = ""
+    # If true, a leader that has been unhealthy for `step_aside_s` hands over (node_health.py).
     steps_aside: bool = True
     step_aside_s: float = 8.0
+    # The newest command version that this node can apply.
     command_version: int = 1
+    # The older command version that this node announces while it holds an upgrade, or 0.
     held_version: int = 0
+    # The timestamps of commands stay within half of this of the clocks of a majority (cross_checks.py).
     clock_error_max_s: float = 10.0
+    # The address to listen on, if it differs from this node's address in `peers`.
     listen: str = ""
+    # None disables TLS, for a cluster whose nodes are all on one machine.
     tls: NodeTls | None = field(default=None, compare=False)
 
     def __post_init__(self) -> None:
@@ -69,10 +72,10 @@ class RaftOptions:
 
     @property
     def own_address(self) -> str:
-        """Where this node listens for its peers."""
+        """Return the address on which this node listens for its peers."""
         return self.listen or self.peers[self.name]
 
     @property
     def frame_bytes_max(self) -> int:
-        """The longest peer message: a full batch of entries whose last one has the maximum size, with its framing."""
+        """Return the size of the longest peer message: a full batch that ends with an entry of maximum size."""
         return self.append_bytes_max + self.entry_bytes_max + 64 * 1024

@@ -1,12 +1,12 @@
-"""PySyncObj behind names of our own: the only file that uses its private ones.
+"""Adapts the PySyncObj library to the engine. This is the only module that uses PySyncObj's private names.
 
-PySyncObj holds a node's role, term, vote, commit index and last applied index. It stands for election, votes, starts a
-leadership with a no-op, and ends it when no majority answers. The plain objects beside it decide when, and replace the
-rules that it breaks; engine.py combines them.
+PySyncObj holds a node's role, term, vote, commit index and applied index. It starts a candidacy, grants votes, appends
+a new leader's no-op, and makes a leader step down when no majority answers. The other modules of this package decide
+when, and replace the rest of it.
 
-Importing this module replaces PySyncObj's pickle and journal for the whole process. tests/raft/test_pysyncobj_state.py pins
-the version that this was written for. S.. refer to the defects listed in docs/internals/raft.md; line numbers are those
-of syncobj.py in PySyncObj 0.3.17.
+Importing this module replaces PySyncObj's pickle and journal for the whole process. A test pins the version that this
+was written for. Ids such as S1 refer to the defects in docs/internals/raft.md, and line numbers refer to syncobj.py in
+PySyncObj 0.3.17.
 """
 
 from collections.abc import Callable, Iterable
@@ -30,13 +30,13 @@ CANDIDATE: Final = 1
 LEADER: Final = 2
 
 
-# ---- replacements for its own parts
+# ---- replacements for parts of PySyncObj
 
 
 class _PickleRefused:
-    """Replaces the pickle module in syncobj.py: our entries and messages are never pickled or unpickled."""
+    """Stands in for the pickle module inside PySyncObj and raises on any use, so that nothing is ever unpickled."""
 
-    def __getattr__(self, name: str) -> Any:  # Any: replaces a module
+    def __getattr__(self, name: str) -> Any:  # Any: this object stands in for a module.
         raise EngineStoppedError(f"the engine tried to use pickle.{name}, which raftpay does not allow")
 
 
@@ -44,26 +44,26 @@ def _journal_as_given(journal: Any) -> Any:  # Any: PySyncObj's configuration is
     return journal
 
 
-# The constructor calls createJournal(conf.journalFile) (line 166), the only way to pass a journal of one's own.
+# PySyncObj's constructor calls createJournal(conf.journalFile) (line 166). Patching it is the only way to pass our log.
 syncobj.createJournal = _journal_as_given
-# Anyone who reaches a port that unpickles can run code; membership and version commands are pickled too (line 1423).
+# Anyone who can reach a port that unpickles can run code. PySyncObj also pickles its membership commands (line 1423).
 syncobj.pickle = _PickleRefused()
 
 
 def _configuration(options: RaftOptions, log: RaftLog, on_role: Callable[[int], None]) -> SyncObjConf:
-    """PySyncObj's settings: everything that it would do by itself is off."""
+    """Return PySyncObj settings that turn off everything that it would do by itself."""
     return SyncObjConf(
         autoTick=False,
         raftMinTimeout=options.election_timeout_min_s,
         raftMaxTimeout=options.election_timeout_max_s,
         appendEntriesPeriod=options.heartbeat_s,
         connectionTimeout=options.election_timeout_max_s,
-        # S19: a command must not wait for a leader for an unknown time.
+        # A command must not be queued indefinitely while there is no leader (PySyncObj defect S19).
         commandsWaitLeader=False,
         appendEntriesUseBatch=True,
         dynamicMembershipChange=False,
         journalFile=log,
-        # Stock's dumps and compaction are never used (S4, S5, S14, S21, S22, D4-D8): snapshots.py replaces them.
+        # snapshots.py replaces PySyncObj's dumps and compaction (defects S4, S5, S14, S21, S22, D4-D8).
         fullDumpFile=None,
         useFork=False,
         logCompactionMinEntries=2**62,
@@ -73,25 +73,25 @@ def _configuration(options: RaftOptions, log: RaftLog, on_role: Callable[[int], 
 
 
 class _NoPoller:
-    """Replaces PySyncObj's poller: the transport's sockets belong to the loop."""
+    """Replaces PySyncObj's socket poller with a no-op, because the asyncio loop owns all sockets."""
 
     def poll(self, _timeout_s: float) -> None:
         return
 
 
 class _Sent(Transport):  # type: ignore[misc]  # PySyncObj ships no types
-    """Replaces PySyncObj's transport: keeps the messages that it sends until they are taken."""
+    """Replaces PySyncObj's transport, and collects the messages that it sends until the engine takes them."""
 
     def __init__(self, engine: SyncObj) -> None:
         super().__init__(engine, None, [])
         self._messages: Outgoing = []
 
     def take(self) -> Outgoing:
-        """PySyncObj asks for votes in the order of a set, which differs between processes."""
+        """Return and clear the collected messages, sorted by peer, because PySyncObj's order varies between runs."""
         messages, self._messages = self._messages, []
         return sorted(messages, key=lambda message: message[0])
 
-    def send(self, node: Node, message: dict[str, Any]) -> bool:  # Any: PySyncObj's message dicts
+    def send(self, node: Node, message: dict[str, Any]) -> bool:  # Any: PySyncObj's messages are dicts.
         kind = message["type"]
         if kind == "request_vote":
             request = RequestVote(message["term"], message["last_log_index"], message["last_log_term"])
@@ -99,40 +99,40 @@ class _Sent(Transport):  # type: ignore[misc]  # PySyncObj ships no types
         elif kind == "response_vote":
             self._messages.append((node.id, Vote(message["term"])))
         else:
-            # apply_command: a follower would forward it and might lose it (S12, S13). Ours redirects its clients.
+            # A forwarded command could be lost (defects S12, S13), so our followers redirect clients instead.
             raise EngineStoppedError(f"the engine tried to send a {kind}, which raftpay replaces")
         return True
 
 
 def _alias(name: str) -> property:
-    """Another name for an attribute."""
+    """Return a property that reads and writes the attribute `name`."""
     return property(attrgetter(name), lambda owner, value: setattr(owner, name, value))
 
 
-# ---- the engine
+# ---- the adapter
 
 
 class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
-    """PySyncObj's state and actions. It sends nothing: messages that it would send are returned.
+    """Holds a node's role, term and indexes in PySyncObj. Its methods return messages instead of sending them.
 
-    on_role: called during every change of role, before PySyncObj acts in the new one.
+    `on_role` is called during every change of role, before PySyncObj acts in the new role.
     """
 
     def __init__(self, options: RaftOptions, log: RaftLog, on_role: Callable[[int], None]) -> None:
         self._log, self._nodes = log, dict[str, Node]()
-        # The peers that can be reached.
+        # The peers to which this node has an open connection.
         self.reached: set[str] = set()
         self._may_campaign = False
         self._sent = _Sent(self)
         others = [self._node(name) for name in sorted(options.peers) if name != options.name]
         conf = _configuration(options, log, on_role)
         super().__init__(Node(options.name), others, conf, nodeClass=Node, transport=self._sent)
-        # It has no sockets of its own to poll, and a tick costs a third less without the system call.
+        # PySyncObj has no sockets to poll here, and a tick costs a third less without that system call.
         self._poller = _NoPoller()
 
     # ---- state ------------------------------------------------------------------------------------------------------
 
-    # Read many times per message, and by PySyncObj only on a tick: so ours are the attributes, and its own the aliases.
+    # We read these far more often than PySyncObj does, so they are plain attributes and its names are the aliases.
     role: int
     term: int
     commit_index: int
@@ -153,15 +153,15 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
 
     @property
     def is_ready(self) -> bool:
-        """Leads, and has applied its own no-op: then every entry of earlier terms is applied too (Raft paper 8)."""
+        """Return whether this node leads and has applied its no-op, and so all earlier entries (Raft paper 8)."""
         return self.role == LEADER and self.applied_index >= self._SyncObj__noopIDx
 
     # ---- elections --------------------------------------------------------------------------------------------------
 
     def campaign(self) -> Outgoing:
-        """Become a candidate in the next term, with its own vote (lines 634-650). Returns the requests for other votes.
+        """Become a candidate in the next term, vote for this node, and return the vote requests (lines 634-650).
 
-        Raises DiskFullError if term and vote cannot be saved.
+        Raises DiskFullError if the term and vote cannot be saved.
         """
         self._may_campaign = True
         try:
@@ -171,13 +171,13 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
         return self._sent.take()
 
     def lead(self) -> None:
-        """A majority has voted for this candidate. Raises DiskFullError if there is no room for the no-op."""
+        """Become the leader after winning the election. Raises DiskFullError if the no-op cannot be appended."""
         self._SyncObj__onBecomeLeader()
 
     def vote(self, peer: str, message: RequestVote) -> Outgoing:
-        """Vote for a candidate of the current term, if its log is up to date and no other has the vote (lines 922-943).
+        """Vote for a candidate of this term if its log is up to date and no other has our vote (lines 922-943).
 
-        Returns the vote; nothing if it is not given. Raises DiskFullError if it cannot be saved.
+        Return the vote message, or an empty list. Raises DiskFullError if the vote cannot be saved.
         """
         self._tell(
             peer,
@@ -189,13 +189,13 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
         return self._sent.take()
 
     def save_term(self, term: int) -> None:
-        """Continue in a higher term, in which this node has not voted. Raises DiskFullError with nothing changed."""
+        """Move to a higher term, in which this node has not voted. Raises DiskFullError with nothing changed."""
         self._SyncObj__setCurrentTerm(term, None)
 
     def follow(self, leader: str) -> None:
-        """Follow the leader of the current term.
+        """Become a follower of `leader` in the current term.
 
-        To PySyncObj this looks like an empty message from it (lines 945-961) with the commit index unchanged.
+        This feeds PySyncObj an empty append message (lines 945-961) that leaves the commit index unchanged.
         """
         self._tell(leader, type="append_entries", term=self.term, commit_index=self.commit_index, serialized=None)
 
@@ -212,26 +212,26 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
     # ---- leadership -------------------------------------------------------------------------------------------------
 
     def tick_as_leader(self, *, fallback_timeout_s: float) -> None:
-        """Step down if no majority has answered for so long (lines 677-685; S15)."""
+        """Step down if no majority has answered within `fallback_timeout_s` (lines 677-685; defect S15)."""
         self._SyncObj__conf.leaderFallbackTimeout = fallback_timeout_s
         self.doTick(0.0)
 
     def set_other_voters(self, names: Iterable[str]) -> None:
-        """Set the peers that PySyncObj asks for votes, and whose silence ends a leadership."""
+        """Set the peers that PySyncObj asks for votes, and whose silence makes a leader step down."""
         nodes = {self._node(name) for name in names}
         heard: dict[Node, float] = self._SyncObj__lastResponseTime
         for node in nodes - heard.keys():
             heard[node] = now()
-        # Its commit loop (line 658) looks up every voter; the value it finds is never above 0.
+        # PySyncObj's commit loop (line 658) looks up every voter. With all match indexes at 0 it commits nothing.
         self._SyncObj__raftMatchIndex = dict.fromkeys(nodes, 0)
         self._SyncObj__otherNodes = nodes
 
     def heard(self, peer: str) -> None:
-        """A follower has replied."""
+        """Record that a follower has just replied to this leader."""
         self._SyncObj__lastResponseTime[self._node(peer)] = now()
 
     def heard_since(self, horizon_s: float) -> list[str]:
-        """The peers that have replied to this leader since then."""
+        """Return the peers that have replied to this leader after the time `horizon_s`."""
         return [node.id for node, at_s in self._SyncObj__lastResponseTime.items() if at_s > horizon_s]
 
     # ---- connections ------------------------------------------------------------------------------------------------
@@ -252,43 +252,43 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
     # ---- overridden behaviour ---------------------------------------------------------------------------------------
 
     def __dir__(self) -> list[str]:
-        """Stock looks up each of these names several times, in search of methods to replicate (lines 226, 460): there
-        are none.
+        """Return no names, so that PySyncObj skips its search for replicated methods (lines 226, 460).
 
-        That took half of the time to construct an engine.
+        There are no such methods, and the search takes half of the construction time.
         """
         return []
 
     def _SyncObj__generateRaftTimeout(self) -> float:
-        """elections.py has the election deadline. To stock it is always past (line 635)."""
+        """Make PySyncObj's election deadline always overdue (line 635), because elections.py keeps the real one."""
         return -1.0
 
     def _SyncObj__connectedToAnyone(self) -> bool:
-        """Stock asks this before it stands, which it does only when told to (S16)."""
+        """Let PySyncObj start an election only during `campaign`. It checks this before each candidacy (S16)."""
         return self._may_campaign
 
     def _SyncObj__setCurrentTerm(self, term: int, voted_for: str | None) -> None:
-        """Stock changes term and vote in memory first: with the disk full, the node would speak in an unsaved term."""
+        """Save term and vote before changing them in memory, so that a full disk cannot leave an unsaved term."""
         self._log.setCurrentTerm(term, voted_for)
         self.term, self._SyncObj__votedForNodeId = term, voted_for
 
     def _SyncObj__sendAppendEntries(self) -> None:
-        """Stock sends whole backlogs without a window, and advances nextIndex whether or not a message was sent:
-        replication.py decides what a leader sends, and when.
+        """Do nothing, because replication.py decides what a leader sends.
+
+        PySyncObj would send whole backlogs, and advance nextIndex whether or not a message was sent.
         """
 
     def _SyncObj__applyLogEntries(self) -> bool:
-        """Stock unpickles entries, and on every tick applies again what raised (S8, S18): applier.py replaces it.
+        """Apply nothing, because applier.py does that. False tells PySyncObj that there is nothing to send.
 
-        Returns whether there is something to send.
+        PySyncObj would unpickle entries, and apply a failed entry again on every tick (S8, S18).
         """
         return False
 
     def _checkCommandsToApply(self) -> None:
-        """Stock looks for commands in its queue on every tick: entries do not go through it (engine.py)."""
+        """Skip PySyncObj's check of its command queue, because the engine appends entries directly."""
 
     def _SyncObj__tryLogCompaction(self) -> None:
-        """Stock checks on every tick whether to make a dump, and never makes one here."""
+        """Skip PySyncObj's check for log compaction, because snapshots.py compacts the log."""
 
 
 assert (syncobj._RAFT_STATE.FOLLOWER, syncobj._RAFT_STATE.CANDIDATE, syncobj._RAFT_STATE.LEADER) == (0, 1, 2)

@@ -1,52 +1,52 @@
-"""Linearizable reads by read index (Raft thesis 6.4): which of them may be answered, and when. No clock is involved.
+"""Tracks linearizable reads for the engine, by the read index method of Raft thesis 6.4. No clock is involved.
 
-A leader notes its commit index and asks a majority, in a round started after the read arrived, whether it still leads.
-A follower asks the leader for that index. Either answers once it has applied that far. Owned by the engine; sends no
-messages itself.
+A leader notes its commit index, and confirms with a new round of heartbeats that a majority still follows it. A
+follower asks the leader for that index. Either node answers the read once it has applied that far.
 """
 
 from collections.abc import Callable
 
 from raftpay.errors import NotLeaderError
 
-# Called once: with None when the state here is new enough, or with the reason why this node cannot tell.
+# A callback that gets None when the local state is new enough for a read, or an error if no leader confirmed that.
 ReadDone = Callable[[NotLeaderError | None], None]
-# Called once with the read index, or with 0 if this node could not confirm that it leads.
+# A callback that gets the read index, or 0 if this node could not confirm its leadership.
 Confirmed = Callable[[int], None]
 
 
 class PendingReads:
-    """The waiting reads, in any of their three stages.
+    """Holds the reads that wait for a leadership confirmation, for the leader's reply, or for entries to be applied.
 
-    first_number: of the first question to a leader, random: a reply meant for this node before a restart must not pass
-        for a new one (like S13).
+    `first_number` numbers the first request to a leader. It must be random, so that a reply to a request from before a
+    restart cannot match a new request.
     """
 
     def __init__(self, *, first_number: int) -> None:
-        # On a leader: (round to confirm, commit index when the read arrived, callback), in ascending rounds.
+        # A leader's unconfirmed reads, as (heartbeat round, commit index on arrival, callback), by ascending round.
         self._unconfirmed: list[tuple[int, int, Confirmed]] = []
-        # On a follower: questions to its leader, by number.
+        # A follower's read index requests that the leader has not answered yet, by request number.
         self._asked: dict[int, ReadDone] = {}
         self._number = first_number
-        # Confirmed, but not yet applied here.
+        # The confirmed reads whose read index this node has not applied yet.
         self._unapplied: list[tuple[int, ReadDone]] = []
-        # Whether another cluster may have newer state; set by whoever knows. And what it said of the last read index.
+        # The server sets `is_fenced`, which says whether a standby cluster may have taken over and have newer state.
+        # `was_fenced` is the leader's answer to that for the latest read.
         self.is_fenced: Callable[[], bool] = lambda: False
         self.was_fenced = False
 
     @property
     def is_waiting(self) -> bool:
-        """Whether a read is waiting for something that a tick may complete."""
+        """Return whether any read is waiting for a leadership confirmation or for entries to be applied."""
         return bool(self._unconfirmed or self._unapplied)
 
     def ask(self, done: ReadDone) -> int:
-        """Record a question to the leader; return its number."""
+        """Register a read index request to the leader, and return the number to send with it."""
         self._number += 1
         self._asked[self._number] = done
         return self._number
 
     def answered(self, number: int, read_index: int, applied_index: int, *, is_fenced: bool = False) -> None:
-        """Handle the leader's reply to one of our questions."""
+        """Handle the leader's reply to a read index request."""
         done = self._asked.pop(number, None)
         if done is None:
             return
@@ -60,7 +60,7 @@ class PendingReads:
             self._unapplied.append((read_index, done))
 
     def confirm(self, round_: int, read_index: int, confirmed: Confirmed) -> None:
-        """Wait for a round that confirms our own leadership."""
+        """Queue a read until a majority has answered the heartbeat round `round_`."""
         self._unconfirmed.append((round_, read_index, confirmed))
 
     def wait_applied(self, read_index: int, done: ReadDone) -> None:
@@ -68,7 +68,7 @@ class PendingReads:
         self._unapplied.append((read_index, done))
 
     def advance(self, confirmed_round: int, applied_index: int) -> None:
-        """Complete the reads whose round is confirmed, then those whose index is applied."""
+        """Complete the reads whose heartbeat round is confirmed, and then those whose read index is applied."""
         count = 0
         while count < len(self._unconfirmed) and self._unconfirmed[count][0] <= confirmed_round:
             count += 1
@@ -82,9 +82,9 @@ class PendingReads:
                 done(None)
 
     def abandon(self, leader: str | None) -> None:
-        """The leader has changed or is gone: reads still waiting for a confirmation will not get it.
+        """Fail the unconfirmed reads, because the leader has changed or is gone.
 
-        Confirmed reads stay valid whoever leads now, and are answered once applied.
+        Confirmed reads stay valid whoever leads now, and are answered once their index is applied.
         """
         unconfirmed, self._unconfirmed = self._unconfirmed, []
         asked, self._asked = self._asked, {}

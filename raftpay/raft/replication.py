@@ -1,13 +1,8 @@
-"""What a leader knows of each follower's log, and what it sends next. No sockets and no clock.
+"""Raft log replication: what a leader sends and commits (`Replication`), and what a follower keeps (`FollowerLog`).
 
-Stock PySyncObj moves nextIndex back whenever a reply says so, and sends whole backlogs without limit. Here a follower
-is either probed (one message at a time, until its log is known to match) or replicated to (with a limited window in
-flight). Owned by the engine, which sends the messages returned here.
-
-What a follower does to its log when its leader sends entries, and how it replies.
-
-Stock truncates everything after the previous index of each message (S1), and acknowledges what is not on disk (D1).
-Owned by the engine, which sends the replies returned here.
+A leader probes a follower with one message at a time until their logs are known to match, and then streams entries with
+a limited window in flight. A follower truncates its log only where a term differs, and acknowledges only what it has
+fsynced. PySyncObj does neither (defects S1 and D1). The engine sends the messages that are returned here.
 """
 
 from collections import deque
@@ -26,27 +21,27 @@ from raftpay.storage.journal import Journal
 
 @dataclass(slots=True)
 class FollowerProgress:
-    """One follower, as its leader sees it in the current term."""
+    """Tracks how far a leader has replicated its log to one follower in the current term."""
 
-    # The first entry not sent yet. Always above match_index.
+    # The index of the next entry to send. It is always above `match_index`.
     next_index: int
-    # The follower's journal is fsynced and equal to ours up to here. Goes back only if the follower says that it has
-    # less. Every log starts with the same entry 1, so there is always a previous entry to compare.
+    # The follower's log is fsynced and equal to ours up to this index. It decreases only if the follower reports less.
+    # Every log starts with the same entry 1, so there is always a previous entry to compare.
     match_index: int = 1
-    # True until a reply has shown where the logs agree.
+    # True until a reply has shown where the follower's log matches ours.
     is_probing: bool = True
-    # A probe is in flight: no other is sent until it is answered or the connection is lost.
+    # True while a probe is in flight. No other is sent until it is answered or the connection is lost.
     is_probe_sent: bool = False
-    # (last index, size in bytes) of messages sent and not yet covered by match_index, oldest first.
+    # The last index and the size of each message that is not acknowledged yet, oldest first.
     in_flight: deque[tuple[int, int]] = field(default_factory=deque)
     in_flight_bytes: int = 0
-    # The highest round that the follower has answered in this term (Raft thesis 6.4: proof of leadership for reads).
+    # The highest heartbeat round that the follower has answered in this term. Reads wait for it (Raft thesis 6.4).
     confirmed_round: int = 0
-    # When it last answered a heartbeat; at first, when this leader began to wait for that.
+    # When the follower last answered a heartbeat, or else when this leader started tracking it.
     heard_s: float = field(default_factory=now)
 
     def reset_connection(self) -> None:
-        """Messages in flight may be lost: probe again where the logs agree."""
+        """Go back to probing after a reconnect, because the messages in flight may be lost."""
         if not self.is_probing:
             self.next_index = self.match_index + 1
         self.is_probing, self.is_probe_sent = True, False
@@ -54,11 +49,11 @@ class FollowerProgress:
         self.in_flight_bytes = 0
 
     def has_room(self, window_bytes: int) -> bool:
-        """Whether another message with entries may be sent now."""
+        """Return whether another message with entries may be sent to this follower now."""
         return not self.is_probe_sent if self.is_probing else self.in_flight_bytes < window_bytes
 
     def sent(self, last_index: int, size_bytes: int) -> None:
-        """Record a message with entries up to last_index."""
+        """Record that a message with the entries up to `last_index` was sent."""
         self.in_flight.append((last_index, size_bytes))
         self.in_flight_bytes += size_bytes
         if self.is_probing:
@@ -67,16 +62,15 @@ class FollowerProgress:
             self.next_index = last_index + 1
 
     def answered(self, reply: AppendReply, last_index: int) -> None:
-        """Handle a reply from the current term. last_index: the end of our own log."""
+        """Update the progress from a reply of the current term. `last_index` is the end of the leader's log."""
         if reply.matched:
-            # A leader's log only grows: a follower with more is replying to another term, and must not be counted (S2).
+            # A leader's log only grows, so a longer match could only come from another term (PySyncObj defect S2).
             assert reply.match_index <= last_index, f"entry {reply.match_index} of {last_index} is acknowledged"
             self._matched(reply.match_index)
         elif not self.is_probe_sent or reply.prev_index == self.next_index - 1:
-            # Refusals of messages sent before the probe say nothing new; a probe for each would be a flood. The logs
-            # differ at prev_index, so try again where the follower says. If it had acknowledged that entry before, this
-            # reply is older, or its disk was replaced: counting it for less than it may have is safe either way, and
-            # the next reply corrects it.
+            # The logs differ at prev_index, so probe where the follower suggests. Rejections of messages from before
+            # the current probe are ignored, or each would cause another probe. If the follower had acknowledged this
+            # entry, the reply is stale or its disk was replaced. Lowering match_index is safe in both cases.
             self.match_index = max(1, min(self.match_index, reply.match_index, reply.prev_index - 1))
             self.is_probing, self.is_probe_sent = True, False
             self.in_flight.clear()
@@ -84,13 +78,13 @@ class FollowerProgress:
             self.next_index = self._next_after(reply, last_index)
 
     def _next_after(self, refusal: AppendReply, last_index: int) -> int:
-        """Where to probe next: below the refused entry, or the same message would be sent for ever (S7)."""
+        """Return the next index to probe after a rejection. It must go back, or the same probe would repeat (S7)."""
         return max(self.match_index + 1, min(refusal.match_index + 1, refusal.prev_index, last_index + 1))
 
     def _matched(self, match_index: int) -> None:
         self.match_index = max(self.match_index, match_index)
         if self.is_probing and self.in_flight:
-            # The logs agree before the probe's entries, which the follower has but may not have fsynced yet.
+            # The probe matched, so the follower has its entries, even if they are not fsynced yet.
             self.next_index = self.in_flight[-1][0] + 1
         self.is_probing, self.is_probe_sent = False, False
         self.next_index = max(self.next_index, self.match_index + 1)
@@ -98,33 +92,32 @@ class FollowerProgress:
             self.in_flight_bytes -= self.in_flight.popleft()[1]
 
 
-# Entries read and sent to a follower at once. A whole window would hold up the event loop, and with it the heartbeats,
-# for so long that the others elect a new leader. The next reply or heartbeat continues.
+# At most this many bytes of entries are sent to a follower in one go. Sending a whole window would delay heartbeats
+# long enough to cause an election. The next reply or heartbeat continues the sending.
 TURN_BYTES_MAX: Final = 2 * 1024 * 1024
 
 
 class Replication:
-    """A leader's side of the log. followers: the other members, including learners; empty if this node does not lead.
-
-    round: grows with each requested confirmation of leadership (Raft thesis 6.4).
-    """
+    """The leader's side of replication: builds the messages for each follower, and computes the commit index."""
 
     def __init__(self, options: RaftOptions, log: RaftLog, state: RaftState, membership: Membership) -> None:
         self._options, self._log, self._state, self._membership = options, log, state, membership
+        # The progress of every other member, including learners. It is empty unless this node leads.
         self.followers: dict[str, FollowerProgress] = {}
+        # The heartbeat round, which is incremented to confirm leadership for reads (Raft thesis 6.4).
         self.round = 0
-        # The latest message with entries, its size, and what it was made for.
+        # A cache of the last message with entries: the state that it was built from, the message, and its size.
         self._latest: tuple[tuple[int, ...], AppendEntries, int] | None = None
 
     # ---- the followers
 
     def begin(self) -> None:
-        """This node leads."""
+        """Start tracking the followers, because this node has become the leader."""
         self.begin_round()
         self.members_changed()
 
     def end(self) -> None:
-        """This node does not lead, or no longer."""
+        """Stop tracking the followers, because this node is not the leader."""
         self.record_watermarks()
         self.followers, self._latest = {}, None
 
@@ -137,7 +130,7 @@ class Replication:
         return FollowerProgress(next_index=self._log.journal.last_index + 1)
 
     def met(self, hello: Hello, *, is_replaced: bool) -> None:
-        """A follower has said what is on its disk, which may have been replaced since its last acknowledgement."""
+        """Lower a follower's progress if its hello shows a shorter log or a replaced disk."""
         progress = self.followers.get(hello.sender)
         if progress is not None and is_replaced:
             self.followers[hello.sender] = self._unknown()
@@ -145,40 +138,41 @@ class Replication:
             progress.match_index = max(1, min(progress.match_index, hello.last_index))
 
     def record_watermarks(self) -> None:
-        """A leader's knowledge of its followers' disks stays valid after its term."""
+        """Record which committed entries each follower has acknowledged, to detect a later rollback of its disk."""
         for peer, progress in self.followers.items():
             self._membership.watermarks.note(peer, index=min(progress.match_index, self._state.commit_index))
 
     # ---- the majority
 
     def quorum_index(self) -> int:
-        """How far a majority has fsynced the log; the leader counts itself only up to its own fsync (D1)."""
+        """Return the highest index that a majority has fsynced. The leader too counts only what it has fsynced."""
         matches = [(peer, progress.match_index) for peer, progress in self.followers.items()]
         return self._membership.reached_by_majority(self._log.journal.synced_index, matches)
 
     def committed(self) -> int:
-        """How far the log is committed by that; 0 for no further than before."""
+        """Return the new commit index, or 0 if the commit index cannot advance."""
         index = self.quorum_index()
         return index if index > self._state.commit_index and self.is_of_this_term(index) else 0
 
     def is_of_this_term(self, index: int) -> bool:
-        """Counting commits no entry of an earlier term (Raft paper 5.4.2). Terms ascend, so the last entry decides."""
+        """Return whether the entry is from the current term. Only such entries commit by counting (Raft paper
+        5.4.2)."""
         return self._log.journal.term_at(index) == self._state.term
 
     def begin_round(self) -> int:
-        """Start another round of confirmations, which heartbeats carry from now on. Returns its number."""
+        """Start a new heartbeat round to confirm leadership, and return its number."""
         self.round += 1
         return self.round
 
     def confirmed_round(self) -> int:
-        """The latest round that a majority, this node included, has confirmed in its term."""
+        """Return the latest heartbeat round that a majority, including this node, has answered in this term."""
         confirmed = ((peer, progress.confirmed_round) for peer, progress in self.followers.items())
         return self._membership.reached_by_majority(self.round, confirmed)
 
     # ---- messages
 
     def connected(self) -> list[str]:
-        """The followers that can be reached."""
+        """Return the followers to which this node has an open connection."""
         return [peer for peer in self.followers if peer in self._state.reached]
 
     def heartbeat(self, note: LeaderCrossCheck, *, is_busy: bool) -> Heartbeat:
@@ -188,17 +182,17 @@ class Replication:
         return Heartbeat(state.term, state.commit_index, self.round, sent_us, note, round_trip_us, held_index, is_busy)
 
     def answered(self, peer: str, reply: AppendReply) -> Outgoing:
-        """Handle a follower's reply from the current term. Returns the messages that there is room for now."""
+        """Handle a follower's reply from the current term, and return the messages that now fit into its window."""
         progress, last_index = self.followers[peer], self._log.journal.last_index
         progress.answered(reply, last_index)
         return self.entries_for(peer) if progress.next_index <= last_index else []
 
     def needs_snapshot(self, peer: str) -> bool:
-        """Whether the log no longer has what the follower needs."""
+        """Return whether the follower needs entries that have been compacted away."""
         return self.followers[peer].next_index < self._log.journal.first_index
 
     def entries_for(self, peer: str) -> Outgoing:
-        """The next entries for a follower, as far as there is room for them."""
+        """Return messages with the follower's next entries, as many as fit into its window."""
         progress, journal = self.followers[peer], self._log.journal
         last_index, turn_bytes = journal.last_index, 0
         messages: Outgoing = []
@@ -214,8 +208,9 @@ class Replication:
         return messages
 
     def _entries_from(self, first: int) -> tuple[AppendEntries, int]:
-        """A message with the entries from there on, and their size. Followers at the same place get the same object,
-        which the transport encodes once.
+        """Return a message with the entries from `first` on, and their size in bytes.
+
+        Followers at the same index get the same object, so that the transport encodes it only once.
         """
         state, journal = self._state, self._log.journal
         made_for = (first, journal.last_index, state.term, state.commit_index)
@@ -229,9 +224,9 @@ class Replication:
         return self._latest[1:]
 
     def probe_for(self, peer: str) -> Outgoing:
-        """A message without entries that asks a lagging follower how far it is.
+        """Return an empty append message that checks how far a lagging follower is. A current follower gets none.
 
-        While a probe is in flight next_index does not move, so the same question is asked again.
+        While a probe is in flight, `next_index` does not move, so the same probe is repeated.
         """
         progress, journal = self.followers[peer], self._log.journal
         is_level = not progress.is_probing and progress.match_index == journal.last_index
@@ -243,26 +238,22 @@ class Replication:
 
 
 class FollowerLog:
-    """How much of this log is known to equal a leader's.
-
-    leader, term: whose messages have shown it, and in which term. index: up to which entry.
-    """
+    """The follower's side of replication: appends the leader's entries, and decides what to acknowledge."""
 
     def __init__(self, log: RaftLog, state: RaftState) -> None:
         self._log, self._state = log, state
+        # Messages from this leader in this term have shown that our log matches theirs up to `index`.
         self.leader, self.term, self.index = "", 0, 0
-        # The index last acknowledged to that leader.
+        # The last index that was acknowledged to the leader.
         self._acknowledged_index = 0
 
     def append(self, message: AppendEntries) -> AppendReply | None:
-        """Take entries from the current leader. Returns the reply, or None if it must wait for an fsync, or for room on
-        disk.
-        """
+        """Append the leader's entries. Return the reply, or None if it must wait for an fsync or for disk space."""
         journal, commit_index = self._log.journal, self._state.commit_index
         entries, prev, prev_term = message.entries, message.prev_index, message.prev_term
         head = journal.first_index - 1
         if prev < head:
-            # What our snapshot covers is committed, and so in the log of every later leader (Raft paper 5.4).
+            # Skip the entries in our snapshot. They are committed, so every later leader has them (Raft paper 5.4).
             entries = [entry for entry in entries if entry.index > head]
             prev, prev_term = head, journal.term_at(head)
         if not matches_previous_entry(journal, prev, prev_term):
@@ -274,7 +265,7 @@ class FollowerLog:
         return self.acknowledge() if is_whole and (not entries or self.durable_index() == self.index) else None
 
     def verify(self, index: int) -> None:
-        """Our log equals the current leader's up to index."""
+        """Record that this node's log matches the current leader's up to `index`."""
         leader, term = self._state.leader, self._state.term
         assert leader is not None
         if not self._is_of(leader, term):
@@ -282,15 +273,15 @@ class FollowerLog:
         self.leader, self.term, self.index = leader, term, max(self.index, index)
 
     def _is_of(self, leader: str | None, term: int) -> bool:
-        """Whether that leader's messages have shown it, in that term: another leader may have another log."""
+        """Return whether the recorded match was established with this leader in this term."""
         return (self.leader, self.term) == (leader, term)
 
     def committed(self, commit_index: int) -> int:
-        """How far the leader's commit index applies here: only as far as our log is known to equal its log (S3)."""
+        """Return the leader's commit index, capped at the point up to which our log is known to match (S3)."""
         return min(commit_index, self.index) if self._is_of(self._state.leader, self._state.term) else 0
 
     def durable_index(self) -> int:
-        """What may be acknowledged: never more than is fsynced (D1)."""
+        """Return the highest index that may be acknowledged: it matches the leader's log and is fsynced (D1)."""
         return min(self.index, self._log.journal.synced_index)
 
     def acknowledge(self) -> AppendReply:
@@ -298,19 +289,19 @@ class FollowerLog:
         return AppendReply(self.term, True, self._acknowledged_index, 1)
 
     def synced(self) -> AppendReply | None:
-        """An fsync has ended. Returns the acknowledgement for `leader` that waited for it."""
-        # Some verified entries may have arrived after that fsync began; they are acknowledged after the next one.
+        """Return the acknowledgement that was waiting for the fsync which has just ended, if any."""
+        # Entries that arrived after this fsync began are acknowledged after the next one.
         is_owed = self.term == self._state.term and self.durable_index() > self._acknowledged_index
         return self.acknowledge() if is_owed else None
 
 
 def matches_previous_entry(journal: Journal, index: int, term: int) -> bool:
-    """Whether the entry before those of a message is the one that the leader has there (Raft paper 5.3)."""
+    """Return whether the journal has the entry that precedes those in the leader's message (Raft paper 5.3)."""
     return holds_entry(journal, index, term)
 
 
 def retry_after(journal: Journal, prev: int, commit_index: int) -> int:
-    """The index after which the leader should try again: below the whole run of a conflicting term (S7)."""
+    """Return the index after which the leader should retry, skipping all entries of the conflicting term (S7)."""
     if prev > journal.last_index:
         return journal.last_index
     conflicting, index = journal.term_at(prev), prev
@@ -320,9 +311,9 @@ def retry_after(journal: Journal, prev: int, commit_index: int) -> int:
 
 
 def append_entries(log: RaftLog, entries: list[LogEntry], prev: int, commit_index: int) -> int:
-    """Append what the log lacks, truncating it only where a term differs (S1; Raft paper figure 2).
+    """Append the entries that the log lacks, and truncate it only where a term differs (Raft paper figure 2).
 
-    Returns the last index of the message that is now in the log: less than its last entry if the disk is full.
+    Return the index of the last of these entries that is now in the log. A full disk may leave some out.
     """
     journal, matched = log.journal, prev
     for entry in entries:
@@ -339,13 +330,12 @@ def append_entries(log: RaftLog, entries: list[LogEntry], prev: int, commit_inde
             try:
                 log.add(entry.payload, entry.index, entry.term)
             except DiskFullError:
-                # Not appended, so not acknowledged (D10). The leader's next heartbeat finds the gap, and it sends the
-                # entries again, once per heartbeat until there is room.
+                # The entry is not acknowledged (D10). The leader resends it with each heartbeat until there is space.
                 break
         matched = entry.index
     return matched
 
 
 def is_conflict(journal: Journal, entry: LogEntry) -> bool:
-    """Whether the log has another entry in that place."""
+    """Return whether the log has an entry of a different term at this entry's index."""
     return journal.term_at(entry.index) != entry.term

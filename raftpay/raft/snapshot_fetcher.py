@@ -1,8 +1,8 @@
-"""How a follower gets a state that its leader's log no longer reaches back to (Raft paper 7).
+"""Fetches a snapshot for a follower that needs entries which the leader has compacted away (Raft paper 7).
 
-The leader offers a snapshot with each heartbeat. The follower fetches it, reads which files of history belong to it,
-and fetches the missing ones from any peer. What it has fetched survives reconnects and restarts. When nothing is
-missing, the state is built from the snapshot, and the engine decides whether to install it. Used by the engine.
+The leader offers a snapshot with each heartbeat. The follower downloads it, reads which history files it lists, and
+downloads the missing ones from any peer. Downloads resume after reconnects and restarts. When nothing is missing, the
+state is built from the snapshot, and the engine decides whether to install it.
 """
 
 import logging
@@ -32,11 +32,11 @@ from raftpay.storage.snapshots import (
 
 logger = logging.getLogger("raftpay.raft")
 
-# Called on the loop with a fetched and verified snapshot, and a function that replaces the current state with it.
-# Returns whether the state now covers the snapshot. Raises DiskFullError.
+# A function that installs a verified snapshot, given a callback that swaps in its state. It runs on the event loop,
+# returns whether the state now covers the snapshot, and may raise DiskFullError.
 Install = Callable[[SnapshotInfo, Callable[[], None]], bool]
 
-# Files fetched in parallel.
+# At most this many files are downloaded in parallel.
 DOWNLOADS_MAX: Final = 64
 
 
@@ -46,7 +46,7 @@ def _is_snapshot(name: str) -> bool:
 
 @dataclass(slots=True)
 class _Loaded:
-    """A state built from a snapshot. become: replaces the current state, which then moves to `was`."""
+    """Holds a state that was built from a snapshot. Calling `become` swaps it in, and `was` keeps the old state."""
 
     become: Callable[[], object] | None = None
     was: object = None
@@ -56,21 +56,14 @@ class _Loaded:
         self.was = self.become()
 
     def let_go(self) -> Steps:
-        """Free both off the event loop: that takes as long as building one."""
+        """Free the states off the event loop, because freeing a state takes as long as building one."""
         self.become = self.was = None
         yield
 
 
 @dataclass(slots=True)
 class SnapshotFetcher:
-    """Fetches a snapshot and its files for one node. run: from storage's Background.
-
-    offer: what is being fetched, from this leader; None for nothing. is_reading: the snapshot is here, and being read
-        or loaded. lacking: files that belong to it and are still to be requested. verifying: files of history that
-        have arrived and are not yet in place, by the name of their part. damaged: the peers that gave corrupt copies,
-        by file name. rejected: the digest of a snapshot that had wrong books, and when to try it again.
-        full_until_s: until when this node counts as full because there was no room for a fetch.
-    """
+    """Downloads and loads an offered snapshot and its history files. `run` runs steps in the background."""
 
     store: SnapshotStore
     machine: StateMachine
@@ -78,23 +71,30 @@ class SnapshotFetcher:
     run: Callable[[Steps, StepsDone], None]
     install: Install
     leader: str = ""
+    # The offer that is being fetched from `leader`, or None.
     offer: SnapshotOffer | None = None
+    # True while the downloaded snapshot is being read or loaded.
     is_reading: bool = False
     downloads: list[Download] = field(default_factory=list)
+    # The history files of the snapshot that still have to be requested.
     lacking: deque[StateFile] = field(default_factory=deque)
+    # The temporary names of the history files that have arrived, and are not verified and in place yet.
     verifying: set[str] = field(default_factory=set)
+    # For each file name, the peers that sent a corrupt copy.
     damaged: dict[str, set[str]] = field(default_factory=dict)
     not_before_s: float = float("-inf")
+    # The digest of a snapshot whose ledger state was invalid, and the time at which to try it again.
     rejected: tuple[bytes, float] = (b"", float("-inf"))
+    # The node reports a full disk until this time, because a download found no space.
     full_until_s: float = float("-inf")
 
     @property
     def is_out_of_space(self) -> bool:
-        """The journal may have room all the same, but this node can store no entry before it has the snapshot."""
+        """Return whether a download recently found the disk full, so that this node cannot catch up."""
         return now() < self.full_until_s
 
     def offered(self, leader: str, offer: SnapshotOffer) -> None:
-        """A leader offers a snapshot newer than the applied state: fetch it, unless that is already in progress."""
+        """Start fetching a snapshot that the leader offers, unless that download is already in progress."""
         digest, again_s = self.rejected
         if self.is_reading or now() < self.not_before_s or (offer.digest == digest and now() < again_s):
             return
@@ -104,7 +104,7 @@ class SnapshotFetcher:
             if self.leader != leader:
                 self.abandon()
             else:
-                # Files of history already being fetched belong to the new snapshot, too.
+                # Cancel only the old snapshot's download. The new snapshot needs the same history files.
                 obsolete = [download for download in self.downloads if _is_snapshot(download.name)]
                 self.files.cancel(obsolete)
                 self.downloads = [download for download in self.downloads if download not in obsolete]
@@ -115,24 +115,24 @@ class SnapshotFetcher:
         logger.info("fetching snapshot index=%d from=%s bytes=%d have=%d", offer.index, leader, offer.size_bytes, have)
         self._fetch(StateFile(name, offer.size_bytes, offer.digest), [leader])
         if not self.downloads:
-            self._read()  # It was already complete.
+            self._read()  # The snapshot had been downloaded completely before.
 
     def abandon(self) -> None:
-        """Stop fetching. Files fetched so far are kept for the next offer."""
+        """Stop fetching. The files downloaded so far are kept for the next offer."""
         self.files.cancel(self.downloads)
         self.downloads.clear()
         self.lacking.clear()
         self.offer = None
 
     def remove_partial_files(self) -> None:
-        """Remove what given-up fetches have left, unless it is still being read."""
+        """Delete the partial files of abandoned downloads, unless a fetch is in progress."""
         if self.offer is None and not self.is_reading and not self.downloads:
             self.store.forget(part for part in self.store.parts() if part not in self.verifying)
 
     # ---- fetching
 
     def _fetch(self, file: StateFile, peers: list[str]) -> None:
-        """Fetch a file, resuming an interrupted fetch, even one from before a restart."""
+        """Download a file, resuming any interrupted download, even from before a restart."""
         part = part_name(file.digest)
         have = self.store.part_bytes(part)
         if have >= file.size_bytes:
@@ -158,7 +158,7 @@ class SnapshotFetcher:
         self.downloads.append(download)
 
     def _go_on(self) -> None:
-        """Request what is missing. When all of it has arrived, or is being written, read the snapshot."""
+        """Request more of the missing files. Once all downloads have ended, read the snapshot again."""
         others = [peer for peer in self.files.connected() if peer != self.leader]
         while self.lacking and len(self.downloads) < DOWNLOADS_MAX:
             file = self.lacking.popleft()
@@ -169,13 +169,14 @@ class SnapshotFetcher:
                 self._given_up(file)
         if not self.downloads and self.offer is not None:
             if now() < self.not_before_s:
-                self.offer = None  # Something was given up: start over with a later offer.
+                self.offer = None  # A download failed, so start over with a later offer.
             else:
                 self._read()
 
     def _given_up(self, file: StateFile) -> None:
-        """Nobody has it, or there is no room. The next offer requests the snapshot again, a later one the other
-        files.
+        """Handle a download that failed because no peer has the file or the disk is full.
+
+        A snapshot is requested again at the next offer, and a history file only after RETRY_S.
         """
         if _is_snapshot(file.name):
             self.offer = None
@@ -185,7 +186,7 @@ class SnapshotFetcher:
         self.not_before_s = now() + RETRY_S
 
     def _arrived(self, file: StateFile, peer: str) -> None:
-        """Verify a file of history and add it to the archive, while others arrive."""
+        """Verify a downloaded history file and add it to the archive, while other downloads continue."""
 
         part = part_name(file.digest)
 
@@ -194,7 +195,7 @@ class SnapshotFetcher:
             if isinstance(error, DiskFullError):
                 self._wait_for_room(error)
             elif isinstance(error, CorruptionError):
-                # It has been removed, and will be found missing when the snapshot is read.
+                # The corrupt file was deleted, so the next read of the snapshot finds it missing.
                 logger.warning("fetched file rejected from=%s error=%s", peer, error)
                 self.damaged.setdefault(file.name, set()).add(peer)
                 self.files.send(peer, FileDamaged(file.name))
@@ -216,7 +217,7 @@ class SnapshotFetcher:
     # ---- loading
 
     def _read(self) -> None:
-        """Read which files belong to the snapshot; if all are here, build the state."""
+        """Read the snapshot's list of files. Fetch the missing ones, or load the state if none is missing."""
         offer, lacking, written, loaded = self.offer, list[StateFile](), SnapshotResult(), _Loaded()
         assert offer is not None
         self.is_reading = True
@@ -228,7 +229,7 @@ class SnapshotFetcher:
             elif isinstance(error, CorruptionError):
                 logger.warning("fetched snapshot rejected error=%s", without_advice(error))
                 if written.info is not None:
-                    # Others are fetched at once: the cluster may need this node to tell whose books are right.
+                    # Delay only this snapshot. The cluster may need this node to decide whose ledger is right.
                     self.rejected = offer.digest, now() + RETRY_S
                 else:
                     self.files.send(self.leader, FileDamaged(snapshot_name(offer.index, offer.snapshot_term)))
@@ -251,25 +252,25 @@ class SnapshotFetcher:
         part = part_name(offer.digest)
         yield from self.store.lacking(part, lacking)
         if not lacking:
-            # The files first: once the snapshot is in place, a start relies on them.
+            # Register the history files first, because a restart relies on them once the snapshot is in place.
             yield from self.machine.take_in()
             yield from self.store.receive(part, offer.index, offer.snapshot_term, written)
             yield from self._load(written, loaded)
 
     def _load(self, written: SnapshotResult, loaded: _Loaded) -> Steps:
-        """Build the state from the snapshot."""
+        """Build a new state from the verified snapshot, without installing it yet."""
         info = written.info
         assert info is not None
         try:
             loaded.become = self.machine.load(self.store.chunks(info))
         except CorruptionError:
-            # Its author had wrong books in memory. Its peers will find out, and another leader will offer its own.
-            # A power loss must not bring it back: the next start would take it for this node's own, and refuse.
+            # The sender's ledger was corrupt in memory. Its peers will detect that, and another leader will offer a
+            # snapshot. Delete this one durably, or the next start would try to load it and fail.
             self.store.forget([info.name])
             self.store.disk.fsync_folder(FOLDER)
             raise
         except Exception as error:
-            # Fetching it again would not help: it is what its author wrote, and this node cannot load it.
+            # Fetching again would not help: the file is intact, but this node cannot load it.
             raise StorageError(f"the snapshot of entry {info.index} could not be restored: {error}") from error
         yield
 

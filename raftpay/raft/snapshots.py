@@ -1,11 +1,7 @@
-"""How far to compact the log, and which snapshot a leader offers instead of what is gone (Raft paper 7).
+"""Decides for the engine when to take a snapshot, how far to compact the log, and which snapshot to offer followers.
 
-When to take a snapshot of the state (Raft paper 7).
-
-snapshots.py decides what a snapshot allows to drop, snapshot_fetcher.py how a follower gets one. Owned by the engine.
-
-Stock's serializer hooks are not used: PySyncObj 0.3.17 writes its dumps without fsync (serializer.py), forks, installs
-without comparing indexes (1022), acknowledges what it could not load (1023), and spins while there is none (S4-S22).
+See section 7 of the Raft paper, and snapshot_fetcher.py for the follower's side. PySyncObj's dumps are not used: it
+writes them from a fork and without fsync, installs older ones, and acknowledges ones that it could not load.
 """
 
 import logging
@@ -26,19 +22,20 @@ from raftpay.storage.snapshots import SnapshotHeader, SnapshotInfo, SnapshotResu
 
 @dataclass(slots=True)
 class Compaction:
-    """pinned: the snapshot that followers are fetching; it is kept with the log after it. offered_s: when it was last
-    offered. damaged_index: entries up to here are corrupt, so no tail is kept for them.
-    """
+    """Compacts the log behind the newest snapshot, but keeps what lagging followers still need."""
 
     journal: Journal
     store: SnapshotStore
     options: SnapshotOptions
+    # The snapshot that followers are fetching. It is kept, together with the log after it.
     pinned: SnapshotInfo | None = None
+    # When the pinned snapshot was last offered to a follower.
     offered_s: float = float("-inf")
+    # The log is corrupt up to this index, so that part is not kept for lagging followers.
     damaged_index: int = 0
 
     def tick(self, now_s: float) -> None:
-        """Release a snapshot that no follower needs any more, or that holds back too much log."""
+        """Unpin the offered snapshot if no follower needs it any more, or if it retains too much log."""
         if self.pinned is not None and (
             now_s - self.offered_s > self.options.pin_timeout_s
             or self.journal.bytes_after(self.pinned.index) > self.options.pin_log_bytes_max
@@ -46,14 +43,14 @@ class Compaction:
             self.pinned = None
 
     def offer_to(self, peer: str, term: int, send: Send) -> None:
-        """Offer a snapshot to a follower that is too far behind; nothing while there is none (S21)."""
+        """Offer a snapshot to a follower that is too far behind. Do nothing if there is no snapshot yet (S21)."""
         info = self.pinned or self.store.newest
         if info is not None and info.index >= self.journal.first_index - 1:
             self.pinned, self.offered_s = info, now()
             send(peer, SnapshotOffer(term, info.index, info.term, info.size_bytes, info.digest))
 
     def compact(self) -> None:
-        """Drop whole segments covered by the verified snapshot, except the tail."""
+        """Delete the journal segments that the newest snapshot covers, but keep a tail for lagging followers."""
         index = 0 if self.store.newest is None else self.store.newest.index
         limit = index if self.pinned is None else min(index, self.pinned.index)
         kept = max(self.damaged_index, self.journal.index_before(self.options.tail_bytes))
@@ -62,12 +59,15 @@ class Compaction:
 
 logger = logging.getLogger("raftpay.raft")
 
-# Of log_bytes_max.
+# Right after the state has shrunk, a snapshot is already taken at this share of `log_bytes_max`.
 EARLY_SHARE: Final = 2 / 3
 
 
 class Snapshotter:
-    """members: returns the configuration at an entry, None if it is not known. install: as for Fetching."""
+    """Takes snapshots when they are due, and replaces those that turn out to be corrupt.
+
+    `members` returns the encoded configuration at a log index, or None. `install` is passed to `SnapshotFetcher`.
+    """
 
     def __init__(
         self,
@@ -85,38 +85,38 @@ class Snapshotter:
         self.fetcher = SnapshotFetcher(parts.store, parts.machine, files, self._run, install)
         files.on_damaged = self.doubt
         self.is_writing = False
-        # After a full disk, wait until the log has grown by a tenth of the limit.
+        # After a snapshot failed on a full disk, the log must grow to this size before the next attempt.
         self._retry_bytes = 0
-        # The log was too short for a snapshot when so much was applied.
+        # The applied index at which the log was last found too short for a snapshot, to avoid checking again.
         self._short_index = 0
         self._has_shrunk = False
-        # A snapshot, or the log after it, is corrupt: take the next one at once; after a full disk, a while later.
+        # True if a snapshot is needed regardless of log length, as after corruption. It waits for `not_before_s`.
         self.is_wanted = False
         self.not_before_s = float("-inf")
 
     @property
     def index(self) -> int:
-        """The last entry in the newest snapshot; 0 for none."""
+        """Return the index of the last entry in the newest snapshot, or 0 if there is no snapshot."""
         return 0 if self.store.newest is None else self.store.newest.index
 
     @property
     def log_bytes(self) -> int:
-        """How much log the next start would have to apply again."""
+        """Return how much log a restart would have to replay, with a fixed extra cost for each entry."""
         journal, index = self.compaction.journal, self.index
         return journal.bytes_after(index) + (journal.last_index - index) * self.options.entry_bytes
 
     @property
     def is_recent(self) -> bool:
-        """Whether that log can be applied again sooner than a snapshot is written."""
+        """Return whether replaying the log since the last snapshot is quicker than writing a new snapshot."""
         return self.log_bytes <= self.options.log_bytes_max // 8
 
     @property
     def has_gap(self) -> bool:
-        """Whether the disk no longer yields the state: the intact log does not reach back to the newest snapshot."""
+        """Return whether intact entries are missing after the newest snapshot, so that a restart would fail."""
         return max(self.compaction.journal.first_index - 1, self.compaction.damaged_index) > self.index
 
     def tick(self, applied_index: int, now_s: float) -> None:
-        """Take a snapshot if it is due, and compact the log past the verified one."""
+        """Start a snapshot if one is due. The log is compacted once that snapshot is verified."""
         self.compaction.tick(now_s)
         has_shrunk, self._has_shrunk = self._has_shrunk, False
         if applied_index == self._short_index and not self.is_wanted and not has_shrunk:
@@ -133,15 +133,15 @@ class Snapshotter:
             self._short_index = applied_index
 
     def note_shrunk(self) -> None:
-        """The state has just become smaller: a snapshot that is nearly due costs less now than later."""
+        """Note that the state has just shrunk, so that a snapshot which is nearly due is cheaper now than later."""
         self._has_shrunk = True
 
     def is_due(self, now_s: float) -> bool:
-        """Whether one must be taken whatever the length of the log."""
+        """Return whether a snapshot must be taken now, regardless of the length of the log."""
         return self.is_wanted and now_s >= self.not_before_s
 
     def compact_past(self, index: int) -> None:
-        """The log up to an applied entry is corrupt and cannot be repaired: have a snapshot, and compact past it."""
+        """Drop an unrepairable part of the log, up to the applied entry `index`, taking a snapshot first if needed."""
         self.compaction.damaged_index = max(self.compaction.damaged_index, index)
         if self.index < index:
             self.is_wanted = True
@@ -151,7 +151,7 @@ class Snapshotter:
     def _make(self, index: int, length: int) -> None:
         members = self._members(index)
         if members is None:
-            return  # A joining node that has yet to reach the entry that says so.
+            return  # This node is joining, and does not know the configuration at this index yet.
         snapshot = self._machine.snapshot()
         term = self.compaction.journal.term_at(index)
         header = SnapshotHeader(self._cluster, index, term, members, list(snapshot.files))
@@ -170,7 +170,7 @@ class Snapshotter:
                 raise error
             assert written.info is not None
             if self.is_wanted:
-                self.compaction.pinned = None  # The previous one, or the log after it, cannot be relied on.
+                self.compaction.pinned = None  # The older snapshot, or the log after it, may be corrupt.
             self._retry_bytes, self.is_wanted = 0, False
             self._adopt(written.info)
 
@@ -179,24 +179,24 @@ class Snapshotter:
     def _adopt(self, info: SnapshotInfo) -> None:
         pinned = self.compaction.pinned
         self.store.forget(name for name in self.store.adopt(info) if pinned is None or name != pinned.name)
-        self.fetcher.remove_partial_files()  # The state is past them.
+        self.fetcher.remove_partial_files()  # The state is newer than any abandoned download.
         logger.info("snapshot index=%d term=%d bytes=%d", info.index, info.term, info.size_bytes)
         self.compaction.compact()
 
     def _relied_on(self) -> list[SnapshotInfo]:
-        """Those that a start would need, and the one that followers are fetching, which may be older."""
+        """Return the snapshots in use: the two that a restart may need, and the one that followers are fetching."""
         snapshots = (self.store.newest, self.store.previous, self.compaction.pinned)
         return [info for info in snapshots if info is not None]
 
     def doubt(self, name: str) -> None:
-        """Read a snapshot again: a peer received a corrupt copy, or a part of it could not be read."""
+        """Verify a snapshot again, because a peer received a corrupt copy or a part of it was unreadable."""
         info = next((info for info in self._relied_on() if info.name == name), None)
         if info is None:
             return
 
         def done(error: StorageError | None) -> None:
             if error is None or info not in self._relied_on():
-                return  # It is intact, or no longer wanted, and perhaps removed meanwhile.
+                return  # The snapshot is intact, or is obsolete and may have been deleted.
             if not isinstance(error, CorruptionError):
                 raise error
             self.lose(info, error)
@@ -204,8 +204,9 @@ class Snapshotter:
         self._run(self.store.check(info), done)
 
     def lose(self, info: SnapshotInfo, reason: StorageError) -> None:
-        """A snapshot is corrupt on this disk. Followers are offered the newest instead; if a start would need it,
-        another one is taken at once, since the state in memory is intact.
+        """Stop using a snapshot that is corrupt on this disk.
+
+        If a restart could need it, a new snapshot is taken at once from the intact state in memory.
         """
         if self.compaction.pinned == info:
             self.compaction.pinned = None

@@ -1,11 +1,11 @@
-"""When a spare takes the place of a voter that is gone. Owned by member_changes.py, which makes the change.
+"""Decides when a spare node replaces a failed voter. member_changes.py then makes the change.
 
 A leader decides from what it has seen in its own term, by its monotonic clock. All of these must hold:
-1. The voter has not answered for `replace_after_s`. A reboot is shorter, and a new leader counts from zero.
-2. All other voters are in touch. Between the two changes the majority is larger by one.
+1. The voter has not answered for `replace_after_s`, which is longer than a reboot. A new leader counts from zero.
+2. All other voters are responsive, because the majority is larger by one during the replacement.
 3. No operator has paused automatic steps.
 4. The spare has kept up with the log for a minute, because commits are about to wait for it.
-5. The spare has seen the backup target. Otherwise it could not acknowledge as a leader.
+5. The spare has reached the backup target. Otherwise it could not acknowledge writes as a leader.
 6. No zone gains a majority of the voters.
 7. The spare and the other voters have answered just now. If one had died a moment ago, the change would stop payments.
 """
@@ -20,18 +20,20 @@ from raftpay.raft.membership import Membership
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.replication import FollowerProgress
 
-# Each is at most half of `replace_after_s`. A member that is in touch, or keeps up, lags by no more than _LAG_S.
+# A spare must have kept up with the log for _CURRENT_S, lagging by at most _LAG_S. Both are capped at half of
+# `replace_after_s`.
 _CURRENT_S: Final = 60.0
 _LAG_S: Final = 5.0
 _LOOKS_PER_LAG: Final = 10
-# A restart takes less.
+# A spare is reported as unusable only after this long, so that a restart raises no alarm.
 _PATIENCE_S: Final = 30.0
 
 
 class SparePolicy:
-    """is_paused, has_seen_target: set by whoever knows.
+    """Watches the followers on a leader, and picks a spare to replace a voter that has stopped answering.
 
-    outlook: when a voter that does not answer will be replaced, or why not; "" without one, or without spares.
+    The server sets the callbacks `is_paused` and `has_seen_target`. `outlook` tells the operator when a silent voter
+    will be replaced, or why not. It is "" if no voter is silent or there are no spares.
     """
 
     def __init__(self, options: RaftOptions, membership: Membership, clocks: ClusterClock) -> None:
@@ -44,7 +46,7 @@ class SparePolicy:
     def begin_term(self) -> None:
         self.outlook = ""
         self._looked_s = float("-inf")
-        # At the last looks, the oldest first.
+        # The leader's commit index at each of the recent checks, oldest first.
         self._commit_indexes: deque[int] = deque(maxlen=_LOOKS_PER_LAG)
         self._current_since_s: dict[str, float] = {}
         self._silent_s: dict[str, float] = {}
@@ -52,7 +54,7 @@ class SparePolicy:
 
     @property
     def problem(self) -> str:
-        """Which spares could not take over, and why; "" if all could. A voter that was replaced counts at once."""
+        """Tell the operator which spares could not take over, and why. Return "" if all of them could."""
         members, told = self._membership.members, []
         for name, since_s in self._unusable_since_s.items():
             member, is_silent = members.get(name), self._silent_s[name] >= self._lag_s
@@ -70,11 +72,11 @@ class SparePolicy:
         return ". ".join(told)
 
     def look(self, followers: Mapping[str, FollowerProgress], commit_index: int, now_s: float) -> Members | None:
-        """The configuration with which a replacement begins, if one is due."""
+        """Check the followers, and return the configuration that starts a replacement if one is due."""
         if now_s < self._looked_s + self._lag_s / _LOOKS_PER_LAG:
             return None
         if now_s > self._looked_s + self._lag_s:
-            # This process may have been frozen: it has seen nothing, and the answers of all are still unread.
+            # This process may have been frozen and missed what happened, so the spares must qualify again.
             self._current_since_s = {}
         self._looked_s = now_s
         self._commit_indexes.append(commit_index)
@@ -155,6 +157,6 @@ class SparePolicy:
         return self._neighbours(spare, [*others, gone]) <= half < self._neighbours(spare, [*others, spare])
 
     def _neighbours(self, spare: str, names: list[str]) -> int:
-        """How many of these are in its zone."""
+        """Count how many of the named members are in the same zone as the spare."""
         zone_of = self._membership.zone_of
         return sum(zone_of(name) == zone_of(spare) != "" for name in names)

@@ -1,7 +1,4 @@
-"""The interface of the state machine that a node is given, including what it takes to compact the log.
-
-Also the sizes and times of its snapshots.
-"""
+"""The interface that Raft requires of the replicated state machine, and the settings for its snapshots."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -11,25 +8,25 @@ from raftpay.raft.messages import Message
 from raftpay.storage.background import BackgroundWorker, Steps
 from raftpay.storage.snapshots import SnapshotStore, StateFile
 
-# After a full disk.
+# Snapshot work that failed, for example on a full disk, is retried after this long.
 RETRY_S: Final = 5.0
 
-# Sends to a connected peer.
+# A function that sends a message to a connected peer.
 Send = Callable[[str, Message], None]
 
 
 class StateSnapshot(Protocol):
-    """The state at one moment, frozen. files: immutable files in the data directory that belong to it."""
+    """A frozen copy of the state at one moment. `files` lists the immutable data files that belong to it."""
 
     @property
     def files(self) -> Sequence[StateFile]: ...
 
     def chunks(self) -> Iterator[bytes]:
-        """The rest of the state, encoded while the machine continues. Called once, perhaps in another thread."""
+        """Yield the encoded state while the machine keeps running. It is called once, perhaps in another thread."""
         ...
 
     def release(self) -> None:
-        """The image is no longer needed: the next one may reuse its memory, and is then taken sooner."""
+        """Declare this copy unused, so that the next snapshot can reuse its memory and is quicker to take."""
         ...
 
 
@@ -37,61 +34,61 @@ class EntryConsumer(Protocol):
     """Applies the log's entries one after another, with the same result on every node."""
 
     def prepare(self, index: int, payload: bytes) -> bool:
-        """Do part of the preparation for the next entry. Returns True when the entry can be applied in one go."""
+        """Do one step of the preparation for the next entry. Return True once it can be applied in one go."""
         ...
 
     def apply(self, index: int, payload: bytes) -> object:
-        """Apply one committed entry; the result goes to its proposer. Must not raise: that stops the node."""
+        """Apply one committed entry, and return the result for its proposer. An exception stops the node."""
         ...
 
 
 class StateMachine(EntryConsumer, Protocol):
-    """A machine whose state can be taken and replaced, so that the log can be compacted."""
+    """A state machine that can also save and load snapshots, so that the log can be compacted."""
 
     def snapshot(self) -> StateSnapshot:
-        """The current state. Takes milliseconds, during which the loop waits."""
+        """Return a frozen copy of the current state. This blocks the event loop for some milliseconds."""
         ...
 
     def take_in(self, *, waits: bool = True) -> Steps:
-        """Register files of a state that were fetched. Runs off the event loop, while the machine continues.
+        """Register the history files that were fetched from peers. This runs off the event loop.
 
-        waits: for all of them. Otherwise some may be left to a later call.
+        Unless `waits` is true, some files may be left to a later call.
         """
         ...
 
     def load(self, chunks: Iterable[bytes]) -> Callable[[], object]:
-        """Build the state of an image; runs off the event loop, while the machine continues. An exception stops the
-        node.
+        """Build a new state from a snapshot's chunks, off the event loop. An exception stops the node.
 
-        The returned function is called on the loop: it replaces the current state with the new one, and returns the old
-        one, because freeing that also takes long.
+        The returned function is called on the loop. It swaps in the new state and returns the old one, so that the
+        caller can free that off the loop too.
         """
         ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotOptions:
-    """log_bytes_max: a snapshot is taken when the journal has grown by this much since the last one, and by half of
-    that snapshot's size: with many accounts, snapshots would otherwise write more than all transfers.
-    entry_bytes: each entry counts as so much longer there, because many small ones take longer to apply again.
-    tail_bytes: how much log is always kept, for followers that lag a little.
-    chunk_bytes: in one message. rate_bytes_s: what a node sends to all its peers together.
-    pin_log_bytes_max: a snapshot that a follower is fetching is kept, with the log after it, up to this much log.
-    """
+    """Configures when snapshots are taken, how much log is kept, and how fast files are sent to peers."""
 
+    # A snapshot is taken when the log has grown by this much, and by at least half the last snapshot's size. Without
+    # the second condition, snapshots of many accounts would write more than all transfers do.
     log_bytes_max: int = 24 << 20
+    # Each entry counts as this much longer towards `log_bytes_max`, because many small entries are slow to replay.
     entry_bytes: int = 0
+    # This much log is always kept, for followers that lag a little.
     tail_bytes: int = 16 << 20
+    # Files are sent to peers in messages of this size.
     chunk_bytes: int = 256 << 10
+    # The limit on the rate at which a node sends files, to all its peers together.
     rate_bytes_s: int = 32 << 20
+    # A snapshot that a follower is fetching is kept, with the log after it, until that log exceeds this size.
     pin_log_bytes_max: int = 1 << 30
-    # After so long without an offer no follower needs it any more.
+    # A snapshot that has not been offered for this long is no longer kept for followers.
     pin_timeout_s: float = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotParts:
-    """What a node needs to take and install snapshots. machine: restored from the store's newest (catch_up.restore)."""
+    """Bundles what a node needs to take and install snapshots. `machine` must be restored from the newest one."""
 
     store: SnapshotStore
     machine: StateMachine

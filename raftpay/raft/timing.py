@@ -1,11 +1,11 @@
-"""The engines' clock, which the simulator (raftpay/sim) replaces so that a run can be repeated from its seed.
+"""The Raft engine's clock, and the election and heartbeat times, which adapt to the network's round trip.
 
-Election and heartbeat times, which follow the round trip between the nodes. Owned by the engine.
+The simulator replaces the clock, so that a run can be repeated from its seed.
 
-An election takes two round trips, and must be over before the next node stands. So the configured times hold on short
-links; on long ones all three grow in proportion, until a follower waits for `election_round_trips_min` round trips. The
-leader measures them and uses the round trip of its nearest majority. It sends that with each heartbeat, so that all
-nodes use the same times.
+An election takes two round trips, and must end before the next node campaigns. So the configured times apply on fast
+links. On slow links they all grow in proportion, until the election timeout is `election_round_trips_min` round trips.
+The leader measures the round trip to its nearest majority and sends it with each heartbeat, so that all nodes use the
+same times.
 """
 
 import time
@@ -17,19 +17,19 @@ from pysyncobj import syncobj
 
 from raftpay.raft.options import RaftOptions
 
-# Read many times for each message. PySyncObj's own function is a slower way to such a clock.
+# The clock is read many times for each message, and `time.monotonic` is faster than PySyncObj's own function.
 syncobj.monotonicTime = time.monotonic
 
 
 def now() -> float:
-    """The engine's clock, in seconds: the one that PySyncObj reads, so that a simulation replaces both at once."""
+    """Return the engine's monotonic time in seconds. PySyncObj reads the same clock, so a simulation replaces both."""
     now_s: float = syncobj.monotonicTime()
     return now_s
 
 
 @contextmanager
 def clock_replaced(clock: Callable[[], float]) -> Iterator[None]:
-    """Replace the clock of every engine in this process, and of PySyncObj in it, for a while."""
+    """Replace the clock of every Raft engine in this process, including PySyncObj's, within the context."""
     real, syncobj.monotonicTime = syncobj.monotonicTime, clock
     try:
         yield
@@ -37,22 +37,20 @@ def clock_replaced(clock: Callable[[], float]) -> Iterator[None]:
         syncobj.monotonicTime = real
 
 
-# The shortest recent round trip counts, because queueing makes others longer. Each longer measurement raises the known
-# value only by this factor: at twenty heartbeats a second it doubles in 17 seconds.
+# The estimate follows the shortest recent round trip, because queueing inflates the others. A longer measurement raises
+# it only by this factor, so at twenty heartbeats a second it doubles in 17 seconds.
 RISE: Final = 1.002
-# The times never grow by more than this factor, whatever was measured.
+# The timeouts never grow by more than this factor, whatever round trip is measured.
 FACTOR_MAX: Final = 10.0
 
 
 class AdaptiveTimeouts:
-    """The times in force. round_trip_us: what they are based on; 0 if not known yet.
-
-    distance_us: a leader's round trip to its nearest majority, which tells how many commands should be in flight.
-        Unlike round_trip_us it follows at once when a link becomes slow, if no queue can be the reason.
-    """
+    """Holds the heartbeat interval and election timeouts, scaled to the measured round trip."""
 
     def __init__(self, options: RaftOptions) -> None:
         self._options = options
+        # The timeouts are based on `round_trip_us`, which is 0 until measured. `distance_us` is the leader's ping time
+        # to a majority, and sets how many commands are in flight. It rises at once if an idle link becomes slow.
         self.round_trip_us = self.distance_us = 0
         self.round_trips_us: dict[str, int] = {}
         self._scale(1.0)
@@ -63,17 +61,17 @@ class AdaptiveTimeouts:
         self.election_timeout_max_s = self._options.election_timeout_max_s * factor
 
     def measured(self, peer: str, round_trip_us: int) -> None:
-        """A heartbeat and its reply took so long."""
+        """Update a peer's round trip estimate from a heartbeat and its reply."""
         known = self.round_trips_us.get(peer, round_trip_us)
         self.round_trips_us[peer] = max(1, min(round_trip_us, int(known * RISE) + 1))
 
     def pinged(self, round_trip_s: float, *, is_quiet: bool) -> None:
-        """The nearest majority answers pings so fast. is_quiet: too little is sent for a queue to build up."""
+        """Record the ping time to the nearest majority. It may only rise if `is_quiet` rules out queueing."""
         round_trip_us = int(min(round_trip_s, 1.0) * 1e6)
         self.distance_us = round_trip_us if is_quiet else min(self.distance_us, round_trip_us)
 
     def follow(self, round_trip_us: int) -> None:
-        """Use this round trip from now on; 0 changes nothing."""
+        """Scale the timeouts to this round trip. A value of 0 changes nothing."""
         if round_trip_us in (0, self.round_trip_us):
             return
         self.round_trip_us = round_trip_us

@@ -1,10 +1,10 @@
-"""Peers over TCP: who is connected, whole messages in and out. Knows no rules of Raft, and nothing of PySyncObj.
+"""The TCP transport between Raft peers. It keeps connections open and moves whole messages, and knows no Raft rules.
 
-Each node dials every other and speaks on the connection it dialled; it listens on those that others dialled. So a
-connection has one speaker, the messages of one lane (messages.py) arrive in order, and nothing from an older connection
-is delivered after a newer one has opened (stock drains both, and reorders: S6 in docs/internals/raft.md). Heartbeats
-overtake entries, and entries overtake files: the kernel gets little before it can be sent. Protocols rather than
-streams: a message is handled in the same loop iteration in which its bytes arrive.
+Each node dials every other node. It sends on the connections that it dialled, and receives on those that it accepted.
+Messages of one priority arrive in order, and nothing from an older connection is delivered after a newer one has opened
+(PySyncObj defect S6). Heartbeats overtake entries, and entries overtake files, because little is buffered in the
+kernel. It uses asyncio protocols rather than streams, so that a message is handled in the loop iteration in which its
+bytes arrive.
 """
 
 import asyncio
@@ -29,42 +29,42 @@ from raftpay.wire.sockets import Listener, SendBuffer, dial, listen
 logger = logging.getLogger("raftpay.raft")
 
 HELLO_TIMEOUT_S: Final = 3.0
-# Longer than any successful dial takes; two nodes that dial each other do not interrupt one another.
+# A dial is restarted only after this long, so that two nodes which dial each other do not interrupt one another.
 STALE_DIAL_S: Final = 1.0
-# Callers that have not identified themselves may take no more memory than this.
+# A connection may buffer at most this many bytes before its hello is accepted.
 HELLO_BYTES_MAX: Final = 4096
-# Connections that have not identified themselves; a port scanner must not use up the file descriptors.
+# At most this many connections may be waiting for a hello, so that a port scanner cannot use up the descriptors.
 UNKNOWN_CONNECTIONS_MAX: Final = 64
-# Names whose last refusal is remembered, so that a node that keeps calling is logged once.
+# The last refusal is remembered for this many node names, so that a node which keeps dialling is logged only once.
 REFUSED_MAX: Final = 100
-# Every release refuses a peer of another version in these words, so they must not change.
+# Every release refuses a peer of another protocol version with these words, so they must not change.
 _OTHER_VERSION: Final = re.compile(r"(\S+) speaks version (\d+) of the peer protocol, the caller (\d+)")
 
 
 @dataclass(frozen=True, slots=True)
 class PeerEvents:
-    """What the transport reports to its owner and asks it, always on the loop's thread.
+    """The callbacks through which the transport talks to its owner. All are called on the event loop."""
 
-    hello: what to tell a peer when dialling it. introduced: a peer has opened its connection to us, with its hello.
-    received: raises WireError to have the connection closed. receiving: part of a message or of a file has arrived.
-    connected, disconnected: our connection to the peer. hung_up: the peer's connection to us has closed.
-    """
-
+    # Returns the hello to send when dialling the named peer.
     hello: Callable[[str], Hello]
+    # Called when a peer has connected to this node and its hello was accepted.
     hello_received: Callable[[Hello], None]
+    # Called with each message. It may raise WireError to have the connection closed.
     received: Callable[[str, Message], None]
+    # Called when part of a long message or of a file has arrived.
     receiving: Callable[[str], None]
+    # These two are called when our connection to the peer opens or closes.
     connected: Callable[[str], None]
     disconnected: Callable[[str], None]
+    # Called when the peer's connection to this node has closed.
     hung_up: Callable[[str], None]
 
 
 def refusal(own: Hello, hello: Hello, known: Container[str]) -> str:
-    """Why a caller is refused, "" if it is not. own: what this node would say of itself. known: the peers that it
-    dials.
+    """Return why a peer's hello is refused, or "" to accept it. `own` is our hello, and `known` the peers we dial.
 
-    An unknown caller is accepted if its configuration is later than this node's, which may have been down when the
-    caller became a member. A removed node has an earlier one, and must not disturb (thesis 4.2.3).
+    An unknown peer is accepted if its configuration is newer than ours, because it may have joined while this node was
+    down. A removed node has an older configuration, and must not disrupt the cluster (Raft thesis 4.2.3).
     """
     if hello.version != own.version:
         return f"{own.sender} speaks version {own.version} of the peer protocol, the caller {hello.version}"
@@ -92,7 +92,8 @@ def refusal(own: Hello, hello: Hello, known: Container[str]) -> str:
 
 
 def version_problem(reason: str) -> str:
-    """What to tell the operator if a peer's reason for refusing this node is its version; else ""."""
+    """Return advice for the operator if a peer's refusal is about the protocol version, and otherwise an empty
+    string."""
     found = _OTHER_VERSION.fullmatch(reason)
     if found is None:
         return ""
@@ -104,7 +105,7 @@ def version_problem(reason: str) -> str:
 
 
 class _Connection(asyncio.Protocol):
-    """Turns one connection's bytes into messages for the owner."""
+    """Frames and decodes the messages on one TCP connection to or from a peer."""
 
     def __init__(
         self,
@@ -117,20 +118,20 @@ class _Connection(asyncio.Protocol):
     ) -> None:
         self.decoder = FrameDecoder(frame_bytes_max)
         self._on_message, self._on_lost, self._on_part = on_message, on_lost, on_part
-        # Counts callers that broke the protocol before identifying themselves.
+        # Throttles the log lines about connections that broke the protocol before their hello.
         self._unauthenticated = strangers
         self._outbox = Outbox()
-        # The kernel takes no more for now.
+        # True while the kernel's send buffer is full.
         self._is_full = False
         self.transport: asyncio.Transport | None = None
         self._send_buffer: SendBuffer | None = None
-        # The other side, once its hello has been accepted.
+        # The name of the peer, once its hello has been accepted.
         self.peer: str | None = None
-        # True once the connection is to be ignored: closed by us, or replaced by a newer one.
+        # True once the connection is closed or replaced by a newer one. Its messages are then ignored.
         self.is_closed = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # No isinstance: uvloop's transports do not inherit from asyncio's.
+        # This is a cast, not an isinstance check, because uvloop's transports do not inherit from asyncio's.
         self.transport = cast(asyncio.Transport, transport)
         self._send_buffer = SendBuffer(transport)
         if self.is_closed:
@@ -140,14 +141,14 @@ class _Connection(asyncio.Protocol):
         is_long = False
         try:
             if self.peer is None and len(data) > HELLO_BYTES_MAX:
-                # Not decoded: thousands of tiny frames would hold up the node.
+                # Refuse the data without decoding it, because thousands of tiny frames would stall the node.
                 raise ProtocolError(f"{len(data)} bytes came at once, expected a hello")
             for payload in self.decoder.feed(data):
                 if self.is_closed:
                     return
                 message = messages.decode(payload)
                 self._on_message(self, message)
-                # Whole entries are a sign of life by themselves.
+                # File chunks bypass the engine, so tell it that the peer is alive. It sees entries itself.
                 is_long = is_long or isinstance(message, FileChunk)
             if (is_long or self.decoder.has_partial_payload) and not self.is_closed:
                 self._on_part(self)
@@ -156,7 +157,7 @@ class _Connection(asyncio.Protocol):
             self.close()
 
     def _tell_broken(self, error: WireError) -> None:
-        """Log the first stranger, then only their number: there may be thousands."""
+        """Log a protocol error. Errors from unauthenticated connections are throttled, as there may be thousands."""
         now_s = asyncio.get_running_loop().time()
         if untold := self._unauthenticated.take_suppressed_count(now_s):
             logger.warning("more unauthenticated connections closed count=%d", untold)
@@ -177,9 +178,9 @@ class _Connection(asyncio.Protocol):
         self._write()
 
     def send(self, priority: FramePriority, frames: Sequence[bytes]) -> int:
-        """Send the frames of a message when it is their turn. Returns how many bytes are waiting."""
+        """Queue a message's frames by priority and write what the socket takes. Return the bytes still queued."""
         assert self.transport is not None
-        if len(frames) == 1 and not self._is_full:  # Then nothing waits.
+        if len(frames) == 1 and not self._is_full:  # The queue is empty, so write directly.
             self.transport.write(frames[0])
         else:
             self._outbox.put(priority, frames)
@@ -208,17 +209,17 @@ class _Connection(asyncio.Protocol):
 
 
 class _Dialler:
-    """Keeps one connection to one peer: dials, says hello, waits for its end, dials again with growing jitter."""
+    """Maintains the outgoing connection to one peer, and redials with jittered exponential backoff when it ends."""
 
     def __init__(self, options: RaftOptions, peer: str, address: str, events: PeerEvents) -> None:
         self._options, self._peer, self.address = options, peer, address
         self._events = events
-        # From where the peer calls: the IP address at which it was last reached; before that, its host as configured.
+        # The host that the peer is expected to call from: the IP address last dialled, or else the configured host.
         self.host, _ = split_address(address)
-        # Accepted by the peer: messages are sent here.
+        # The connection on which messages are sent, once the peer has accepted our hello.
         self.connection: _Connection | None = None
         self._wake = asyncio.Event()
-        # Until the peer has replied: the timeout of the dial, and when it began.
+        # The timeout and the start time of the current dial, until the peer replies.
         self._waiting: asyncio.Timeout | None = None
         self._dialled_s = 0.0
         self._accepted: asyncio.Future[HelloReply] | None = None
@@ -228,7 +229,7 @@ class _Dialler:
         self._unauthenticated = LogThrottle()
 
     def wake(self) -> None:
-        """The peer has just called us, so it is alive: dial it now, again if the last dial is still unanswered."""
+        """Dial the peer now, because it has just connected to us. Restart a dial that has long been unanswered."""
         self._wake.set()
         now_s = asyncio.get_running_loop().time()
         is_stale = now_s - self._dialled_s > STALE_DIAL_S
@@ -247,11 +248,11 @@ class _Dialler:
             pause_s = min(pause_s * 2, self._options.reconnect_max_s)
 
     async def _serve_one_connection(self) -> bool:
-        """Dial once and stay until the connection ends. Returns whether the peer accepted us."""
+        """Dial the peer once, and wait until the connection ends. Return whether the peer accepted our hello."""
         loop = asyncio.get_running_loop()
         self._accepted, self._ended = loop.create_future(), loop.create_future()
         connection = _Connection(HELLO_BYTES_MAX, self._on_message, self._on_lost, strangers=self._unauthenticated)
-        # Call from the address that we listen on: firewalls and operators know us by it.
+        # Dial from the address that we listen on, because firewalls and operators know this node by it.
         own_host, _ = split_address(self._options.own_address)
         tls = None if self._options.tls is None else self._options.tls.call(self._peer)
         try:
@@ -290,7 +291,7 @@ class _Dialler:
     def _on_message(self, connection: _Connection, message: Message) -> None:
         assert self._accepted is not None
         if self._accepted.cancelled():
-            return  # Given up at this very moment.
+            return  # The dial has just timed out or been cancelled.
         if not isinstance(message, HelloReply) or self._accepted.done():
             raise ProtocolError(f"expected one hello reply, found {type(message).__name__}")
         self._accepted.set_result(message)
@@ -298,7 +299,7 @@ class _Dialler:
     def _on_lost(self, connection: _Connection) -> None:
         if self._accepted is not None and not self._accepted.done():
             self._accepted.set_exception(ConnectionResetError("closed during the hello"))
-            # Mark it as retrieved: the dial may have been given up already.
+            # Mark the exception as retrieved, because the dial may have been abandoned already.
             self._accepted.exception()
         if self._ended is not None and not self._ended.done():
             self._ended.set_result(None)
@@ -315,7 +316,7 @@ def _framed(message: Message) -> tuple[FramePriority, list[bytes]]:
 
 
 class PeerNetwork(Protocol):
-    """Messages to and from the peers: PeerTransport, or a simulated network. sent_bytes: in all messages so far."""
+    """Carries messages to and from peers: `PeerTransport`, or a simulated network. `sent_bytes` is a running total."""
 
     sent_bytes: int
 
@@ -333,25 +334,25 @@ class PeerNetwork(Protocol):
 
 
 class PeerTransport:
-    """All connections between one node and its peers."""
+    """Manages all TCP connections between one node and its peers."""
 
     def __init__(self, options: RaftOptions, events: PeerEvents) -> None:
         self._options, self._events = options, events
         self.sent_bytes = 0
         self._unsent_bytes_max = options.window_bytes_max + 2 * options.frame_bytes_max
         self._server: Listener | None = None
-        # Each with its task. Empty until start.
+        # The dialler of each peer, with the task that runs it. This is empty until `start`.
         self._diallers: dict[str, tuple[_Dialler, asyncio.Task[None]]] = {}
         self._peers: dict[str, str] = {}
-        # Callers that only they themselves know to be members; dialled in order to reply.
+        # The addresses of peers that joined in a configuration which we lack yet. They are dialled so we can reply.
         self._guests: dict[str, str] = {}
         self._leaving: set[asyncio.Task[None]] = set()
-        # The newest connection from each peer.
+        # The newest incoming connection from each peer.
         self._speakers: dict[str, _Connection] = {}
         self._unknown: set[_Connection] = set()
         self._refused: dict[str, str] = {}
         self._unauthenticated = LogThrottle()
-        # The last message encoded: if both followers are at the same place, one encoding serves both.
+        # The last encoded message is cached, because the same message often goes to several followers.
         self._encoded: tuple[Message, tuple[FramePriority, list[bytes]]] | None = None
 
     async def start(self) -> None:
@@ -364,19 +365,19 @@ class PeerTransport:
         self._dial()
 
     def set_peers(self, peers: Mapping[str, str]) -> None:
-        """Whom to dial from now on, name to address; connections to others are closed."""
+        """Set the peers to dial, as a map from name to address. Connections to all other nodes are closed."""
         self._peers = dict(peers)
         self._guests.clear()
         if self._server is not None:
             self._dial()
 
     def refusal(self) -> str:
-        """Why a peer refuses this node, in the peer's words; "" if none does. A wrong version comes first."""
+        """Return a peer's reason for refusing this node, or "" if none does. A version mismatch is reported first."""
         reasons = [dialler.refusal for dialler, _ in self._diallers.values() if dialler.refusal]
         return next(filter(version_problem, reasons), reasons[0] if reasons else "")
 
     def outgoing(self) -> dict[str, _Connection]:
-        """The connections that this node speaks on, by peer."""
+        """Return the open connection on which this node sends to each peer."""
         return {peer: dialler.connection for peer, (dialler, _) in self._diallers.items() if dialler.connection}
 
     def retransmits(self) -> dict[str, int]:
@@ -473,7 +474,7 @@ class PeerTransport:
         self._events.hello_received(message)
 
     def _misnamed(self, connection: _Connection, hello: Hello) -> str:
-        """Why the caller's certificate does not match its name; "" if it does, or if there are none."""
+        """Return why the caller's certificate does not match the name in its hello. "" means a match, or no TLS."""
         if self._options.tls is None:
             return ""
         assert connection.transport is not None
@@ -484,7 +485,7 @@ class PeerTransport:
             self._events.receiving(connection.peer)
 
     def _note_refusal(self, connection: _Connection, hello: Hello, reason: str) -> None:
-        """Log once per caller and reason: a removed node keeps calling."""
+        """Log a refusal once for each caller and reason, because a removed node keeps dialling."""
         if self._refused.get(hello.sender) != reason:
             if len(self._refused) >= REFUSED_MAX:
                 self._refused.clear()
