@@ -1,6 +1,5 @@
-"""What a node keeps on its disk: the journal of the log, the hard state, the data directory, and the seam to the disk
-itself.
+"""A node's durable files: the journal (Raft's log on disk), the hard state, snapshots and the data directory itself.
 
-Bytes only: nothing here knows ledger, messages or asyncio. Called by raftpay/raft (journal, hard state) and
-raftpay/node (data directory).
+This package stores bytes, and knows nothing of the ledger or of Raft's messages. File access goes through the `Disk`
+interface (disk.py), which the simulator replaces. `raft`, `replica` and `server` are its main users.
 """

@@ -1,7 +1,8 @@
-"""Whole files: after a crash there is the old one or the new one, never a part.
+"""Writes whole files atomically: after a crash, either the old file or the new one is there, never a part.
 
-A file is written under another name, fsynced and renamed, and its folder fsynced. This takes long, so it comes in steps
-that can run off the event loop (background.py). Journal segments and marks change in place, and do not go this way.
+A file is written under a temporary name, fsynced and renamed, and then its folder is fsynced. This takes long, so it is
+done in steps that can run off the event loop (background.py). Journal segments and the superblock are changed in place
+instead.
 """
 
 from collections.abc import Iterable, Iterator
@@ -14,7 +15,7 @@ from raftpay.storage.disk import Disk
 from raftpay.storage.disk_space import release_reserve, reserved_bytes
 
 _PART_BYTES: Final = 1 << 20
-# Parts of this size go to the disk at once. Flushing a whole file at its end would hold up the journal's fsyncs.
+# Parts of this size are flushed as they are written, because flushing a whole file would delay the journal's fsyncs.
 _FLUSHED_BYTES_MIN: Final = 128 * 1024
 
 
@@ -23,9 +24,9 @@ def temporary_name(name: str) -> str:
 
 
 def write_file(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
-    """Put a file of these parts in the place of what was there.
+    """Atomically create or replace a file with the concatenation of `parts`.
 
-    Raises DiskFullError with the old file in place; after another StorageError it may be either.
+    After DiskFullError the old file is still in place. After another StorageError, either file may be.
     """
     yield from _write_temporary(disk, name, parts)
     put_in_place(disk, temporary_name(name), name)
@@ -33,7 +34,8 @@ def write_file(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
 
 
 def save_durably(disk: Disk, name: str, data: bytes) -> None:
-    """As `write_file`, at once, and if need be with the room of the reserve."""
+    """Atomically write a small file now, releasing reserved disk space if the disk is full. Raises like
+    `write_file`."""
     piece_bytes = len(data) + 1
     while True:
         try:
@@ -48,7 +50,7 @@ def save_durably(disk: Disk, name: str, data: bytes) -> None:
 
 
 def put_in_place(disk: Disk, temporary: str, name: str) -> None:
-    """Rename a file that has been fsynced, durably. Raises as `write_file`."""
+    """Durably rename a file that has already been fsynced. Raises like `write_file`."""
     disk.rename(temporary, name)
     try:
         disk.fsync_folder(name.rpartition("/")[0])
@@ -79,13 +81,13 @@ def _write_temporary(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
 
 
 def run_steps(steps: Steps) -> None:
-    """Run all steps at once, where no event loop waits."""
+    """Run all steps now, in this thread. Use it only where blocking does no harm."""
     for _ in steps:
         continue
 
 
 def read_parts(disk: Disk, name: str) -> Iterator[bytes]:
-    """The file from its beginning to its end."""
+    """Yield the content of a file in pieces."""
     file = disk.open(name)
     try:
         offset = 0

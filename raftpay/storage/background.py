@@ -1,7 +1,8 @@
-"""The long work of a node, off the event loop.
+"""Runs a node's long disk work off the event loop.
 
-Long work is a generator that yields between its steps. `BackgroundWorker` runs it: sealing, snapshots and fetched files as
-fast as they go, one after the other; scrubbing in small pieces between them, at a limited rate.
+A piece of work is a generator that yields between its steps. `BackgroundWorker` runs sealing, snapshots and the
+checking of fetched files at full speed, one after another. Scrubbing runs in small pieces in between, at a limited
+rate.
 """
 
 import asyncio
@@ -14,17 +15,17 @@ from typing import Final, Protocol
 from raftpay.errors import StorageError
 from raftpay.storage.disk import Disk, DiskFile
 
-# The largest single read of work that is not in a hurry.
+# Low-priority work, such as scrubbing, reads at most this much in one step.
 STEP_BYTES: Final = 256 * 1024
 _END: Final = object()
 
 Steps = Iterator[None]
-# Called on the loop with the error that stopped the steps, or None.
+# A callback that runs on the event loop when work has ended. It gets the error that stopped the work, or None.
 StepsDone = Callable[[StorageError | None], None]
 
 
 class StepRunner(Protocol):
-    """Runs series of steps off the event loop, one after the other: StepThread, or a simulated one."""
+    """Runs generators of steps off the event loop, one after another. It is a `StepThread`, or a simulated runner."""
 
     def submit(self, steps: Steps, done: StepsDone) -> None: ...
 
@@ -33,23 +34,22 @@ class StepRunner(Protocol):
     def leave(self) -> None: ...
 
 
-# Creates one that reports on this loop.
+# A function that creates a `StepRunner` which reports its results on the given loop.
 StepRunnerFactory = Callable[[asyncio.AbstractEventLoop], StepRunner]
 
 
 class BackgroundWorker:
-    """All long work of one node. rate_bytes_s: the limit for `read`, or 0. read_bytes: how much `read` has read so far.
-
-    guard: calls `done` with the error. RaftNode sets it, so that an exception in `done` stops the node.
-    """
+    """Queues all long work of one node. `rate_bytes_s` limits the speed of `read`, and 0 means no limit."""
 
     def __init__(self, disk: Disk, runner: StepRunner, rate_bytes_s: float) -> None:
         self._disk, self._runner, self.rate_bytes_s = disk, runner, rate_bytes_s
+        # How many bytes `read` has read so far.
         self.read_bytes = 0
+        # Wraps each call of a `done` callback. RaftNode sets it, so that an exception in `done` stops the node.
         self.guard: Callable[[StepsDone, StorageError | None], None] = lambda done, error: done(error)
 
     def run(self, steps: Steps, done: StepsDone) -> None:
-        """Run the steps when all earlier work is done, then call `done` on the loop."""
+        """Run the steps when all earlier work is done, then call `done` on the event loop."""
         self._runner.submit(steps, lambda error: self.guard(done, error))
 
     async def finish(self, steps: Steps) -> StorageError | None:
@@ -59,11 +59,11 @@ class BackgroundWorker:
         return await future
 
     def open(self, name: str) -> DiskFile:
-        """Open a file for `read`. Its bytes come from the medium rather than from the kernel's memory."""
+        """Open a file for the steps passed to `read`. Its reads are counted, and bypass the page cache."""
         return _CountedFile(self, self._disk.open_uncached(name))
 
     async def read(self, steps: Steps) -> StorageError | None:
-        """Like `finish`, for steps that read files from `open`: at the limited rate, letting other work pass."""
+        """Run steps that read files from `open`, at the limited rate and behind other work. Return any error."""
         is_over = False
 
         def piece() -> Steps:
@@ -84,12 +84,12 @@ class BackgroundWorker:
                 return error
 
     async def stop(self) -> None:
-        """Return when nothing runs any more."""
+        """Stop the background thread, and wait until it has ended."""
         await asyncio.to_thread(self._runner.stop)
 
 
 async def pause(seconds: float) -> None:
-    """asyncio.sleep, which the simulated loop does not support."""
+    """Sleep like `asyncio.sleep`, which the simulated event loop does not support."""
     loop = asyncio.get_running_loop()
     future: asyncio.Future[None] = loop.create_future()
     handle = loop.call_later(seconds, lambda: None if future.done() else future.set_result(None))
@@ -100,7 +100,7 @@ async def pause(seconds: float) -> None:
 
 
 class _CountedFile:
-    """A file that is only read."""
+    """Wraps a file, and counts the bytes that are read from it for the rate limit."""
 
     def __init__(self, background: BackgroundWorker, file: DiskFile) -> None:
         self._background, self._file = background, file
@@ -114,13 +114,13 @@ class _CountedFile:
         )
 
     def pread(self, size: int, offset: int) -> bytes:
-        # A failed attempt takes time too.
+        # Count the bytes before reading, because a failed read takes time too.
         self._background.read_bytes += min(size, max(0, self._file.size() - offset))
         return self._file.pread(size, offset)
 
 
 class StepThread:
-    """Runs series of steps off the event loop, one after the other. The thread starts with the first of them."""
+    """Runs generators of steps in a thread, one after another. The thread starts when the first is submitted."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -134,13 +134,13 @@ class StepThread:
             self._thread.start()
 
     def stop(self) -> None:
-        """Stop after the current step. The next start removes unfinished work."""
+        """Stop after the current step, and wait for that. The node's next start cleans up unfinished work."""
         self.leave()
         if self._thread.ident is not None:
             self._thread.join()
 
     def leave(self) -> None:
-        """The same without waiting for that step, which may hang."""
+        """Tell the thread to stop, but do not wait for its current step, which may hang."""
         self._is_stopping = True
         self._series.put(None)
 
@@ -156,5 +156,5 @@ class StepThread:
                 error = failure
             except Exception as failure:  # noqa: BLE001  the thread's outermost frame: the node is to stop
                 error = StorageError(f"background work failed: {failure!r}")
-            with suppress(RuntimeError):  # Left behind, this thread may outlive the loop.
+            with suppress(RuntimeError):  # The loop may be closed already if `leave` was called.
                 self._loop.call_soon_threadsafe(done, error)

@@ -1,18 +1,18 @@
-"""The data directory of one node: which node it belongs to, and the lock that lets only one process use it.
+"""A node's data directory: the identity that ties it to one node, its lock, and the replacement of its content.
 
-The node opens it first and passes its `disk` to journal and hard state. It has the files `identity` (format version,
-cluster, node; a line of JSON that operators can read) and `lock`, and whatever the rest of this package adds.
+A node opens its `DataDirectory` first, and passes its `disk` to the journal and the hard state. The file `identity` has
+a line of JSON with the format version, cluster and node. The file `lock` keeps a second process out.
 
-Replaces what a data directory holds, for `raftpay standby rejoin`. All happens inside it: it may be a volume.
+`DirectorySwap` replaces the data for `raftpay standby rejoin`. It works inside the directory, which may be a volume:
 
-| folder | has |
+| folder | holds |
 | --- | --- |
-| rejoin-draft | new data being written |
-| rejoin-ready-FOUNDING | complete new data. No node has run with it, so it may be discarded |
-| rejoin-next | the same, decided: the next start moves the old data into rejoin-old, then into aside-TIME |
-| rejoin-last | the same, once the old data is aside: it is moved up |
+| rejoin-draft | new data that is being written |
+| rejoin-ready-ID | complete new data with that bootstrap id, which may still be discarded |
+| rejoin-next | new data that will be used: the next start moves the old data to rejoin-old, then to aside-TIME |
+| rejoin-last | new data that is being moved up, after the old data was moved aside |
 
-Each step is a rename, so a start after a crash goes on where it stopped. Old data is never removed.
+Each step is a rename, so a start after a crash continues where it stopped. Old data is never removed.
 """
 
 import fcntl
@@ -37,14 +37,14 @@ from raftpay.storage.ownership import inherit_owner_below, make_folders, open_or
 FORMAT_VERSION = 1
 IDENTITY_NAME = "identity"
 LOCK_NAME = "lock"
-# What an unclaimed directory may contain: leftovers of a first start, and what a new filesystem brings.
+# An empty data directory may contain these: leftovers of an interrupted first start, and a file system's own folder.
 _HARMLESS_NAMES = {LOCK_NAME, temporary_name(IDENTITY_NAME), "lost+found"}
-# Begins the names of folders with earlier data, which `raftpay node rebuild` leaves in a directory it cannot rename.
+# Folders with this prefix hold old data, which `raftpay node rebuild` moves there if it cannot rename the directory.
 ASIDE_PREFIX = "aside-"
 
 
 class DataDirectory:
-    """path: the folder. disk: the files in it. Held by this process from `open` to `close`."""
+    """A data directory that this process has locked, from `open` until `close`. `disk` gives access to its files."""
 
     def __init__(self, path: Path, lock_fd: int) -> None:
         self.path = path
@@ -53,10 +53,10 @@ class DataDirectory:
 
     @classmethod
     def open(cls, path: Path, *, cluster_id: str, node_name: str) -> "DataDirectory":
-        """Take the directory for this node, creating it on first use.
+        """Lock the directory for this node, and create it on first use.
 
-        Raises DataDirectoryError (used by another process, belongs to another node or cluster, or is no data
-        directory), FormatVersionError, CorruptionError, StorageError.
+        Raises DataDirectoryError if another process uses it, if it belongs to another node or cluster, or if it is no
+        data directory. May also raise FormatVersionError, CorruptionError or StorageError.
         """
         _make(path)
         directory = cls(path, take_lock(path))
@@ -69,9 +69,9 @@ class DataDirectory:
 
     @classmethod
     def open_empty(cls, path: Path) -> "DataDirectory":
-        """Hold an empty directory in order to fill it. No node starts with it before `assign`.
+        """Lock an empty directory in order to fill it. No node can start with it until `assign` is called.
 
-        Raises DataDirectoryError if there is anything in it, or another process uses it; StorageError.
+        Raises DataDirectoryError if it is not empty or another process uses it, and StorageError if the disk fails.
         """
         _make(path)
         directory = cls(path, take_lock(path))
@@ -81,12 +81,12 @@ class DataDirectory:
         return directory
 
     def assign(self, cluster_id: str, node_name: str) -> None:
-        """The directory is complete, and belongs to this node from now on. Durable."""
+        """Durably write the identity file, which marks the directory as complete and as belonging to this node."""
         inherit_owner_below(self.path)
         save_durably(self.disk, IDENTITY_NAME, _encode_identity(cluster_id, node_name))
 
     def close(self) -> None:
-        """Release the directory."""
+        """Release the directory's lock."""
         if self._lock_fd >= 0:
             os.close(self._lock_fd)
             self._lock_fd = -1
@@ -109,14 +109,14 @@ class DataDirectory:
 
 
 def contents(path: Path) -> list[str]:
-    """The names in a directory, except those that an empty data directory may have. Raises StorageError."""
+    """List a directory, ignoring the names that an empty data directory may have. Raises StorageError."""
     return [name for name in RealDisk(path).list() if name not in _HARMLESS_NAMES and not name.startswith(ASIDE_PREFIX)]
 
 
 def read_identity(path: Path) -> tuple[str, str]:
-    """The cluster and the node that a data directory belongs to, whether or not it is in use.
+    """Return the cluster id and node name that a data directory belongs to, even while it is in use.
 
-    Raises DataDirectoryError if it is no data directory, CorruptionError, FormatVersionError.
+    Raises DataDirectoryError if it is no data directory, CorruptionError or FormatVersionError.
     """
     disk = RealDisk(path)
     if not path.is_dir() or not disk.exists(IDENTITY_NAME):
@@ -126,13 +126,11 @@ def read_identity(path: Path) -> tuple[str, str]:
 
 @contextmanager
 def lock_if_unused(path: Path) -> Iterator[bool]:
-    """Whether no node uses the directory; within the context none can start to. Changes nothing; can be held by
-    many.
-    """
+    """Yield whether no node uses the directory. If so, a shared lock keeps nodes from starting within the context."""
     try:
         fd = os.open(path / LOCK_NAME, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
-        yield True  # a copy without its lock
+        yield True  # A copied directory may have no lock file.
         return
     except OSError as error:
         raise storage_error(error, f"opening {path / LOCK_NAME}") from error
@@ -148,7 +146,7 @@ def lock_if_unused(path: Path) -> Iterator[bool]:
 
 
 def _make(path: Path) -> None:
-    """Create the folder and its parents, durably."""
+    """Durably create the folder and its parents."""
     try:
         for folder in make_folders(path):
             RealDisk(folder.parent).fsync_folder()
@@ -159,7 +157,7 @@ def _make(path: Path) -> None:
 
 
 def take_lock(path: Path) -> int:
-    """The open and locked lock file. The lock ends with the process, however it ends."""
+    """Lock the directory and return the lock file's descriptor. The lock is released when the process ends."""
     try:
         fd = open_or_create(path / LOCK_NAME, os.O_RDWR | os.O_NOFOLLOW)
     except PermissionError as error:
@@ -177,7 +175,7 @@ def take_lock(path: Path) -> int:
         raise DataDirectoryError(
             f"{path} is in use by process {holder}. Stop that process, or give this node its own directory"
         ) from error
-    # The number is only for the message above, and a full disk must not keep a node from starting.
+    # The process id is only for the error message above, so a full disk must not keep the node from starting.
     with suppress(OSError):
         os.ftruncate(fd, 0)
         os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
@@ -210,26 +208,26 @@ _DRAFT, _READY, _NEXT, _OLD, _LAST = (_PREFIX + name for name in ("draft", "read
 
 
 class DirectorySwap:
-    """All methods raise StorageError."""
+    """Replaces the content of a data directory in crash-safe steps. All methods may raise StorageError."""
 
     def __init__(self, path: Path) -> None:
         self._path, self._disk = path, RealDisk(path)
 
     @property
     def ready(self) -> int:
-        """The founding of the complete new data; 0 for none."""
+        """Return the bootstrap id of the new data that is complete and waiting, or 0 if there is none."""
         return next((int(name.removeprefix(_READY), 16) for name in self._disk.list() if name.startswith(_READY)), 0)
 
     @property
     def aside(self) -> Path | None:
-        """What was moved aside last."""
+        """Return the folder to which old data was most recently moved, or None."""
         return max((self._path / name for name in self._disk.list() if name.startswith(ASIDE_PREFIX)), default=None)
 
     def begin(self) -> Path:
-        """Discard earlier new data. Returns where to write the next."""
+        """Discard any unused new data, and return the folder in which to write the replacement."""
         self._discard(_DRAFT)
         if self.ready:
-            # Half of it must not count as complete.
+            # Rename the folder first, so that half-deleted data is never taken for complete.
             self._move(f"{_READY}{self.ready:x}", _DRAFT)
             self._discard(_DRAFT)
         return self._path / _DRAFT
@@ -241,7 +239,7 @@ class DirectorySwap:
         self._move(f"{_READY}{self.ready:x}", _NEXT)
 
     def finish(self) -> None:
-        """Before a node starts: carry out what was decided, if anything."""
+        """Carry out a swap that was decided, if there is one. Call this before the node starts."""
         if not any(os.path.isdir(self._path / name) for name in (_NEXT, _LAST)):
             return
         lock = take_lock(self._path)
@@ -249,7 +247,7 @@ class DirectorySwap:
             if self._disk.exists(_NEXT):
                 self._put_aside()
                 self._move(_NEXT, _LAST)
-            # The identity comes last, and goes first: nothing takes half of the files for a data directory.
+            # The identity file moves in last, so that a partial directory is never taken for a data directory.
             for name in sorted(contents(self._path / _LAST), key=lambda name: name == IDENTITY_NAME):
                 self._move(f"{_LAST}/{name}", name)
             self._discard(_LAST)

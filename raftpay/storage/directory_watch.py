@@ -1,10 +1,11 @@
-"""Checks that a running node's journal and hard state are still in its data directory. Used by server/data_watch.py.
+"""Checks that a running node's journal and hard state are still in its data directory, for server/data_watch.py.
 
-Writes to an open file succeed after the file was deleted, replaced or hidden by a mount, and are lost at the next
-start. So the paths are compared with what the node has open and what it has written.
+Writes to an open file still succeed after the file was deleted, replaced or hidden by a mount, but are lost at the next
+start. So the paths are compared with the files that the node has open, and with what it has written.
 
-A supervisor restarts a node that stops. If the journal is then missing or older on every node, they would agree on a
-ledger without the latest payments. So the node leaves a note of how far it was, and starts only once that is back.
+A supervisor restarts a node that stops. If the journal were then missing or older on every node, they would agree on a
+ledger without the latest payments. So the node records how far it was in a marker file, and refuses to start until that
+data is back.
 """
 
 import json
@@ -31,19 +32,18 @@ _ADVICE: Final = (
 
 
 class DirectoryWatch:
-    """Runs on the thread that owns the journal and the hard state. A check makes a few system calls per segment."""
+    """Detects deleted or replaced files with a few system calls per segment. Use it on the journal's thread."""
 
     def __init__(self, disk: RealDisk, journal: Journal, hard_state: HardStateFile) -> None:
-        """Raises StorageError."""
         self._disk, self._journal, self._hard_state = disk, journal, hard_state
         self._name, self._identity = read_identity(disk.root)[1], read_whole(disk, IDENTITY_NAME)
-        # Without this very file, a second process could take the directory.
+        # Watch the lock file too, because a second process could take the directory if it were replaced.
         self._lock = disk.open(LOCK_NAME)
-        # The last entry at the previous check. Newer ones may have been written on top of an older copy.
+        # The last entry at the previous check. Newer entries prove nothing: they may be written onto an older copy.
         self._seen_index = journal.last_index
 
     def check(self) -> None:
-        """Raise DataDirectoryError if a file was deleted or replaced, after preparing the next start for that.
+        """Raise DataDirectoryError if a file was deleted or replaced, after recording that for the next start.
 
         Raises another StorageError if the disk does not answer.
         """
@@ -62,7 +62,7 @@ class DirectoryWatch:
         raise DataDirectoryError(f"{path / lost} was deleted, replaced or unmounted while the node ran. {advice}")
 
     def _lost_journal(self) -> str:
-        """The name of a file of the journal that is not what this node writes to; "" if all are."""
+        """Return the name of a journal file that was deleted or replaced, or "" if all are in place."""
         for segment in self._journal.segments:
             if not self._is_in_place(segment.file) or not self._has_its_entries(segment):
                 return segment.file.name
@@ -81,21 +81,24 @@ class DirectoryWatch:
         return file.is_at(self._disk.path_of(file.name))
 
     def _has_its_entries(self, segment: JournalSegment) -> bool:
-        """`cp` overwrites a file in place. An older copy has zeros where later entries were."""
+        """Return False if the segment was overwritten in place with an older copy, which has zeros for new entries."""
         if segment.file.size() < segment.size:
             return False
         index = min(self._seen_index, segment.last_index)
         try:
             return index < segment.first_index or any(segment.file.pread(RECORD_HEADER_BYTES, segment.offset_of(index)))
         except CorruptionError:
-            return True  # A bad sector, which the scrub repairs.
+            return True  # This is a bad sector, which the scrubber repairs.
 
     def _is_own(self) -> bool:
-        """Whether the directory at the path says that it is this node's."""
+        """Return whether the directory at our path still has this node's identity file."""
         return self._disk.exists(IDENTITY_NAME) and read_whole(self._disk, IDENTITY_NAME) == self._identity
 
     def _try_put_back(self) -> bool:
-        """Beside an intact journal, write the small files again: a node with an older hard state might vote twice."""
+        """Rewrite the hard state and identity if the journal is intact, and return whether that was done.
+
+        A node that started with an older hard state might vote twice in a term.
+        """
         if self._lost_journal() or (self._disk.exists(IDENTITY_NAME) and not self._is_own()):
             return False
         self._hard_state.save_again()
@@ -107,7 +110,7 @@ class DirectoryWatch:
 
 
 def check_files_are_back(path: Path) -> None:
-    """Before a start: raise DataDirectoryError if the node has lost files here and they have not been put back."""
+    """Raise DataDirectoryError at startup if the node lost files while running and they have not been put back."""
     disk = OverlayDisk(path)
     if not disk.exists(LOST_FILES_NAME):
         return

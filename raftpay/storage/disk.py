@@ -1,15 +1,14 @@
-"""The seam to the disk: what this package needs from folders and files, and the real implementation.
+"""The `Disk` interface through which this package uses files and folders, and its real implementation.
 
-Journal, hard state and data directory know only `Disk` and `DiskFile`; `SimDisk` (lab/sim/disk.py) is the other
-implementation. This module knows no records, entries or segments. Errors of the operating system are mapped here:
-`ENOSPC` and `EDQUOT` become DiskFullError, a failed read UnreadableError, a missing file and everything else
-StorageError; nothing above sees an OSError. File names are relative to the root, with `/` between folders.
+`SimDisk` (lab/sim/disk.py) is the simulated implementation. No OSError leaves this module: `ENOSPC` and `EDQUOT` become
+DiskFullError, a failed read becomes UnreadableError, and everything else StorageError. File names are relative to the
+root, with `/` between folders.
 
-Callers may rely on this, and no more:
-- `pwrite` is durable after a later `fdatasync` of the file; until then any subset of its sectors may be lost. A sector
-  is atomic.
-- a created, renamed or removed name is durable after `fsync_folder` of its folder.
-- a preallocated range reads as zeros. Writing to it finds space, except on a copy-on-write file system.
+Callers may rely on these guarantees, and no others:
+- A `pwrite` is durable after a later `fdatasync` of the file. Until then, any subset of its sectors may be lost. A
+  sector is written atomically.
+- A created, renamed or removed name is durable after `fsync_folder` of its folder.
+- A preallocated range reads as zeros. Writing to it never lacks space, except on a copy-on-write file system.
 """
 
 import errno
@@ -26,9 +25,9 @@ from raftpay.storage import syscalls
 from raftpay.storage.ownership import inherit_owner
 
 SECTOR_BYTES = 512
-# The unit in which the kernel caches, reads and drops data.
+# The kernel caches, reads and evicts file data in pages of this size.
 PAGE_BYTES = 4096
-# Zeros are written and synced in slices, so that the journal's own fdatasync never waits for much more than one.
+# Zeros are written and synced in slices of this size, so that the journal's fdatasync never waits for much more.
 ZERO_SLICE_BYTES = 1 << 20
 
 
@@ -39,16 +38,16 @@ class DiskFile(Protocol):
     def name(self) -> str: ...
 
     def pread(self, size: int, offset: int) -> bytes:
-        """Up to size bytes; fewer only at the end of the file. Raises UnreadableError if any of them cannot be read."""
+        """Read `size` bytes, or fewer at the end of the file. Raises UnreadableError if any cannot be read."""
 
     def pwrite(self, data: bytes, offset: int) -> None:
-        """Write all of data. After an error any part of it may be written."""
+        """Write all of `data` at `offset`. After an error, any part of it may have been written."""
 
     def preallocate(self, size: int) -> None:
-        """Make the file at least size bytes long, all of it allocated on disk; new parts read as zeros."""
+        """Allocate disk space so that the file has at least `size` bytes. The new part reads as zeros."""
 
     def begin_flush(self, size: int, offset: int) -> None:
-        """Let the disk begin with what was written there. Promises nothing; may block while the disk is busy."""
+        """Start writing this range to the disk, without any guarantee. This may block while the disk is busy."""
 
     def fdatasync(self) -> None: ...
 
@@ -60,38 +59,36 @@ class DiskFile(Protocol):
 
 
 class Preallocation(Protocol):
-    """A file of zeros being created in another thread, under its final name."""
+    """A zero-filled file that another thread is creating under its final name."""
 
     def take(self) -> DiskFile:
-        """The file, without waiting: what is not zero-filled yet is only allocated. Raises the error of its
-        creation.
-        """
+        """Stop the zero-filling and return the allocated file. Raises the error if its creation failed."""
 
     def is_linked(self) -> bool:
-        """Whether the name is known to be durable. Call it after `take`."""
+        """Return whether the file's directory entry is known to be durable. Call this after `take`."""
 
     def cancel(self) -> None:
-        """Stop, close and remove the file. The removal is not fsynced."""
+        """Stop the work, then close and remove the file. The removal is not fsynced."""
 
 
 class Disk(Protocol):
-    """A folder tree that belongs to one node."""
+    """Gives access to the files and folders of one node's data directory."""
 
     def open(self, name: str) -> DiskFile: ...
 
     def open_uncached(self, name: str) -> DiskFile:
-        """For reading only: the data on the medium, not the kernel's cached copy, if the system allows it."""
+        """Open a file read-only, so that reads bypass the kernel's page cache if the system allows it."""
 
     def create(self, name: str) -> DiskFile:
-        """A new empty file. Fails if the file exists."""
+        """Create and open an empty file. Raises StorageError if the file exists."""
 
     def exists(self, name: str) -> bool: ...
 
     def list(self, folder: str = "") -> list[str]:
-        """The names in the folder, without its path, sorted; a missing folder is empty."""
+        """Return the sorted names in a folder, without their path. A missing folder counts as empty."""
 
     def make_folder(self, folder: str) -> None:
-        """Create it and fsync its parent; nothing if it exists."""
+        """Create the folder if it is missing, and fsync its parent."""
 
     def rename(self, old: str, new: str) -> None: ...
 
@@ -102,27 +99,27 @@ class Disk(Protocol):
     def free_bytes(self) -> int: ...
 
     def prepare(self, name: str, size: int, *, is_filled: bool = True) -> Preallocation:
-        """is_filled: the zeros are written, too, which makes later fsyncs of small writes quicker."""
+        """Start preallocating a file. If `is_filled`, also write its zeros, which speeds up later small fsyncs."""
 
     def discard(self, files: Sequence[DiskFile]) -> Callable[[], None]:
-        """Close and remove files that are no longer needed, in another thread; not fsynced.
+        """Close and remove obsolete files in another thread, without an fsync.
 
-        Returns a function that waits until this is done. Errors are ignored: leftover files must do no harm.
+        Return a function that waits until this is done. Errors are ignored, so leftover files must do no harm.
         """
 
     def random_u32(self) -> int:
-        """Unpredictable for others; a simulated disk draws it from its seed."""
+        """Return an unpredictable 32-bit number. A simulated disk draws it from its seed."""
 
 
 def storage_error(error: OSError, doing: str) -> StorageError:
-    """Maps an error of the operating system to one of ours."""
+    """Convert an OSError into DiskFullError or StorageError. `doing` describes the failed operation."""
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return DiskFullError(f"{doing}: the disk is full ({error.strerror}). Free some space; it continues by itself")
     return StorageError(f"{doing}: {error.strerror or error}")
 
 
 def unreadable_error(name: str, offset: int, reason: str) -> UnreadableError:
-    """The data written at this byte of the file cannot be read."""
+    """Return the error that reports unreadable data at this offset of a file."""
     return UnreadableError(
         f"reading {name} at byte {offset}: {reason}: the disk cannot read what was written there. Replace it, "
         "then rebuild this node from its peers"
@@ -130,11 +127,11 @@ def unreadable_error(name: str, offset: int, reason: str) -> UnreadableError:
 
 
 class RealFile:
-    """A file of the operating system."""
+    """Implements `DiskFile` on a file descriptor of the operating system."""
 
     __slots__ = ("_fd", "name")
 
-    # By this process, to all files. Not locked: two threads may lose a write, which a measurement can bear.
+    # The bytes that this process has written to all files. It has no lock, since a statistic may miss an update.
     written_bytes: ClassVar[int] = 0
 
     def __init__(self, fd: int, name: str) -> None:
@@ -148,7 +145,7 @@ class RealFile:
             if len(data) == size or not data:
                 return data
             parts = [data]
-            # The kernel stops before an unreadable sector; the error comes with the next call.
+            # A read stops short before an unreadable sector, and only the next read reports the error.
             while data and (done := sum(map(len, parts))) < size:
                 data = os.pread(self._fd, size - done, offset + done)
                 parts.append(data)
@@ -199,11 +196,11 @@ class RealFile:
         return self._fd
 
     def expect_random_reads(self) -> None:
-        """The kernel is to read only the pages that are asked for."""
+        """Turn off the kernel's read-ahead for this file."""
         syscalls.advise_random(self._fd)
 
     def is_at(self, path: str) -> bool:
-        """Whether the path still leads to this very file."""
+        """Return whether the path still refers to this open file."""
         try:
             return os.path.samestat(os.fstat(self._fd), os.stat(path))
         except (FileNotFoundError, NotADirectoryError):
@@ -218,9 +215,10 @@ class RealFile:
 
 
 class UncachedFile(RealFile):
-    """Reads from the medium, not from the kernel's cache. Cached pages are dropped before each read, because the cache
-    would hide a corrupt sector; and after it, because a pass over a long history must not evict the node's working set.
-    The kernel keeps pages that are waiting to be written.
+    """A file whose reads bypass the kernel's page cache.
+
+    Cached pages are dropped before each read, because they would hide a corrupt sector. They are dropped again after
+    it, so that a scrub does not evict the node's working set. The kernel keeps pages that are not written yet.
     """
 
     __slots__ = ()
@@ -237,16 +235,16 @@ class UncachedFile(RealFile):
 
 
 class RealDisk:
-    """A folder of the operating system.
+    """Implements `Disk` on the existing folder `root`, and touches no files outside it.
 
-    root: an existing folder. Only files below it are touched. What root creates gets its owner as in ownership.py.
+    Files that the superuser creates are given to the folder's owner (ownership.py).
     """
 
     def __init__(self, root: Path) -> None:
         self.root = root
 
     def path_of(self, name: str) -> str:
-        """Joining paths with pathlib costs more than the `stat` that follows, and a node makes dozens a second."""
+        """Return a file's full path as a string, because pathlib costs more than the `stat` that usually follows."""
         return f"{self.root}/{name}"
 
     def open(self, name: str) -> RealFile:
@@ -329,7 +327,7 @@ class RealDisk:
         return RealPreallocation(self, name, size, is_filled=is_filled)
 
     def discard(self, files: Sequence[DiskFile]) -> Callable[[], None]:
-        # Freeing 64 MiB takes the filesystem some 10 ms, at the last close.
+        # Use a thread, because the file system takes about 10 ms to free 64 MiB when the file is closed.
         thread = threading.Thread(target=self._discard, args=(files,), name="discard segments", daemon=True)
         thread.start()
         return thread.join
@@ -345,11 +343,11 @@ class RealDisk:
 
 
 class RealPreallocation:
-    """A thread that allocates a file and fills it with zeros.
+    """Allocates a file and fills it with zeros in a thread.
 
-    The filesystem marks allocated blocks as unwritten, and the first write to each must journal the change of that
-    mark. Zero-filled blocks make a 4 KiB fdatasync some 40 % cheaper (0.13 instead of 0.2 ms, measured). The file is
-    usable at any time after its allocation, so `take` interrupts the filling and waits for one slice at most.
+    The file system marks allocated blocks as unwritten, and must journal a metadata change at the first write to each.
+    Zero-filling avoids that, and makes a 4 KiB fdatasync about 40% cheaper (0.13 instead of 0.2 ms). The file is usable
+    as soon as it is allocated, so `take` interrupts the filling and waits for one slice at most.
     """
 
     def __init__(self, disk: RealDisk, name: str, size: int, *, is_filled: bool) -> None:

@@ -1,14 +1,12 @@
-"""The reserve: a file that holds disk space for what a node must still write when its disk is full.
+"""Manages the journal's disk space, including a reserve file for what a node must still write on a full disk.
 
-That is its term and vote (atomic_files.py), and the entries without which no leader could answer reads (disk_space.py). The space is
-released in small pieces, because whatever has filled the disk may take the rest of a piece.
+The reserve is for the term and vote (atomic_files.py), and for the entries that a leader needs to answer reads. It is
+released in small pieces, because whatever filled the disk may take the rest of a piece.
 
-Finds disk space for the journal's next segment. Owned by the journal.
-
-1. An ordinary segment is made only while the reserve is complete.
-2. Without space for one the disk is full, and the journal goes on in small segments out of the reserve. Its owner must
-   then append only what cannot wait (raft/full_disks.py).
-3. The last quarter of the reserve is left to the hard state.
+1. A segment of ordinary size is created only while the reserve is complete.
+2. Without space for such a segment the disk counts as full, and the journal continues in small segments taken from the
+   reserve. Its owner must then append only what cannot wait (raft/full_disks.py).
+3. The last quarter of the reserve is kept for the hard state.
 """
 
 from contextlib import closing, suppress
@@ -21,7 +19,7 @@ RESERVE_NAME = "reserve"
 
 
 def try_refill_reserve(disk: Disk, size_bytes: int) -> bool:
-    """Whether the reserve has this size, after restoring it if there is space for all of it."""
+    """Grow the reserve file to `size_bytes` if there is enough space. Return whether it now has that size."""
     lacking = size_bytes - reserved_bytes(disk)
     if lacking <= 0:
         return True
@@ -43,7 +41,7 @@ def reserved_bytes(disk: Disk) -> int:
 
 
 def release_reserve(disk: Disk, size_bytes: int) -> None:
-    """Free so much of an existing reserve, or all that is left."""
+    """Shrink the existing reserve file by `size_bytes`, or to zero if less is left."""
     with closing(disk.open(RESERVE_NAME)) as file:
         file.truncate(max(0, file.size() - size_bytes))
 
@@ -52,33 +50,31 @@ _SEGMENTS_PER_RESERVE: Final = 64
 
 
 class SegmentAllocator:
-    """is_full: from when space was lacking until there is enough for the reserve and an ordinary segment.
-
-    All methods take the name and the ordinary size of the next segment.
-    """
+    """Finds disk space for the journal's next segment. Methods take that segment's name and ordinary size."""
 
     def __init__(self, disk: Disk, reserve_bytes: int) -> None:
         self._disk, self._reserve_bytes = disk, reserve_bytes
         self._preparation: Preallocation | None = None
+        # True from when space ran out until there is enough for the reserve and an ordinary segment.
         self.is_full = not try_refill_reserve(disk, reserve_bytes)
 
     def prepare(self, name: str, size: int, *, is_filled: bool) -> None:
-        """Begin to make the segment if there is space. Errors are left to the append that needs it."""
+        """Start preallocating the next segment if there is space. Errors are left to the append that needs it."""
         with suppress(StorageError):
             if self._preparation is None and self._has_space(size):
                 self._preparation = self._disk.prepare(name, size, is_filled=is_filled)
 
     def look(self, name: str, size: int) -> None:
-        """Refill the reserve, and find out whether a full disk has room again. Errors are left to the next append."""
+        """Refill the reserve, and check whether a full disk has space again. Errors are left to the next append."""
         with suppress(StorageError):
             if self.is_full:
-                # Only an attempt tells: a quota does not show in the free space.
+                # Try a real allocation, because a quota does not show in the free space.
                 _, self._preparation = self._ordinary(name, size)
-            elif self._disk.exists(RESERVE_NAME):  # If not, the directory may be gone or another one.
+            elif self._disk.exists(RESERVE_NAME):  # If it is missing, the directory may have been replaced.
                 try_refill_reserve(self._disk, self._reserve_bytes)
 
     def take(self, name: str, size: int, *, size_min: int) -> tuple[DiskFile, Preallocation]:
-        """The segment's file, all zeros. Raises DiskFullError if the reserve cannot supply size_min either."""
+        """Return the next segment's zeroed file. Raises DiskFullError if even the reserve lacks `size_min` bytes."""
         with suppress(DiskFullError):
             return self._ordinary(name, max(size, size_min))
         self.is_full = True
@@ -88,12 +84,12 @@ class SegmentAllocator:
             preparation = self._disk.prepare(name, size, is_filled=False)
             with suppress(DiskFullError):
                 return preparation.take(), preparation
-            # The file system needs some blocks of its own, or another program was quicker.
+            # Release a little more: the file system needs blocks of its own, or another program took the space.
             released = self._reserve_bytes // _SEGMENTS_PER_RESERVE + 1
         raise DiskFullError(f"{name}: no space for its {size} bytes. Free some; it continues by itself")
 
     def cancel(self) -> None:
-        """Remove the segment that was prepared."""
+        """Remove the preallocated next segment, if there is one."""
         if self._preparation is not None:
             self._preparation.cancel()
             self._preparation = None

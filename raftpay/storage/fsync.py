@@ -1,12 +1,11 @@
-"""The part of the journal that may run in another thread: fsyncs, one at a time, and none after a failed one.
+"""Runs the journal's fsyncs off the event loop, one at a time, and never after one has failed.
 
-Created by `Journal.begin_sync`; nothing here touches the journal's own state.
+`Journal.begin_sync` creates a `SyncJob`, which does not touch the journal's own state. `SyncThread` runs the job and
+reports the result on the loop.
 
-Runs the journal's fsyncs off the event loop, one at a time, and reports each on the loop.
-
-Every commit waits for these on two nodes, and a Python thread must get the interpreter's lock both before and after. So
-where compiled code is available, the thread waits there: it takes the usual job, one fdatasync, from one pipe, and puts
-the outcome into another. It returns to Python for any other job.
+Every commit waits for an fsync on two nodes, and a Python thread needs the GIL both before and after it. So if the
+compiled extension is available, the thread waits in compiled code. There it reads the usual job, a single fdatasync,
+from one pipe and writes the outcome to another. It returns to Python for any other job.
 """
 
 import asyncio
@@ -30,48 +29,47 @@ _is_linked: Final = attrgetter("is_linked")
 
 
 class SyncGate:
-    """Lets one fsync through at a time. failure: the error of the first failed one; nothing is synced after it.
+    """Lets one fsync run at a time, and refuses all fsyncs after one has failed.
 
-    wait: set while compiled code has a job, which holds no lock. It returns when that job has been taken back.
-
-    The kernel reports a lost write only once, to one caller, and then calls the page clean: a second fsync that
-    succeeds proves nothing.
+    The kernel reports a lost write only once and then marks the page clean, so a later successful fsync proves nothing.
     """
 
     __slots__ = ("_lock", "failure", "wait")
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
+        # The error of the first fsync that failed.
         self.failure: StorageError | None = None
+        # While compiled code runs a job, which takes no lock, this is a function that waits for that job to end.
         self.wait: Callable[[], None] | None = None
 
     def shut(self) -> "threading.Lock":
-        """No other fsync runs within a `with` of this."""
+        """Return a lock for a `with` statement, inside which no other fsync runs."""
         if self.wait is not None:
             self.wait()
         return self._lock
 
 
 class SyncJob:
-    """The fsyncs that make entries up to `index` durable.
-
-    index: lowered by the journal if it is truncated below meanwhile. segments: those to sync. syncs_folder: whether their
-        folder is synced too. is_done: whether `run` succeeded. took_s: set by whoever runs it.
-    """
+    """Holds the fsyncs that make the journal's entries durable up to `index`."""
 
     __slots__ = ("_disk", "_gate", "index", "is_done", "segments", "syncs_folder", "took_s")
 
     def __init__(self, disk: Disk, gate: SyncGate, index: int, segments: Sequence[JournalSegment]) -> None:
         self._disk = disk
         self._gate = gate
+        # The journal lowers this if it is truncated while the job runs.
         self.index = index
         self.segments = segments
+        # True if a segment is new, so that the journal's folder must be fsynced too.
         self.syncs_folder = not all(map(_is_linked, segments))
+        # True once all fsyncs have succeeded.
         self.is_done = False
+        # The duration of the job, which the thread that runs it fills in.
         self.took_s = 0.0
 
     def run(self) -> None:
-        """Do the fsyncs, in any thread. Raises StorageError, as `Journal.complete_sync` will afterwards."""
+        """Do the fsyncs, in any thread. Raises StorageError, which `Journal.complete_sync` will then raise too."""
         with self._gate.shut():
             if self._gate.failure is not None:
                 raise StorageError(f"no fsync after a failed one: {self._gate.failure}") from self._gate.failure
@@ -86,9 +84,10 @@ class SyncJob:
         self.is_done = True
 
     def try_hand_over(self, wait: Callable[[], None]) -> int | None:
-        """In place of `run`, in the journal's thread: the descriptor, if all there is to do is one fdatasync of it.
+        """Hand the job to compiled code if it is a single fdatasync: return the descriptor to sync, or else None.
 
-        Whoever does that calls `take_back` in the same thread. wait: as of `SyncGate`.
+        Call this instead of `run`, and then `take_back`, both in the journal's thread. `wait` must block until
+        `take_back` has been called.
         """
         file = self.segments[0].file
         is_usual = len(self.segments) == 1 and not self.syncs_folder and self._gate.failure is None
@@ -98,7 +97,7 @@ class SyncJob:
         return file.fileno()
 
     def take_back(self, error_number: int) -> StorageError | None:
-        """Returns what `run` would have raised. error_number: the errno of the fdatasync, or 0."""
+        """Record the errno (or 0) of the fdatasync that compiled code ran. Return the error that `run` would raise."""
         self._gate.wait, self.is_done = None, not error_number
         if error_number:
             error = OSError(error_number, os.strerror(error_number))
@@ -112,25 +111,28 @@ _RETURN: Final = _ORDER.pack(-1)
 
 
 class SyncThread:
-    """done: called on the loop with each job and its error, or None. Only then may the next job be submitted."""
+    """Runs sync jobs in a thread, and calls `done` on the event loop with each job and its error or None.
+
+    The next job may be submitted only after that call.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, done: Callable[[SyncJob, StorageError | None], None]) -> None:
         self._loop, self._done = loop, done
         self._jobs: queue.SimpleQueue[SyncJob | None] = queue.SimpleQueue()
-        # The job that compiled code has.
+        # The job that compiled code is running, if any.
         self._ordered: SyncJob | None = None
-        # Guards the pipes against `stop`, which runs in another thread.
+        # This lock guards the pipes against `stop`, which runs in another thread.
         self._lock = threading.Lock()
         self._has_pipes = self._is_compiled = native.IS_COMPILED
         if self._has_pipes:
             (self._orders_out, self._orders), (self._outcomes, self._outcomes_in) = os.pipe(), os.pipe()
             loop.add_reader(self._outcomes, self._report)
-            os.set_blocking(self._outcomes, True)  # `_wait` needs that, and uvloop has just turned it off.
+            os.set_blocking(self._outcomes, True)  # `_wait` needs blocking reads, and uvloop has just turned them off.
         self._thread = threading.Thread(target=self._run, name="raftpay fsync", daemon=True)
         self._thread.start()
 
     def submit(self, job: SyncJob | None) -> None:
-        """None: the thread is to end."""
+        """Queue a job for the thread. None tells the thread to end."""
         with self._lock:
             if self._has_pipes and job is not None and (descriptor := job.try_hand_over(self._wait)) is not None:
                 self._ordered = job
@@ -142,7 +144,7 @@ class SyncThread:
                 self._has_pipes = job is not None
 
     def stop(self) -> None:
-        """Wait for the running fsync. Later jobs are not run. Call it off the loop."""
+        """Wait for the running fsync and end the thread. Later jobs are not run. Call this off the event loop."""
         had_pipes = self._has_pipes
         self.submit(None)
         self._thread.join()
@@ -156,7 +158,7 @@ class SyncThread:
             os.close(end)
 
     def _take_outcome(self, job: SyncJob) -> StorageError | None:
-        """Blocks until it is there."""
+        """Wait for compiled code to finish the job, and return its error or None."""
         error_number, took_ns = _OUTCOME.unpack(os.read(self._outcomes, _OUTCOME.size))
         self._ordered, job.took_s = None, took_ns / 1e9
         return job.take_back(error_number)
@@ -166,11 +168,11 @@ class SyncThread:
             self._done(job, self._take_outcome(job))
 
     def _wait(self) -> None:
-        """The journal needs its files now."""
+        """Block until the running fsync has ended, because the journal is about to change or close its files."""
         job = self._ordered
         assert job is not None
         error = self._take_outcome(job)
-        with suppress(RuntimeError):  # A journal may be closed after its loop.
+        with suppress(RuntimeError):  # A journal may be closed after its event loop.
             self._loop.call_soon(self._done, job, error)
 
     def _run(self) -> None:

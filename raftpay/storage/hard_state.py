@@ -1,13 +1,11 @@
-"""The hard state: term and vote, which a node must never forget (Raft paper, figure 2). One small file, always replaced
-as a whole.
+"""The hard state: the term and vote that a Raft node must never forget (Raft paper, figure 2), in one small file.
 
-It also has the incarnation, a random number by which other nodes distinguish this directory from one that started anew
-(an empty disk has forgotten whom it voted for and what it acknowledged); the founding that the directory belongs to;
-and the configuration with which the cluster was founded, as bytes of raft's.
+The file also holds the incarnation, a random id by which peers tell this directory from a new one that has forgotten
+its votes and acknowledgements. It holds the bootstrap id, the first configuration and the peers' watermarks too.
 
-raftpay/raft saves it before any vote or message of the new term is sent. An unreadable file is an error and never means
-"no vote": otherwise a node could vote twice in a term. The file is missing only in a directory whose journal has no
-entries yet.
+The file is always replaced as a whole, and is saved before any message of a new term is sent. An unreadable file is an
+error and never means "no vote", or the node could vote twice in a term. The file may be missing only while the journal
+has no entries.
 """
 
 import secrets
@@ -26,14 +24,14 @@ from raftpay.storage.segment import segment_number
 
 HARD_STATE_NAME = "hard_state"
 FORMAT_VERSION = 2
-# magic, format version, length of the body, crc32c of magic to length (seeding) and body
+# The file starts with the magic, the format version and the body's length, followed by a crc32c of these and the body.
 _HEAD = struct.Struct("<8sII")
 _CRC = struct.Struct("<I")
 _MAGIC = b"raftpayH"
 
 
 def draw_incarnation() -> int:
-    """A number from 1 to 2**63 - 1; 0 means unknown."""
+    """Return a random id for a new data directory, from 1 to 2**63 - 1. The value 0 is reserved for "unknown"."""
     return secrets.randbelow(2**63 - 1) + 1
 
 
@@ -43,17 +41,17 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     cluster_id: str
     incarnation: int
     bootstrap_config: bytes
-    # Missing in files of earlier releases.
+    # Files of earlier releases lack the last two fields.
     bootstrap_id: int = 0
     watermarks: bytes = b""
 
 
 class HardStateFile:
-    """term: never goes back. voted_for: the node that got this one's vote in the term, or None; once set, it never
-    changes within a term.
-    incarnation: of this directory. founding: b"" until the cluster is founded, and for ever in a directory that joined
-        later. bootstrap_id: the founding that the directory belongs to, 0 for none yet; once set, it never changes.
-    promises: what this node knows of its peers' disks, as bytes of raft's.
+    """Reads and durably updates the hard state file.
+
+    The term never decreases, a vote never changes within a term, and `bootstrap_id` never changes once it is not 0.
+    `bootstrap_config` is empty until the bootstrap, and stays empty on a node that joined later. It and `watermarks`
+    are opaque bytes that the `raft` package encodes.
     """
 
     def __init__(self, disk: Disk, body: _Body, draw: Callable[[], int]) -> None:
@@ -88,17 +86,17 @@ class HardStateFile:
 
     @classmethod
     def open(cls, disk: Disk, cluster_id: str, *, draw: Callable[[], int] = draw_incarnation) -> Self:
-        """Read it. In a new directory, create it with term 0, no vote and an incarnation from `draw`.
+        """Read the hard state. In a new directory, create it with term 0, no vote and an incarnation from `draw`.
 
-        Raises CorruptionError if it is corrupt, or missing although the journal has entries; FormatVersionError;
-        DataDirectoryError if it belongs to another cluster; StorageError.
+        Raises CorruptionError if the file is corrupt, or is missing although the journal has entries. Raises
+        DataDirectoryError if it belongs to another cluster, and may raise FormatVersionError or StorageError.
         """
         if disk.exists(temporary_name(HARD_STATE_NAME)):
             disk.remove(temporary_name(HARD_STATE_NAME))
         if disk.exists(HARD_STATE_NAME):
             body = _decode(read_whole(disk, HARD_STATE_NAME), cluster_id)
-            # If a process was killed between the rename and its fsync, a power failure could undo the rename. From now
-            # on this term is relied on.
+            # Sync the folder before relying on this term. If the last process was killed between the rename and its
+            # fsync, a power failure could still undo the rename.
             disk.fsync_folder("")
             return cls(disk, body, draw)
         if _journal_has_entries(disk):
@@ -108,38 +106,36 @@ class HardStateFile:
         return cls(disk, body, draw)
 
     def save(self, term: int, voted_for: str | None) -> None:
-        """Replace term and vote; durable on return.
+        """Durably save the term and vote.
 
-        Raises DiskFullError if there is no space; nothing has changed then. After any other StorageError it refuses for
-        good.
+        Raises DiskFullError with nothing changed if there is no space. After any other StorageError, all later saves
+        fail too.
         """
         assert term >= self.term, (term, self.term)
         assert term > self.term or self.voted_for in (None, voted_for), (term, self.voted_for, voted_for)
         self._replace(msgspec.structs.replace(self._body, term=term, voted_for=voted_for))
 
     def found(self, bootstrap_config: bytes, bootstrap_id: int) -> None:
-        """Save the configuration with which the cluster was founded; durable on return. Raises like `save`."""
+        """Durably save the cluster's first configuration and its bootstrap id. Raises like `save`."""
         assert not self.bootstrap_config, "a cluster is founded once"
         assert self.bootstrap_id in (0, bootstrap_id), "a directory belongs to one founding"
         self._replace(msgspec.structs.replace(self._body, bootstrap_config=bootstrap_config, bootstrap_id=bootstrap_id))
 
     def join(self, bootstrap_id: int) -> None:
-        """Save the founding that the directory belongs to from now on; durable on return. Raises like `save`."""
+        """Durably save the bootstrap id of the cluster that this directory joins. Raises like `save`."""
         assert self.bootstrap_id == 0, "a directory belongs to one founding"
         self._replace(msgspec.structs.replace(self._body, bootstrap_id=bootstrap_id))
 
     def renew(self) -> None:
-        """Take another incarnation, because this directory lacks promises made by the old one. Durable; raises like
-        `save`.
-        """
+        """Durably take a new incarnation, because this directory was rolled back. Raises like `save`."""
         self._replace(msgspec.structs.replace(self._body, incarnation=self._draw()))
 
     def save_watermarks(self, watermarks: bytes) -> None:
-        """Durable on return. Raises like `save`."""
+        """Durably save what this node knows of its peers' disks. Raises like `save`."""
         self._replace(msgspec.structs.replace(self._body, watermarks=watermarks))
 
     def is_on_disk(self) -> bool:
-        """Whether the file still holds this state. Raises StorageError if the disk does not answer."""
+        """Return whether the file still holds the state in memory. Raises StorageError if the disk does not answer."""
         if not self._disk.exists(HARD_STATE_NAME):
             return False
         try:
@@ -148,7 +144,7 @@ class HardStateFile:
             return False
 
     def save_again(self) -> None:
-        """Write this state over whatever is there. Raises like `save`."""
+        """Overwrite the file with the state in memory. Raises like `save`."""
         self._replace(self._body)
 
     def _replace(self, body: _Body) -> None:

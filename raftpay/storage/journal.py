@@ -1,16 +1,15 @@
-"""The journal: the file of the log. Appends, syncs and reads entries, truncates a suffix, drops a prefix.
+"""The journal, which stores the Raft log on disk. It appends, syncs and reads entries, and truncates at both ends.
 
-It stores bytes and knows neither ledger nor messages. One thread owns it (the node's event loop); only `SyncJob.run`
-may run in another. Used by raftpay/raft. The byte format is in journal_format.py, a single file in segment.py, opening in
-journal_recovery.py, the small file beside the records in superblock.py.
+One thread owns it; only `SyncJob.run` may run in another. See journal_format.py for the bytes, segment.py for a single
+file, superblock.py for the metadata file, and journal_recovery.py for opening after a crash.
 
 1. An append is one write to preallocated space. Only entries up to the result of `complete_sync` are durable.
-2. After the last record of each segment all is zero. A truncation is announced in the marks, carried out, and taken
-   back from the marks, each step synced: whenever the power fails, opening completes it. No truncated record returns.
-3. A disk error that leaves the state in doubt is final: the journal can still be read and refuses everything else. A
-   full disk is not such an error: the append did not happen, and works again once there is space.
-4. The name of a file is synced with the first entries in it, in the same SyncJob.
-5. Data found corrupt and rewritten (`rewrite`) counts as synced only after the next sync.
+2. A segment is all zeros after its last record. A truncation is recorded in the superblock, carried out, and cleared
+   there, with an fsync after each step. So opening can complete it, and no truncated record ever returns.
+3. After a disk error that leaves the state in doubt, the journal can only be read. A full disk is not such an error:
+   the append did not happen, and can be repeated once there is space.
+4. A new file's name is synced together with its first entries, in the same SyncJob.
+5. Corrupt data that was rewritten (`rewrite`) counts as synced only after the next sync.
 """
 
 from bisect import bisect_right
@@ -53,30 +52,23 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JournalOptions:
-    """segment_bytes: size of a full-size segment; the first ones are smaller (first_segment_bytes, then doubling).
-    cache_bytes: how much of the newest payloads is kept in memory.
-    reserve_bytes: disk space reserved for the hard state and the last entries on a full disk; 0 for none.
-    payload_bytes_max: the largest payload; one larger than a segment gets its own segment.
-    cluster_id: stored in every file; another cluster's journal is refused.
-    """
+    """Configures the journal's file sizes and memory use."""
 
+    # Segments start at `first_segment_bytes`, and double in size up to `segment_bytes`.
     segment_bytes: int = 16 * MIB
     first_segment_bytes: int = 4 * MIB
+    # This many bytes of the newest payloads are kept in memory.
     cache_bytes: int = 8 * MIB
+    # This much disk space is reserved for the hard state and the last entries on a full disk.
     reserve_bytes: int = 16 * MIB
+    # The largest allowed payload. A payload that is larger than a segment gets a segment of its own.
     payload_bytes_max: int = 16 * MIB
+    # A hash of this id is stored in every file, so that another cluster's journal is refused.
     cluster_id: str = ""
 
 
 class Journal:
-    """Opened by `Journal.open`. After a disk error every method except the reading ones raises StorageError.
-
-    first_index .. last_index: the existing entries; last_index is first_index - 1 if there are none.
-    synced_index: all entries up to it are on disk. Never above last_index; lowered by `truncate_from` and `reset`.
-    committed_index: all entries up to it are committed, as far as the owner has said. Stored with each sync, so it lags
-        behind. No node relies on it: it is for whoever finds this disk without a majority.
-    recovery: what opening found.
-    """
+    """Stores the entries from `first_index` to `last_index` in segment files. Create it with `Journal.open`."""
 
     def __init__(
         self, disk: Disk, options: JournalOptions, superblock: Superblock, segments: list[JournalSegment]
@@ -84,30 +76,31 @@ class Journal:
         self._disk = disk
         self._options = options
         self._superblock = superblock
-        self._segments = segments  # at least one; the last is the one written to
+        self._segments = segments  # There is always at least one segment, and the last is written to.
         self._active = segments[-1]
         self._allocator = SegmentAllocator(disk, options.reserve_bytes)
         self._gate = SyncGate()
         self._failure: StorageError | None = None
-        self._jobs: list[SyncJob] = []  # begun and not completed
-        self._retired: list[DiskFile] = []  # removed, but perhaps in the hands of a job
-        self._obsolete: list[DiskFile] = []  # compacted away, to be removed
-        self._discards: list[Callable[[], None]] = []  # each waits until a removal is done
-        self._prepare_at = self._active.size // 2  # the byte of the active segment at which the next is prepared
+        self._jobs: list[SyncJob] = []  # These jobs have begun and are not completed yet.
+        self._retired: list[DiskFile] = []  # These files are removed, but a sync job may still use them.
+        self._obsolete: list[DiskFile] = []  # These files are compacted away and wait to be removed.
+        self._discards: list[Callable[[], None]] = []  # Each function waits until one removal is done.
+        self._prepare_at = self._active.size // 2  # The next segment is preallocated at this offset.
         self.first_index = segments[0].first_index
         self.last_index = self._active.last_index
         self.last_term = self._active.last_term
+        # All entries up to this index are on disk. Truncating, resetting or rewriting lowers it.
         self.synced_index = self.last_index
+        # The owner's commit index, stored with each sync. Only a recovery from quorum loss relies on it.
         self.committed_index = min(superblock.now.committed_index, self.last_index)
         self._cache = PayloadCache(self.last_index + 1, options.cache_bytes)
         self.recovery = JournalRecovery()
 
     @classmethod
     def open(cls, disk: Disk, options: JournalOptions | None = None) -> Self:
-        """The journal in the folder `journal` of the disk, created if there is none; everything in it is synced.
+        """Open the journal in the disk's folder `journal`, or create it. All its entries are synced on return.
 
-        Raises CorruptionError (the message says where and what to do), FormatVersionError, DataDirectoryError if it
-        belongs to another cluster, DiskFullError if there is no space for a new one, StorageError.
+        Raises CorruptionError, FormatVersionError, DataDirectoryError (another cluster's journal) or StorageError.
         """
         options = options or JournalOptions()
         cluster = cluster_hash(options.cluster_id)
@@ -130,16 +123,16 @@ class Journal:
 
     @property
     def is_full(self) -> bool:
-        """Whether its disk has no room for another segment. Appends then use up the reserve (disk_space.py)."""
+        """Return whether the disk has no space for another segment. Appends then use up the reserve."""
         return self._allocator.is_full
 
     def recheck_space(self) -> None:
-        """If there is room again, refill the reserve and clear `is_full`."""
+        """Refill the reserve and clear `is_full` if the disk has space again."""
         if self._failure is None:
             self._allocator.look(segment_name(self._active.number + 1), self._next_size())
 
     def term_at(self, index: int) -> int:
-        """The term of an entry, or of the one before first_index (0 before entry 1)."""
+        """Return an entry's term. This also works for `first_index - 1`, and gives 0 before entry 1."""
         active = self._active
         if index >= active.first_index:
             return active.terms[index - active.first_index]
@@ -149,17 +142,14 @@ class Journal:
         return segment.terms[index - segment.first_index]
 
     def entry(self, index: int) -> Entry:
-        """Raises DamagedFileError if the entry must be read from disk and is corrupt."""
+        """Return the entry at `index`. Raises DamagedFileError if it must be read from disk and is corrupt."""
         payload = self._cache.get(index)
         if payload is None:
             payload = self._segment_of(index).read(index, index)[0]
         return Entry(index, self.term_at(index), payload)
 
     def entries(self, first: int, last: int, *, bytes_max: int) -> list[Entry]:
-        """Entries from first to last inclusive: as many as fit into bytes_max, and at least one.
-
-        Raises like `entry`.
-        """
+        """Return as many entries from `first` to `last` as fit in `bytes_max`, at least one. Raises like `entry`."""
         assert self.first_index <= first <= last <= self.last_index, (self.first_index, first, last, self.last_index)
         if first == last and (payload := self._cache.get(first)) is not None:
             return [Entry(first, self.term_at(first), payload)]
@@ -184,7 +174,7 @@ class Journal:
         return found
 
     def indexes_starting_with(self, byte: int) -> list[int]:
-        """The entries whose payload starts with that byte, in order. One small read each, for the start of a node."""
+        """Return the indexes of the entries whose payload starts with this byte. It costs one read per entry."""
         found: list[int] = []
         for segment in self._segments:
             for place, offset in enumerate(segment.offsets):
@@ -196,11 +186,11 @@ class Journal:
                     found.append(segment.first_index + place)
         return found
 
-    # ---- rereading, and rewriting what is corrupt
+    # ---- scrubbing and repair
 
     @property
     def segment_numbers(self) -> list[int]:
-        """The numbers of the existing segments, oldest first."""
+        """Return the numbers of the existing segments, oldest first."""
         return [segment.number for segment in self._segments]
 
     @property
@@ -212,7 +202,7 @@ class Journal:
         return self._superblock.file
 
     def reading(self, number: int) -> ExpectedSegment | None:
-        """What a segment must have on disk, for a read in another thread; None if the segment is gone."""
+        """Return what a segment must contain on disk, for the scrubber's thread, or None if the segment is gone."""
         segment = next((segment for segment in self._segments if segment.number == number), None)
         if segment is None:
             return None
@@ -231,7 +221,7 @@ class Journal:
         return SegmentHeader(self._superblock.now.cluster, segment.number, segment.first_index, segment.previous_term)
 
     def is_intact(self, index: int) -> bool:
-        """Whether the entry is intact on disk. True for one that no longer exists."""
+        """Return whether the entry is intact on disk. An entry that no longer exists counts as intact."""
         if not self.first_index <= index <= self.last_index:
             return True
         try:
@@ -241,20 +231,19 @@ class Journal:
         return True
 
     def payload_in_memory(self, index: int) -> bytes | None:
-        """An entry's payload as it was appended, if it is still in memory."""
+        """Return an entry's payload if it is still cached in memory, else None."""
         return self._cache.get(index)
 
     def length_of(self, index: int) -> int:
-        """The size of the entry's record in bytes."""
+        """Return the size of the entry's record on disk, in bytes."""
         segment = self._segment_of(index)
         return segment.offset_of(index + 1) - segment.offset_of(index)
 
     def rewrite(self, first: int, payloads: Sequence[bytes]) -> None:
-        """Rewrite entries of one segment in place, from `first` on; includes the header if that is its first entry.
+        """Repair entries of one segment by rewriting them in place. They count as unsynced afterwards.
 
-        It is a single write that covers whole pages where they start or end the records, because an unreadable page
-        cannot be written in part. Each payload must have its old length (`length_of`). Afterwards the entries are not
-        synced, and do not count as synced.
+        Each payload must have its old length. The single write includes the segment header or the rest of the last page
+        where it borders on them, because an unreadable page cannot be rewritten in part.
         """
         if self._failure is not None:
             raise self._refusal()
@@ -274,20 +263,20 @@ class Journal:
         self._write_again(segment, data, start, index=first)
 
     def rewrite_header(self, number: int) -> None:
-        """The same for a segment's header, without which none of its entries can be found."""
+        """Repair a segment's header by rewriting it. The segment counts as unsynced afterwards."""
         segment = next(segment for segment in self._segments if segment.number == number)
-        index = min(segment.first_index, segment.last_index)  # It must be synced even if there is no entry yet.
+        index = min(segment.first_index, segment.last_index)  # An empty segment must be synced too.
         self._write_again(segment, self._header_of(segment).encode(), 0, index=index)
 
     def erase_behind(self, number: int, start: int, stop: int) -> None:
-        """The same for bytes after the last record of a segment that is no longer written to."""
+        """Repair the unused end of a finished segment by zeroing the bytes from `start` to `stop`."""
         segment = next(segment for segment in self._segments if segment.number == number)
         assert segment is not self._active, number
         assert start >= segment.end, (number, start, segment.end)
         self._write_again(segment, bytes(min(stop, segment.size) - start), start, index=segment.last_index)
 
     def _write_again(self, segment: JournalSegment, data: bytes, start: int, *, index: int) -> None:
-        """index: from this entry on, nothing counts as synced until it has been synced again."""
+        """Overwrite part of a segment, and mark the entries from `index` on as unsynced."""
         try:
             segment.file.pwrite(data, start)
         except StorageError as error:
@@ -298,10 +287,9 @@ class Journal:
             job.index = min(job.index, self.synced_index)
 
     def append(self, index: int, term: int, payload: bytes) -> None:
-        """Write the next entry; it is not synced yet.
+        """Write the next entry, without syncing it.
 
-        Raises DiskFullError if it needs a new segment and not even the reserve has the space; nothing has changed
-        then, and it may be tried again.
+        Raises DiskFullError with nothing changed if a new segment is needed and even the reserve lacks the space.
         """
         if self._failure is not None:
             raise self._refusal()
@@ -332,7 +320,7 @@ class Journal:
             self._prepare_next()
 
     def begin_sync(self) -> SyncJob | None:
-        """The fsyncs needed now, or None. The owner runs the job in any thread, then calls `complete_sync`."""
+        """Return a job that syncs the new entries, or None. Run it in any thread, then call `complete_sync`."""
         if self._failure is not None:
             raise self._refusal()
         if self.synced_index >= self.last_index:
@@ -345,7 +333,7 @@ class Journal:
         return job
 
     def complete_sync(self, job: SyncJob) -> int:
-        """Take the result of a finished job. Returns synced_index. Raises StorageError if it failed, which is final."""
+        """Record a finished job and return `synced_index`. A failed job raises StorageError, which is permanent."""
         self._jobs.remove(job)
         if self._retired or self._obsolete:
             self._close_retired()
@@ -367,16 +355,16 @@ class Journal:
         return self.synced_index
 
     def sync(self) -> int:
-        """Sync everything written, blocking. Returns synced_index."""
+        """Sync everything that was written, blocking the caller, and return `synced_index`."""
         job = self.begin_sync()
         if job is None:
             return self.synced_index
-        with suppress(StorageError):  # complete_sync raises it
+        with suppress(StorageError):  # `complete_sync` raises the error again.
             job.run()
         return self.complete_sync(job)
 
     def truncate_from(self, index: int) -> None:
-        """Remove entry `index` and all later ones; durable on return. Waits for a running sync."""
+        """Durably remove entry `index` and all later entries. This waits for a running sync."""
         if self._failure is not None:
             raise self._refusal()
         assert self.first_index <= index <= self.last_index + 1, (self.first_index, index, self.last_index)
@@ -400,14 +388,14 @@ class Journal:
         self._close_retired()
 
     def compact_to(self, index: int) -> None:
-        """Delete the segments whose entries are all at or below index; a segment with a synced entry always stays.
+        """Delete the segments whose entries are all at or below `index`, but keep the last synced entry's segment.
 
-        They are gone once the marks say so; the files are removed in another thread, or by the next opening.
+        The superblock records the deletion. The files are removed in another thread, or at the next opening.
         """
         if self._failure is not None:
             raise self._refusal()
-        # The start of what is kept must be durable before anything goes: if a power failure took the name of a new
-        # segment, there would be no place to start from.
+        # The first kept segment must be durable before anything is deleted. Otherwise a power failure could leave no
+        # segment to start from.
         last, kept = min(index, self.synced_index - 1), 0
         while kept < len(self._segments) - 1 and self._segments[kept].last_index <= last:
             kept += 1
@@ -425,15 +413,14 @@ class Journal:
         self._close_retired()
 
     def reset(self, index: int, term: int) -> None:
-        """Discard all entries and continue after entry `index` of that term, which is not here; durable on return.
+        """Durably discard all entries, and continue the log after the given index and term.
 
-        The snapshot that replaces the entries must be durable before. Raises DiskFullError if there is no space for the
-        new segment; nothing has changed then.
+        The snapshot that replaces the entries must be durable already. Raises DiskFullError with nothing changed.
         """
         if self._failure is not None:
             raise self._refusal()
         self._allocator.cancel()
-        # Not the next number: a power failure may bring back the name of the cancelled preparation.
+        # Skip a number, because a power failure may bring back the cancelled preallocated segment.
         header = SegmentHeader(self._superblock.now.cluster, self._active.number + 2, index + 1, term)
         with self._gate.shut():
             try:
@@ -454,7 +441,7 @@ class Journal:
         self._close_retired()
 
     def _make_reset(self, header: SegmentHeader) -> None:
-        """The new first segment, complete and durable, under a name without meaning yet."""
+        """Durably write the first segment of the reset journal under a temporary name."""
         if self._disk.exists(RESET_NAME):
             self._disk.remove(RESET_NAME)
         file = self._disk.create(RESET_NAME)
@@ -470,7 +457,7 @@ class Journal:
             file.close()
 
     def _begin_anew(self, header: SegmentHeader) -> None:
-        """Once the marks are stored, the reset is done: opening gives the segment its name (journal_recovery.py)."""
+        """Commit the reset in the superblock, and rename its segment. After a crash, opening does the rename."""
         self._superblock.store_durably(first_segment=header.number, synced_index=header.first_index - 1)
         name = segment_name(header.number)
         self._disk.rename(RESET_NAME, name)
@@ -480,7 +467,7 @@ class Journal:
         self._segments = [self._active]
 
     def bytes_after(self, index: int) -> int:
-        """The size in bytes of the entries after index."""
+        """Return how many bytes the entries after `index` take on disk."""
         total = 0
         for segment in reversed(self._segments):
             if segment.first_index <= index + 1:
@@ -489,7 +476,7 @@ class Journal:
         return total
 
     def index_before(self, tail_bytes: int) -> int:
-        """The highest index after which the entries take at least tail_bytes; first_index - 1 if there is none."""
+        """Return the highest index that is followed by at least `tail_bytes` of entries, or `first_index - 1`."""
         left = tail_bytes
         for segment in reversed(self._segments):
             size = segment.end - SEGMENT_HEADER_BYTES
@@ -499,7 +486,7 @@ class Journal:
         return self.first_index - 1
 
     def close(self) -> None:
-        """Close the files; unsynced entries stay so. Waits for a running sync; one that has not started fails."""
+        """Close the files without syncing. This waits for a running sync, and a job that has not started fails."""
         self._allocator.cancel()
         with self._gate.shut():
             self._jobs.clear()
@@ -529,7 +516,7 @@ class Journal:
         self._allocator.prepare(name, self._next_size(), is_filled=self._active.has_short_entries)
 
     def _roll_over(self, index: int, needed_bytes: int) -> JournalSegment:
-        """Make the next segment the active one. Raises DiskFullError; nothing has changed then."""
+        """Start writing to the next segment. Raises DiskFullError with nothing changed."""
         header = SegmentHeader(self._superblock.now.cluster, self._active.number + 1, index, self.last_term)
         name, preparation = segment_name(header.number), None
         try:
@@ -557,7 +544,7 @@ class Journal:
             self._failure = error
 
     def _truncate(self, segment: JournalSegment, index: int) -> None:
-        """Rule 2. Names first: a truncation must not be announced for a segment that a power failure may take away."""
+        """Truncate by rule 2. Segment names are synced first, so that the superblock never names a lost segment."""
         if any(not each.is_linked for each in self._segments):
             self._disk.fsync_folder("journal")
         start, stop = segment.offset_of(index), segment.end
@@ -581,7 +568,7 @@ class Journal:
             self._retired.append(segment.file)
 
     def _close_retired(self) -> None:
-        """Close removed files once no thread can be syncing them: a closed descriptor's number is soon reused."""
+        """Close removed files once no thread can be syncing them, because a closed descriptor is soon reused."""
         if not self._jobs:
             for file in self._retired:
                 file.close()
@@ -590,4 +577,4 @@ class Journal:
                 self._discards.append(self._disk.discard(self._obsolete))
                 self._obsolete = []
                 if len(self._discards) > 8:
-                    self._discards.pop(0)()  # done long ago
+                    self._discards.pop(0)()  # The oldest removal ended long ago, so this does not block.

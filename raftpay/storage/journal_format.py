@@ -1,15 +1,14 @@
-"""The byte format of the journal: a record, the header of a segment, a slot of the marks. Pure: bytes in, values out.
+"""Encodes and decodes the journal's bytes: records, segment headers and superblock slots. It does no I/O.
 
-This module opens no files and decides nothing; segment.py, journal_recovery.py and superblock.py read and write with it. All numbers
-are little-endian. Indexes, terms, offsets and sizes have 64 bits; only the length of a payload has 32.
+All numbers are little-endian. Indexes, terms, offsets and sizes have 64 bits; only the length of a payload has 32.
 
 A record starts at a multiple of 8 in the file, after the previous one:
 
     record crc u32, header crc u32, magic u32, length u32, index u64, term u64, durable index u64, payload, padding to 8
 
 The record crc covers everything after it up to the end of the payload. The header crc covers only magic to durable
-index: so a header can be trusted even if its payload is torn, and can be found after a bad record (`find_headers`).
-Both are seeded with the journal's salt, a random number, so that no client can make a payload that passes for a record.
+index, so a header can be trusted even if its payload is torn, and can be found after a bad record (`find_headers`).
+Both are seeded with the journal's random salt, so that no client can craft a payload that passes for a record.
 
 A power failure can leave the start of an unsynced write, in whole words of 8 bytes, and zeros after it. The padding is
 not zero, so the last word of a record shows whether the record is complete. Earlier releases padded with zeros.
@@ -53,17 +52,17 @@ REBUILD_ADVICE: Final = (
 
 
 def without_advice(error: object) -> str:
-    """What was found, for a node that goes on or has no peers: a rebuild might throw away the last copy."""
+    """Return an error's text without the advice to rebuild the node, for cases where a rebuild could lose data."""
     return str(error).removesuffix(f". {REBUILD_ADVICE}")
 
 
 def cluster_hash(cluster_id: str) -> int:
-    """64 bits that distinguish the files of different clusters."""
+    """Return a 64-bit hash of the cluster id, which is stored in files to tell clusters apart."""
     return int.from_bytes(hashlib.sha256(cluster_id.encode()).digest()[:8], "little")
 
 
 def encode_record(salt: int, index: int, term: int, durable_index: int, payload: bytes) -> bytes:
-    """A padded record. durable_index: the last entry known to be synced at the time of writing; below index."""
+    """Encode one entry as a padded record. `durable_index` is the last entry known to be synced, below `index`."""
     length = len(payload)
     fields = _FIELDS.pack(RECORD_MAGIC, length, index, term, durable_index)
     checked = _U32.pack(crc32c(fields, salt)) + fields
@@ -72,7 +71,7 @@ def encode_record(salt: int, index: int, term: int, durable_index: int, payload:
 
 
 def decode_payload(data: bytes, position: int, salt: int, *, index: int, term: int) -> bytes | None:
-    """The payload of the record at position if it is intact and the expected one, else None."""
+    """Return the payload of the record at `position`, or None if it is corrupt or has another index or term."""
     if position + RECORD_HEADER_BYTES > len(data):
         return None
     record_crc, _, magic, length, found_index, found_term, _ = _RECORD.unpack_from(data, position)
@@ -86,7 +85,7 @@ def decode_payload(data: bytes, position: int, salt: int, *, index: int, term: i
 
 @dataclass(frozen=True, slots=True)
 class RecordHeader:
-    """The fields of a header with a correct crc; its payload may be torn."""
+    """Holds the fields of a record header whose crc is correct. The record's payload may still be torn."""
 
     length: int
     index: int
@@ -95,7 +94,7 @@ class RecordHeader:
 
 
 def decode_header(data: bytes, position: int, salt: int) -> RecordHeader | None:
-    """The header at position if its own crc is correct, else None."""
+    """Return the record header at `position`, or None if its crc is wrong."""
     if position + RECORD_HEADER_BYTES > len(data):
         return None
     _, header_crc, magic, length, index, term, durable_index = _RECORD.unpack_from(data, position)
@@ -105,7 +104,7 @@ def decode_header(data: bytes, position: int, salt: int) -> RecordHeader | None:
 
 
 def find_headers(data: bytes, start: int, salt: int) -> Iterator[tuple[int, RecordHeader]]:
-    """All valid headers from start on, with their positions, wherever they are: the witnesses after a bad record."""
+    """Yield every valid record header from `start` on, with its position, even after corrupt data."""
     found = data.find(_MAGIC_BYTES, start)
     while found >= 0:
         if found % 8 == 0 and found >= 8 and (header := decode_header(data, found - 8, salt)) is not None:
@@ -115,16 +114,16 @@ def find_headers(data: bytes, start: int, salt: int) -> Iterator[tuple[int, Reco
 
 @dataclass(frozen=True, slots=True)
 class RecordRun:
-    """The good records from a position on."""
+    """Describes the consecutive valid records at the start of a segment."""
 
     offsets: list[int]
     terms: list[int]
-    end: int  # the byte behind the last good record
-    durable_index: int  # the highest that a record of the run knows to be synced; 0 if none
+    end: int  # The offset just after the last valid record.
+    durable_index: int  # The highest index that any of these records reports as synced, or 0.
 
 
 def scan_records(data: bytes, salt: int, next_index: int, last_term: int) -> RecordRun:
-    """Walk over the records of a segment for as long as crc, index and term are right."""
+    """Scan a segment's records up to the first one whose crc, index or term is wrong."""
     view, size, position = memoryview(data), len(data), SEGMENT_HEADER_BYTES
     offsets: list[int] = []
     terms: list[int] = []
@@ -147,12 +146,12 @@ def scan_records(data: bytes, salt: int, next_index: int, last_term: int) -> Rec
 
 @dataclass(frozen=True, slots=True)
 class SegmentHeader:
-    """The first sector of a segment."""
+    """Identifies a journal segment. It fills the first sector of the segment's file."""
 
-    cluster: int  # cluster_hash of the cluster it belongs to
-    number: int  # that of its file name
-    first_index: int  # of its first entry
-    previous_term: int  # of the entry before that; 0 before entry 1
+    cluster: int  # The `cluster_hash` of the cluster that owns the segment.
+    number: int  # The segment's number, as in its file name.
+    first_index: int  # The log index of the segment's first entry.
+    previous_term: int  # The term of the entry before `first_index`, or 0 before entry 1.
 
     def encode(self) -> bytes:
         body = _SEGMENT.pack(
@@ -162,9 +161,9 @@ class SegmentHeader:
 
 
 def decode_segment_header(data: bytes, name: str, cluster: int) -> SegmentHeader | None:
-    """The header, or None if it was never completely written: then the last word, which has the crc, is zero.
+    """Decode a segment header. Return None if it was never completely written, which leaves its crc zero.
 
-    Raises CorruptionError if it is corrupt, FormatVersionError, DataDirectoryError if it belongs to another cluster.
+    Raises CorruptionError, FormatVersionError, or DataDirectoryError if it belongs to another cluster.
     """
     body = data[: _SEGMENT.size + 4]
     if not any(body[-8:]):
@@ -180,7 +179,7 @@ def decode_segment_header(data: bytes, name: str, cluster: int) -> SegmentHeader
 
 
 def check_version(name: str, version: int) -> None:
-    """Raises FormatVersionError for a version that this release does not know."""
+    """Raise FormatVersionError if the file has a format version that this release does not know."""
     if version != FORMAT_VERSION:
         raise FormatVersionError(
             f"{name}: format version {version} found, {FORMAT_VERSION} expected. "
@@ -189,7 +188,7 @@ def check_version(name: str, version: int) -> None:
 
 
 def check_cluster(name: str, found: int, expected: int) -> None:
-    """Raises DataDirectoryError for another cluster's file."""
+    """Raise DataDirectoryError if the file belongs to another cluster."""
     if found != expected:
         raise DataDirectoryError(
             f"{name}: belongs to another cluster (mark {found:016x} found, {expected:016x} expected). "
@@ -198,16 +197,16 @@ def check_cluster(name: str, found: int, expected: int) -> None:
 
 
 class SuperblockSlot(msgspec.Struct, frozen=True, gc=False):
-    """What the journal remembers outside its records. See superblock.py."""
+    """Holds the journal's metadata, as stored in one slot of the superblock (superblock.py)."""
 
-    sequence: int  # the newest slot counts
+    sequence: int  # The valid slot with the highest sequence number is the current one.
     cluster: int
-    salt: int  # of all crcs of the journal's records
-    first_segment: int  # segments below are compacted away
-    synced_index: int  # every entry up to it was synced; may lag behind, never lead
-    cut_segment: int  # a truncation that may be half done: this segment, 0 if none
-    cut_offset: int  # from this byte on; later segments are to go as well
-    committed_index: int = 0  # every entry up to it is known to be committed; may lag far behind
+    salt: int  # This random number seeds the crcs of all records.
+    first_segment: int  # Segments with lower numbers have been compacted away.
+    synced_index: int  # All entries up to this index were synced. It may lag, but is never too high.
+    cut_segment: int  # The segment in which a truncation may be incomplete, or 0 if there is none.
+    cut_offset: int  # That truncation removes everything from this offset on, and all later segments.
+    committed_index: int = 0  # All entries up to this index are committed. It may lag far behind.
 
     def encode(self) -> bytes:
         body = _SUPERBLOCK.pack(
@@ -222,13 +221,13 @@ class SuperblockSlot(msgspec.Struct, frozen=True, gc=False):
             self.cut_offset,
         )
         body += _U32.pack(crc32c(body))
-        # With a crc of its own, because earlier releases end before it.
+        # This field has its own crc, because the slots of earlier releases end before it.
         body += _U64.pack(self.committed_index)
         return body + _U32.pack(crc32c(body))
 
 
 def decode_superblock_slot(data: bytes) -> tuple[int, SuperblockSlot] | None:
-    """Format version and content, or None if the slot is empty or corrupt."""
+    """Return a slot's format version and content, or None if the slot is empty or corrupt."""
     if len(data) < _SUPERBLOCK.size + 4 or data[:8] != _SUPERBLOCK_MAGIC:
         return None
     if crc32c(data[: _SUPERBLOCK.size]) != _U32.unpack_from(data, _SUPERBLOCK.size)[0]:
@@ -242,10 +241,9 @@ def decode_superblock_slot(data: bytes) -> tuple[int, SuperblockSlot] | None:
 
 
 def has_lost_sector(data: bytes, start: int, stop: int) -> bool:
-    """Whether the write of some sector in [start, stop), whole words, seems not to have reached the disk.
+    """Return whether some sector in [start, stop) ends in zeros, so that its write seems to have been lost.
 
-    Such a sector has zeros, at least at its end: the kernel may write a page back while a record is being copied into
-    it.
+    Only a sector's last word is checked, because the kernel may write a page back while a record is being copied in.
     """
     while start < stop:
         end = min(stop, start - start % SECTOR_BYTES + SECTOR_BYTES)

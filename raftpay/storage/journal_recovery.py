@@ -1,22 +1,18 @@
-"""Opens a journal: scans every record, distinguishes a torn tail from corruption, completes what a crash interrupted.
+"""Recovers a journal when it is opened: tells a torn tail from corruption, and completes interrupted operations.
 
-Called only by `Journal.open`, which continues with the result. The rules:
+1. Let K be the first entry that is missing or wrong. Let D be the highest entry known to be synced, according to the
+   superblock, any record before K, or any valid record header after K. If K <= D, the journal is corrupt, and nothing
+   on disk is changed.
+2. If K > D and some sector of K ends in zeros, its write did not fully reach the disk. This is a torn tail, and is
+   erased durably with everything after it. If all its sectors were written, no power failure explains the error, so the
+   journal is corrupt. It is also corrupt if K or an earlier entry is found later on, as after a misdirected write.
+3. Entries kept beyond D are rewritten and synced before they are relied on, because the page cache may hold data that a
+   failed fsync of the previous process dropped. The superblock is rewritten first for the same reason: a killed process
+   may not have synced it, and a power failure could then revive a truncation that was completed long ago.
 
-1. Let K be the first entry that is missing or wrong, and D the highest entry known to be synced: from the marks, from
-   any record before K, or from any valid record header after it. K <= D is corruption, and nothing on disk is changed.
-2. K > D was never known to be synced. If some sector of it ends in zeros, its write reached the disk not at all or only
-   in part: it is a torn tail, and is erased durably with everything after it. If every sector of it was written and it
-   is still wrong, no power failure explains that: it is corruption. So it is if K or an earlier entry is found after
-   it: a write was misdirected.
-3. Whatever is kept beyond D is rewritten and synced before anybody relies on it: the page cache may have what a failed
-   fsync of the previous life has dropped. The same goes for the marks, before anything else: a killed process may not
-   have synced them, and a power failure would undo them, and with them the end of a truncation completed long ago.
-
-One ambiguity remains: entries synced in the last moments before a power failure, after the last record that reached the
-disk was written and before the kernel wrote the marks back. If the disk then also loses a sector of one of them
-(returns zeros instead of data, flips a bit in a record with zeros at the end of a sector, or wrote it to another file),
-it is taken for a torn tail.
-A killed process leaves no doubt: the marks are in the page cache.
+One ambiguity remains. Entries may be synced just before a power failure, with no later record or superblock on disk to
+prove it. If the disk then also damages one of them so that a sector ends in zeros, or wrote it to another file, it is
+taken for a torn tail. A killed process leaves no such doubt, because the superblock is still in the page cache.
 """
 
 from collections.abc import Sequence
@@ -43,15 +39,15 @@ _ZEROS = bytes(1 << 20)
 
 @dataclass(slots=True)
 class JournalRecovery:
-    """What opening found and did, for the log and the operator."""
+    """Reports what opening the journal found and repaired, for the log and the operator."""
 
     segments: int = 0
     entries: int = 0
     bytes_scanned: int = 0
-    torn_file: str = ""  # "" if nothing was torn
-    torn_index: int = 0  # the first entry that was removed
+    torn_file: str = ""  # The segment that had a torn tail, or "" if none had.
+    torn_index: int = 0  # The first entry that was removed with the torn tail.
     torn_offset: int = 0
-    finished_truncation: bool = False  # one was interrupted by the crash
+    finished_truncation: bool = False  # True if a truncation that a crash interrupted was completed.
     removed_files: list[str] = field(default_factory=list)
 
     def __str__(self) -> str:
@@ -70,27 +66,27 @@ class JournalRecovery:
 
 @dataclass(frozen=True, slots=True)
 class _Fault:
-    """The first place where the journal is not as it should be."""
+    """Describes the first place at which the journal is missing or wrong."""
 
     name: str
     offset: int
     index: int
     reason: str
-    is_torn: bool  # sectors that were never written explain it
+    is_torn: bool  # True if sectors that were never written explain the fault.
 
 
 class _Scan:
-    """One opening. Collects segments as far as they are good, and evidence of what was synced."""
+    """Holds the state of one recovery: the valid segments so far, the first fault, and how far the log was synced."""
 
     def __init__(self, disk: Disk, superblock: Superblock) -> None:
         self.disk = disk
         self.superblock = superblock
         self.recovery = JournalRecovery()
-        self.files: list[DiskFile] = []  # all that are open
+        self.files: list[DiskFile] = []  # All segment files that the scan has opened.
         self.segments: list[JournalSegment] = []
         self.durable_index = superblock.now.synced_index
         self.fault: _Fault | None = None
-        # Evidence of a misdirected write, "" if there is none.
+        # A description of a misplaced entry, which shows a misdirected write, or "" if none was found.
         self.astray = ""
 
     @property
@@ -102,7 +98,7 @@ class _Scan:
         return sorted(number for number in found if number is not None)
 
     def finish_reset(self) -> None:
-        """Give the segment of a reset its name if the marks refer to it; otherwise the reset never happened."""
+        """Complete an interrupted reset if the superblock has committed it. Otherwise delete its segment."""
         if not self.disk.exists(RESET_NAME):
             return
         file = self.disk.open(RESET_NAME)
@@ -117,17 +113,17 @@ class _Scan:
         self.disk.fsync_folder("journal")
 
     def finish_compaction(self) -> None:
-        """Remove the segments that are compacted away according to the marks."""
+        """Remove the segments that the superblock records as compacted away."""
         self.remove([number for number in self.numbers() if number < self.superblock.now.first_segment])
 
     def finish_truncation(self) -> None:
-        """Repeat, completely, a truncation announced in the marks."""
+        """Repeat a truncation that the superblock records as incomplete."""
         if self.superblock.now.cut_segment:
             self.erase_truncated()
             self.recovery.finished_truncation = True
 
     def erase_truncated(self) -> None:
-        """Erase what the marks say is truncated, durably, and then remove the announcement from the marks."""
+        """Durably erase the data that the superblock records as truncated, and then clear that record."""
         number, offset = self.superblock.now.cut_segment, self.superblock.now.cut_offset
         if number not in self.numbers():
             raise CorruptionError(
@@ -148,7 +144,7 @@ class _Scan:
             self.disk.fsync_folder("journal")
 
     def read_all(self) -> None:
-        """Read the segments in order; after the first fault only look for witnesses."""
+        """Read the segments in order. After the first fault, only look for evidence of what was synced."""
         numbers = self.numbers()
         expected = self.superblock.now.first_segment
         for number in numbers:
@@ -166,7 +162,7 @@ class _Scan:
             self.blame(segment_name(expected), 0, "the journal ends before it", is_torn=False)
 
     def read_segment(self, file: DiskFile, number: int, data: bytes, *, is_newest: bool) -> bool:
-        """Add the segment's good records. False if none of it is used."""
+        """Add a segment with its valid records to the result. Return False if none of the segment is usable."""
         now = self.superblock.now
         header = decode_segment_header(data[:SEGMENT_HEADER_BYTES], file.name, now.cluster)
         if header is None:
@@ -192,7 +188,7 @@ class _Scan:
         return True
 
     def continues(self, header: SegmentHeader) -> bool:
-        """Whether a segment continues where the one before it ends; if not, blames the end of that one."""
+        """Return whether a segment starts where the previous one ends. If not, record a fault at that end."""
         before = self.segments[-1]
         found, expected = (header.first_index, header.previous_term), (before.last_index + 1, before.last_term)
         if found == expected:
@@ -204,7 +200,7 @@ class _Scan:
         return False
 
     def diagnose(self, data: bytes, segment: JournalSegment) -> tuple[str, bool]:
-        """What is wrong after the good records of a segment, and whether unwritten sectors explain it."""
+        """Return what is wrong after a segment's last valid record, and whether unwritten sectors explain it."""
         start = segment.end
         header = decode_header(data, start, self.superblock.now.salt)
         if header is None:
@@ -220,18 +216,18 @@ class _Scan:
         self.fault = _Fault(name, offset, self.next_index, reason, is_torn)
 
     def hear_witnesses(self, name: str, data: bytes, start: int) -> None:
-        """Learn from headers after the fault how far the journal was synced, and find misplaced entries."""
+        """Learn from the record headers after the fault how far the journal was synced, and find misplaced entries."""
         for place, header in find_headers(data, start, self.superblock.now.salt):
             self.durable_index = max(self.durable_index, header.durable_index)
             fault = self.fault
             if fault is None or header.index > fault.index:
                 continue
-            # The entry at the fault may be there in part; after a header that was never written it may be complete.
+            # The faulty entry itself is expected here: in part, or whole after an unwritten segment header.
             if (name, place) != (fault.name, fault.offset or SEGMENT_HEADER_BYTES):
                 self.astray = f"; entry {header.index} is in {name} at byte {place}, where it does not belong"
 
     def judge(self) -> None:
-        """Raises CorruptionError unless the fault, if any, is a torn tail (rules 1 and 2)."""
+        """Raise CorruptionError if the scan found a fault that is not a torn tail (rules 1 and 2)."""
         fault = self.fault
         if fault is None or (fault.index > self.durable_index and fault.is_torn and not self.astray):
             return
@@ -241,7 +237,7 @@ class _Scan:
         )
 
     def cut(self) -> None:
-        """Erase the torn tail and everything after it, and remove prepared segments that were not used."""
+        """Erase the torn tail and everything after it, and remove preallocated segments that were never used."""
         kept = self.segments[-1].number if self.segments else 0
         self.remove([number for number in self.numbers() if number > kept])
         if self.fault is None:
@@ -251,19 +247,19 @@ class _Scan:
         self.recovery.torn_offset = self.fault.offset
         if self.segments:
             last = self.segments[-1]
-            # A half-erased record looks like corruption. If the power fails again, the next opening must know better.
+            # Record the truncation first, because a half-erased record would look corrupt after another power failure.
             self.disk.fsync_folder("journal")
             self.superblock.store_durably(cut_segment=last.number, cut_offset=last.end)
             self.erase_truncated()
 
     def write_again(self) -> None:
-        """Make sure that everything kept is on disk (rule 3)."""
+        """Rewrite and fsync the entries that were kept but are not known to be synced (rule 3)."""
         for segment in self.segments:
             if segment.last_index > self.durable_index:
                 is_known = segment.first_index <= self.durable_index
                 start = segment.offset_of(self.durable_index + 1) if is_known else 0
                 segment.file.pwrite(segment.file.pread(segment.end - start, start), start)
-            # Older ones too: a process may have been killed between a repair and its fsync.
+            # Sync older segments too, because a process may have been killed between a repair and its fsync.
             segment.file.fdatasync()
         self.disk.fsync_folder("journal")
         last_index = self.next_index - 1
@@ -279,7 +275,7 @@ class _Scan:
 
 
 def _is_zero(data: bytes, start: int) -> bool:
-    """Whether data is all zeros from start on."""
+    """Return whether `data` has only zeros from `start` on."""
     for offset in range(start, len(data), len(_ZEROS)):
         stop = min(len(data), offset + len(_ZEROS))
         if not data.startswith(_ZEROS if stop - offset == len(_ZEROS) else _ZEROS[: stop - offset], offset):
@@ -288,10 +284,10 @@ def _is_zero(data: bytes, start: int) -> bool:
 
 
 def recover(disk: Disk, superblock: Superblock) -> tuple[list[JournalSegment], JournalRecovery]:
-    """The segments with everything durable, in order (none if the journal is new), and what was found.
+    """Return the journal's segments in order, with all entries durable, and a report. A new journal has none.
 
-    Raises CorruptionError, FormatVersionError, DataDirectoryError (another cluster's file), StorageError. The files are
-    then as they were, except for the marks, and for an interrupted truncation or compaction that was completed.
+    Raises CorruptionError, FormatVersionError, DataDirectoryError (another cluster's file) or StorageError. The files
+    are then unchanged, except for the superblock and for any interrupted truncation or compaction that was completed.
     """
     scan = _Scan(disk, superblock)
     try:

@@ -1,8 +1,7 @@
-"""Rereads data on disk, to find corruption before the data is needed.
+"""Rereads a journal segment for the scrubber (replica/scrubber.py), to find corruption before the data is needed.
 
-The work comes in steps, for a thread off the owner's: journal segments here, snapshots in snapshots.py, sealed history
-in history/verification.py. Each step reads and checks one piece, small enough not to hold the interpreter for long. This
-module makes no judgement: a file may have been removed or truncated meanwhile; its owner knows, and is asked.
+The work runs in a background thread, in steps that are small enough not to hold the GIL for long. This module only
+reports what it reads. The caller must check whether the segment was removed or truncated meanwhile.
 """
 
 from array import array
@@ -18,30 +17,28 @@ from raftpay.storage.snapshots import OpenFile
 
 @dataclass(frozen=True, slots=True)
 class ExpectedSegment:
-    """What a segment of the journal must have.
-
-    offsets, terms: of the entries from the header's first_index on. end: the byte after the last one.
-    has_end: whether everything after it must be zero, because these are all its entries and no more will be written to
-        it.
-    """
+    """Describes what a journal segment must contain on disk."""
 
     name: str
     header: SegmentHeader
     salt: int
+    # The file offset and the term of each entry, from the header's `first_index` on.
     offsets: "array[int]"
     terms: "array[int]"
+    # The offset just after the last entry.
     end: int
+    # True if the segment is finished, so that everything after `end` must be zero.
     has_end: bool
 
 
 @dataclass(slots=True)
 class SegmentDamage:
-    """Damage found in a segment. entries: their indexes. has_bad_header: whether the header is corrupt. dirty: ranges
-    that must be zero but are not, each at most STEP_BYTES long.
-    """
+    """Lists the damage that was found in one journal segment."""
 
+    # The indexes of the corrupt entries.
     entries: list[int] = field(default_factory=list)
     has_bad_header: bool = False
+    # The byte ranges that must be zero but are not, each at most STEP_BYTES long.
     dirty: list[tuple[int, int]] = field(default_factory=list)
 
     def __bool__(self) -> bool:
@@ -57,7 +54,7 @@ class SegmentDamage:
 
 
 def check_segment(reading: ExpectedSegment, open_file: OpenFile, damage: SegmentDamage) -> Steps:
-    """Read a segment and record what is wrong. Raises StorageError if it cannot be opened."""
+    """Read a segment, and record what is wrong in `damage`. Raises StorageError if it cannot be opened."""
     file = open_file(reading.name)
     try:
         segment = JournalSegment(file, reading.header, reading.salt, is_linked=True)
@@ -87,7 +84,7 @@ def _has_header(file: DiskFile, reading: ExpectedSegment) -> bool:
 
 
 def _damaged(segment: JournalSegment, first: int, last: int) -> list[int]:
-    """The corrupt ones among the entries: reads all at once, and one by one if that fails."""
+    """Return the indexes of the corrupt entries in a range. It is read at once, and entry by entry if that fails."""
     try:
         segment.read(first, last)
     except CorruptionError:

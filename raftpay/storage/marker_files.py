@@ -1,24 +1,15 @@
-"""A mark in a data directory whose content must not be trusted, although no file in it is corrupt.
+"""Small marker files in a node's data directory, which record facts that must survive a restart but are not replicated.
 
-A node sets it when its books turn out to differ from those of a majority. Its journal and snapshots are intact as
-files, so without the mark the next start would serve the same wrong books again, until they are compared.
-
-The notes that a point-in-time restore or `raftpay recover` leaves in each data directory.
-
-`raftpay reconcile` learns from the first that later payments were left out on purpose, and a node from either that it
-is no standby. They are not replicated, because nodes of all releases must agree on the replicated state. A node that is
-rebuilt from its peers has no note.
-
-The note that a restore leaves in each data directory: where the nodes of the cluster that was backed up listen.
-
-`raftpay open` asks them whether they are down. Backups of format 1 name them only inside their encrypted objects.
-
-What `raftpay standby rejoin` leaves in the data directory of a node whose cluster file has no [standby].
-
-A node may not write its cluster file. The note counts while [backup] names the same target, so naming another one ends
-it, as removing the section would.
-
-The backup targets in which this node may have promised a lease: a URL on each line. See failover/fence.py.
+- `wrong-books` says that the node's ledger diverged from the majority's. Its files are intact, so without the marker
+  the next start would serve the same wrong ledger until the next comparison.
+- `restored-to` and `recovered` are left by a point-in-time restore and by `raftpay recover`. The first tells `raftpay
+  reconcile` that later payments were left out on purpose. Either tells a node that it is no standby. They are not
+  replicated because all releases must agree on the replicated state, so a node rebuilt from its peers lacks them.
+- `origin-nodes` is left by a restore, and lists the nodes of the cluster that was backed up. `raftpay open` checks that
+  they are down. Backups of format 1 name them only inside their encrypted objects.
+- `standby-source` and `backup.identity` are left by `raftpay standby rejoin` if the cluster file, which a node may not
+  write, has no [standby]. They count only while [backup] names the same target.
+- `leased-targets` lists the backup targets in which this node may hold a lease, one URL per line (failover/fence.py).
 """
 
 import logging
@@ -40,7 +31,7 @@ DIVERGED_NAME: Final = "wrong-books"
 
 
 def mark_if_diverged(disk: Disk, error: Exception) -> None:
-    """Set the mark, durably, if the node stopped because of wrong books. Raises StorageError."""
+    """Durably mark the directory if the node stopped because its ledger diverged. Raises StorageError."""
     if isinstance(error, DivergedLedgerError):
         try:
             save_durably(disk, DIVERGED_NAME, str(error).encode())
@@ -49,7 +40,7 @@ def mark_if_diverged(disk: Disk, error: Exception) -> None:
 
 
 def check_not_diverged(disk: Disk) -> None:
-    """Raise DivergedLedgerError if the mark is set."""
+    """Raise DivergedLedgerError if an earlier run marked this directory's ledger as diverged."""
     if disk.exists(DIVERGED_NAME):
         why = read_whole(disk, DIVERGED_NAME).decode(errors="replace")
         raise DivergedLedgerError(f"{DIVERGED_NAME}: {why}. {REBUILD_ADVICE}")
@@ -60,7 +51,7 @@ _RECOVERED_NAME: Final = "recovered"
 
 
 def save_restore_point(disk: Disk, point: str) -> None:
-    """point: the option as it was given, such as "--before ID"."""
+    """Record the point of a point-in-time restore as the operator gave it, such as "--before ID"."""
     save_durably(disk, _RESTORE_POINT_NAME, f"{point}\n".encode())
 
 
@@ -69,12 +60,12 @@ def save_recovered(disk: Disk) -> None:
 
 
 def may_be_standby(disk: Disk) -> bool:
-    """False if the operator chose where this ledger ends. A cluster that was a standby once still has [standby]."""
+    """Return False if the operator chose where this ledger ends, so that a leftover [standby] must be ignored."""
     return not disk.exists(_RESTORE_POINT_NAME) and not disk.exists(_RECOVERED_NAME)
 
 
 def read_restore_point(disk: Disk) -> str:
-    """Returns "" if there is no note. Raises StorageError."""
+    """Return the point to which this directory was restored, or "" if none is recorded. Raises StorageError."""
     return (
         read_whole(disk, _RESTORE_POINT_NAME).decode(errors="replace").strip()
         if disk.exists(_RESTORE_POINT_NAME)
@@ -86,12 +77,12 @@ _ORIGIN_NODES_NAME: Final = "origin-nodes"
 
 
 def save_origin_nodes(disk: Disk, peers: Mapping[str, str]) -> None:
-    """peers: their peer addresses by name."""
+    """Record the peer addresses, by node name, of the cluster whose backup was restored here."""
     save_durably(disk, _ORIGIN_NODES_NAME, msgspec.json.encode(peers))
 
 
 def read_origin_nodes(disk: Disk) -> dict[str, str]:
-    """Empty if there is no note, or it is damaged. Raises StorageError."""
+    """Return the peer addresses of the cluster that was backed up, or {} if the file is missing or damaged."""
     try:
         return (
             msgspec.json.decode(read_whole(disk, _ORIGIN_NODES_NAME), type=dict[str, str])
@@ -107,7 +98,7 @@ _STANDBY_KEY_NAME: Final = "backup.identity"
 
 
 def save_standby_key(disk: Disk, key: bytes) -> None:
-    """key: the file that reads the backup."""
+    """Save the key with which this standby decrypts the primary's backup."""
     save_durably(disk, _STANDBY_KEY_NAME, key)
 
 
@@ -127,7 +118,7 @@ _LEASED_TARGETS_NAME: Final = "leased-targets"
 
 
 def record_leased_target(disk: Disk, url: str) -> list[str]:
-    """url: the one with a lease now, or "". Returns the others."""
+    """Record that this node holds a lease in the backup target `url`, unless it is "". Return the other targets."""
     found = _read_leased_targets(disk)
     if url and url not in found:
         _write_leased_targets(disk, [*found, url])
@@ -147,6 +138,6 @@ def _read_leased_targets(disk: Disk) -> list[str]:
 
 
 def _write_leased_targets(disk: Disk, urls: list[str]) -> None:
-    # A node must start on a full disk. The others have the note too.
+    # A node must be able to start on a full disk, and the other nodes have this list too.
     with suppress(DiskFullError):
         run_steps(write_file(disk, _LEASED_TARGETS_NAME, ["".join(f"{url}\n" for url in urls).encode()]))

@@ -1,11 +1,10 @@
-"""A read-only disk: writes stay in memory and disappear with it.
+"""Two implementations of `Disk` that keep writes in memory, on top of real files.
 
-For inspecting a node's data directory, or a copy, with the code with which a node starts: opening a journal completes
-what a crash interrupted, but a check must leave everything as it is.
+`OverlayDisk` never changes the real files. It lets a check open a data directory with the code that starts a node,
+although opening a journal normally completes whatever a crash interrupted.
 
-A disk whose new files stay in memory for a time, so that a node can start although it has no room for them.
-
-Only for files that can be made again. The replica opens its archive on one if the disk is full.
+`SpillDisk` keeps new files in memory only until there is space for them. A replica opens its archive on one if the disk
+is full, so that the node can start. It is only for files that can be rebuilt.
 """
 
 import os
@@ -20,7 +19,8 @@ from raftpay.storage.disk import Disk, DiskFile, Preallocation, RealDisk, RealFi
 
 
 class _Content:
-    """The content of a name. written: all of it, once it has been written to; None: the file on disk."""
+    """Holds a file's whole content in `written` once it has been changed. None means that the file on disk is
+    current."""
 
     __slots__ = ("written",)
 
@@ -29,7 +29,7 @@ class _Content:
 
 
 class OverlayFile:
-    """An open file. file: the one on disk, None for a file created here."""
+    """An open file whose writes stay in memory. `file` is the real file below it, or None if there is none."""
 
     __slots__ = ("_content", "_file", "name")
 
@@ -50,7 +50,7 @@ class OverlayFile:
         written[offset : offset + len(data)] = data
 
     def begin_flush(self, size: int, offset: int) -> None:
-        """Nothing goes to a disk."""
+        """Do nothing, because an overlay file is never written to disk."""
 
     def preallocate(self, size: int) -> None:
         written = self._whole()
@@ -61,7 +61,7 @@ class OverlayFile:
         del self._whole()[size:]
 
     def fdatasync(self) -> None:
-        """Nothing here is ever durable."""
+        """Do nothing, because an overlay file is never durable."""
 
     def size(self) -> int:
         written = self._content.written
@@ -81,17 +81,17 @@ class OverlayFile:
 
 
 def file_in_memory(name: str, parts: Iterable[bytes]) -> OverlayFile:
-    """An open file that is on no disk."""
+    """Return an open file with this content that exists only in memory."""
     return OverlayFile(name, _Content(bytearray().join(parts)), None)
 
 
 class OverlayDisk:
-    """A `Disk` over a folder. Changes by other processes are visible in files that have not been written to here."""
+    """Reads a real folder, but keeps all changes in memory. Unchanged files show other processes' writes."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
         self._real = RealDisk(root)
-        # By name; None for removed files.
+        # The content of each file that was opened or created, by name. None marks a removed file.
         self._contents: dict[str, _Content | None] = {}
 
     def open(self, name: str) -> OverlayFile:
@@ -129,7 +129,7 @@ class OverlayDisk:
         return sorted(names)
 
     def make_folder(self, folder: str) -> None:
-        """Folders are only prefixes of names here; there is nothing to create."""
+        """Do nothing, because a folder in the overlay is only a prefix of file names."""
 
     def rename(self, old: str, new: str) -> None:
         file = self.open(old)
@@ -145,7 +145,7 @@ class OverlayDisk:
         self._contents[name] = None
 
     def fsync_folder(self, folder: str = "") -> None:
-        """Nothing here is ever durable."""
+        """Do nothing, because changes in the overlay are never durable."""
 
     def free_bytes(self) -> int:
         return self._real.free_bytes()
@@ -166,14 +166,14 @@ class OverlayDisk:
 
     def _open_real(self, name: str) -> RealFile:
         try:
-            # Read-only, because a copy may be on read-only storage.
+            # Open the file read-only, because a copy may be on read-only storage.
             return RealFile(os.open(self.root / name, os.O_RDONLY | os.O_CLOEXEC), name)
         except OSError as error:
             raise storage_error(error, f"opening {name} in {self.root}") from error
 
 
 class _Prepared:
-    """A file that is ready at once."""
+    """Implements `Preallocation` for an in-memory file, which is ready at once."""
 
     def __init__(self, disk: OverlayDisk, file: OverlayFile) -> None:
         self._disk, self._file = disk, file
@@ -192,9 +192,7 @@ SPILLED_BYTES_MAX: Final = 512 << 20
 
 
 class SpillDisk:
-    """is_spilling: new files and folders stay in memory. Once it is cleared they go to `disk`, and `write_back` moves
-    the others there.
-    """
+    """Keeps new files in memory while `is_spilling` is true, and afterwards creates them on `disk`."""
 
     def __init__(self, disk: Disk) -> None:
         self.disk = disk
@@ -203,12 +201,12 @@ class SpillDisk:
         self._unmade: set[str] = set()
 
     def write_back(self) -> Steps:
-        """Raises DiskFullError, after which it can be tried again."""
+        """Move the files that are in memory to the disk. Raises DiskFullError, after which it can be tried again."""
         for name in sorted(self._files):
             if (file := self._files.get(name)) is not None:
                 if self.disk.free_bytes() < 2 * file.size():
                     raise DiskFullError(f"{name}: no space for its {file.size()} bytes")
-                # A repair of the same file may be under way, under the usual temporary name.
+                # Avoid the usual temporary name, because a repair of the same file may be using it.
                 aside = temporary_name(f"{name}.spilled")
                 run_steps(write_file(self, aside, read_parts(self, name)))
                 put_in_place(self, aside, name)
@@ -262,7 +260,7 @@ class SpillDisk:
             self.disk.fsync_folder(folder)
 
     def free_bytes(self) -> int:
-        """0 while it spills, so that no optional work moves files from the disk into memory."""
+        """Return the free space, or 0 while spilling, so that no optional work creates more files in memory."""
         return 0 if self.is_spilling else self.disk.free_bytes()
 
     def prepare(self, name: str, size: int, *, is_filled: bool = True) -> Preallocation:

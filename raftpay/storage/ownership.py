@@ -1,7 +1,7 @@
-"""Who owns new files: what root creates belongs to the owner of the folder it is created in.
+"""Gives the files that root creates to the owner of the folder in which they are created.
 
-Data files are private to their owner. If a command run with sudo left one to root, the service's user could no longer
-start the node. Only what was just created is given away, and no symbolic link is followed.
+Data files are private to their owner. If a command run with sudo left one owned by root, the service's user could no
+longer start the node. Only newly created files change their owner, and no symbolic link is followed.
 """
 
 import os
@@ -10,7 +10,7 @@ from pathlib import Path
 
 
 def inherit_owner(created: int | Path, folder: Path) -> None:
-    """Under root, give a file or folder that was just created (a descriptor, or its path) to the owner of `folder`."""
+    """When running as root, give a new file or folder (a descriptor or a path) to the owner of `folder`."""
     if os.geteuid() != 0:
         return
     # Some file systems have no owners, or do not let root change them.
@@ -21,7 +21,7 @@ def inherit_owner(created: int | Path, folder: Path) -> None:
 
 
 def inherit_owner_below(folder: Path) -> None:
-    """The same for all files in a folder that was just filled, including those linked into it from elsewhere."""
+    """When running as root, give all files below a newly filled folder, including hard links, to its owner."""
     if os.geteuid() != 0:
         return
     with suppress(OSError):
@@ -32,7 +32,7 @@ def inherit_owner_below(folder: Path) -> None:
 
 
 def open_or_create(path: Path, flags: int, mode: int = 0o600) -> int:
-    """`os.open` with O_CREAT. A new file gets its owner as above; an existing one keeps it. Raises OSError."""
+    """Open or create a file and return its descriptor. A new file gets its folder's owner. Raises OSError."""
     try:
         fd = os.open(path, flags | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     except FileExistsError:
@@ -42,10 +42,10 @@ def open_or_create(path: Path, flags: int, mode: int = 0o600) -> int:
 
 
 def make_folders(path: Path, mode: int = 0o700) -> list[Path]:
-    """Create a folder and its missing parents, owned as above. Returns those created. Raises OSError."""
+    """Create a folder and its missing parents, each with its parent's owner. Return those created. Raises OSError."""
     created = []
     for folder in reversed([folder for folder in (path, *path.parents) if not folder.exists()]):
-        # Another process may be quicker.
+        # Another process may create the folder first.
         with suppress(FileExistsError):
             folder.mkdir(mode=mode)
             inherit_owner(folder, folder.parent)

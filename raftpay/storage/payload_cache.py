@@ -1,10 +1,8 @@
-"""The newest payloads of the journal in memory, so that recent entries are sent and applied without a read."""
+"""Caches the journal's newest payloads in memory, so that recent entries are sent and applied without a disk read."""
 
 
 class PayloadCache:
-    """first: all entries from it to the last appended one are here, without a gap; past the last one if there
-    are none.
-    """
+    """Holds the payloads of all entries from index `first` to the last, without gaps, up to a limit in bytes."""
 
     __slots__ = ("_bytes", "_bytes_max", "_payloads", "first")
 
@@ -15,7 +13,7 @@ class PayloadCache:
         self._payloads: dict[int, bytes] = {}
 
     def add(self, index: int, payload: bytes) -> None:
-        """Add the entry after the last; the oldest ones leave if there are too many bytes."""
+        """Add the next entry's payload, and evict the oldest payloads if the cache is over its limit."""
         self._payloads[index] = payload
         self._bytes += len(payload)
         while self._bytes > self._bytes_max:
@@ -26,11 +24,11 @@ class PayloadCache:
         return self._payloads.get(index)
 
     def take(self, first: int, last: int) -> list[bytes]:
-        """The payloads of first to last, all of which must be here."""
+        """Return the payloads from `first` to `last` inclusive, all of which must be cached."""
         return [self._payloads[index] for index in range(first, last + 1)]
 
     def drop_from(self, index: int, last: int) -> None:
-        """Forget the entries from index to last, the last one there is."""
+        """Forget the entries from `index` to `last`, which must be the journal's last entry."""
         for cut in range(max(index, self.first), last + 1):
             self._bytes -= len(self._payloads.pop(cut))
         self.first = min(self.first, index)

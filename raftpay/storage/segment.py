@@ -1,7 +1,6 @@
-"""One segment of the journal: a preallocated file of records, and the positions of its entries in memory.
+"""One segment of the journal: a preallocated file of records, with an in-memory index of their positions.
 
-A segment knows bytes and positions. The journal decides which segment is written, what is synced, and what happens at
-its end; recovery judges corrupt ones. directory_watch.py checks that the file is still there.
+journal.py decides which segment is written and synced, and journal_recovery.py judges corrupt segments.
 """
 
 from array import array
@@ -13,7 +12,7 @@ from raftpay.storage.journal_format import REBUILD_ADVICE, SEGMENT_HEADER_BYTES,
 
 _ZEROS = bytes(ZERO_SLICE_BYTES)
 _SHORT_BYTES = 64 * 1024
-# The first segment after a reset, until the marks refer to it; opening then gives it its name.
+# A reset writes its new first segment under this name, and renames it once the superblock refers to it.
 RESET_NAME = "journal/reset.tmp"
 
 
@@ -22,24 +21,19 @@ def segment_name(number: int) -> str:
 
 
 def segment_number(name: str) -> int | None:
-    """The number in a name of the journal folder, None for other files."""
+    """Return the number in a segment's file name, or None if the name is not that of a segment."""
     stem, dot, suffix = name.partition(".")
     return int(stem) if dot and suffix == "seg" and stem.isascii() and stem.isdigit() else None
 
 
 def erase(file: DiskFile, start: int, stop: int) -> None:
-    """Write zeros over [start, stop). Durable after the next fdatasync."""
+    """Write zeros over [start, stop). They are durable after the next fdatasync."""
     for offset in range(start, stop, ZERO_SLICE_BYTES):
         file.pwrite(_ZEROS[: stop - offset], offset)
 
 
 class JournalSegment:
-    """file, size: the open file and its length, all of it allocated.
-    first_index, previous_term: as in its header.
-    offsets, terms: byte and term of each entry from first_index on.
-    end: the byte after the last record; from here to size everything is zero.
-    is_linked: whether the file's name is known to be durable.
-    """
+    """Holds an open segment file, and the offset and term of each entry in it."""
 
     __slots__ = (
         "_salt",
@@ -56,19 +50,22 @@ class JournalSegment:
 
     def __init__(self, file: DiskFile, header: SegmentHeader, salt: int, *, is_linked: bool) -> None:
         self.file = file
+        # The length of the file, all of which is preallocated.
         self.size = file.size()
         self.number = header.number
         self.first_index = header.first_index
         self.previous_term = header.previous_term
+        # True if the file's directory entry is known to be durable.
         self.is_linked = is_linked
         self.offsets = array("Q")
         self.terms = array("Q")
+        # The offset just after the last record. From here on the file has only zeros.
         self.end = SEGMENT_HEADER_BYTES
         self._salt = salt
 
     @property
     def last_index(self) -> int:
-        """first_index - 1 while it is empty."""
+        """Return the index of the segment's last entry, or `first_index - 1` if it is empty."""
         return self.first_index + len(self.offsets) - 1
 
     @property
@@ -77,22 +74,22 @@ class JournalSegment:
 
     @property
     def has_short_entries(self) -> bool:
-        """Whether they are so short that writing zeros before them saves more time than it takes."""
+        """Return whether the entries are so short that zero-filling the next segment saves more time than it takes."""
         return self.end < _SHORT_BYTES * len(self.offsets)
 
     def offset_of(self, index: int) -> int:
-        """Where the record of index starts, or will start if it is the next one."""
+        """Return the file offset at which an entry's record starts, or will start if it is the next entry."""
         place = index - self.first_index
         return self.offsets[place] if place < len(self.offsets) else self.end
 
     def forget_from(self, index: int) -> None:
-        """Drop the positions of index and all later entries; the caller erases the bytes."""
+        """Forget the positions of entry `index` and all later entries. The caller erases the bytes."""
         self.end = self.offset_of(index)
         del self.offsets[index - self.first_index :]
         del self.terms[index - self.first_index :]
 
     def last_fitting(self, first: int, last: int, bytes_max: int) -> int:
-        """The last entry whose records, from first on, take no more than bytes_max together; first - 1 if none fits."""
+        """Return the last index up to `last` for which the records from `first` fit in `bytes_max`, or `first - 1`."""
         place = first - self.first_index
         limit = self.offsets[place] + bytes_max
         if self.offset_of(last + 1) <= limit:
@@ -100,7 +97,7 @@ class JournalSegment:
         return self.first_index + bisect_right(self.offsets, limit, place, last + 1 - self.first_index) - 2
 
     def read(self, first: int, last: int) -> list[bytes]:
-        """The payloads of first to last, with a single read. Each is checked.
+        """Read and verify the payloads from `first` to `last` inclusive, with a single read.
 
         Raises DamagedFileError if one is corrupt or cannot be read.
         """
@@ -125,7 +122,7 @@ class JournalSegment:
 
 
 def first_segment(disk: Disk, header: SegmentHeader, salt: int, size: int) -> JournalSegment:
-    """The first segment of a new journal, durable."""
+    """Durably create the first segment of a new journal."""
     preparation = disk.prepare(segment_name(header.number), size)
     file = preparation.take()
     file.pwrite(header.encode(), 0)

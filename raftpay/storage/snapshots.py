@@ -1,22 +1,16 @@
-"""The immutable files that belong to a state, and lists of them.
+"""Stores snapshot files: they are written atomically, read back before they count, and verified at every read.
 
-A snapshot names the files that its state needs. History only grows, so the older files are named in lists, which are
-immutable files as well: a snapshot names the lists and the newest files, and stays small.
+The state machine gives the bytes their meaning, and the `raft` package decides when to take a snapshot. A file has a
+header, data blocks with a crc each, and a final crc of all the data. The header lists the immutable history files that
+the state needs. Older files are named indirectly, through immutable list files, so that a snapshot stays small.
 
-Snapshots on disk: written completely or not at all, read back before they count, verified at every read.
-
-Bytes only: the state machine gives them meaning, and raft/ decides when to take one. A file holds a header (whose it
-is, the last entry included, the members, the files that belong to it), blocks with a crc each, and an end with the crc
-of everything. The rules:
-
-1. A snapshot is written under another name, synced, renamed, its folder synced, and then read back: only then is it
-   `newest`.
-2. The newest two are kept. If the newest is corrupt on opening, it is skipped and reported; the caller finds out
-   whether the journal still reaches back to the previous one (raft/log.py). Never start from an empty state
-   instead.
-3. Long work is a series of steps (a generator), so that a thread can run it, or a simulation step by step.
-4. After a failed fsync the kernel may keep serving pages that it will never write, and report success the next time.
-   So a fetched file whose fsync fails is removed. One that an earlier process has left is written again before it is
+1. A snapshot is written under a temporary name, synced and renamed. Its folder is synced, and the file is read back.
+   Only then does it become `newest`.
+2. The newest two snapshots are kept. If the newest is corrupt on opening, it is skipped and reported. The caller checks
+   that the journal reaches back to the previous one (raft/log.py), and never starts from an empty state instead.
+3. Long work is a generator of steps, so that a thread can run it, or a simulation can run it step by step.
+4. After a failed fsync, the kernel may keep serving pages that it will never write, and report success the next time.
+   So a fetched file whose fsync fails is removed. A partial file from an earlier process is rewritten before it is
    synced, because that process may have been unable to remove it.
 """
 
@@ -40,9 +34,9 @@ LIST_SUFFIX: Final = ".list"
 
 
 class StateFile(msgspec.Struct, frozen=True, array_like=True):
-    """An immutable file that belongs to the state, by its path in the data directory.
+    """Identifies an immutable history file that a snapshot needs, by its path and the SHA-256 of its content.
 
-    digest: SHA-256 of its content. Only files of the archive are accepted in a peer's list.
+    Decoding accepts only paths inside the archive, because the list may come from a peer.
     """
 
     name: Annotated[str, msgspec.Meta(pattern=r"^archive/[0-9A-Za-z][0-9A-Za-z._-]*$")]
@@ -59,17 +53,17 @@ def encode_list(files: list[StateFile]) -> bytes:
 
 
 def decode_list(name: str, data: bytes) -> list[StateFile]:
-    """Raises CorruptionError."""
+    """Decode a list file into the history files that it names. Raises CorruptionError if its crc is wrong."""
     if crc32c(data[4:]) != int.from_bytes(data[:4], "little"):
         raise CorruptionError(f"{name}: the crc is wrong")
     return _decoder.decode(data[4:])
 
 
 def expand_file_lists(disk: Disk, files: Iterable[StateFile]) -> Iterator[tuple[StateFile, bool]]:
-    """The files, each list followed by those that it names, and whether they are here. A corrupt list is not.
+    """Yield each file with whether it is present, and follow each present list file by the files that it names.
 
-    Nor is one that another node has made of its own copies, unless they are all here: copies of the same rows may
-    differ, and those that it names can perhaps be had from nobody.
+    A corrupt list counts as missing. So does a list with another digest than expected, unless all its files are
+    present: it may name another node's copies of the same rows, which no peer can supply.
     """
     for file in files:
         is_here, listed = disk.exists(file.name), list[tuple[StateFile, bool]]()
@@ -85,7 +79,7 @@ def expand_file_lists(disk: Disk, files: Iterable[StateFile]) -> Iterator[tuple[
 
 
 def first_to_fetch(lacking: list[StateFile]) -> list[StateFile]:
-    """The lists, if any are lacking: they name older files, and a node can use no file before it has the older ones."""
+    """Return the missing files to fetch next. List files come first, because they name the older history."""
     return [file for file in lacking if file.name.endswith(LIST_SUFFIX)] or lacking
 
 
@@ -94,9 +88,9 @@ FOLDER: Final = "snapshots"
 BLOCK_BYTES_MAX: Final = 1 << 20
 _PART_SUFFIX: Final = ".part"
 _MAGIC: Final = b"raftpayS"
-# magic, format version, length of the header, crc of all these and the header
+# A snapshot starts with the magic, the format version and the header's length, then a crc of these and the header.
 _HEAD: Final = struct.Struct("<8sII")
-# length and crc of a block; a block of length 0 is the end, with the crc of all blocks' bytes
+# Each block starts with its length and crc. A block of length 0 ends the file, and has the crc of all the data.
 _BLOCK: Final = struct.Struct("<II")
 _CRC: Final = struct.Struct("<I")
 
@@ -104,21 +98,20 @@ OpenFile = Callable[[str], DiskFile]
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
-    """index, term: of the last entry included. members: the configuration at that entry, encoded by raft/.
-
-    files: those that belong to the state (snapshots.py).
-    """
+    """Identifies a snapshot by its cluster and by the index and term of the last entry that it includes."""
 
     cluster: int
     index: int
     term: int
+    # The encoded cluster configuration at that entry.
     members: bytes
+    # The immutable history files, and lists of such files, that the state needs.
     files: list[StateFile]
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotInfo:
-    """A verified snapshot. digest: SHA-256 of the whole file, of size_bytes."""
+    """Describes a verified snapshot file. `digest` is the SHA-256 of the whole file."""
 
     name: str
     header: SnapshotHeader
@@ -136,7 +129,7 @@ class SnapshotInfo:
 
 @dataclass(slots=True)
 class SnapshotResult:
-    """The result of a series of steps."""
+    """Receives the verified snapshot from steps that run in the background and so cannot return it."""
 
     info: SnapshotInfo | None = None
 
@@ -146,29 +139,29 @@ def snapshot_name(index: int, term: int) -> str:
 
 
 def part_name(digest: bytes) -> str:
-    """The name of a file while it is being fetched; the same after a restart."""
+    """Return the temporary name of a file that is being fetched. It is the same after a restart."""
     return f"{FOLDER}/{digest.hex()}{_PART_SUFFIX}"
 
 
 @dataclass(slots=True)
 class SnapshotStore:
-    """The snapshots of one data directory. Opened by `SnapshotStore.open`.
-
-    newest, previous: verified, None if there is none. damaged: those found corrupt, with the reason.
-    suspect_parts: the fetched files whose fsync may have failed before (rule 4).
-    """
+    """Manages the snapshot files of one data directory. Create it with `SnapshotStore.open`."""
 
     disk: Disk
     cluster: int
+    # The two latest verified snapshots. Each is None if there is no such snapshot.
     newest: SnapshotInfo | None = None
     previous: SnapshotInfo | None = None
+    # The name of each snapshot that was found corrupt, with the reason.
     damaged: list[tuple[str, str]] = field(default_factory=list)
+    # The partly fetched files whose fsync may have failed before, and which must be rewritten (rule 4).
     suspect_parts: set[str] = field(default_factory=set)
 
     @classmethod
     def open(cls, disk: Disk, cluster_id: str) -> Self:
-        """Verify existing snapshots, newest first. Raises FormatVersionError, DataDirectoryError (another
-        cluster's).
+        """Find and verify the newest two snapshots, and delete older ones.
+
+        Raises FormatVersionError, or DataDirectoryError if a snapshot belongs to another cluster.
         """
         store = cls(disk, cluster_hash(cluster_id))
         disk.make_folder(FOLDER)
@@ -177,7 +170,7 @@ class SnapshotStore:
             if name.endswith(".tmp"):
                 disk.remove(name)
         store.suspect_parts = {name for name in names if name.endswith(_PART_SUFFIX)}
-        # A killed process may have renamed files without syncing the folder; from now on we rely on them.
+        # Sync the folder before relying on its files, because a killed process may have renamed them without that.
         disk.fsync_folder(FOLDER)
         for name in sorted((name for name in names if name.endswith(".snap")), reverse=True):
             if store.previous is not None:
@@ -203,11 +196,10 @@ class SnapshotStore:
         yield from self._verify(name, written)
 
     def lacking(self, part: str, files: list[StateFile]) -> Steps:
-        """Find the files of a fetched snapshot that are missing here; of equal ones only one.
+        """Append to `files` the history files that a fetched snapshot needs and this disk lacks, once per digest.
 
-        The files of a list are known once the list is here.
-
-        CorruptionError: it is not a snapshot, and was removed.
+        The files in a list are found only once the list itself is here. If `part` is no snapshot, it is removed and
+        CorruptionError is raised.
         """
         file = self.disk.open(part)
         try:
@@ -222,7 +214,7 @@ class SnapshotStore:
         files += lacking.values()
 
     def receive(self, part: str, index: int, term: int, written: SnapshotResult) -> Steps:
-        """Turn a completely fetched file into a snapshot. CorruptionError: it is not one, and was removed."""
+        """Verify a fetched snapshot and rename it into place. An invalid one is removed, with CorruptionError."""
         yield from self._sync_part(part)
         yield
         try:
@@ -240,9 +232,9 @@ class SnapshotStore:
         yield from self._verify(name, written)
 
     def receive_file(self, part: str, wanted: StateFile) -> Steps:
-        """Put a completely fetched file of the state in its place.
+        """Verify a fetched history file and rename it into place.
 
-        CorruptionError: it differs or cannot be read back, and was removed, so that it is fetched again.
+        If it is corrupt or unreadable, it is removed so that it is fetched again, and CorruptionError is raised.
         """
         yield from self._sync_part(part)
         file = self.disk.open(part)
@@ -275,15 +267,14 @@ class SnapshotStore:
         self.suspect_parts.discard(part)
 
     def adopt(self, info: SnapshotInfo) -> list[str]:
-        """Make a verified snapshot the newest. Returns obsolete files, to be removed with `forget`.
+        """Register a verified snapshot, and return the obsolete snapshot files for the caller to `forget`.
 
-        Files ahead of the newest are not obsolete: another snapshot has been written or fetched meanwhile, and is
-        adopted next.
+        Files newer than `newest` are not obsolete: they were written or fetched meanwhile, and are adopted next.
         """
         if self.newest is None or info.index > self.newest.index:
             self.previous, self.newest = self.newest, info
         elif info.index == self.newest.index:
-            self.newest = info  # The same entry's, from a peer, now lies under this name.
+            self.newest = info  # A peer's snapshot of the same entry has replaced the file.
         newest = self.newest.name
         kept = {newest, self.previous.name} if self.previous is not None else {newest}
         self.damaged = []
@@ -294,14 +285,14 @@ class SnapshotStore:
         ]
 
     def check(self, info: SnapshotInfo, open_file: OpenFile | None = None) -> Steps:
-        """Read a snapshot again. Raises CorruptionError if it has changed."""
+        """Read a snapshot again to verify it. Raises CorruptionError if it has changed."""
         found = SnapshotResult()
         yield from self._verify(info.name, found, open_file)
         if found.info != info:
             raise _damaged(info.name, 0, "it is not the snapshot that was written")
 
     def lose(self, info: SnapshotInfo, reason: str) -> None:
-        """A snapshot has turned out to be corrupt: it no longer counts."""
+        """Record that a snapshot is corrupt, and stop using it."""
         self.damaged.append((info.name, reason))
         if self.newest == info:
             self.newest, self.previous = self.previous, None
@@ -315,7 +306,7 @@ class SnapshotStore:
                 self.disk.remove(name)
 
     def part_bytes(self, part: str) -> int:
-        """How much of a file has been fetched."""
+        """Return how many bytes of a partly fetched file are on disk."""
         if not self.disk.exists(part):
             return 0
         file = self.disk.open(part)
@@ -325,14 +316,14 @@ class SnapshotStore:
             file.close()
 
     def parts(self) -> list[str]:
-        """Files fetched in part."""
+        """Return the names of all partly fetched files."""
         names = (f"{FOLDER}/{name}" for name in self.disk.list(FOLDER))
         return [name for name in names if name.endswith(_PART_SUFFIX)]
 
     # ---- reading
 
     def chunks(self, info: SnapshotInfo) -> Iterator[bytes]:
-        """The state's bytes, as written. Raises CorruptionError."""
+        """Yield the state's bytes from a snapshot, checking their crcs. Raises CorruptionError."""
         file = self.disk.open(info.name)
         try:
             _, offset = _read_header(file, info.name, self.cluster)
@@ -356,7 +347,7 @@ class SnapshotStore:
         return written.info
 
     def _verify(self, name: str, written: SnapshotResult, open_file: OpenFile | None = None) -> Steps:
-        """Read the whole file from disk. Raises CorruptionError."""
+        """Verify a whole snapshot file, and store its description in `written`. Raises CorruptionError."""
         file = (open_file or self.disk.open)(name)
         try:
             header, offset = _read_header(file, name, self.cluster)
@@ -379,7 +370,7 @@ class SnapshotStore:
 
 
 def _is_file(file: DiskFile, known: StateFile) -> Generator[None, None, bool]:
-    """Read the whole file; returns whether it is that file of the state."""
+    """Read the whole file in steps, and return whether it has the size and digest of `known`."""
     digest = hashlib.sha256()
     for offset in range(0, known.size_bytes, BLOCK_BYTES_MAX):
         digest.update(file.pread(min(BLOCK_BYTES_MAX, known.size_bytes - offset), offset))
@@ -388,7 +379,7 @@ def _is_file(file: DiskFile, known: StateFile) -> Generator[None, None, bool]:
 
 
 def _blocks(header: SnapshotHeader, chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """The file, piece by piece."""
+    """Yield the bytes of a snapshot file: the header, the data blocks and the end block."""
     body = msgspec.msgpack.encode(header)
     head = _HEAD.pack(_MAGIC, FORMAT_VERSION, len(body))
     yield head + _CRC.pack(crc32c(body, crc32c(head))) + body
@@ -406,7 +397,7 @@ def _read_header(file: DiskFile, name: str, cluster: int) -> tuple[SnapshotHeade
     if len(head) < _HEAD.size + _CRC.size or head[:8] != _MAGIC:
         raise _damaged(name, 0, "it does not begin like a snapshot")
     _, version, length = _HEAD.unpack_from(head)
-    # It lists the files of a whole history, so only the file's size limits it.
+    # The header can list the files of a whole history, so only the file's size limits its length.
     if length > file.size():
         raise _damaged(name, _HEAD.size, "the header's length is wrong")
     body = file.pread(length, len(head))
@@ -426,7 +417,7 @@ def _read_header(file: DiskFile, name: str, cluster: int) -> tuple[SnapshotHeade
 
 
 def _read_block(file: DiskFile, name: str, offset: int) -> tuple[bytes, int, int]:
-    """Data, crc and the position after the block; no data at the end, where the crc is that of the whole file."""
+    """Return a block's data, its crc and the offset after it. The end block has no data, and the crc of all data."""
     head = file.pread(_BLOCK.size, offset)
     if len(head) < _BLOCK.size:
         raise _damaged(name, offset, "the file ends here")

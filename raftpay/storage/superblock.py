@@ -1,13 +1,13 @@
-"""The journal's marks: one small preallocated file with three slots.
+"""The journal's superblock: a small preallocated file (`journal/marks`) with three slots of metadata.
 
-It has what the records cannot say of themselves: the salt of their crcs, which segments are compacted away, a
-truncation that may be incomplete, how far the journal was synced, and how far it was known to be committed. Only
-journal.py and journal_recovery.py use it. The valid slot with the highest sequence counts, a hint before a promise.
+It holds what the records cannot: the salt of their crcs, which segments are compacted away, a truncation that may be
+incomplete, and how far the journal was synced and committed. The valid slot with the highest sequence number counts,
+and the hint slot wins a tie.
 
-A promise (`store_durably`) is written to the first two slots and synced after each, so that neither a torn write nor a
-flipped bit brings back an older state. A hint (`store`) is not synced: it always survives a killed process, and a power
-failure once the kernel has written it back. It has its own slot, because a power failure may leave half of it. It has
-the sequence of the promise before it: earlier releases do not know this slot, and whatever they promise is newer.
+`store_durably` writes the first two slots and syncs after each, so that neither a torn write nor a flipped bit brings
+back an older state. `store` writes a hint without a sync. A hint survives a killed process, but a power failure may
+tear it, so it has the third slot to itself. It keeps the sequence number of the last durable write, because earlier
+releases do not know that slot, and their durable writes must win.
 """
 
 from collections.abc import Sequence
@@ -33,21 +33,20 @@ _HINT_SLOT: Final = 2
 
 
 class Superblock:
-    """The file, and its newest content as `now`."""
+    """Holds the open superblock file, and its current content in `now`."""
 
     __slots__ = ("_file", "_promises", "now")
 
     def __init__(self, file: DiskFile, now: SuperblockSlot, promises: Sequence[int] = _DURABLE_SLOTS) -> None:
         self._file = file
-        self._promises = promises  # both slots; the first one may be damaged
+        self._promises = promises  # The two durable slots in the order of writing: the older or damaged slot first.
         self.now = now
 
     @classmethod
     def create(cls, disk: Disk, cluster: int) -> "Superblock":
-        """Create the file, durably; replaces an incomplete one.
+        """Durably create the superblock, replacing an incomplete one.
 
-        Raises CorruptionError if there are segments: the marks are created before the first one, so they have been
-        lost.
+        Raises CorruptionError if segments exist: the superblock is created before them, so it must have been lost.
         """
         if any(segment_number(name) is not None for name in disk.list("journal")):
             raise CorruptionError(
@@ -64,9 +63,9 @@ class Superblock:
 
     @classmethod
     def open(cls, disk: Disk, cluster: int) -> "Superblock | None":
-        """The file, or None if none was ever completed.
+        """Open the superblock, or return None if it was never completely written.
 
-        Raises CorruptionError, FormatVersionError, and DataDirectoryError if it belongs to another cluster.
+        Raises CorruptionError, FormatVersionError, or DataDirectoryError if it belongs to another cluster.
         """
         if not disk.exists(SUPERBLOCK_NAME):
             return None
@@ -97,16 +96,16 @@ class Superblock:
         return cls(file, found[newest][1], sorted(_DURABLE_SLOTS, key=lambda place: age.get(place, -1)))
 
     def store(self, **changes: int) -> None:
-        """Write these fields as a hint, which may be lost."""
+        """Update these fields without an fsync, so that a power failure may lose the update."""
         self.now = replace(self.now, **changes)
         try:
             self._write(_HINT_SLOT)
         except DiskFullError:
-            # Only a copy-on-write filesystem can be full here. A lost hint costs nothing but knowledge.
+            # Only a copy-on-write file system can be full here, and losing a hint is harmless.
             return
 
     def store_durably(self, **changes: int) -> None:
-        """Write both promise slots, one after the other, each synced."""
+        """Update these fields durably, by writing and syncing the two durable slots one after the other."""
         for place in self._promises:
             self.now = replace(self.now, sequence=self.now.sequence + 1, **changes)
             self._write(place)

@@ -1,4 +1,4 @@
-"""The file system calls that differ between Linux and macOS. All raise OSError; disk.py maps it."""
+"""Wraps the file system calls that differ between Linux and macOS. They raise OSError, which disk.py converts."""
 
 import errno
 import fcntl
@@ -8,10 +8,10 @@ from contextlib import suppress
 from types import BuiltinFunctionType
 from typing import Final
 
-# Read errors: the medium failed, or a filesystem with checksums found a wrong one.
+# These errors mean that data is unreadable: the medium failed, or the file system found a wrong checksum.
 UNREADABLE: Final = (errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO))
 _UNSUPPORTED: Final = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY)
-# The kernel may cache what one write brings as one large page, which each later fsync then goes through.
+# Zeros are written in pieces of this size. The kernel may cache a larger write as one huge page, which slows fsyncs.
 ZEROS: Final = bytes(128 * 1024)
 
 
@@ -22,7 +22,7 @@ def sync_file(fd: int) -> None:
 
 
 def is_sync_plain() -> bool:
-    """Whether `sync_file` comes down to Linux's fdatasync: nobody has wrapped that, as local/fault_injection.py does."""
+    """Return whether `sync_file` is just Linux's fdatasync, which fault injection has not wrapped."""
     return sys.platform == "linux" and type(vars(os).get("fdatasync")) is BuiltinFunctionType
 
 
@@ -33,15 +33,15 @@ def sync_folder(fd: int) -> None:
 
 
 def _try_full_sync(fd: int) -> bool:
-    """On macOS fsync leaves the data in the drive's cache; F_FULLFSYNC flushes that too (fsync(2))."""
-    # Not getattr: for a missing name a module builds an error, and every commit would pay for that.
+    """Flush the drive's cache with F_FULLFSYNC, which fsync on macOS does not do. Return False if unsupported."""
+    # Avoid getattr, which builds an exception for a missing name, and would do so on every commit.
     command = vars(fcntl).get("F_FULLFSYNC")
     if command is None:
         return False
     try:
         fcntl.fcntl(fd, command)
     except OSError as error:
-        # After a real failure, a second sync that succeeds would prove nothing.
+        # Do not fall back after a real failure, because a second sync that succeeds would prove nothing.
         if error.errno not in _UNSUPPORTED:
             raise
         return False
@@ -49,7 +49,7 @@ def _try_full_sync(fd: int) -> bool:
 
 
 def allocate(fd: int, size: int) -> None:
-    """Make the file at least size bytes long; the new part is allocated and reads as zeros."""
+    """Allocate disk space so that the file has at least `size` bytes. The new part reads as zeros."""
     if hasattr(os, "posix_fallocate"):
         try:
             os.posix_fallocate(fd, 0, size)
@@ -64,14 +64,14 @@ def allocate(fd: int, size: int) -> None:
 
 
 def drop_cached(fd: int, size: int, offset: int) -> None:
-    """Start writing the dirty pages of a range and evict the clean ones. Only a hint, and only on Linux."""
+    """Ask Linux to start writing the dirty pages of a range and to evict its clean pages. This is only a hint."""
     if hasattr(os, "posix_fadvise"):
         with suppress(OSError):
             os.posix_fadvise(fd, offset, size, os.POSIX_FADV_DONTNEED)
 
 
 def advise_random(fd: int) -> None:
-    """Turn off reading ahead. Only a hint, and only on Linux."""
+    """Ask Linux to turn off read-ahead for the file. This is only a hint."""
     if hasattr(os, "posix_fadvise"):
         with suppress(OSError):
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)

@@ -1,16 +1,15 @@
-"""The simulated disk: a folder tree in memory that loses power, sectors and bits, fills up and slows down, from a seed.
+"""A simulated disk: an in-memory folder tree that can lose power, corrupt sectors and bits, fill up and slow down.
 
-Used by tests and by the simulator (raftpay/sim) instead of RealDisk; it does not know what is stored. A file is a
-bytearray and the list of its unsynced writes, so an operation takes microseconds. What a power failure may do:
+Tests and the simulator use `SimDisk` in place of `RealDisk`. A file is a bytearray plus the list of its unsynced
+writes, so an operation takes microseconds. A simulated power failure has these effects:
 
-- of each sector with unsynced writes, any number of the earliest survive: none, some or all, independently per sector.
-  The next one may survive in part, up to a word: the kernel writes a page back while data is still being copied into
-  it.
-- an unsynced size is the old or the new one.
-- of the unsynced folder operations any subset survives, each as a whole (a rename within a folder is one operation, a
-  rename between folders two), or any prefix.
+- In each sector, independently, any prefix of the unsynced writes survives. The next write may survive in part, up to a
+  word boundary, because the kernel can write a page back while data is still being copied into it.
+- A file whose size was not synced gets either the old or the new size.
+- Any subset, or any prefix, of the unsynced folder operations survives, each atomically. A rename within a folder is
+  one operation, and a rename between folders is two.
 
-The same seed and the same calls give the same losses.
+The same seed and the same calls always give the same losses.
 """
 
 import random
@@ -21,33 +20,28 @@ from dataclasses import dataclass
 from raftpay.errors import DiskFullError, StorageError
 from raftpay.storage.disk import SECTOR_BYTES, DiskFile, unreadable_error
 
-# What a processor stores at once.
+# A processor stores this many bytes atomically, so writes are torn only at multiples of it.
 WORD_BYTES = 8
-# A disk of this size never fills up.
+# A disk with at least this capacity never fills up.
 PLENTY_BYTES = 1 << 40
-# Given the file and offset of a write, returns where it really goes.
+# A function that takes the file and offset of a misdirected write, and returns where the write really lands.
 Landing = Callable[[str, int], tuple[str, int] | None]
 
 
 class PowerLossError(Exception):
-    """Raised as requested by `interrupt`, to leave the code under test as a power failure would. Then call `crash`."""
+    """Raised by `SimDisk.interrupt` to abort the code under test as a power failure would. Call `crash` afterwards."""
 
 
 @dataclass(frozen=True, slots=True)
 class SimDelays:
-    """Simulated seconds that operations take."""
+    """Says how many simulated seconds disk operations take."""
 
-    sync_s: float = 0.0  # an fdatasync or a folder fsync
-    byte_s: float = 0.0  # each byte written or read
+    sync_s: float = 0.0  # The duration of one fdatasync or folder fsync.
+    byte_s: float = 0.0  # The time to read or write one byte.
 
 
 class _Inode:
-    """data: content as processes see it, without trailing zeros; size: including them.
-    unsynced: (offset, bytes before, bytes written) since the last fdatasync; synced_size: the size at that time.
-    bad_sectors: unreadable until rewritten; renewed: those rewritten since the last fdatasync.
-    wrong: where a byte differs from that of a disk without faults -> that disk's byte. is_renewed: some of these were
-        rewritten since the last fdatasync. is_spoiled: the power failed with them, and the right content is unknown.
-    """
+    """Holds the content of one simulated file, with its unsynced writes and injected faults."""
 
     __slots__ = (
         "bad_sectors",
@@ -62,13 +56,20 @@ class _Inode:
     )
 
     def __init__(self) -> None:
+        # The content as processes see it, without trailing zeros. `size` includes those zeros.
         self.data = bytearray()
         self.size = 0
         self.synced_size = 0
+        # The writes since the last fdatasync, as (offset, bytes before, bytes written).
         self.unsynced: list[tuple[int, bytes, bytes]] = []
+        # These sectors are unreadable until they are rewritten.
         self.bad_sectors: set[int] = set()
+        # The bad sectors that have been rewritten since the last fdatasync.
         self.renewed: set[int] = set()
+        # Maps the offset of each corrupt byte to the value that a fault-free disk would have there.
         self.wrong: dict[int, int] = {}
+        # `is_renewed` is true if corrupt bytes were rewritten since the last fdatasync. `is_spoiled` is true if the
+        # power failed during such a rewrite, so that the correct content is unknown.
         self.is_renewed = self.is_spoiled = False
 
     @property
@@ -81,7 +82,7 @@ class _Inode:
         return data if len(data) == size else data.ljust(size, b"\0")
 
     def put(self, data: bytes, offset: int) -> None:
-        """Change the content without anyone noticing."""
+        """Silently corrupt the file by overwriting it with `data` at `offset`."""
         stop = offset + len(data)
         if stop > len(self.data):
             self.data.extend(bytes(stop - len(self.data)))
@@ -90,7 +91,7 @@ class _Inode:
         self.miss(right, offset)
 
     def miss(self, data: bytes, offset: int) -> None:
-        """Note what a disk without faults would have there."""
+        """Record that a fault-free disk would have `data` at `offset`."""
         for place, byte in enumerate(data, offset):
             if byte != (self.data[place] if place < len(self.data) else 0):
                 self.wrong[place] = byte
@@ -112,7 +113,7 @@ class _Inode:
             self._renew(offset, stop)
 
     def _renew(self, offset: int, stop: int) -> None:
-        """Rewritten bytes are right again, once they are synced."""
+        """Clear the faults in a range that was overwritten. The repair is durable only after the next sync."""
         renewed = self.bad_sectors.intersection(_sectors(offset, stop))
         self.bad_sectors -= renewed
         self.renewed |= renewed
@@ -158,7 +159,7 @@ class _Inode:
 
 
 class SimFile:
-    """An open file of a SimDisk; unusable after its crash."""
+    """An open file of a `SimDisk`. It becomes unusable when the disk crashes."""
 
     __slots__ = ("_disk", "_inode", "_life", "name")
 
@@ -199,7 +200,7 @@ class SimFile:
             inode.write(data, offset)
 
     def begin_flush(self, size: int, offset: int) -> None:
-        """Anything that was written may reach this disk early anyway."""
+        """Do nothing, because any write may reach the simulated disk early anyway."""
 
     def preallocate(self, size: int) -> None:
         self._check_alive()
@@ -231,12 +232,10 @@ class SimFile:
 
 
 class SimDisk:
-    """A simulated disk.
+    """Implements `Disk` in memory, with faults that are drawn from `seed`.
 
-    seed: of everything random in it. capacity_bytes: the space for all files together; may be changed at any time.
-    delays, on_delay: simulated seconds, summed in `elapsed_s` and passed to on_delay one by one.
-    on_interruption: called before an interruption is raised.
-    operations: how many changes were requested; `interrupt` counts by it. strikes: how often it has damaged a file.
+    The simulated duration of each operation is added to `elapsed_s` and passed to `on_delay`. `on_interruption` is
+    called before an error scheduled by `interrupt` is raised.
     """
 
     def __init__(
@@ -249,18 +248,20 @@ class SimDisk:
         on_interruption: Callable[[], None] | None = None,
     ) -> None:
         self._seed, self.rng = seed, random.Random(seed)
+        # The space for all files together. A test may change it at any time.
         self.capacity_bytes = capacity_bytes
         self.delays = delays or SimDelays()
         self.elapsed_s = 0.0
-        # How many writes go right before one goes astray, and where that one lands.
+        # The scheduled misdirected write: how many writes precede it, where it lands, and which writes qualify.
         self._misdirection: tuple[int, Landing, Callable[[str, int], bool]] | None = None
+        # `operations` counts the requested changes, for `interrupt`. `strikes` counts the injected corruptions.
         self.operations = self.strikes = 0
         self.crashes = 0
         self._on_delay, self._on_interruption = on_delay, on_interruption
         self._interruption: tuple[int, Exception] | None = None
         self._names: dict[str, _Inode] = {}
         self._synced_names: dict[str, _Inode] = {}
-        # Unsynced changes of names, in order: name -> its new file, None if it is gone.
+        # The unsynced folder operations, in order. Each maps a name to its new file, or to None if it was removed.
         self._unsynced: list[dict[str, _Inode | None]] = []
 
     def open(self, name: str) -> SimFile:
@@ -287,7 +288,7 @@ class SimDisk:
         return sorted({name[len(prefix) :].split("/")[0] for name in self._names if name.startswith(prefix)})
 
     def make_folder(self, folder: str) -> None:
-        """Folders are only prefixes of names here, and durable with the first name in them."""
+        """Do nothing: a simulated folder is only a prefix of names, and is durable with its first file."""
 
     def rename(self, old: str, new: str) -> None:
         self.check_step()
@@ -295,7 +296,7 @@ class SimDisk:
         if new.rpartition("/")[0] == old.rpartition("/")[0]:
             self._change({new: inode, old: None})
             return
-        # Each folder has its own part of the change, and only both together make it complete.
+        # A rename between folders is two operations, and a power failure may keep only one of them.
         self._change({new: inode})
         self._change({old: None})
 
@@ -333,7 +334,7 @@ class SimDisk:
         return self.rng.getrandbits(32)
 
     def is_synced(self, name: str, stop: int | None = None) -> bool:
-        """Whether no power failure can take the name, or any byte of the file before stop (of all of it if None)."""
+        """Return whether the file's name and its bytes before `stop` (all bytes if None) would survive a power loss."""
         inode = self._names.get(name)
         if inode is None or self._synced_names.get(name) is not inode:
             return False
@@ -341,11 +342,11 @@ class SimDisk:
         return not unsynced or (stop is not None and all(offset >= stop for offset, _, _ in unsynced))
 
     def used_bytes(self, name: str) -> int:
-        """The size of a file without trailing zeros, and without what a misdirected write left after them."""
+        """Return the file's size without trailing zeros, ignoring what a misdirected write left beyond its end."""
         return min(len(self._names[name].data), self._names[name].size)
 
     def crash(self) -> None:
-        """Lose power and restart: open files are dead, and only what may survive has survived."""
+        """Simulate a power failure and restart: open files become unusable, and some unsynced changes are lost."""
         self._interruption = None
         self.crashes += 1
         way = self.rng.choice(("prefix", "any"))
@@ -357,20 +358,20 @@ class SimDisk:
             _apply(change, self._synced_names)
         self._unsynced = []
         self._names = dict(self._synced_names)
-        # From separate random numbers, because most tears change nothing.
+        # Torn writes use their own random generator, because most tears change nothing.
         tears = random.Random(f"tears {self._seed} {self.crashes}")
         for inode in self._names.values():
             inode.crash(self.rng, tears)
 
     def interrupt(self, after: int, error: Exception | None) -> None:
-        """Raise error at a later change, once: with after=0 at the next one. A write is partly done before that.
+        """Schedule `error` to be raised once, after `after` more changes to the disk. None cancels the schedule.
 
-        error=None cancels the interruption.
+        If the failing change is a write, part of it is done before the error is raised.
         """
         self._interruption = None if error is None else (self.operations + after + 1, error)
 
     def flip_bit(self, name: str, offset: int, bit: int = 0) -> None:
-        """Flip one bit without anyone noticing; the offset must be within the file."""
+        """Silently flip one bit of a file. The offset must be within the file."""
         inode = self._names[name]
         assert offset < inode.size, (name, offset, inode.size)
         self.strikes += 1
@@ -378,32 +379,32 @@ class SimDisk:
         inode.put(bytes((byte ^ 1 << bit,)), offset)
 
     def fail_sectors(self, name: str, offset: int, size: int) -> None:
-        """Make the sectors of these bytes unreadable until they are rewritten, as far as the file reaches."""
+        """Make the sectors that hold this byte range of the file unreadable until they are rewritten."""
         self.strikes += 1
         inode = self._names[name]
         inode.bad_sectors.update(_sectors(offset, min(offset + size, inode.size)))
 
-    # ---- the effects of the faults, for observers of the code under test
+    # ---- inspecting the injected faults
 
     def damaged(self) -> set[str]:
-        """The files that differ from those of a disk without faults, or would after a power failure."""
+        """Return the names of the files that are corrupt, or could be after a power failure."""
         known = [self._names.items(), self._synced_names.items(), *(change.items() for change in self._unsynced)]
         return {name for items in known for name, inode in items if inode is not None and inode.is_damaged}
 
     def is_damaged_within(self, name: str, start: int, stop: int) -> bool:
-        """Whether one of these bytes is wrong or unreadable now."""
+        """Return whether any byte of the file in [start, stop) is corrupt or unreadable now."""
         inode = self._names[name]
         return any(start <= place < stop for place in inode.wrong) or not inode.bad_sectors.isdisjoint(
             _sectors(start, stop)
         )
 
     def is_damaged(self, name: str) -> bool:
-        """Whether the file is one of them; False if there is no such file."""
+        """Return whether the file is corrupt, or could be after a power failure. A missing file is not."""
         inode = self._names.get(name)
         return inode is not None and inode.is_damaged
 
     def undamaged_bytes(self, name: str) -> bytes | None:
-        """The content on a disk without faults; None if unknown."""
+        """Return the content that the file would have on a fault-free disk, or None if that is unknown."""
         inode = self._names.get(name)
         if inode is None or inode.is_spoiled:
             return None
@@ -419,15 +420,15 @@ class SimDisk:
         landing: "Landing | None",
         is_wanted: Callable[[str, int], bool] = lambda name, offset: True,
     ) -> None:
-        """Let one write, after so many others, silently land elsewhere: its own place keeps its old content.
+        """Schedule one write, after `after` correct ones, to land silently in the wrong place.
 
-        landing: given the file and offset of the write, returns where it goes, None for nowhere; landing=None cancels.
-        is_wanted: given a write's file and offset, says whether it may be the one.
+        Both functions take the write's file and offset. `landing` returns where the write goes, or None to drop it.
+        `is_wanted` says whether the write may be chosen. Passing None for `landing` cancels the schedule.
         """
         self._misdirection = None if landing is None else (after, landing, is_wanted)
 
     def is_misdirected(self, name: str, data: bytes, offset: int) -> bool:
-        """Whether this write goes astray; if so, it has."""
+        """Misdirect this write if it is the scheduled one, and return whether that happened."""
         if self._misdirection is None:
             return False
         left, landing, is_wanted = self._misdirection
@@ -445,7 +446,7 @@ class SimDisk:
         return True
 
     def step(self) -> Exception | None:
-        """Count a change. Returns the error that it must raise, if any."""
+        """Count one change to the disk. Return the error that `interrupt` has scheduled for it, if any."""
         self.operations += 1
         if self._interruption is not None and self.operations == self._interruption[0]:
             error, self._interruption = self._interruption[1], None
@@ -460,7 +461,7 @@ class SimDisk:
             raise error
 
     def take_room(self, size: int, name: str) -> None:
-        # The files are summed only if the disk is small enough for it to matter.
+        # Summing the file sizes is slow, so it is skipped on a disk too large to fill up.
         if self.capacity_bytes < PLENTY_BYTES and size > self.free_bytes():
             raise DiskFullError(f"{name}: no room for {size} bytes on the simulated disk")
 
@@ -476,7 +477,7 @@ class SimDisk:
 
 
 class SimPreallocation:
-    """Creates the file at once; its error is raised by `take`, like that of the real one."""
+    """Preallocates a simulated file at once. As with `RealPreallocation`, any error is raised by `take`."""
 
     def __init__(self, disk: SimDisk, name: str, size: int) -> None:
         self._disk = disk
