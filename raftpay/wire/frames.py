@@ -1,8 +1,8 @@
-"""Frames between peers: bytes in, payloads out, and which goes first. No sockets; used only by the raft transport.
+"""Frames the messages between Raft peers, and sends urgent ones first. It handles only bytes, and has no sockets.
 
-A frame is a u32 (four bits of flags, then the length), a crc32c over the flags and the bytes, and the bytes; numbers
-are big-endian. A long payload travels in several frames, and frames of another lane may come between them, so that
-urgent messages never wait for megabytes. Payloads of one lane keep their order.
+A frame is a u32 (four bits of flags, then the length), a crc32c over the flags and the bytes, and the bytes. Numbers
+are big-endian. A long payload travels in several frames, and frames of another priority may come between them, so that
+urgent messages never wait for megabytes. Payloads of one priority keep their order.
 
 A frame that is too long or has a wrong crc ends the connection, because the start of the next frame can no longer be
 trusted.
@@ -20,17 +20,17 @@ from raftpay.errors import FrameError
 
 _HEADER: Final = struct.Struct(">II")
 HEADER_BYTES: Final = _HEADER.size
-# On a link of 20 Mbit/s one piece takes 13 ms.
+# Long payloads are split into frames of this size. One such frame takes 13 ms on a link of 20 Mbit/s.
 PIECE_BYTES: Final = 32 * 1024
 _FLAGS_SHIFT: Final = 28
 _LENGTH: Final = (1 << _FLAGS_SHIFT) - 1
-# The lane, and above it a bit that is set if more of the payload follows in this lane.
+# The two low flag bits are the priority. The next bit is set if the payload continues in another frame.
 _LANE: Final = 3
 _MORE: Final = 4
 
 
 class FramePriority(IntEnum):
-    """Priority of waiting payloads: the lowest goes first."""
+    """Orders the payloads that wait on a connection. The lowest value is sent first."""
 
     URGENT = 0
     ENTRIES = 1
@@ -38,7 +38,7 @@ class FramePriority(IntEnum):
 
 
 def encode_frame(payload: bytes | memoryview, flags: int = 0) -> bytes:
-    """One frame. Without flags: a whole, urgent payload."""
+    """Encode one frame. With the default flags it carries a complete, urgent payload."""
     return _HEADER.pack(flags << _FLAGS_SHIFT | len(payload), crc32c(payload, flags)) + payload
 
 
@@ -54,7 +54,7 @@ def encode_frames(payload: bytes, priority: FramePriority) -> list[bytes]:
 
 
 class Outbox:
-    """Payloads waiting to be sent on one connection. size_bytes: of all of them."""
+    """Queues the frames of one connection by priority. `size_bytes` is the total size of the queued frames."""
 
     def __init__(self) -> None:
         self._lanes: tuple[deque[bytes], ...] = tuple(deque() for _ in FramePriority)
@@ -66,7 +66,7 @@ class Outbox:
             self.size_bytes += len(frame)
 
     def take(self) -> bytes | None:
-        """The next frame to send; None if nothing waits."""
+        """Remove and return the most urgent frame, or None if the queue is empty."""
         for priority in self._lanes:
             if priority:
                 frame = priority.popleft()
@@ -76,21 +76,21 @@ class Outbox:
 
 
 class FrameDecoder:
-    """Splits a stream of bytes into payloads.
+    """Reassembles payloads from a stream of frames.
 
-    frame_bytes_max: the longest payload accepted, in bytes, inclusive. It may be raised for a known peer.
+    `frame_bytes_max` is the longest payload that is accepted. The owner may raise it once the peer is known.
     """
 
     def __init__(self, frame_bytes_max: int) -> None:
         self.frame_bytes_max = frame_bytes_max
-        # The start of an incomplete frame. It may arrive in many pieces, hence a bytearray that grows in place.
+        # The start of an incomplete frame. It is a bytearray, because a frame may arrive in many pieces.
         self._buffer = bytearray()
-        # The parts received so far of each lane's incomplete payload.
+        # For each priority, the parts of its incomplete payload that have arrived.
         self._begun: tuple[list[bytes], ...] = tuple([] for _ in FramePriority)
 
     @property
     def has_partial_payload(self) -> bool:
-        """Whether a payload has been received in part."""
+        """Return whether only a part of some payload has arrived."""
         return bool(self._buffer or any(self._begun))
 
     def feed(self, data: bytes) -> list[bytes]:
@@ -107,7 +107,7 @@ class FrameDecoder:
         while (start := position + HEADER_BYTES) <= size:
             word, crc = _HEADER.unpack_from(received, position)
             flags, length = word >> _FLAGS_SHIFT, word & _LENGTH
-            # Most frames are whole payloads.
+            # This is the fast path, because most frames hold a whole payload.
             is_whole = flags < len(self._begun) and not self._begun[flags] and length <= self.frame_bytes_max
             begun = self._begun[flags] if is_whole else self._continued(flags, length)
             if start + length > size:
@@ -130,7 +130,7 @@ class FrameDecoder:
         return payloads
 
     def _continued(self, flags: int, length: int) -> list[bytes]:
-        """The parts so far of the payload that a frame belongs to. Raises FrameError if no frame has this header."""
+        """Validate a frame's header, and return the earlier parts of its payload. Raises FrameError if invalid."""
         priority = flags & _LANE
         if flags > _MORE | _LANE or priority >= len(self._begun) or (flags & _MORE and length == 0):
             raise FrameError(

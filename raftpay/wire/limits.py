@@ -1,10 +1,8 @@
-"""Shares the process's limit of open files between the node's own files and the connections that others open.
+"""Limits the file descriptors and log lines that incoming connections can cost a node.
 
-A node that cannot open its next journal segment must stop, so callers never get the descriptors it needs for that.
-
-Rate limit for log lines that anybody can cause: the first event is logged at once, the others are counted.
-
-Used wherever a stranger's behaviour would write to the log.
+A node that cannot open its next journal segment must stop. So the process's limit of open files is divided up, and
+connections never get the descriptors that the node needs itself. `LogThrottle` keeps unauthenticated clients from
+flooding the log.
 """
 
 import resource
@@ -14,19 +12,20 @@ from typing import Final
 from raftpay.errors import ConfigError
 
 FILES_MIN: Final = 256
-# 64 lookup files, 64 unidentified peers, and 64 for journal segments, snapshots, peers, backups and the event loop.
+# The node keeps this many descriptors for itself: 64 for lookup files, 64 for peers before their hello, and 64 for
+# journal segments, snapshots, peers, backups and the event loop.
 _OWN_FILES: Final = 192
-# With TLS there are three kinds of unidentified callers: in a handshake at either port, and before their login.
+# With TLS, an unauthenticated connection is in one of three states: in a handshake at either port, or before login.
 _CALLER_KINDS: Final = 3
 _CALLER_SHARE: Final = 16
-# Lookup files beyond those 64. Each takes about 10 kB of memory.
+# At most this many extra lookup files stay open if descriptors are left over. Each takes about 10 kB of memory.
 _SPARE_FILES_MAX: Final = 960
-# macOS reports no hard limit but refuses a soft one above kern.maxfilesperproc. The last is its OPEN_MAX.
+# Try these limits if the hard limit is refused. macOS reports none, but refuses values above kern.maxfilesperproc.
 _FALLBACKS: Final = (65_536, 24_576, 10_240)
 
 
 def raise_file_limit() -> int:
-    """Raise the limit of open files as far as the system lets us. Returns the limit."""
+    """Raise the process's limit of open files as far as the system allows, and return the new limit."""
     allowed, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     for wanted in (most, *(number for number in _FALLBACKS if number > allowed)):
         with suppress(ValueError, OSError):
@@ -36,12 +35,12 @@ def raise_file_limit() -> int:
 
 
 def unauthenticated_max(wanted: int) -> int:
-    """How many unidentified callers of one kind may be connected: `wanted`, or fewer under a low limit."""
+    """Return the cap on one kind of unauthenticated connections: `wanted`, or less under a low file limit."""
     return min(wanted, _number(resource.getrlimit(resource.RLIMIT_NOFILE)[1]) // _CALLER_SHARE)
 
 
 def clients_max(files_max: int, *, has_tls: bool) -> int:
-    """How many clients may be connected under this limit. Raises ConfigError if it is too low to run a node."""
+    """Return how many clients may connect under a file limit. Raises ConfigError if it is too low for a node."""
     if files_max < FILES_MIN:
         raise ConfigError(
             f"this process may open {files_max} files, and a node needs at least {FILES_MIN}. Raise the hard limit: "
@@ -52,7 +51,7 @@ def clients_max(files_max: int, *, has_tls: bool) -> int:
 
 
 def spare_files(connections_max: int) -> int:
-    """How many more lookup files may stay open: up to half of what so many clients leave."""
+    """Return how many extra lookup files may stay open: up to half of the descriptors that clients leave unused."""
     files_max = max(FILES_MIN, _number(resource.getrlimit(resource.RLIMIT_NOFILE)[0]))
     return max(0, min(_SPARE_FILES_MAX, (clients_max(files_max, has_tls=True) - connections_max) // 2))
 
@@ -65,14 +64,14 @@ TOLD_EVERY_S: Final = 60.0
 
 
 class LogThrottle:
-    """Events of one kind. Times are on the caller's clock, in seconds."""
+    """Rate-limits one kind of log line: the first event is logged at once, and later events are only counted."""
 
     def __init__(self) -> None:
         self._next_s = float("-inf")
         self._untold = 0
 
     def should_log(self, now_s: float) -> bool:
-        """Count an event. Returns whether to log it by itself."""
+        """Record an event at the caller's time `now_s`, and return whether it should get its own log line."""
         if now_s >= self._next_s and not self._untold:
             self._next_s = now_s + TOLD_EVERY_S
             return True
@@ -80,7 +79,7 @@ class LogThrottle:
         return False
 
     def take_suppressed_count(self, now_s: float) -> int:
-        """The number of events since the last line if it is time to log it, else 0. Call it regularly."""
+        """Return and reset the count of unlogged events if it is time to log it, else 0. Call this regularly."""
         if now_s < self._next_s:
             return 0
         untold, self._untold = self._untold, 0

@@ -1,8 +1,8 @@
-"""An event loop for a background thread, and a real thread to run it on, also where gevent or eventlet has patched the
-standard library. Used by the blocking client.
+"""Gives the blocking client an event loop on a real thread, even if gevent or eventlet has patched the standard
+library.
 
 A patched `threading.Thread` is a greenlet. A loop inside one would block all other greenlets, appear to them as their
-running loop, and live on in a forked child. Neither library is imported here unless the program has done so.
+running loop, and live on in a forked child. Neither library is imported here unless the program has imported it.
 """
 
 import _socket
@@ -23,12 +23,12 @@ else:
     except ImportError:
         _BaseLoop = asyncio.SelectorEventLoop
 
-# Waits for a thread's end, at most so many seconds.
+# A function that waits for a thread to end, for at most the given number of seconds.
 Join = Callable[[float], object]
 
 
 def patched_by() -> Literal["gevent", "eventlet", ""]:
-    """The library that has patched the standard library, if any. That can change at any time."""
+    """Return the name of the library that has monkey-patched the standard library so far, or "" if none has."""
     if (monkey := sys.modules.get("gevent.monkey")) is not None and getattr(monkey, "saved", None):
         return "gevent"
     if (patcher := sys.modules.get("eventlet.patcher")) is not None and getattr(patcher, "already_patched", None):
@@ -36,21 +36,21 @@ def patched_by() -> Literal["gevent", "eventlet", ""]:
     return ""
 
 
-def _original(name: str) -> Any:  # Any: a function of the module _thread
+def _original(name: str) -> Any:  # Any: the result is a function of the module _thread.
     if patched_by() == "gevent":
         return sys.modules["gevent.monkey"].get_original("_thread", name)
     module = sys.modules["eventlet.patcher"].original("_thread") if patched_by() else import_module("_thread")
     return getattr(module, name)
 
 
-# Bound once, so that later patches do not reach them.
+# The unpatched functions are bound at import, so that later monkey-patching does not affect them.
 real_lock: Final[Callable[[], threading.Lock]] = _original("allocate_lock")
 real_thread_id: Final[Callable[[], int]] = _original("get_ident")
 _start_new_thread: Final = _original("start_new_thread")
 
 
 def start_thread(name: str, target: Callable[[Join], None]) -> None:
-    """Run target in a real daemon thread, and pass it the way to wait for that thread. Raises RuntimeError."""
+    """Run `target` in a real daemon thread, and pass it a function that joins that thread. Raises RuntimeError."""
     if not patched_by():
         thread = threading.Thread(target=lambda: target(threading.current_thread().join), name=name, daemon=True)
         thread.start()
@@ -72,18 +72,18 @@ def start_thread(name: str, target: Callable[[Join], None]) -> None:
 
 
 def new_loop() -> asyncio.AbstractEventLoop:
-    """Call it in the thread that will run the loop. uvloop halves the cost of handing a call over and back."""
+    """Create an event loop in the thread that will run it. It uses uvloop if installed, which halves call overhead."""
     return _Loop()
 
 
 class _Loop(_BaseLoop):
-    """Resolves host names in threads of its own.
+    """An event loop that resolves host names in threads of its own.
 
-    asyncio's pool of threads may consist of greenlets, and delays the interpreter's exit. libuv's pool crashes a forked
-    child when that exits.
+    asyncio's thread pool may consist of greenlets, and delays the interpreter's exit. libuv's thread pool crashes a
+    forked child when the child exits.
     """
 
-    # Any: the many options of asyncio, passed on.
+    # Any: asyncio's many options are passed through.
     async def create_connection(  # type: ignore[override]  # only as `dial` and aiohttp call it
         self, make_protocol: Callable[[], asyncio.Protocol], host: str = "", port: int = 0, **options: Any
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
@@ -97,18 +97,18 @@ class _Loop(_BaseLoop):
 
     def close(self) -> None:
         super().close()
-        # Patched sockets have given this thread a hub, whose files would outlive it.
+        # Patched sockets have created a hub for this thread. Destroy it, or its descriptors would leak.
         if patched_by() == "gevent":
             sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
         elif patched_by() == "eventlet":
             hub = sys.modules["eventlet.hubs"].get_hub()
             hub.abort(wait=hub.running)
-            with contextlib.suppress(AttributeError):  # not every kind of hub has a file
+            with contextlib.suppress(AttributeError):  # Not every kind of hub has a poll object.
                 hub.poll.close()
 
 
 async def _resolve(host: str) -> list[str]:
-    """The IP addresses of a host. Raises OSError or UnicodeError."""
+    """Return the IP addresses of a host. Raises OSError or UnicodeError."""
     with contextlib.suppress(ValueError):
         ip_address(host)
         return [host]
@@ -125,7 +125,7 @@ async def _resolve(host: str) -> list[str]:
             answer = [str(row[4][0]) for row in _socket.getaddrinfo(host, None, 0, _socket.SOCK_STREAM)]
         except (OSError, UnicodeError) as error:
             answer = error
-        with contextlib.suppress(RuntimeError):  # the loop has been closed
+        with contextlib.suppress(RuntimeError):  # The loop may have been closed meanwhile.
             loop.call_soon_threadsafe(settle, answer)
 
     try:

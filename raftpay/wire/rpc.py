@@ -1,19 +1,14 @@
-"""Finds the length of a request whose only parameter is a bin, as our client sends batches: its first bytes tell it.
+"""Encodes and decodes the MessagePack-RPC messages between clients and nodes. It has no sockets, and knows no methods.
 
-So megabytes are collected as they arrive and joined once, without scanning them. rpc.py uses this, and finds the
-boundaries of all other messages itself.
+It handles only the envelope: `[0, id, method, params]` for a request, and `[1, id, error, result]` for a response.
+Params and result stay encoded until their reader calls `decode_value` with its own type. So a batch of events, sent as
+one msgpack bin, passes through without becoming objects.
 
-MessagePack-RPC between clients and nodes: bytes to messages and back. No sockets, no methods.
-
-Used by the node's server and the client library. It knows only the envelope (request `[0, id, method, params]`,
-response `[1, id, error, result]`); params and result stay encoded until their reader decodes them with its own type
-through `decode_value`. So a batch of events, sent as one bin, passes through without becoming objects.
-
-Rules: 1. Any bytes give messages or ProtocolError, and memory stays proportional to message_bytes_max.
-2. After a ProtocolError from `feed` message boundaries are lost: the connection is closed.
-3. A ProtocolError from `decode_value` concerns one message: it is answered, and the connection stays open.
+1. Any bytes yield messages or a ProtocolError, and memory use stays proportional to `message_bytes_max`.
+2. After a ProtocolError from `feed`, the message boundaries are lost, so the connection is closed.
+3. A ProtocolError from `decode_value` concerns one message. It is answered, and the connection stays open.
 4. A notification (`[2, method, params]`) is a ProtocolError on purpose. It can get no reply, so a payment sent that way
-   to a follower, or refused by the ledger, would be lost without a word.
+   to a follower, or refused by the ledger, would be lost silently.
 """
 
 import re
@@ -26,18 +21,22 @@ from msgspec import Meta, Raw, Struct
 
 from raftpay.errors import ProtocolError
 
-# How many bytes follow the first one of a message's number, if it is longer than one byte; and of a bin.
+# These map the first byte of a msgpack integer, and of a bin, to the size of the value or length that follows it.
 _NUMBER_BYTES: Final = {0xCC: 1, 0xCD: 2, 0xCE: 4}
 _LENGTH_BYTES: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4}
 
 
 def batch_length(data: bytes) -> int | None:
-    """The length of the request that begins here; None if it has another form, or too few bytes have arrived."""
+    """Return the total length of a request whose only parameter is a bin, judging by its first bytes.
+
+    Our client sends batches in this form, so they can be collected without scanning megabytes. Return None if the
+    request has another form, or too few bytes have arrived.
+    """
     if data[:2] != b"\x94\x00" or len(data) < 3:
         return None
     at = 3 if data[2] < 0x80 else 3 + _NUMBER_BYTES.get(data[2], len(data))
     head = data[at : at + 40]
-    if not head or head[0] & 0xE0 != 0xA0:  # a method of up to 31 characters
+    if not head or head[0] & 0xE0 != 0xA0:  # The method must be a msgpack string of up to 31 bytes.
         return None
     place = 1 + (head[0] & 0x1F)
     size = _LENGTH_BYTES.get(head[place + 1], 0) if head[place : place + 1] == b"\x91" and len(head) > place + 1 else 0
@@ -48,14 +47,14 @@ def batch_length(data: bytes) -> int | None:
 
 
 class PartialBatch:
-    """A batch being received. data: its first part. length: of the whole request."""
+    """Collects the pieces of a large request whose total `length` is known, and joins them only once."""
 
     def __init__(self, data: bytes, length: int) -> None:
         self._parts = [data]
         self.received, self._length = len(data), length
 
     def feed(self, data: bytes) -> tuple[bytes, bytes] | None:
-        """The whole request, and the bytes after it; None while it is incomplete."""
+        """Add received bytes. Once the request is complete, return it and the bytes after it; until then, None."""
         lacking = self._length - self.received
         self._parts.append(data[:lacking])
         self.received += len(self._parts[-1])
@@ -65,15 +64,15 @@ class PartialBatch:
 MESSAGE_BYTES_MAX: Final = 8 * 1024 * 1024
 METHOD_LENGTH_MAX: Final = 64
 MESSAGE_ID_MAX: Final = 2**32 - 1
-# The boundary finder's buffer never shrinks; one that grew past this is replaced once it is empty.
+# The buffer of the msgpack boundary scanner never shrinks, so one that grew past this size is replaced when empty.
 BORDER_BUFFER_BYTES: Final = 256 * 1024
 
-# A message is a msgpack array of four, which nearly all encoders begin with this byte.
+# A message is a msgpack array of four elements, which nearly all encoders begin with this byte.
 _MESSAGE_START: Final = 0x94
 _NOTIFICATION_START: Final = 0x93
-# By first byte: the header sizes of array 16 and array 32, which may hold four elements just as well.
+# A message may also begin with an array 16 or array 32 header. This maps their first bytes to their sizes.
 _LONG_HEADER_BYTES: Final = {0xDC: 3, 0xDD: 5}
-# A node that requires certificates replies with this to clients without TLS.
+# A node that requires certificates sends a TLS alert, which begins with this byte, to a client without TLS.
 _TLS_ALERT: Final = 0x15
 _FIELD: Final = re.compile(r"([a-z_][\w.\[\]]*): ")
 _REASONS: Final = {
@@ -84,14 +83,14 @@ _REASONS: Final = {
     "method_not_found": "unsupported",
 }
 
-# An array: of values that msgpack knows, as a Struct, or already encoded.
+# A request's parameters are an array, given as a sequence, as a Struct, or already encoded.
 Params = Sequence[object] | Struct | Raw
 MessageId = Annotated[int, Meta(ge=0, le=MESSAGE_ID_MAX)]
 T = TypeVar("T")
 
 
 class RpcRequest(Struct, array_like=True, tag=0, frozen=True):
-    """message_id: chosen by the client, echoed in the response. params: an encoded msgpack array."""
+    """A decoded request. The response repeats the client's `message_id`, and `params` is still encoded."""
 
     message_id: MessageId
     method: Annotated[str, Meta(max_length=METHOD_LENGTH_MAX)]
@@ -99,25 +98,23 @@ class RpcRequest(Struct, array_like=True, tag=0, frozen=True):
 
 
 class RpcError(Struct, frozen=True):
-    """Why there is no result.
+    """Tells a client why its request has no result."""
 
-    code: one of the protocol's words ("not_leader", "unknown", "invalid" …).
-    message: a sentence for people.
-    leader: with not_leader, the leader's client address ("host:port"), if known.
-    reason, field: `code` and `field` of errors.Rejected, if it will never succeed; "" from nodes of older releases.
-    rewind: `rewind_to` and `sequence` of errors.CursorLost; absent otherwise.
-    """
-
+    # One of the protocol's error codes, such as "not_leader", "unknown" or "invalid".
     code: str
+    # A sentence for people to read.
     message: str = ""
+    # With "not_leader", the leader's client address ("host:port") if it is known.
     leader: str | None = None
+    # For a request that can never succeed, the `code` and `field` of errors.Rejected. Older releases send neither.
     reason: str = ""
     field: str = ""
+    # For a lost cursor, the `rewind_to` and `sequence` of errors.CursorLost.
     rewind: tuple[str, int] | msgspec.UnsetType = msgspec.UNSET
 
 
 class RpcResponse(Struct, array_like=True, tag=1, frozen=True):
-    """message_id: the request's. error: None on success. result: encoded msgpack, nil if there is an error."""
+    """A decoded response. On success `error` is None and `result` is still encoded; on failure `result` is nil."""
 
     message_id: MessageId
     error: RpcError | None
@@ -131,34 +128,31 @@ _MESSAGE_DECODER: Final[msgspec.msgpack.Decoder[RpcMessage]] = msgspec.msgpack.D
 
 
 class RpcDecoder:
-    """Splits one connection's bytes into messages.
-
-    message_bytes_max: the longest message accepted, in bytes, inclusive.
-    """
+    """Splits the bytes of one connection into messages of at most `message_bytes_max` bytes."""
 
     def __init__(self, message_bytes_max: int = MESSAGE_BYTES_MAX) -> None:
         self.message_bytes_max = message_bytes_max
-        # Finds boundaries only: skip() builds no objects and resumes where it ran out of bytes, so that a message in
-        # many pieces is scanned once. Its own limit is off, because this class limits its input.
+        # This unpacker only finds message boundaries. Its skip() builds no objects and can resume, so a message that
+        # arrives in pieces is scanned once. Its own size limit is off, because this class enforces one.
         self._borders = msgpack.Unpacker(read_size=4096, max_buffer_size=0)
-        # Received and not yet returned; starts at the first byte of a message.
+        # The bytes that were received and not yet returned. They start at the first byte of a message.
         self._buffer = bytearray()
-        # Position of the buffer's first byte in the stream fed to the boundary finder.
+        # The position of the buffer's first byte in the stream that was fed to the unpacker.
         self._buffer_start = 0
-        # The most that the boundary finder has held.
+        # The largest number of bytes that the unpacker has held.
         self._buffer_size_peak = 0
-        # A batch being received; meanwhile the buffer is empty.
+        # A large batch request that is being received. The buffer is empty meanwhile.
         self._batch: PartialBatch | None = None
 
     @property
     def part_bytes(self) -> int:
-        """Memory taken by an incomplete message: the boundary finder has a copy."""
+        """Return the memory that an incomplete message takes, including the unpacker's copy of it."""
         return 2 * len(self._buffer) + (0 if self._batch is None else self._batch.received)
 
     def feed(self, data: bytes) -> list[RpcMessage]:
-        """Take bytes as they arrive and return the messages that are now complete, in order.
+        """Take bytes as they arrive, and return the messages that are now complete, in order.
 
-        Raises ProtocolError if the bytes are no such message, or one too long; the caller closes the connection.
+        Raises ProtocolError if the bytes are no valid message, or a too long one. The caller closes the connection.
         """
         if self._batch is not None:
             whole_batch = self._batch.feed(data)
@@ -168,11 +162,11 @@ class RpcDecoder:
             message = _decode_message(whole_batch[0])
             return [message, *self.feed(whole_batch[1])] if whole_batch[1] else [message]
         if not self._buffer and 0 < len(data) <= self.message_bytes_max and data[0] == _MESSAGE_START:
-            # Exactly one message is the common case, at a third of the cost of finding boundaries first.
+            # Usually the data is exactly one message. Decoding it directly costs a third of finding boundaries first.
             try:
                 return [_MESSAGE_DECODER.decode(data)]
             except (ValueError, RecursionError):
-                # A part, several, or garbage.
+                # The data is part of a message, several messages, or garbage.
                 length = batch_length(data)
             if length is not None and len(data) < length <= self.message_bytes_max:
                 self._batch = PartialBatch(data, length)
@@ -200,7 +194,7 @@ class RpcDecoder:
         return messages
 
     def _find_end(self, start: int) -> int | None:
-        """The position after the message that begins at start, or None while it is incomplete."""
+        """Return the position after the message that begins at `start`, or None while it is incomplete."""
         try:
             self._borders.skip()
         except msgpack.OutOfData:
@@ -217,7 +211,7 @@ class RpcDecoder:
 
     @staticmethod
     def _check_start(head: bytes) -> None:
-        """Reject what cannot be a message at its header, rather than wait for its end."""
+        """Raise ProtocolError if these first bytes cannot begin a message, rather than wait for the rest."""
         byte = head[0]
         if byte in _LONG_HEADER_BYTES:
             if len(head) < _LONG_HEADER_BYTES[byte]:
@@ -241,12 +235,11 @@ def _decode_message(data: bytes) -> RpcMessage:
     try:
         return _MESSAGE_DECODER.decode(data)
     except (ValueError, RecursionError) as error:
-        # ValueError is the parent of msgspec's errors and of UnicodeDecodeError.
+        # ValueError covers msgspec's errors and UnicodeDecodeError.
         raise ProtocolError(f"a message is neither a request nor a response: {error}") from error
 
 
 def encode_request(message_id: int, method: str, params: Params) -> bytes:
-    """Return a request's bytes."""
     return _ENCODER.encode((0, message_id, method, params))
 
 
@@ -256,7 +249,7 @@ def encode_response(message_id: int, result: object) -> bytes:
 
 
 def encode_in_slices(items: list[Any], count: int) -> Generator[None, None, Raw]:  # Any: whatever can be encoded
-    """Return an array, encoded for a response. Yields after each `count` items. Empties the list, to save memory."""
+    """Encode a list as a msgpack array, yielding after each `count` items. Empties the list to save memory."""
     data = bytearray(b"\xdd" + len(items).to_bytes(4))
     while items:
         data += b"".join(map(_ENCODER.encode, items[:count]))
@@ -266,11 +259,11 @@ def encode_in_slices(items: list[Any], count: int) -> Generator[None, None, Raw]
 
 
 def encode_error(message_id: int, code: str, message: str, *, leader: str | None = None) -> bytes:
-    """Return the bytes of a response with an error. leader: "host:port", only with not_leader.
+    """Encode an error response. `leader` ("host:port") is given only with the code "not_leader".
 
-    code: followed by "/" and the reason, if that is not the usual one. Older clients know only the code, and would
-        take a new one for an unknown outcome. The reason `cursor` may be followed by "/CURSOR/SEQUENCE".
-    message: that of an invalid request begins with the field at fault, if there is one.
+    `code` may be followed by "/REASON" if the reason is not the usual one. New reasons do not get new codes, because
+    older clients would take those for an unknown outcome. The reason `cursor` may be followed by "/CURSOR/SEQUENCE".
+    For an invalid request, `message` begins with the name of the field at fault, if there is one.
     """
     code, _, reason = code.partition("/")
     reason, *place = reason.split("/")
@@ -279,17 +272,17 @@ def encode_error(message_id: int, code: str, message: str, *, leader: str | None
 
 
 def with_reason_and_field(error: RpcError) -> RpcError:
-    """The error with the reason and the field that follow from its code and message."""
+    """Return the error with any missing `reason` and `field` derived from its code and message."""
     place = _FIELD.match(error.message) if error.code == "invalid" else None
     reason = error.reason or ("field" if place else _REASONS.get(error.code, ""))
     return msgspec.structs.replace(error, reason=reason, field=error.field or (place[1] if place else ""))
 
 
 def decode_value(decoder: msgspec.msgpack.Decoder[T], data: Raw | bytes | memoryview) -> T:
-    """Decode params, a result or a bin of events with the reader's own typed decoder.
+    """Decode params, a result or a bin of events with the caller's typed decoder.
 
     Raises ProtocolError naming the field and what was expected there. A decoder of a concrete type never yields msgpack
-    extension types; list[Raw] costs 70 bytes per element, so check `array_length` first.
+    extension types. Decoding to list[Raw] costs 70 bytes per element, so check `array_length` first.
     """
     try:
         return decoder.decode(data)

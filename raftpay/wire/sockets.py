@@ -1,7 +1,7 @@
-"""Opens every TCP connection: listening, dialling, blocking calls, and their socket options.
+"""Opens raftpay's TCP connections and sets their socket options: listening, dialling, and blocking connections.
 
-`listen` and `dial` use the running loop, so the simulator's loop can replace the network. Host names are resolved at
-each call, because a host may move.
+`listen` and `dial` use the running event loop, so the simulator's loop can replace the network. Host names are resolved
+at each call, because a host may move.
 """
 
 import asyncio
@@ -17,26 +17,26 @@ from raftpay.errors import ConfigError
 from raftpay.wire.tls import OutgoingTls, TlsContext
 from raftpay.wire.tls_transport import Handshakes, IsExpected, TlsTransport
 
-# Give up on a peer that acknowledges nothing for so long: an unplugged machine sends no FIN.
+# Drop a connection whose sent data stays unacknowledged for this long, because an unplugged machine sends no FIN.
 UNACKNOWLEDGED_MS_MAX: Final = 5000
-# After so many idle seconds the kernel probes whether the other side is still there, then every 10 s, and gives up
-# after 6 probes. Otherwise clients that lost power would count for ever.
+# TCP keepalive starts after this many idle seconds, probes every 10 s, and gives up after 6 probes. Without it, the
+# connections of clients that lost power would stay open forever.
 IDLE_S_MAX: Final = 60
-# How much unsent data the kernel may hold, since nothing overtakes it: what the line carries in 50 ms. That keeps a
-# fast line busy while the loop applies a batch, and is little on a slow one.
+# The kernel may buffer as much unsent data as the link carries in this time, since urgent messages cannot overtake that
+# data. This keeps a fast link busy while the loop applies a batch, and adds little delay on a slow link.
 UNSENT_S: Final = 0.05
 UNSENT_BYTES_MIN: Final = 128 * 1024
 UNSENT_BYTES_MAX: Final = 8 * 1024 * 1024
-# Length of struct tcp_info (linux/tcp.h) up to tcpi_delivery_rate, a u64 of bytes per second, and that field's offset.
+# These are the length of struct tcp_info (linux/tcp.h) through tcpi_delivery_rate, and the offset of that u64 field.
 _TCP_INFO_BYTES: Final = 168
 _DELIVERY_RATE: Final = 160
-# The offset of tcpi_total_retrans, a u32.
+# The offset of the u32 field tcpi_total_retrans in struct tcp_info.
 _TOTAL_RETRANS: Final = 100
-# TCP options that not every system has; None where it is missing. macOS calls the first TCP_KEEPALIVE.
+# Each of these TCP options is None on systems that lack it. macOS calls the first TCP_KEEPALIVE.
 _TCP_KEEPIDLE: Final[int | None] = getattr(socket, "TCP_KEEPIDLE", getattr(socket, "TCP_KEEPALIVE", None))
 _TCP_USER_TIMEOUT: Final[int | None] = getattr(socket, "TCP_USER_TIMEOUT", None)
 _TCP_INFO: Final[int | None] = getattr(socket, "TCP_INFO", None) if sys.platform == "linux" else None
-# A Python that was built for old systems, as conda's is, lacks this name of linux/tcp.h.
+# A Python that was built for old systems, as conda's is, lacks this constant of linux/tcp.h.
 _TCP_NOTSENT_LOWAT: Final[int | None] = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
 
 P = TypeVar("P", bound=asyncio.Protocol)
@@ -50,11 +50,10 @@ async def listen(
     tls: Callable[[], TlsContext] | None = None,
     is_expected: IsExpected = lambda _: False,
 ) -> "Listener":
-    """Accept connections at "host:port".
+    """Accept connections at "host:port". Raises ConfigError if the port is not available.
 
-    key: "peer" or "client", the address's key in the cluster file. tls: returns the context for each caller, who then
-        must show a certificate. is_expected: callers from there need not wait for strangers. Raises ConfigError if the
-        port is not available.
+    `key` is "peer" or "client", the address's key in the cluster file. `tls` returns the context for each new
+    connection. Hosts for which `is_expected` is true get their TLS handshakes before others.
     """
     host, port = split_address(address)
     handshakes = None if tls is None else Handshakes(make_protocol, tls, is_expected)
@@ -66,7 +65,7 @@ async def listen(
             f"cannot listen for {key}s on {address}: {error.strerror or error}. "
             f"Stop what uses the port, or change `{key}` of this node in every node's cluster file"
         ) from error
-    # Connections inherit the options of their listener.
+    # Accepted connections inherit the options of their listening socket.
     for listener in server.sockets:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         _tune(listener, _TCP_KEEPIDLE, IDLE_S_MAX)
@@ -76,13 +75,13 @@ async def listen(
 
 
 class Listener:
-    """An open port."""
+    """Holds a listening socket, and the TLS handshakes that are in progress on it."""
 
     def __init__(self, server: asyncio.AbstractServer, handshakes: Handshakes | None) -> None:
         self._server, self._handshakes = server, handshakes
 
     def close(self) -> None:
-        """Accept no more connections. Established ones continue."""
+        """Stop accepting connections. Established connections stay open."""
         self._server.close()
         if self._handshakes is not None:
             self._handshakes.close()
@@ -91,10 +90,10 @@ class Listener:
 async def dial(
     make_protocol: Callable[[], P], address: str, *, from_host: str | None = None, tls: OutgoingTls | None = None
 ) -> P:
-    """Connect to "host:port" and return the connection's protocol; with tls, once both sides accept each other.
+    """Connect to "host:port", complete the TLS handshake if `tls` is given, and return the connection's protocol.
 
-    from_host: the local address to call from, if that matters. Raises only OSError: no listener, no route, no such
-        host, a certificate refused (TlsError). The caller limits the time.
+    `from_host` is the local address to connect from. Every failure raises OSError, including a refused certificate
+    (TlsError). There is no timeout, so the caller must set one.
     """
     host, port = split_address(address)
     own_end = (from_host, 0) if from_host is not None and _is_ipv4(from_host) and _is_ipv4(host) else None
@@ -121,16 +120,15 @@ async def dial(
             transport.abort()
             raise
         if refusal is not None:
-            # A new exception, because the old one refers to this frame and this frame to it: a cycle for the garbage
-            # collector.
+            # Raise a copy, because the original exception would form a reference cycle with this frame.
             raise type(refusal)(*refusal.args)
     return protocol
 
 
 def connect(address: str, *, timeout_s: float, tls: OutgoingTls | None = None) -> socket.socket:
-    """A blocking connection to "host:port"; the timeout applies to each later call, too. Raises OSError.
+    """Open a blocking connection to "host:port". The timeout also applies to each later call. Raises OSError.
 
-    If the other side refuses our certificate, that shows only when reading, which then raises ssl.SSLError.
+    If the other side refuses our certificate, only the first read shows it, by raising ssl.SSLError.
     """
     connection = socket.create_connection(split_address(address), timeout=timeout_s)
     if tls is None:
@@ -143,18 +141,18 @@ def connect(address: str, *, timeout_s: float, tls: OutgoingTls | None = None) -
 
 
 def family_of(host: str) -> socket.AddressFamily:
-    """For a listener off the event loop. A name counts as IPv4."""
+    """Return the address family in which to listen on `host`. A host name counts as IPv4."""
     return socket.AF_INET6 if ":" in host else socket.AF_INET
 
 
 def try_reserve_port(host: str, port: int) -> socket.socket | None:
-    """Reserve a port on this machine by listening until closed; None if the port is taken.
+    """Reserve a local port by listening on it until the returned socket is closed. Return None if it is taken.
 
-    port: 0 to let the kernel choose.
+    Port 0 lets the kernel choose.
     """
     held = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     try:
-        # As servers do: ignore an earlier owner's lingering connections, but not its listeners.
+        # Like a server, ignore the lingering connections of an earlier owner, but not a listener.
         held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         held.bind((host, port))
         # Two sockets with SO_REUSEADDR may share a port until one of them listens.
@@ -166,7 +164,7 @@ def try_reserve_port(host: str, port: int) -> socket.socket | None:
 
 
 class SendBuffer:
-    """Limits what the kernel buffers on a connection where urgent messages overtake long ones."""
+    """Keeps a connection's kernel send buffer small, so that urgent messages can overtake long ones."""
 
     def __init__(self, transport: asyncio.BaseTransport) -> None:
         raw = transport.get_extra_info("socket")
@@ -178,18 +176,18 @@ class SendBuffer:
             self._socket = raw
 
     def adapt_to_link(self) -> None:
-        """Let the kernel buffer what the line carries in UNSENT_S. Called when the kernel takes no more."""
+        """Resize the send buffer to what the link carries in UNSENT_S. Called when the buffer is full."""
         if self._socket is None or _TCP_INFO is None:
             return
         info = self._socket.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCP_INFO_BYTES)
         if len(info) < _TCP_INFO_BYTES:
-            return  # a kernel before 4.9
+            return  # Kernels before 4.9 do not report the delivery rate.
         (rate_bytes_s,) = struct.unpack_from("=Q", info, _DELIVERY_RATE)
         unsent = min(max(UNSENT_BYTES_MIN, int(rate_bytes_s * UNSENT_S)), UNSENT_BYTES_MAX)
         _tune(self._socket, _TCP_NOTSENT_LOWAT, unsent)
 
     def retransmits(self) -> int:
-        """How many segments the kernel has sent again; 0 if it does not tell, or the connection has just ended."""
+        """Return how many TCP segments the kernel has retransmitted, or 0 if it cannot tell."""
         if self._socket is not None and _TCP_INFO is not None:
             with suppress(OSError, struct.error):
                 info = self._socket.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCP_INFO_BYTES)
@@ -198,7 +196,7 @@ class SendBuffer:
 
 
 def _tune(connection: socket.socket, option: int | None, value: int) -> None:
-    """Set a TCP option if the system has it. macOS refuses all of them on a connection that has just been reset."""
+    """Set a TCP option if the system has it. Errors are ignored, because macOS refuses after a connection reset."""
     if option is not None:
         with suppress(OSError):
             connection.setsockopt(socket.IPPROTO_TCP, option, value)

@@ -1,11 +1,10 @@
-"""TLS except for moving bytes (tls_transport.py): which certificates are trusted, and what a refusal means.
+"""TLS certificates and trust: which are accepted, and what a refusal means. tls_transport.py moves the bytes.
 
-Nodes identify themselves to each other and to clients with certificates of the nodes' CA, clients with certificates of
-the clients' CA. A certificate carries the name of a node or client, never an address, so a host may move. Only TLS 1.3
-is accepted.
+Nodes identify themselves with certificates from the nodes' CA, and clients with certificates from the clients' CA. A
+certificate carries the name of a node or client, never an address, so a host may move. Only TLS 1.3 is accepted.
 
-A certificate `node-n1.crt` or `client-alice.crt` has its key `….key` beside it, and the trusted CAs: `nodes-ca.crt`,
-and for nodes `clients-ca.crt`.
+The folder of a certificate such as `node-n1.crt` or `client-alice.crt` also holds its `.key` file and the trusted CAs:
+`nodes-ca.crt`, and for nodes `clients-ca.crt`.
 """
 
 import _ssl
@@ -23,15 +22,15 @@ from raftpay.errors import ConfigError, TlsError
 
 NODES_CA: Final = "nodes-ca"
 CLIENTS_CA: Final = "clients-ca"
-# In every node's certificate: a client accepts any node.
+# Every node's certificate also has this name, so that a client can accept any node.
 ANY_NODE: Final = "node.raftpay"
-# Certificates are renewed by people.
+# Warn this long before a certificate expires, because a person has to renew it.
 EXPIRY_WARNING_S: Final = 30 * 86_400
 _EXPIRING_CLIENTS_MAX: Final = 32
-# If nobody has missed a certificate for so long, it is not needed.
+# Stop warning about a client certificate that has been expired for this long, since it is evidently unused.
 _EXPIRED_S_MAX: Final = 86_400
 
-# What an alert, or the other side's bytes, mean; by OpenSSL's names.
+# This maps OpenSSL's error names to explanations for operators.
 _REASONS: Final = {
     "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the other side wants a certificate, and was shown none",
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it showed no certificate",
@@ -47,9 +46,9 @@ _REASONS: Final = {
 
 
 class TlsContext(ssl.SSLContext):
-    """A certificate, and the CAs that are trusted. connections: those that rely on it, open or being made."""
+    """An SSL context that tracks its `connections`, so that they can be closed when a CA is no longer trusted."""
 
-    # The setters of `ssl` recurse for ever once gevent or eventlet has patched that module after this one's import.
+    # Use the C-level properties. Those of `ssl` recurse forever if gevent or eventlet patches it after this import.
     minimum_version = vars(_ssl._SSLContext)["minimum_version"]
     verify_flags = vars(_ssl._SSLContext)["verify_flags"]
     verify_mode = vars(_ssl._SSLContext)["verify_mode"]
@@ -60,33 +59,32 @@ class TlsContext(ssl.SSLContext):
 
 @dataclass(frozen=True, slots=True)
 class OutgoingTls:
-    """How to secure an outgoing connection.
-
-    name: required in the other side's certificate. token: sent instead of a certificate; "" for none.
-    """
+    """Says how to secure and authenticate an outgoing connection."""
 
     context: TlsContext
+    # The other side's certificate must have this name.
     name: str
+    # The client logs in with this token instead of a certificate, unless it is empty.
     token: str = ""
 
 
 def node_name(cluster_id: str, node: str) -> str:
-    """The name in a node's certificate."""
+    """Return the DNS name that a node's certificate carries."""
     return f"{node}.{cluster_id}.raftpay"
 
 
 def client_name(cluster_id: str, client: str, role: str = "") -> str:
-    """The name in a client's certificate. role: "" for a client that may do everything."""
+    """Return the DNS name that a client's certificate carries. An empty `role` allows everything."""
     return f"{client}.{role}.clients.{cluster_id}.raftpay" if role else f"{client}.clients.{cluster_id}.raftpay"
 
 
 def client_in(certificate: dict[str, Any] | None) -> tuple[str, str] | None:  # Any: as the ssl module gives it
-    """Name and role of the client that a certificate was issued for; None if it is not a client's."""
+    """Return the name and role in a client's certificate, or None if it is not a client's certificate."""
     return client_of(names_in(certificate))
 
 
 def client_of(names: Sequence[str]) -> tuple[str, str] | None:
-    """The same, from the names in the certificate."""
+    """Return the client's name and role from a certificate's DNS names, or None if they are not a client's."""
     for name in () if ANY_NODE in names else names:
         client, is_one, _ = name.partition(".clients.")
         if is_one:
@@ -95,9 +93,9 @@ def client_of(names: Sequence[str]) -> tuple[str, str] | None:
 
 
 def client_tls(certificate: Path | str, token: str = "") -> OutgoingTls:
-    """How a client calls a node. Reads the files each time, so new certificates need no restart. Raises ConfigError.
+    """Load a client's TLS settings. The files are read each time, so new ones need no restart. Raises ConfigError.
 
-    certificate: or a file `….token` that contains a token; with `token`, any file in the folder of `nodes-ca.crt`.
+    `certificate` is a certificate or a `.token` file. If `token` is given, it may be any file beside `nodes-ca.crt`.
     """
     path = Path(certificate)
     if not token and path.suffix == ".token":
@@ -112,47 +110,46 @@ def client_tls(certificate: Path | str, token: str = "") -> OutgoingTls:
 
 
 def explain(error: ssl.SSLError) -> TlsError:
-    """Describe the error to people who know certificates but not OpenSSL."""
+    """Convert an OpenSSL error into a TlsError that an operator can understand."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return TlsError(f"its certificate is refused: {error.verify_message}")
     return TlsError(_REASONS.get(error.reason or "", f"TLS failed: {error.reason or error}"))
 
 
 def names_in(certificate: dict[str, Any] | None) -> list[str]:  # Any: as the ssl module gives it
-    """The names that a certificate, as returned by `getpeercert`, was issued for."""
+    """Return the DNS names in a certificate, which is given as `getpeercert` returns it."""
     return [name for kind, name in (certificate or {}).get("subjectAltName", ()) if kind == "DNS"]
 
 
 class NodeTls:
-    """The certificates of a running node. They are replaced together, and only after they have been tested.
+    """Holds a running node's TLS contexts. A reload replaces them all together, after testing the new certificate.
 
-    expires_s: when the first certificate that needs replacing expires, in seconds since the epoch.
-    cas_fingerprint: equal on nodes that trust the same CAs.
+    `expires_s` is the Unix time at which the node's certificate or its CA expires, whichever is first.
+    `cas_fingerprint` is equal on nodes that trust the same CAs.
     """
 
     def __init__(self, cluster_id: str, node: str, certificate: Path) -> None:
-        """Raises ConfigError, like `reload`."""
+        """Load the node's certificate and the CAs. Raises ConfigError, like `reload`."""
         self._cluster_id, self._node, self._certificate = cluster_id, node, certificate
-        # All that connections may still rely on.
+        # All contexts that connections may still use, including those from before a reload.
         self._contexts: WeakSet[TlsContext] = WeakSet()
-        # When the certificate expires that each client has shown last. Only the CA can add a name.
+        # The expiry time of the certificate that each client last showed. Only the CA can add names to this.
         self._clients: dict[str, float] = {}
         self.reload()
 
     def reload(self) -> int:
-        """Read the files again. Connections that rely on a CA which is trusted no longer are closed, others are not
-        affected. Returns how many were closed.
+        """Reload the certificate files, close the connections that rely on a dropped CA, and return their number.
 
-        Raises ConfigError saying what is wrong with the files; then nothing changes.
+        Raises ConfigError, and changes nothing, if something is wrong with the files.
         """
         dialling = _context(ssl.PROTOCOL_TLS_CLIENT, self._certificate, NODES_CA)
         peers = _context(ssl.PROTOCOL_TLS_SERVER, self._certificate, NODES_CA)
-        # Commands on a node's host use the node's own certificate as clients.
+        # Trust the nodes' CA too, because commands on a node's host connect with the node's certificate.
         clients = _context(ssl.PROTOCOL_TLS_SERVER, self._certificate, CLIENTS_CA, NODES_CA)
         tokens = _context(ssl.PROTOCOL_TLS_SERVER, self._certificate, CLIENTS_CA, NODES_CA)
         tokens.verify_mode = ssl.CERT_OPTIONAL
         own = self._rehearse(peers, dialling)
-        # While a CA is being replaced there are two; only the one that lasts longer matters.
+        # While a CA is being replaced there are two, and only the one that expires later matters.
         authorities = max(ssl.cert_time_to_seconds(str(ca["notAfter"])) for ca in dialling.get_ca_certs())
         self.expires_s = min(ssl.cert_time_to_seconds(own["notAfter"]), authorities)
         self._dialling, self.accepting_peers = dialling, peers
@@ -163,18 +160,18 @@ class NodeTls:
         return self._close_distrusted(trusted)
 
     def note_client(self, name: str, not_after: str) -> None:
-        """A client has shown a certificate that is valid until then."""
+        """Record the expiry time of the certificate that a client has shown."""
         self._clients[name] = ssl.cert_time_to_seconds(not_after)
 
     def expiring_clients(self) -> list[tuple[float, str]]:
-        """The seconds left and the name for the first few of those that need renewing."""
+        """Return the seconds left and the client's name for the client certificates that expire soonest."""
         now_s = time.time()
         self._clients = {name: end_s for name, end_s in self._clients.items() if now_s - end_s < _EXPIRED_S_MAX}
         soon = [(end_s - now_s, name) for name, end_s in self._clients.items() if end_s - now_s < EXPIRY_WARNING_S]
         return sorted(soon)[:_EXPIRING_CLIENTS_MAX]
 
     def _close_distrusted(self, trusted: set[bytes]) -> int:
-        """The certificates themselves are not judged again: one of a dropped CA has had to be replaced before."""
+        """Close the connections whose context trusts a CA that is no longer trusted, and return their number."""
         closed = 0
         for context in self._contexts:
             if not trusted.issuperset(context.get_ca_certs(binary_form=True)):
@@ -184,16 +181,17 @@ class NodeTls:
         return closed
 
     def call(self, node: str) -> OutgoingTls:
-        """How to call a peer."""
+        """Return the TLS settings for dialling the named peer."""
         return OutgoingTls(self._dialling, node_name(self._cluster_id, node))
 
     def name_mismatch(self, certificate: dict[str, Any] | None, node: str) -> str:  # Any: as the ssl module gives it
-        """Why a caller with this certificate cannot be that node; "" if it can."""
+        """Return why this certificate does not belong to the named node, or "" if it does."""
         expected, names = node_name(self._cluster_id, node), names_in(certificate)
         return "" if expected in names else f"the caller claims to be {node}, its certificate is for {names}"
 
-    def _rehearse(self, accepting: ssl.SSLContext, dialling: ssl.SSLContext) -> dict[str, Any]:  # Any: as above
-        """Have the node connect to itself, in memory, as its peers will. Returns its certificate."""
+    # Any: as the ssl module gives it
+    def _rehearse(self, accepting: ssl.SSLContext, dialling: ssl.SSLContext) -> dict[str, Any]:
+        """Test the node's certificate by an in-memory handshake with itself, and return the certificate."""
         to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
         name = node_name(self._cluster_id, self._node)
         client = dialling.wrap_bio(to_client, to_server, server_hostname=name)
@@ -217,18 +215,18 @@ class NodeTls:
 
 
 def _context(protocol: int, certificate: Path, *authorities: str, shows_certificate: bool = True) -> TlsContext:
-    """A context with this certificate that trusts these CAs. Raises ConfigError naming the file."""
+    """Create a TLS context with this certificate that trusts these CAs. Raises ConfigError naming the bad file."""
     context = TlsContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
-    # The default of newer Pythons: all members judge a certificate alike.
+    # Newer Pythons are strict by default. Set it everywhere, so that all members judge a certificate alike.
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     if protocol == ssl.PROTOCOL_TLS_SERVER:
-        # The ticket tells a caller that its certificate was accepted.
+        # The session ticket tells the dialling side that its certificate was accepted.
         context.num_tickets = 1
     reading, key = certificate, certificate.with_suffix(".key")
     try:
-        # Without a password OpenSSL would ask for one on the terminal.
+        # Pass an empty password, or OpenSSL would ask for one on the terminal.
         if shows_certificate:
             context.load_cert_chain(certificate, key, password="")
         for authority in authorities:

@@ -1,9 +1,9 @@
-"""TLS between a TCP connection and its protocol: ciphertext below, the protocol's own bytes above.
+"""A TLS layer for asyncio connections, with limits on the handshakes of unauthenticated clients.
 
-Not asyncio's or uvloop's own TLS, because they call the protocol only after the handshake: clients that never finish
-one would not be counted, and a wrong certificate would be an unhandled error. uvloop also takes 256 KiB for each read.
-A protocol is created once the other side is known; until then `Handshakes` limits the number of strangers and their
-time.
+The TLS of asyncio and uvloop is not used, because it calls the protocol only after the handshake. Clients that never
+finish one would not be counted, and a wrong certificate would be an unhandled error. uvloop also takes 256 KiB for each
+read. Here the protocol is created once the other side is known. Until then, `Handshakes` limits the number of
+connections and the time that they get.
 """
 
 import asyncio
@@ -21,46 +21,44 @@ from raftpay.wire.tls import TlsContext, explain
 logger = logging.getLogger("raftpay.wire")
 
 HANDSHAKE_TIMEOUT_S: Final = 3.0
-# Per port. Any more push out the oldest: in a flood, those that are quick still get in. Not fewer, because one that is
-# pushed out calls again, and accepting it costs more than letting it wait.
+# At most this many handshakes are open on a port. A new one evicts the oldest, so quick clients get in during a flood.
+# A lower limit would cost more, because an evicted client dials again.
 HANDSHAKES_MAX: Final = 1024
-# The share of the event loop's time for handshakes, per port: each takes a millisecond or two, and payments must not
-# wait for a thousand. Up to UNUSED_S_MAX seconds of unused time may be spent at once, so that clients return quickly
-# after an election.
+# Handshakes on a port get this share of the event loop's time, so that payments never wait for a thousand of them. Up
+# to UNUSED_S_MAX seconds of unused time may be spent at once, so that clients reconnect quickly after an election.
 HANDSHAKES_SHARE: Final = 0.1
 UNUSED_S_MAX: Final = 3.0
-# Log lines about refused callers, one per caller and reason, within _FORGET_TOLD_S seconds.
+# At most this many refusals are logged within _FORGET_TOLD_S, and only one for each host and reason.
 REFUSALS_TOLD_MAX: Final = 100
 _FORGET_TOLD_S: Final = 3600.0
-# The largest piece that OpenSSL reads or writes: a TLS record.
+# OpenSSL reads and writes at most one TLS record, of this size, at a time.
 _RECORD_BYTES: Final = 16 * 1024
-# The first byte of every handshake. Anything else gets an alert at once, because OpenSSL would wait for more.
+# Every TLS handshake begins with this byte. Anything else gets an alert at once, because OpenSSL would wait for more.
 _HANDSHAKE: Final = b"\x16"
 _ALERT: Final = b"\x15\x03\x03\x00\x02\x02\x46"
 _WRITE_BYTES: Final = 256 * 1024
 
 MakeProtocol = Callable[[], asyncio.Protocol]
-# Whether somebody calls from that host.
+# A function that says whether a connection from this host is expected, as it is from a known peer.
 IsExpected = Callable[[str], bool]
 
 
 def _is_whole_record(data: bytes) -> bool:
-    """Whether a whole TLS record has arrived: a header of 5 bytes, ending with the length of the rest, and the rest."""
+    """Return whether `data` holds a whole TLS record, whose 5-byte header ends with the length of the rest."""
     return len(data) >= 5 and len(data) >= 5 + int.from_bytes(data[3:5], "big")
 
 
 def _host_of(transport: asyncio.BaseTransport) -> str:
-    """Where the other side is, as an IP address."""
+    """Return the IP address of a connection's other side."""
     address = transport.get_extra_info("peername")
     return str(address[0]) if address else "unknown"
 
 
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
-    """The transport of a protocol, and the protocol of a TCP transport.
+    """Encrypts one connection. It is the transport for the application's protocol, and the protocol for the socket.
 
-    on_handshake_done: called once with the result of the handshake: None, or why it failed.
-    on_step: called when the other side has continued the handshake; must call `continue_handshake` sooner or later.
-    has_begun: whether `continue_handshake` was called. Until then a connection takes little memory, and no work.
+    `on_handshake_done` is called once, with None or the reason for the failure. `on_step` is called when more of the
+    handshake has arrived, and must call `continue_handshake` sooner or later.
     """
 
     def __init__(
@@ -77,27 +75,28 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._context, self._server_name = context, server_name
         context.connections.add(self)
         self._is_dialled = server_name is not None
+        # False until `continue_handshake` is first called. Until then the connection costs little memory and no CPU.
         self.has_begun = False
-        # What a caller has said until then.
+        # The bytes that the client has sent before the handshake began.
         self._first = b""
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls: ssl.SSLObject
-        # The other side's, once the handshake is done. Later OpenSSL may refuse to show it: while keys are changed.
+        # The other side's certificate, saved after the handshake, because OpenSSL may withhold it during a key update.
         self._certificate: dict[str, Any] | None = None  # Any: as the ssl module gives it
         self._below: asyncio.Transport | None = None
-        # For an outgoing connection whose handshake is done on our side: the bytes received since.
+        # On an outgoing connection, the bytes received since our handshake ended. They show if the server accepts us.
         self._verdict: bytes | None = None
-        # None until the handshake has succeeded.
+        # The application's protocol, which is None until the handshake has succeeded.
         self._protocol: asyncio.Protocol | None = None
-        # Why it ends; then also `connection_made` aborts.
+        # Why the connection is ending. If this is set before `connection_made`, that aborts the connection.
         self._error: OSError | None = None
-        # The other side will send no more.
+        # True once the other side has closed its TLS stream.
         self._has_ended = False
 
     # ---- events from the connection
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # A cast, because uvloop's transports do not inherit from asyncio's.
+        # This is a cast, because uvloop's transports do not inherit from asyncio's.
         self._below = cast(asyncio.Transport, transport)
         if self._error is not None:
             self.abort()
@@ -134,7 +133,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._deliver(received)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        # The protocol refers to us: this cycle would keep the connection in memory until a garbage collection.
+        # Break the reference cycle with the protocol, which would keep the connection until a garbage collection.
         protocol, self._protocol = self._protocol, None
         if protocol is not None:
             protocol.connection_lost(self._error or exc)
@@ -150,10 +149,10 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._protocol.resume_writing()
 
     def continue_handshake(self) -> None:
-        """Continue the handshake as far as possible.
+        """Continue the handshake as far as the received bytes allow.
 
-        In TLS 1.3 the caller finishes first, and may still be refused: the server's next record is a ticket or an
-        alert.
+        In TLS 1.3 the client finishes first, and may still be refused. So it waits for the server's next record, which
+        is a session ticket or an alert.
         """
         if not self.has_begun:
             self.has_begun, self._first = True, b""
@@ -164,7 +163,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             if self._certificate is None:
                 self._tls.do_handshake()
                 self._certificate = self._tls.getpeercert() or {}
-                # OpenSSL does not look at it again when a session is resumed.
+                # Check the expiry here, because OpenSSL does not check it again when a session is resumed.
                 if self._certificate and ssl.cert_time_to_seconds(str(self._certificate["notAfter"])) < time.time():
                     self.give_up("its certificate has expired")
                     return
@@ -184,18 +183,18 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._verdict = None
         protocol = self._protocol = self._make_protocol()
         self._on_handshake_done(self, None)
-        # The function that made the protocol may refer to it, and so to us.
+        # Drop these callbacks, because they may refer to the protocol and so form a reference cycle with us.
         del self._make_protocol, self._on_handshake_done
         protocol.connection_made(self)
         self._deliver(received)
 
     def _decrypt(self) -> bytes:
-        """Everything that can be read now."""
+        """Decrypt and return all application data that has arrived."""
         parts = []
         with contextlib.suppress(ssl.SSLWantReadError):
             while part := self._tls.read(_RECORD_BYTES):
                 parts.append(part)
-                # One read more than needed costs an exception each time.
+                # Stop when nothing is pending, because an unneeded read costs an exception.
                 if not self._incoming.pending and not self._tls.pending():
                     break
             else:
@@ -216,7 +215,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._below.write(self._outgoing.read())
 
     def _fail(self, error: ssl.SSLError) -> None:
-        """Tell the other side why, and close."""
+        """Send OpenSSL's alert, which tells the other side what failed, and close the connection."""
         self._error = explain(error)
         self._flush()
         assert self._below is not None
@@ -224,7 +223,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     # ---- calls from the protocol
 
-    def write(self, data: Any) -> None:  # Any: whatever asyncio takes for bytes
+    def write(self, data: Any) -> None:  # Any: asyncio accepts any bytes-like object.
         assert self._below is not None
         if self._below.is_closing():
             return
@@ -233,13 +232,13 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             while left:
                 left = left[self._tls.write(left[:_WRITE_BYTES]) :]
                 self._below.write(self._outgoing.read())
-        except ssl.SSLError as error:  # The other side has stopped in the middle of a message of TLS itself.
+        except ssl.SSLError as error:  # The other side stopped in the middle of a TLS protocol message.
             self._fail(error)
 
     def close(self) -> None:
         if self._below is None or self._below.is_closing():
             return
-        # Sends a close notification, then would wait for the other side's.
+        # `unwrap` sends a close notification, and raises because the other side's has not arrived.
         with contextlib.suppress(ssl.SSLError):
             self._tls.unwrap()
         self._flush()
@@ -249,20 +248,20 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if self._below is not None:
             self._below.abort()
         elif self._error is None:
-            # Accepted a moment ago: connection_made will do it.
+            # The connection was only just accepted, so `connection_made` will abort it.
             self._error = ConnectionAbortedError("closed before it was made")
 
     def give_up(self, reason: str) -> None:
-        """End a handshake, and say why in the log."""
+        """Abort the handshake, with a reason for the log."""
         self._error = TlsError(reason)
         self.abort()
 
     def is_closing(self) -> bool:
         return self._below is None or self._below.is_closing()
 
-    def get_extra_info(self, name: str, default: Any = None) -> Any:  # Any: as asyncio has it
+    def get_extra_info(self, name: str, default: Any = None) -> Any:  # Any: this is asyncio's signature.
         if name == "peercert":
-            # Empty for one who showed none, unlike on a connection without TLS.
+            # This is empty if the other side showed no certificate. A connection without TLS gives None.
             return self._certificate
         return default if self._below is None else self._below.get_extra_info(name, default)
 
@@ -283,9 +282,10 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
 
 class Handshakes:
-    """Callers at one port that have not identified themselves yet.
+    """Limits and schedules the TLS handshakes that are in progress on one port.
 
-    context: called for each caller, because certificates may be replaced. is_expected: callers from there go first.
+    `context` is called for each connection, because certificates may be reloaded. Hosts for which `is_expected` is true
+    go first.
     """
 
     def __init__(
@@ -293,10 +293,10 @@ class Handshakes:
     ) -> None:
         self._make_protocol, self._context, self._is_expected = make_protocol, context, is_expected
         self._loop = asyncio.get_running_loop()
-        # With the timer that ends each; the oldest first.
+        # The handshakes in progress, oldest first, each with its timeout timer.
         self._under_way: dict[TlsTransport, asyncio.TimerHandle] = {}
-        # Those whose next step has to wait, and whether they are expected. The timer for the next one, and when the
-        # time already used is paid for.
+        # The handshakes that wait for CPU time, and whether each is from an expected host. `_turn` is the timer for the
+        # next step, which may run from `_paid_s` on.
         self._waiting: dict[TlsTransport, bool] = {}
         self._turn: asyncio.TimerHandle | None = None
         self._paid_s = 0.0
@@ -304,7 +304,7 @@ class Handshakes:
         self._told_since_s = 0.0
 
     def begin(self) -> TlsTransport:
-        """The transport for a new caller."""
+        """Return the transport for a new connection, evicting the oldest handshake if there are too many."""
         if len(self._under_way) >= (most := unauthenticated_max(HANDSHAKES_MAX)):
             oldest = next(iter(self._under_way))
             self._under_way.pop(oldest).cancel()
@@ -316,7 +316,7 @@ class Handshakes:
         return transport
 
     def close(self) -> None:
-        """Close all connections."""
+        """Abort all handshakes that are in progress."""
         if self._turn is not None:
             self._turn.cancel()
         for transport in self._under_way:
@@ -334,8 +334,8 @@ class Handshakes:
     def _take_turn(self) -> None:
         self._turn = None
         if self._waiting:
-            # First whoever is expected, then whoever has answered us: in a flood, few get so far. Then the latest,
-            # because a caller that has waited long may have given up.
+            # Prefer expected hosts, then handshakes that have progressed, which few do in a flood. Among equals take
+            # the newest, because a client that has waited long may have given up.
             latest = reversed(self._waiting)
             transport = max(latest, key=lambda caller: (self._waiting[caller], caller.has_begun))
             del self._waiting[transport]
@@ -355,7 +355,7 @@ class Handshakes:
         self._waiting.pop(transport, None)
         if transport in self._under_way:
             self._under_way.pop(transport).cancel()
-        # No log line: a monitor may connect every few seconds to see whether the port is open.
+        # Log only TLS errors, because a monitor may connect every few seconds to see whether the port is open.
         if not isinstance(error, TlsError):
             return
         now_s = self._loop.time()
