@@ -1,7 +1,7 @@
-"""What a cluster remembers of the steps that it took by itself, and of the pause that holds them back.
+"""Records the steps that a cluster takes by itself, such as a failover, and the maintenance pause that suspends them.
 
-Both are settings, so a standby gets them through the log. Each step is an act in the ledger for good. The latest are
-also kept where a node can show them without a leader, and to a caller who may not read the ledger.
+Both are stored as ledger settings, so a standby gets them through the log. Each step is also a permanent audit event.
+The settings keep the latest steps, which a node can show without a leader, and to callers who may not read the ledger.
 """
 
 from typing import Final
@@ -13,7 +13,7 @@ from raftpay.ledger import AuditEvent, Ledger, SetSetting
 from raftpay.protocol.status import AutomaticStep, PauseInfo
 from raftpay.replica.replica import Replica
 
-# No caller can have this name.
+# Automatic steps are audited under this caller name, which no real client can have.
 BY: Final = "(automatic)"
 _STEP_KEYS: Final = tuple(f"automatic/{number}" for number in range(16))
 _PAUSE_KEY: Final = "maintenance/pause"
@@ -25,7 +25,7 @@ def _kept(ledger: Ledger) -> dict[str, AutomaticStep]:
 
 
 def steps_of(ledger: Ledger) -> list[AutomaticStep]:
-    """The latest steps, the oldest first."""
+    """Return the most recent automatic steps, oldest first."""
     return sorted(_kept(ledger).values())
 
 
@@ -35,14 +35,14 @@ def is_logged(ledger: Ledger, step: AutomaticStep) -> bool:
 
 
 def audit_event_of(ledger: Ledger, step: AutomaticStep) -> AuditEvent:
-    """The act that logs a step. If it is applied twice, it is logged once."""
+    """Return the audit event that records an automatic step. Applying it twice records the step only once."""
     kept = _kept(ledger)
     key = next((key for key in _STEP_KEYS if kept.get(key, step) == step), None) or min(kept, key=kept.__getitem__)
     return AuditEvent(BY, f"{step.step}: {step.evidence}", SetSetting(key, msgpack.encode(step)))
 
 
 def pause_of(replica: Replica) -> PauseInfo | None:
-    """The pause in force, by the cluster's time. One wrong clock does not end it."""
+    """Return the current maintenance pause, if any. It runs on the cluster's time, so one wrong clock cannot end it."""
     value = replica.ledger.settings.get(_PAUSE_KEY)
     if not value:
         return None
@@ -52,7 +52,7 @@ def pause_of(replica: Replica) -> PauseInfo | None:
 
 
 def pause_event(replica: Replica, seconds: float, *, by: str, reason: str) -> AuditEvent:
-    """The act that replaces any pause by one of so many seconds from now; 0 ends it. Raises ClockError."""
+    """Return the audit event that pauses automatic steps for `seconds`, or resumes them if 0. Raises ClockError."""
     if not seconds:
         return AuditEvent(by, "end_maintenance", SetSetting(_PAUSE_KEY, b""))
     pause = PauseInfo(replica.raft.cross_checks.time_ns() + int(seconds * 1e9), seconds, by, reason)
@@ -60,5 +60,5 @@ def pause_event(replica: Replica, seconds: float, *, by: str, reason: str) -> Au
 
 
 def time_of(replica: Replica) -> int:
-    """The cluster's time as this node has last heard it; before that, the ledger's."""
+    """Return the cluster's time as this node last heard it, or the ledger's time if it has not heard any."""
     return replica.raft.cross_checks.clocks.agreed_ns or replica.ledger.time

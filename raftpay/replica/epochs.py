@@ -1,9 +1,8 @@
-"""Epochs: an epoch of the books begins when the cluster is founded, and again with each recovery that may lack some of
-them.
+"""Ledger epochs, and the log entries that change them. An epoch begins at bootstrap, and again with each recovery.
 
-The record is part of the replicated state, beside the ledger: the ledger and its digest are the same for a restored
-cluster as for the one that was backed up. It says whether the books are open. Closed books answer queries, but no
-command changes them, and no time passes in them: so no hold expires before somebody has looked.
+The epoch is replicated state, but is kept outside the ledger, so that a restored ledger has the same digest as the one
+that was backed up. It says whether the ledger is open. A closed ledger answers queries, but ignores commands and its
+time stands still, so no hold expires before an operator has checked it.
 """
 
 from itertools import pairwise
@@ -18,35 +17,37 @@ from raftpay.ledger import Loss
 from raftpay.ledger.change_feed import LedgerPosition, Lineages
 from raftpay.raft.log import REGULAR
 
-# In place of a command's version. Releases that know no epochs stop at such an entry rather than skip it.
+# These bytes take the place of a command's version, so that releases without epochs stop at such an entry.
 _EPOCH_CHANGE: Final = b"\xf0"
 _FOLLOWED: Final = b"\xf1"
-# Of the index after it.
+# An entry that a standby copies from its primary begins with its original log index, in this many bytes.
 _INDEX_BYTES: Final = 8
 
 
 class Epoch(Struct, frozen=True, array_like=True):
-    """number: grows by one with each recovery. is_open: whether commands are carried out.
+    """Describes the ledger's current epoch: whether it is open, and from which earlier ledger it was restored."""
 
-    lineage: the founding since which nothing was lost; 0 if nothing ever was. What clients know of another lineage may
-        not be in these books.
-    origin: the epoch from which the books come, which was that of founding origin_id; None if they began empty.
-    index, time: how far they come from there: the last log entry, and the time after which payments may be missing.
-    heir: the founding that goes on with these books, which are closed for good then; 0 for none.
-    is_copy: a test copy, which never touches a backup target. Releases that do not know the field ignore it.
-    fork: up to here the events are those of the origin. None if that is not known, and in a copy: then the origin's
-        cursors are not valid here. Since command version 5.
-    """
-
+    # The number grows by one with each recovery.
     number: int = 1
+    # Commands are carried out only while the ledger is open.
     is_open: bool = True
+    # The bootstrap id of the cluster since which no data was lost, or 0 if none ever was. What clients saw under
+    # another lineage may be missing here.
     lineage: int = 0
+    # The epoch that this ledger was restored from, or None if the ledger began empty.
     origin: "Epoch | None" = None
+    # The last log entry that was taken over from the origin.
     index: int = 0
+    # Payments that the origin made after this time may be missing.
     time: int = 0
+    # The bootstrap id of the cluster that this ledger was restored from.
     origin_id: int = 0
+    # The bootstrap id of the cluster that has taken over, or 0. Once it is set, this ledger is closed permanently.
     successor: int = 0
+    # True for a test copy, which never touches a backup target. Releases that do not know the field ignore it.
     is_copy: bool = False
+    # The events up to this position are the origin's (since command version 5). It is None if unknown or in a copy, and
+    # then the origin's cursors are not valid here.
     fork: LedgerPosition | None = None
 
     def restored(
@@ -59,9 +60,9 @@ class Epoch(Struct, frozen=True, array_like=True):
         is_copy: bool = False,
         fork: LedgerPosition | None = None,
     ) -> "Epoch":
-        """The epoch of books that are restored from this one, which was that of the founding. lineage: theirs.
+        """Return the closed epoch of a ledger that is restored from this one, whose cluster has `bootstrap_id`.
 
-        What comes from a copy is a copy.
+        A ledger that is restored from a test copy is a test copy too.
         """
         return Epoch(
             self.number + 1,
@@ -77,13 +78,13 @@ class Epoch(Struct, frozen=True, array_like=True):
 
     @property
     def line(self) -> "list[Epoch]":
-        """This epoch and all that it comes from, the oldest first."""
+        """Return this epoch and all its ancestors, oldest first."""
         return [self] if self.origin is None else [*self.origin.line, self]
 
     def lineages(self, bootstrap_id: int, first_row: int = 0) -> Lineages:
-        """Those whose cursors are valid here. bootstrap_id: this cluster's. first_row: the ledger's."""
+        """Return the lineages whose cursors are valid in this ledger, given its bootstrap id and first row."""
         line = self.line
-        # Lineage 0 is that of every new ledger, and would not tell them apart.
+        # Every new ledger has lineage 0, so use its bootstrap id to tell ledgers apart.
         known = Lineages(f"{line[0].lineage or (line[1].origin_id if line[1:] else bootstrap_id):x}")
         for before, epoch in pairwise(line):
             name, fork = f"{epoch.lineage:x}", epoch.fork
@@ -97,14 +98,12 @@ class Epoch(Struct, frozen=True, array_like=True):
         return known
 
     def is_same(self, other: "Epoch") -> bool:
-        """Equal but for the forks, which a node of an older release drops."""
+        """Return whether two epochs are equal, ignoring `fork`, which nodes of older releases drop."""
         own, theirs = ([replace(one, origin=None, fork=None) for one in epoch.line] for epoch in (self, other))
         return own == theirs
 
     def lost_since(self, lineage: int) -> int | None:
-        """Payments after that time, which books of that other lineage had, may be missing. None if these books do not
-        come from those.
-        """
+        """Return the time after which payments of an earlier lineage may be missing, or None if it is no ancestor."""
         epoch, times = self, list[int]()
         while epoch.lineage != lineage:
             if epoch.origin is None:
@@ -115,9 +114,9 @@ class Epoch(Struct, frozen=True, array_like=True):
 
 
 class EpochChange(Struct, frozen=True, array_like=True):
-    """A log entry that changes the epoch. It has no effect unless the epoch is still `before`.
+    """A log entry that moves the ledger from epoch `before` to `after`, and carries out `command` with that.
 
-    command: carried out with it.
+    The entry has no effect unless the epoch is still `before`.
     """
 
     before: Epoch
@@ -133,17 +132,17 @@ def encode_epoch_change(turn: EpochChange) -> bytes:
 
 
 def encode_followed(index: int, payload: bytes) -> bytes:
-    """An entry of the log that closed books follow."""
+    """Wrap an entry of the primary's log, so that a standby can apply it to its closed ledger."""
     return _FOLLOWED + index.to_bytes(_INDEX_BYTES) + payload
 
 
 def is_known(payload: bytes, version: int) -> bool:
-    """Whether nodes that know commands up to this version can apply one of another cluster."""
+    """Return whether nodes with this command version can apply a payload from another cluster's log."""
     return payload[0] <= version or payload[:1] in (_EPOCH_CHANGE, _FOLLOWED)
 
 
 def command_in(payload: bytes) -> bytes:
-    """The command of a log entry, whether or not it has an effect; empty for none. Raises like msgspec."""
+    """Return the command inside a log payload, or b"" if it has none. Raises msgspec's errors if it is invalid."""
     if payload[:1] == _FOLLOWED:
         followed = payload[1 + _INDEX_BYTES :]
         return command_in(followed[1:]) if followed[:1] == REGULAR else b""
@@ -151,7 +150,7 @@ def command_in(payload: bytes) -> bytes:
 
 
 def advance(epoch: Epoch, payload: bytes) -> tuple[Epoch, bytes | None]:
-    """The epoch after a log entry, and the command that the entry carries out, if any. Raises CorruptionError."""
+    """Return the epoch after a log entry, and the command to carry out for it, if any. Raises CorruptionError."""
     if payload[:1] == _FOLLOWED:
         end = 1 + _INDEX_BYTES
         return _follow(epoch, int.from_bytes(payload[1:end]), payload[end:])
@@ -159,7 +158,7 @@ def advance(epoch: Epoch, payload: bytes) -> tuple[Epoch, bytes | None]:
         return epoch, payload if epoch.is_open else None
     try:
         turn = _decoder.decode(memoryview(payload)[1:])
-    except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
+    except (ValueError, RecursionError) as error:  # ValueError covers msgspec's errors and UnicodeDecodeError.
         raise CorruptionError(
             f"a log entry that changes the epoch cannot be decoded ({error}); the node stops rather than skip it. "
             "Rebuild it from a healthy node"
@@ -168,7 +167,7 @@ def advance(epoch: Epoch, payload: bytes) -> tuple[Epoch, bytes | None]:
 
 
 def _follow(epoch: Epoch, index: int, payload: bytes) -> tuple[Epoch, bytes | None]:
-    """The entry does here what it did in the log that it comes from."""
+    """Advance a standby's epoch by one entry of the primary's log, which has the same effect as it had there."""
     if epoch.is_open or epoch.successor or epoch.origin is None or index != epoch.index + 1:
         return epoch, None
     origin, command = advance(epoch.origin, payload[1:]) if payload[:1] == REGULAR else (epoch.origin, None)

@@ -1,7 +1,8 @@
-"""A committed entry whose rules raise an exception. That is a bug, and it stops every node that gets there.
+"""Reports a committed entry that raises an exception when it is applied. Such a bug stops every node that reaches it.
 
-Skipping it would let ledgers differ. So the node says all that it knows, leaves a note in its data directory, and ends.
-The next start reports the note in its status. The way out is a corrected release, or `raftpay recover plan --to-index`.
+Skipping the entry would let the ledgers diverge. So the node logs what it knows, leaves a marker file in its data
+directory, and exits. After a restart its status shows the failure. The remedy is a corrected release, or `raftpay
+recover plan --to-index`.
 """
 
 import logging
@@ -24,14 +25,14 @@ from raftpay.storage.journal import Entry
 
 logger = logging.getLogger("raftpay.node")
 
-# After such an end a node waits so long before it applies anything, or it would never be up when somebody asks.
+# After such a failure, a restarted node waits this long before it applies entries, so that its status can be read.
 PAUSE_S: Final = 30.0
 _NAME: Final = "failed-entry"
 _LOGGED_MAX: Final = 20
 
 
 class LoggedEvent(Struct, frozen=True):
-    """What an entry asks for, read without applying it. index: the entry's. by: the caller. amount: minor units."""
+    """Summarizes one event in a log entry without applying it. `by` is the caller, and `amount` is in minor units."""
 
     index: int
     by: str
@@ -43,9 +44,9 @@ class LoggedEvent(Struct, frozen=True):
 
 
 class FailedEntry(Struct, frozen=True):
-    """The note. cause: the type and place of the exception; its message may have what a monitor must not see.
+    """Records in the marker file which entry could not be applied, and by which release.
 
-    release: that failed.
+    `cause` has only the type and place of the exception, because its message may hold data that monitors must not see.
     """
 
     index: int
@@ -65,7 +66,7 @@ def events_in(entries: Iterable[Entry]) -> Iterator[LoggedEvent]:
         try:
             command = command_in(entry.payload[1:]) if entry.payload[:1] == REGULAR else b""
             requests = msgspec.msgpack.decode(command[1:], type=Command).requests if command else []
-        except (ValueError, RecursionError):  # ValueError: msgspec's errors and UnicodeDecodeError
+        except (ValueError, RecursionError):  # ValueError covers msgspec's errors and UnicodeDecodeError.
             yield LoggedEvent(entry.index, "", "unreadable")
         else:
             yield from (event for request in requests for event in _events_of(entry.index, request))
@@ -84,7 +85,7 @@ def _events_of(index: int, request: Request) -> Iterator[LoggedEvent]:
 
 
 def record_failure(disk: Disk, error: EntryFailedError) -> None:
-    """Log it, and leave the note if the disk allows."""
+    """Log the entry that could not be applied, and save the marker file if the disk allows."""
     entry = Entry(error.index, 0, error.payload)
     events = list(events_in([entry]))
     logger.critical("entry %d raised", entry.index, exc_info=error.__cause__)
@@ -103,7 +104,7 @@ def record_failure(disk: Disk, error: EntryFailedError) -> None:
 
 
 def try_read_failure(disk: Disk) -> FailedEntry | None:
-    """None also if the note is damaged: it only explains."""
+    """Return the entry at which an earlier run failed, or None if the marker file is missing or damaged."""
     try:
         return msgspec.json.decode(read_whole(disk, _NAME), type=FailedEntry) if disk.exists(_NAME) else None
     except (StorageError, ValueError, RecursionError):

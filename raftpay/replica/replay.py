@@ -1,11 +1,10 @@
-"""Rebuilds a node's books from its snapshot and journal in the same way as a start: the part of `raftpay check --deep`
-that looks at what is not sealed yet. Nothing on disk is changed; if the node is running, the replay sees what is on
-disk at that moment.
+"""Rebuilds a node's ledger in memory from its snapshot and journal, so that `raftpay check --deep` can verify it.
 
-A disk does not tell which entries at the end of the journal are committed: a node learns that from its leader. All are
-replayed, as if a leader had committed them. Rows that are compared with sealed ones come from earlier entries, with one
-exception: a node that was stopped while it fetched sealed history from a peer, and has enough uncommitted entries of
-its own to complete a segment.
+Nothing on disk is changed. If the node is running, the replay sees what is on disk at that moment.
+
+A disk does not show which of the journal's last entries are committed, so all of them are replayed. Rows that are
+compared with sealed history come from earlier entries, with one exception: a node that was stopped while it fetched
+sealed history from a peer, and has enough uncommitted entries of its own to complete a segment.
 """
 
 from array import array
@@ -38,25 +37,25 @@ _READ_BYTES: Final = 4 << 20
 
 @dataclass(slots=True)
 class ReplayResult:
-    """The result. ledger: as it is after the last entry; None if it could not be rebuilt.
-
-    snapshot_index: where the replay began; 0 for the beginning of the log.
-    first_index, terms, prints: of the entries in the journal, with a hash of each.
-    committed_index: the last entry known to be committed.
-    made_at: segment number -> the entry that completed it. compared: how many cuts were compared with sealed rows.
-    common: term of the common entry, and the digest of the state after it; None if it was not replayed.
-    """
+    """Holds the ledger that a replay rebuilt, facts about the journal, and the problems that were found."""
 
     problems: list[str] = field(default_factory=list)
+    # The ledger after the last entry, or None if it could not be rebuilt.
     ledger: Ledger | None = None
+    # The index of the snapshot from which the replay began, or 0 for the start of the log.
     snapshot_index: int = 0
     first_index: int = 1
+    # The term and the payload hash of each journal entry, from `first_index` on.
     terms: "array[int]" = field(default_factory=lambda: array("Q"))
     prints: "array[int]" = field(default_factory=lambda: array("Q"))
+    # The last entry that is known to be committed.
     committed_index: int = 0
     last_term: int = 0
+    # For each history segment that the replay completed, the index of the entry that completed it.
     made_at: dict[int, int] = field(default_factory=dict)
+    # How many segment boundaries were compared with sealed history.
     compared: int = 0
+    # The term of the entry at `common_index` and the state digest after it, or None if it was not replayed.
     common: tuple[int, str] | None = None
 
     @property
@@ -64,14 +63,17 @@ class ReplayResult:
         return max(self.snapshot_index, self.first_index + len(self.terms) - 1)
 
     def unsealed(self, sealed: int) -> Iterator[SegmentColumns]:
-        """The ledger's rows after the first `sealed` segments. The last one is incomplete."""
+        """Yield the ledger's segments after the first `sealed` ones, ending with the incomplete segment."""
         if self.ledger is not None:
             for segment in (*self.ledger.segments(), self.ledger.open_segment()):
                 if segment.number >= sealed:
                     yield segment_of(segment.rows())
 
     def beside(self, manifest: Manifest, closing: Sequence[Ints]) -> Iterator[str]:
-        """How a sealed segment differs from the ledger. closing: the balances that its rows add up to."""
+        """Yield each difference between a sealed segment and the replayed ledger.
+
+        `closing` holds the balances that the sealed rows add up to.
+        """
         if self.ledger is None:
             return
         for segment in self.ledger.segments():
@@ -98,7 +100,7 @@ class ReplayResult:
             )
 
     def _origin(self, number: int) -> str:
-        """Where the ledger's cut after the segment comes from."""
+        """Describe whether the ledger's state at the end of a segment came from the journal or the snapshot."""
         if number in self.made_at:
             return f"the journal up to entry {self.made_at[number]}"
         return f"the snapshot of entry {self.snapshot_index}"
@@ -113,12 +115,10 @@ def replay(
     common_index: int = 0,
     last_index: int | None = None,
 ) -> ReplayResult:
-    """Start like a node, in memory, and apply everything in the journal.
+    """Open a data directory in memory as a starting node would, and apply its journal up to `last_index`.
 
-    If a node is writing there, one look may be inconsistent; then it looks again.
-
-    common_index: the entry after which to take the digest of the state. last_index: later entries are left out.
-        Problems are not raised but listed in `problems`.
+    The state digest is taken after the entry at `common_index`. Problems are listed in the result, not raised. If a
+    node is writing to the directory, the replay may see an inconsistent state and should be repeated.
     """
     made = ReplayResult()
     options = ReplicaOptions(JournalOptions(cluster_id=cluster_id, reserve_bytes=0), sizes=sizes)
@@ -142,7 +142,7 @@ def _apply_all(replica: Replica, made: ReplayResult, last_index: int | None, com
     made.snapshot_index = 0 if snapshots.newest is None else snapshots.newest.index
     made.committed_index = max(made.snapshot_index, journal.committed_index)
     last_index = journal.last_index if last_index is None else min(last_index, journal.last_index)
-    # What the snapshot has may reach further than is asked for.
+    # The snapshot may reach beyond the requested last entry.
     made.last_term = journal.term_at(max(last_index, journal.first_index - 1))
     for entry in entries_between(journal, journal.first_index, last_index):
         _take(entry, replica, made, common_index)
@@ -155,9 +155,9 @@ def _apply_all(replica: Replica, made: ReplayResult, last_index: int | None, com
 
 
 def last_entry(path: Path, cluster_id: str) -> tuple[int, int]:
-    """Term and index of the last entry in the journal; zeros if it cannot be read, which its replay will report.
+    """Return the term and index of the journal's last entry, or zeros if the journal cannot be read.
 
-    Of two journals the one with the greater pair has everything committed that is in the other (Raft paper 5.4.1).
+    Of two journals, the one with the greater pair has all committed entries of the other (Raft paper 5.4.1).
     """
     try:
         journal = Journal.open(OverlayDisk(path), JournalOptions(cluster_id=cluster_id, reserve_bytes=0))
@@ -168,7 +168,7 @@ def last_entry(path: Path, cluster_id: str) -> tuple[int, int]:
 
 
 def _different_files(archive: Archive, snapshots: SnapshotStore) -> Iterator[str]:
-    """A snapshot lists the files of all segments sealed when it was taken, from the first one on."""
+    """Yield the differences between the history files that each snapshot lists and those sealed on this disk."""
     for info in (snapshots.newest, snapshots.previous):
         if info is None:
             continue
@@ -181,7 +181,7 @@ def _different_files(archive: Archive, snapshots: SnapshotStore) -> Iterator[str
 
 
 def entries_between(journal: Journal, first: int, last: int) -> Iterator[Entry]:
-    """The entries from first to last inclusive, a few in memory at a time."""
+    """Yield the entries from `first` to `last` inclusive, reading only a few into memory at a time."""
     while first <= last:
         for entry in journal.entries(first, last, bytes_max=_READ_BYTES):
             yield entry
@@ -189,7 +189,7 @@ def entries_between(journal: Journal, first: int, last: int) -> Iterator[Entry]:
 
 
 def _take(entry: Entry, replica: Replica, made: ReplayResult, common_index: int) -> None:
-    """Record the entry, and apply it unless the snapshot includes it."""
+    """Record an entry in the result, and apply it unless the snapshot includes it."""
     made.terms.append(entry.term)
     made.prints.append(int.from_bytes(blake2b(entry.payload, digest_size=8).digest()))
     if entry.index <= made.snapshot_index:
@@ -203,14 +203,14 @@ def _take(entry: Entry, replica: Replica, made: ReplayResult, common_index: int)
 
 
 def apply_entry(entry: Entry, machine: LedgerStateMachine) -> None:
-    """Apply a committed entry as a node does. Raises CorruptionError, FormatVersionError."""
+    """Apply a committed entry as a node does. Raises CorruptionError or FormatVersionError if that fails."""
     kind = entry.payload[:1]
     if kind == REGULAR:
         try:
             machine.apply(entry.index, entry.payload[1:])
         except RaftpayError:
             raise
-        except Exception as error:  # as the engine of a node
+        except Exception as error:  # Any other exception is a bug, which would stop a node too.
             failed = EntryFailedError(entry.index, entry.payload, error)
             raise CorruptionError(f"log {failed}") from error
     elif kind not in (NO_OP, MEMBERS):

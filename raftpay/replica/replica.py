@@ -1,11 +1,8 @@
-"""Runs the jobs of queries and commands (ledger/slices.py) in a thread, so that no read blocks the event loop.
+"""`Replica` puts one node's journal, snapshots, sealed history and ledger together, and connects them to Raft.
 
-A data directory as living books: the only place where journal, snapshots, sealed history and ledger are put
-together.
-
-`Replica.open` restores the books from disk; nothing runs yet, and a check stops there. `Replica.join` makes the node a
-member of its cluster: from then on committed entries are applied, history is sealed, snapshots are taken, and the disk
-is scrubbed. The node, the simulator and the replay of `raftpay check --deep` all use this.
+`Replica.open` restores the ledger from disk and starts nothing, which is all that an offline check needs. After
+`Replica.join` and `start`, the node applies committed entries, seals history, takes snapshots and scrubs its disk. The
+server, the simulator and `raftpay check --deep` all use this class.
 """
 
 import asyncio
@@ -40,17 +37,18 @@ from raftpay.storage.snapshots import SnapshotStore
 
 
 class JobRunner:
-    """runner: not that of the background work, behind which a read would wait for a whole segment.
+    """Runs the disk reads of queries and commands (ledger/slices.py) in a thread, off the event loop.
 
-    count: how many have been started.
+    `runner` must not be shared with background work, or a read could wait until a whole segment is sealed.
     """
 
     def __init__(self, runner: StepRunner) -> None:
         self._runner = runner
+        # How many jobs have been started.
         self.count = 0
 
     def run(self, job: DiskJob, then: Callable[[], None]) -> None:
-        """A `RunJob`."""
+        """Run the job in the thread, store any error in it, and call `then` on the event loop."""
 
         def done(error: StorageError | None) -> None:
             job.error = error
@@ -60,11 +58,11 @@ class JobRunner:
         self._runner.submit(job.steps, done)
 
     async def stop(self) -> None:
-        """Return when nothing runs any more."""
+        """Stop the thread, and wait until it has ended."""
         await asyncio.to_thread(self._runner.stop)
 
 
-# A leader that has to read more segments in place of its index lets another node lead.
+# A leader hands over if a corrupt index forces it to scan more than this many segments.
 _SCANNED_SEGMENTS_MAX: Final = 4
 
 logger = logging.getLogger("raftpay.node")
@@ -72,18 +70,19 @@ logger = logging.getLogger("raftpay.node")
 
 @dataclass(frozen=True, slots=True)
 class ReplicaOptions:
-    """journal: its cluster_id applies to all files. sizes: of the parts of history; the same on all nodes, for ever."""
+    """Configures a replica. The journal's `cluster_id` applies to all files."""
 
     journal: JournalOptions
     snapshots: SnapshotOptions = field(default_factory=SnapshotOptions)
     scrub: ScrubConfig = field(default_factory=ScrubConfig)
+    # The sizes of the parts of history. They must be the same on all nodes, and must never change.
     sizes: WindowSizes = field(default_factory=WindowSizes)
     history: HistoryConfig = field(default_factory=HistoryConfig)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaParts:
-    """The functions that open each part of a replica. The simulator replaces them with parts that it can watch."""
+    """Holds the functions that open each part of a replica, so that the simulator can substitute instrumented parts."""
 
     journal: Callable[[Disk, JournalOptions], Journal] = Journal.open
     hard_state: Callable[[Disk, str], HardStateFile] = HardStateFile.open
@@ -96,10 +95,7 @@ class ReplicaParts:
 
 
 class Replica:
-    """The books of one data directory, and their parts.
-
-    raft, background, scrubbing, sealing, jobs: set by `join`.
-    """
+    """Owns the ledger and the open files of one data directory. The five attributes below exist only after `join`."""
 
     raft: RaftNode
     background: BackgroundWorker
@@ -108,7 +104,6 @@ class Replica:
     jobs: JobRunner
 
     def __init__(self, disk: Disk, options: ReplicaOptions, parts: ReplicaParts) -> None:
-        """Called by `open`."""
         self.disk, self._options, self._parts = disk, options, parts
         cluster_id = options.journal.cluster_id
         check_not_diverged(disk)
@@ -118,7 +113,7 @@ class Replica:
         with ExitStack() as opened:
             self.journal = parts.journal(disk, options.journal)
             opened.callback(self.journal.close)
-            # Before `restore_state_machine`, which may leave the journal empty: a lost hard state would then look like a new node's.
+            # Open this before the restore, which may empty the journal: a lost hard state would then go unnoticed.
             self.hard_state = parts.hard_state(disk, cluster_id)
             self.snapshots = parts.snapshots(disk, cluster_id)
             self.archive = self._open_archive()
@@ -129,7 +124,7 @@ class Replica:
             self._opened = opened.pop_all()
 
     def _open_archive(self) -> Archive:
-        """Opening derives the files that are missing. On a full disk they stay in memory until there is room."""
+        """Open the archive, which rebuilds missing derived files. If the disk is full, keep those in memory."""
         cluster_id, cache_bytes = self._options.journal.cluster_id, self._options.history.cache_bytes_max
         try:
             return self._parts.archive(self.disk, cluster_id, cache_bytes=cache_bytes)
@@ -152,20 +147,19 @@ class Replica:
 
     @classmethod
     def open(cls, disk: Disk, options: ReplicaOptions, parts: ReplicaParts | None = None) -> Self:
-        """Restore the books up to the newest snapshot; the entries after it are in the journal.
+        """Open the files, and restore the ledger from the newest snapshot. Later entries are not applied yet.
 
-        Raises WrongBooksError if the books differed from a majority's, CorruptionError, FormatVersionError,
-        DataDirectoryError (a file belongs to another cluster), StorageError. On an error everything opened is closed
-        again.
+        Raises DivergedLedgerError if the ledger was marked as diverged, DataDirectoryError if a file belongs to another
+        cluster, CorruptionError, FormatVersionError or StorageError. After an error, no file stays open.
         """
         return cls(disk, options, parts or ReplicaParts())
 
     def join(self, options: RaftOptions, parts: RaftParts) -> None:
-        """Create what a member of a cluster has besides its books. Called on the node's event loop, before `start`."""
+        """Create the Raft node and the background workers. Call this on the event loop, before `start`."""
         loop = asyncio.get_running_loop()
-        # Preallocates the buffers of images, which would otherwise block the event loop during the first snapshot.
+        # Preallocate the snapshot buffers now, or the first snapshot would block the event loop.
         self.machine.snapshot().release()
-        # The scrub must find the files that the archive has only in memory.
+        # Use the archive's disk, so that the scrubber also finds files that exist only in memory.
         self.background = BackgroundWorker(
             self.archive.disk, self._parts.steps(loop), self._options.scrub.rate_bytes_max
         )
@@ -177,7 +171,7 @@ class Replica:
             parts=parts,
             snapshots=SnapshotParts(self.snapshots, self.machine, self.background, self._options.snapshots),
         )
-        # The first callback of all: the next start must know why this node stopped.
+        # Register this callback first, because the next start must know why this node stopped.
         raft.failure.add_done_callback(self._failed)
         parts_scrubbed = ScrubParts(self.journal, raft, self.archive, self.background)
         self.scrubber = self._parts.scrubber(self._options.scrub, parts_scrubbed, parts.clock_ns)
@@ -207,7 +201,7 @@ class Replica:
 
     @property
     def failed_entry(self) -> FailedEntry | None:
-        """The entry at which an earlier run has stopped, until this one is past it."""
+        """Return the entry that stopped an earlier run of this node, until this run has applied it."""
         found = self._failed_entry
         return found if found is not None and self.raft.applied_index < found.index else None
 
@@ -217,7 +211,7 @@ class Replica:
             forget_failure(self.disk)
 
     async def start(self) -> None:
-        """Take part in the cluster. Raises ConfigError if the peer port is not available."""
+        """Start Raft and the background work. Raises ConfigError if the peer port is not available."""
         if self._failed_entry is not None:
             self.machine.on_applied.append(self._forget_failure)
         if self.failed_entry is not None and self.failed_entry.will_fail_again:
@@ -229,7 +223,7 @@ class Replica:
         self.sealer.maintain_indexes()
 
     async def stop(self) -> None:
-        """Stop taking part. Everything acknowledged is in the journal."""
+        """Stop Raft and the background work. Everything that was acknowledged is already in the journal."""
         if self._pause is not None:
             self._pause.cancel()
         self.scrubber.stop()
@@ -240,5 +234,5 @@ class Replica:
         await self.jobs.stop()
 
     def close(self) -> None:
-        """Close the files. Stop a member first."""
+        """Close the files. A replica that was started must be stopped first."""
         self._opened.close()

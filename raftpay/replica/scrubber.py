@@ -1,22 +1,18 @@
-"""The items that a scrub reads, one after another, and how each kind is repaired.
+"""Scrubs a replica's disk: slowly rereads all its files, again and again, to find corruption while it is repairable.
+
+The event loop decides what to read and judges the result, and `BackgroundWorker` does the reading. A file that seems
+corrupt is read a second time, because it may only have been truncated or compacted away meanwhile.
 
 | item | repaired by |
 | --- | --- |
-| a segment of the journal | rewriting the entries in place, from memory or else from a peer |
-| a snapshot | taking another one of the state in memory |
-| a file of a segment of history | fetching a peer's, once its digest is right |
-| a file derived from segments | rebuilding it |
+| a journal segment | rewriting the entries in place, from memory or else from a peer |
+| a snapshot | taking a new one of the state in memory |
+| a file of sealed history | fetching a peer's copy, and verifying its digest |
+| a file derived from history | rebuilding it |
 
-An entry is determined by its index and term, so a peer's copy is the same; until it is synced it does not count as
-durable. If no peer has it any more, a snapshot is taken and the log compacted past it. If it may never have been
-committed and is not in memory, no copy can be relied on, and the node stops. Used by scrubber.py, on the event loop.
-
-Scrubbing: a slow, endlessly repeated pass over everything that the node relies on and seldom reads, to find
-corruption while it can still be repaired.
-
-The event loop decides what to read and judges the result; `Background` reads, slowly. Anything that seems corrupt is
-first read again as its owner knows it by then: a file that was compacted away or truncated is not damage.
-scrubber.py lists what is read and how it is repaired.
+A log entry is determined by its index and term, so any peer's copy is valid. A rewritten entry counts as durable only
+after an fsync. If no peer has the entry, a snapshot is taken and the log is compacted past it. If the entry may be
+uncommitted and is not in memory, no copy can be trusted, and the node stops.
 """
 
 import asyncio
@@ -50,7 +46,7 @@ _SYNC_POLL_S: Final = 0.01
 
 @dataclass(frozen=True, slots=True)
 class ScrubParts:
-    """Of a node."""
+    """Bundles the parts of a node that the scrubber reads and repairs."""
 
     journal: Journal
     raft: RaftNode
@@ -69,7 +65,7 @@ class ScrubParts:
     async def fetch(
         self, name: str, size_max: int, take: Callable[[bytes, int], None], *, but: Sequence[str]
     ) -> str | None:
-        """Fetch a file from a peer. Returns that peer, or None if nobody has it. but: peers not to ask."""
+        """Fetch a file from any peer except those in `but`. Return that peer, or None if none has the file."""
         future: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
         files = self.raft.files
         peers = [peer for peer in files.connected() if peer not in but]
@@ -79,31 +75,29 @@ class ScrubParts:
 
 @dataclass(frozen=True, slots=True)
 class PendingRepair:
-    """Not repaired yet. why: the reason, and what it is waiting for. is_over: whether it has been repaired
-    meanwhile.
-    """
+    """Describes damage that is not repaired yet. `why` gives the reason, and `is_over` tells when it is repaired."""
 
     why: str
     is_over: Callable[[], bool] = lambda: False
 
 
 class ScrubItem(Protocol):
-    """A file, or what is known of one. is_current: False once its owner has removed or replaced it."""
+    """A file that the scrubber can verify and repair. `is_current` is false once it was removed or replaced."""
 
     @property
     def name(self) -> str: ...
 
     def read(self, open_file: OpenFile) -> Steps:
-        """Start to read it. The steps raise CorruptionError if it is corrupt, StorageError if it is missing."""
+        """Return steps that read the file. They raise CorruptionError if it is corrupt, StorageError if missing."""
 
     def is_current(self) -> bool: ...
 
     async def repair(self, error: StorageError) -> PendingRepair | None:
-        """Repair it. None: repaired, as far as is known before it has been read again."""
+        """Repair the file. Return None if that seems to have worked, or else the reason why the repair is pending."""
 
 
 def items_of(parts: ScrubParts, segments: range | None = None) -> Iterator[ScrubItem]:
-    """Everything that exists now, but of the history only these segments. Derived files come after their sources."""
+    """Yield all files to scrub, with history limited to `segments`. Derived files come after their sources."""
     archive, store = parts.archive, parts.snapshots.store
     segments = range(archive.segments)[slice(None) if segments is None else slice(segments.start, segments.stop)]
     snapshots = [SnapshotItem(parts, info) for info in (store.newest, store.previous) if info is not None]
@@ -122,7 +116,7 @@ def items_named(parts: ScrubParts, name: str) -> list[ScrubItem]:
 
 @dataclass(slots=True)
 class JournalItem:
-    """A segment of the journal, up to the last synced entry. reading, damage: from the last time it was read."""
+    """Scrubs one journal segment up to its last fsynced entry. `reading` and `damage` are from the latest read."""
 
     parts: ScrubParts
     number: int
@@ -150,13 +144,13 @@ class JournalItem:
         journal, damage, reading = self.parts.journal, self.damage, self.reading
         assert reading is not None
         if not damage:
-            return self._give_up(reading, str(error))  # The file is gone.
+            return self._give_up(reading, str(error))  # The file is missing.
         if damage.has_bad_header and damage.entries[:1] != [reading.header.first_index]:
             journal.rewrite_header(self.number)
         for run in _runs(damage.entries):
             payloads = [payload for index in run if (payload := await self._payload(index, reading)) is not None]
             if not self._is_as_read(run, reading):
-                return None  # Truncated or compacted meanwhile; the rest will be read again.
+                return None  # The segment was truncated or compacted meanwhile, and is read again.
             if len(payloads) < len(run):
                 return self._give_up(reading, "no peer has an intact copy")
             journal.rewrite(run[0], payloads)
@@ -169,7 +163,7 @@ class JournalItem:
         return None
 
     async def _payload(self, index: int, reading: ExpectedSegment) -> bytes | None:
-        """The payload of an entry, from memory or from a peer; None if nobody has it."""
+        """Return an intact copy of an entry's payload from memory or from a peer, or None if there is none."""
         journal, term = self.parts.journal, reading.terms[index - reading.header.first_index]
         if not self._is_as_read([index], reading):
             return None
@@ -193,7 +187,7 @@ class JournalItem:
             but.append(peer)
 
     def _is_as_read(self, run: Sequence[int], reading: ExpectedSegment) -> bool:
-        """Whether these entries are still in this segment, unchanged since they were read."""
+        """Return whether these entries are still in this segment, unchanged since it was read."""
         journal, first = self.parts.journal, reading.header.first_index
         return (
             self.is_current()
@@ -202,7 +196,7 @@ class JournalItem:
         )
 
     def _give_up(self, reading: ExpectedSegment, why: str) -> PendingRepair | None:
-        """Take a snapshot and compact the log past the segment. Impossible for the segment being written to."""
+        """Have the log compacted past an unrepairable segment. Raises CorruptionError if the active one is missing."""
         journal = self.parts.journal
         if not self.is_current():
             return None
@@ -213,7 +207,7 @@ class JournalItem:
 
 
 def _runs(indexes: Sequence[int]) -> Iterator[list[int]]:
-    """Splits the indexes into runs of consecutive ones."""
+    """Split ascending indexes into runs of consecutive numbers."""
     run: list[int] = []
     for index in indexes:
         if run and index != run[-1] + 1:
@@ -226,7 +220,7 @@ def _runs(indexes: Sequence[int]) -> Iterator[list[int]]:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotItem:
-    """One of the snapshots kept."""
+    """Scrubs one snapshot file. A corrupt snapshot is replaced by taking a new one."""
 
     parts: ScrubParts
     info: SnapshotInfo
@@ -249,7 +243,7 @@ class SnapshotItem:
 
 @dataclass(frozen=True, slots=True)
 class SealedItem:
-    """A file of a segment of history."""
+    """Scrubs one file of sealed history. A corrupt file is replaced by a peer's copy."""
 
     parts: ScrubParts
     file: StateFile
@@ -267,7 +261,7 @@ class SealedItem:
     async def repair(self, error: StorageError) -> PendingRepair | None:
         archive, disk, copy, but = self.parts.archive, self.parts.disk, temporary_name(self.name), list[str]()
         while True:
-            # Another release may pack the same rows differently, but not into many times the bytes.
+            # Another release may encode the same rows differently, but not in many times the bytes.
             size_max = 4 * self.file.size_bytes + (1 << 20)
             peer = await self.parts.fetch(self.name, size_max, partial(write_chunk, disk, copy), but=but)
             if peer is None:
@@ -281,14 +275,14 @@ class SealedItem:
                 raise problem
             but.append(peer)
         if not self.is_current():
-            # The bytes may differ, and offers to followers must describe these.
+            # The new copy has different bytes, so a new snapshot must list it for followers.
             self.parts.snapshots.is_wanted = True
         return None
 
 
 @dataclass(frozen=True, slots=True)
 class DerivedItem:
-    """A lookup file, a list, a catalog, or a run of the index."""
+    """Scrubs a file that can be rebuilt from history: a lookup file, a list, a catalog or an index run."""
 
     parts: ScrubParts
     name: str
@@ -312,21 +306,21 @@ class DerivedItem:
 
 logger = logging.getLogger("raftpay.node")
 
-# A start has enough to read already.
+# The first pass is delayed this long, because a starting node has enough to read already.
 _FIRST_S: Final = 60.0
 _BETWEEN_S: Final = 1.0
 
 
 class Scrubber:
-    """Scrubs one node's disk. report: what it has found, except `damaged`. clock_ns: the wall clock."""
+    """Runs the scrub passes over one node's disk, and counts in `report` what it has found and repaired."""
 
     def __init__(self, config: ScrubConfig, parts: ScrubParts, clock_ns: Callable[[], int]) -> None:
         self._config, self._parts, self._raft, self._clock_ns = config, parts, parts.raft, clock_ns
         self._loop = asyncio.get_running_loop()
         self._task: asyncio.Task[None] | None = None
-        # Two repairs of one file would write the same temporary file.
+        # Check one file at a time, because two repairs of a file would write the same temporary file.
         self._looking = asyncio.Lock()
-        # Damage not repaired yet, by name.
+        # The damage that is not repaired yet, by file name.
         self._left: dict[str, PendingRepair] = {}
         self.report = ScrubInfo()
 
@@ -336,24 +330,22 @@ class Scrubber:
 
     @property
     def damaged(self) -> list[str]:
-        """Damage not repaired yet: name and reason."""
+        """Return the name and the reason of each damaged file that is not repaired yet."""
         self._settle()
         return [f"{name}: {later.why}" for name, later in self._left.items()]
 
     def start(self) -> None:
-        """Start, unless the rate is 0."""
+        """Start scrubbing in the background, unless the configured rate is 0."""
         if self._config.rate_bytes_max:
             self._task = self._loop.create_task(self._run(), name="scrub")
 
     def stop(self) -> None:
-        """Stop at once. The next life reads everything again."""
+        """Stop scrubbing at once. Progress is not saved, so the next start reads everything again."""
         if self._task is not None:
             self._task.cancel()
 
     async def check_now(self, name: str) -> None:
-        """Check a file at once, and repair it: somebody has found it damaged. What stops the node in a pass does here
-        too.
-        """
+        """Check and repair a file at once, because a reader found it damaged. A fatal error stops the node."""
         try:
             async with self._looking:
                 for item in items_named(self._parts, name):
@@ -395,7 +387,7 @@ class Scrubber:
         if not item.is_current() or await self._read(item) is None:
             self._is_right(item)
             return
-        # Compacted or truncated while it was read? Read it again as it is now.
+        # Read the file again, because it may have been compacted or truncated during the first read.
         error = await self._read(item) if item.is_current() else None
         if error is None or not item.is_current():
             self._is_right(item)
@@ -417,7 +409,7 @@ class Scrubber:
             log_line(logger, logging.ERROR, "scrub: not repaired yet", file=item.name, why=later.why)
 
     def _is_right(self, item: ScrubItem) -> None:
-        """Something damaged is intact again, or has been removed like any old file."""
+        """Count a damaged file as repaired if it is now intact, or has been removed as obsolete."""
         if self._left.pop(item.name, None) is not None:
             self._note_repaired(item.name)
 
@@ -427,7 +419,7 @@ class Scrubber:
             self._note_repaired(name)
 
     def note_repaired_in_use(self, name: str) -> None:
-        """A query or an entry met the damage before a scrub did, and had it repaired."""
+        """Count a damaged file that a query or a command found and had rebuilt before the scrubber got to it."""
         self.report.found += 1
         self.report.repaired += 1
         log_line(logger, logging.WARNING, "found damaged during a query, and rebuilt", file=name)
@@ -440,5 +432,5 @@ class Scrubber:
         log_line(logger, logging.WARNING, "scrub: repaired", file=name)
 
     async def _read(self, item: ScrubItem) -> StorageError | None:
-        """Read an item to its end at the limited rate. Returns what was wrong with it."""
+        """Read a whole file at the limited rate. Return the error that was found, or None."""
         return await self._parts.background.read(item.read(self._parts.background.open))

@@ -1,7 +1,7 @@
-"""Sealing: writes complete segments of the ledger into the archive, off the event loop; then they leave memory.
+"""Seals complete segments of a replica's ledger: writes them to the archive in the background, then frees their memory.
 
-No answer depends on when that happens. A full disk delays it, and the ledger keeps the rows until there is space.
-If rows come faster than they are sealed, a leader slows them down: else its memory would run out.
+No answer depends on when that happens. If the disk is full, the ledger keeps the rows until there is space. If rows
+arrive faster than they are sealed, a leader slows down writes, so that its memory does not run out.
 """
 
 import logging
@@ -19,21 +19,17 @@ from raftpay.storage.journal_format import without_advice
 logger = logging.getLogger("raftpay.node")
 
 _RETRY_S: Final = 5.0
-# From so many unsealed segments on, blocks of the ledger keep a distance in time, which grows with each segment more.
+# With more unsealed segments than this, writes are throttled by a delay that grows with each further segment.
 _UNSEALED_MAX: Final = 1.4
 _DISTANCE_S_PER_SEGMENT: Final = 0.25
-# So payments go on even if sealing hangs, and an even 27,000 a second are not slowed down.
+# The delay is capped, so that payments continue even if sealing hangs. A steady 27,000 a second is never slowed.
 _DISTANCE_S_MAX: Final = 0.15
-# More than a leader lets pile up (server/write_queue.py).
+# Applying pauses above this much unsealed metadata, which is more than a leader lets pile up (server/write_queue.py).
 _METADATA_BYTES_MAX: Final = 116 << 20
 
 
 class Sealer:
-    """Seals one node's history. clock: seconds, of the node's event loop.
-
-    on_behind: called with the seconds for which no more rows should come. on_dropped: called when sealed rows
-        have left the ledger.
-    """
+    """Seals one node's history, and keeps its indexes up to date. `clock` returns the event loop's time."""
 
     def __init__(
         self, ledger: Ledger, archive: Archive, background: BackgroundWorker, clock: Callable[[], float]
@@ -41,28 +37,32 @@ class Sealer:
         self._ledger, self._archive, self._background, self._clock = ledger, archive, background, clock
         self._is_busy = self._is_tending = False
         self._retry_at_s = 0.0
+        # Called with the number of seconds for which writes should pause, so that sealing can catch up.
         self.on_behind: Callable[[float], None] = lambda seconds: None
+        # Called when sealed rows have been dropped from the ledger's memory.
         self.on_dropped: Callable[[], None] = lambda: None
         self._resume: Callable[[], None] | None = None
-        # As of the last block: how much was unsealed, and when more could come.
+        # How many segments were unsealed at the last check, and the time at which writes could continue.
         self._unsealed = self._block_s = 0.0
 
     def look(self) -> None:
-        """Start to seal if there is anything to seal. Called after each command, on the event loop."""
+        """Start sealing if the ledger has a complete segment. Called on the event loop after each command."""
         if self._is_busy:
             self._brake()
             return
         if len(self._ledger.boundaries) < 2 or self._clock() < self._retry_at_s:
             return
         segment = self._ledger.segments()[0]
-        # After a restart a node may complete segments that it sealed in its previous life.
+        # After a restart, replaying the log may complete segments that are already sealed.
         outcome = "sealed" if segment.number >= self._archive.segments else "already sealed, and identical"
         self._is_busy = True
         self._background.run(self._steps(segment), lambda error: self._done(segment, outcome, error))
 
     def try_pause(self, pause: Callable[[], Callable[[], None]]) -> bool:
-        """Stop applying until this segment is sealed, if the next entries might not fit into memory. That happens to a
-        node that seals more slowly than its leader, or catches up. pause: returns what resumes.
+        """Pause applying until the current segment is sealed, if memory is short. Return whether it paused.
+
+        This happens on a node that seals more slowly than its leader, or is catching up. `pause` must return the
+        function that resumes applying.
         """
         if self._is_busy and self._ledger.unsealed_metadata_bytes > _METADATA_BYTES_MAX:
             self._resume = pause()
@@ -83,7 +83,7 @@ class Sealer:
         rows = segment.rows()
         yield
         yield from self._archive.seal(rows)
-        # Memory is returned only when nothing refers to the rows any more.
+        # Drop the reference, or the memory of the rows cannot be returned to the system.
         del rows
         self._archive.store.rest()
 
@@ -100,7 +100,7 @@ class Sealer:
             raise error
         rows = segment.last - segment.first
         log_line(logger, logging.INFO, outcome, segment=segment.number, first_row=segment.first, rows=rows)
-        # A snapshot may have taken the ledger past it meanwhile.
+        # An installed snapshot may have moved the ledger past this segment meanwhile.
         if any(known.number == segment.number for known in self._ledger.segments()):
             self._ledger.drop_before(segment.number + 1)
             self.on_dropped()
@@ -108,7 +108,7 @@ class Sealer:
         self.maintain_indexes()
 
     def maintain_indexes(self) -> None:
-        """Build, merge and repair the indexes while they need that. Other background work takes turns with this."""
+        """Build, merge and repair the indexes as long as they need work, taking turns with other background work."""
         for index in self._archive.indexes:
             if not self._is_tending and index.has_work:
                 self._is_tending = True

@@ -1,8 +1,7 @@
-"""Between the log and the books: applies committed commands to the ledger.
+"""The state machine that connects the Raft log to the ledger. It decodes committed commands and applies them.
 
-A log entry is a version byte and a msgpack `Command` (built in server/requests.py). Every node, including the leader,
-decodes and applies what is in the log. This module has no sockets, clocks or files. `raft` knows `LedgerStateMachine` only as a
-`StateMachine`.
+A log payload is a version byte and a msgpack `Command` (built in server/requests.py). Every node, including the leader,
+decodes and applies what is in the log. This module uses no sockets, clocks or files.
 """
 
 from collections import deque
@@ -19,7 +18,7 @@ from raftpay.ledger.command_codec import read_command
 from raftpay.ledger.slices import DiskJob, Slices
 from raftpay.ledger.snapshot.messages import LedgerSnapshotVersionError
 from raftpay.ledger.snapshot.writer import LedgerSnapshot
-from raftpay.ledger.types import COMMAND_VERSION as COMMAND_VERSION  # node and simulator know only the machine
+from raftpay.ledger.types import COMMAND_VERSION as COMMAND_VERSION  # Re-exported for the server and the simulator.
 from raftpay.ledger.types import COMMAND_VERSION_MIN as COMMAND_VERSION_MIN
 from raftpay.ledger.types import (
     Command,
@@ -32,16 +31,16 @@ if TYPE_CHECKING:
 
 _DONE: Final = object()
 _SECOND: Final = 10**9
-# Those of a long block of the log.
+# This many digest samples are kept, at most one per second, which covers a long block of the backed-up log.
 _SAMPLES_MAX: Final = 3600
 _FIRST_EPOCH: Final = Epoch()
-# Before the image of the ledger, which never begins like this, and then the length of the epoch's record. The first
-# epoch is not written.
+# A snapshot begins with this mark, the length of the epoch record, and that record. A ledger snapshot never begins like
+# this. For the first epoch, all three are left out.
 _EPOCH_MARK: Final = b"\xff\xff\xff\xff"
 
 
 class ReplicaSnapshot:
-    """An image of epoch and ledger, and the immutable files of sealed history that belong to it."""
+    """A snapshot of the epoch and the ledger, with the list of sealed history files that belong to it."""
 
     def __init__(self, ledger: LedgerSnapshot, epoch: Epoch, files: Sequence[StateFile] = ()) -> None:
         record = msgspec.msgpack.encode(epoch)
@@ -51,7 +50,7 @@ class ReplicaSnapshot:
 
 
 def _split(chunks: Iterable[bytes]) -> tuple[Epoch, Iterable[bytes]]:
-    """The epoch in an image, and the image of the ledger."""
+    """Split a snapshot's chunks into the epoch and the chunks of the ledger's snapshot."""
     stream = iter(chunks)
 
     def at_least(found: bytes, size: int) -> bytes:
@@ -68,33 +67,33 @@ def _split(chunks: Iterable[bytes]) -> tuple[Epoch, Iterable[bytes]]:
 
 
 class LedgerStateMachine:
-    """The replicated state machine: applies the log's commands to a ledger, one after another.
+    """Applies the log's commands to a ledger, one after another, and saves and loads its snapshots.
 
-    archive: has the rows that the ledger no longer keeps in memory; None if it keeps them all.
-    epoch: of the books. While they are closed, commands are not carried out.
-    on_applied: each is called after each command. on_loaded: called when a loaded state has taken over.
-    on_job: called with a job of `prepare`. If it runs the job, nothing may be prepared until that is done.
-    must_wait: asked before an entry is prepared. If it says True, it has paused applying.
-    on_sample: called after the first command in each second of the ledger's time, and so after the same entries on all
-        nodes, with the entry's index, a digest of part of the ledger, and how many such digests cover all of it.
+    `archive` holds the rows that the ledger no longer keeps in memory. It is None if the ledger keeps them all.
     """
 
     def __init__(self, ledger: Ledger, archive: Archive | None = None) -> None:
         self._ledger, self._archive = ledger, archive
+        # While the epoch is closed, commands are not carried out.
         self.epoch = _FIRST_EPOCH
+        # Each of these is called after every command.
         self.on_applied: list[Callable[[], None]] = []
+        # Called when a loaded snapshot has replaced the state.
         self.on_loaded: Callable[[], None] = lambda: None
+        # Called with a disk read that `prepare` needs. If it runs the job, applying must pause until the job is done.
         self.on_job: Callable[[DiskJob], None] = lambda job: None
+        # Called before an entry is prepared. It returns True if it has paused applying.
         self.must_wait: Callable[[], bool] = lambda: False
+        # Called after the first command in each second of ledger time, and so after the same entries on all nodes. It
+        # gets the entry's index, a digest of part of the ledger, and the number of digests that cover the whole.
         self.on_sample: Callable[[int, int, int], None] | None = None
-        # The latest samples, by the index of their entries; in a standby that of the log that it follows.
+        # The latest digests, each with its entry's index. On a standby, that is the index in the primary's log.
         self.samples: deque[tuple[int, int]] = deque(maxlen=_SAMPLES_MAX)
-        # The entry being prepared: its index, its command, and the remaining work.
+        # The entry that is being prepared: its index, its command, and the remaining work.
         self._next: tuple[int, Command | TransferCommand, Slices[None]] | None = None
 
     def prepare(self, index: int, payload: bytes) -> bool:
-        """Do part of the reading that must precede the next entry. Returns True when the entry can be applied in one
-        go.
+        """Do part of the disk reads that the next entry needs. Return True once it can be applied in one go.
 
         Raises like `apply`.
         """
@@ -112,11 +111,11 @@ class LedgerStateMachine:
         return step is _DONE
 
     def apply(self, index: int, payload: bytes) -> list[Results]:
-        """Apply the command of the entry at that index and return its results, one per request; none if the entry has
-        no effect, because the books are closed or another epoch has begun.
+        """Apply an entry's command, and return the results of each request in it.
 
-        Raises FormatVersionError or CorruptionError for a payload that this release cannot have written. The node must
-        then stop: skipping an entry would make its books differ from those of the other nodes.
+        The list is empty if the entry has no effect, because the ledger is closed or another epoch has begun. Raises
+        FormatVersionError or CorruptionError for a payload that this release cannot read. The node must then stop,
+        because skipping an entry would make its ledger diverge.
         """
         prepared, self._next = self._next, None
         self.epoch, carried_out = advance(self.epoch, payload)
@@ -142,35 +141,35 @@ class LedgerStateMachine:
             )
         try:
             return read_command(payload)
-        except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
+        except (ValueError, RecursionError) as error:  # ValueError covers msgspec's errors and UnicodeDecodeError.
             raise CorruptionError(
                 f"log entry {index}: the command of version {payload[0]} ({len(payload)} bytes) cannot be decoded "
                 f"({error}); the node stops rather than skip it. Refill it from its peers with `raftpay node rebuild`"
             ) from error
 
     def snapshot(self) -> "ReplicaSnapshot":
-        """The state after the last applied entry, to be serialised while later ones are applied."""
+        """Return the state after the last applied entry. It can be serialised while later entries are applied."""
         files = () if self._archive is None else self._archive.state_files
         return ReplicaSnapshot(self._ledger.snapshot(), self.epoch, files)
 
     def take_in(self, *, waits: bool = True) -> Iterator[None]:
-        """Register fetched files of the state, before `load`. May run off the event loop."""
+        """Register the history files fetched from peers. Call this before `load`; it may run off the event loop."""
         return iter(()) if self._archive is None else self._archive.take_in_fetched(waits=waits)
 
     def load(self, chunks: Iterable[bytes]) -> Callable[[], object]:
-        """Build the state from the chunks of an image. Changes nothing; may run off the event loop.
+        """Build a new state from a snapshot's chunks. This changes nothing, and may run off the event loop.
 
-        Call the function that it returns on the event loop: it switches to that state and returns the old one. Raises
+        Call the returned function on the event loop: it switches to the new state and returns the old one. Raises
         FormatVersionError or CorruptionError.
         """
         if self._archive is not None:
-            self._archive.store.rest()  # All fetched files have been read.
+            self._archive.store.rest()  # Free the read buffers, since all fetched files have been read.
         try:
             epoch, ledger = _split(chunks)
             become = self._ledger.load(ledger)
         except LedgerSnapshotVersionError as error:
             raise FormatVersionError(f"snapshot: {error}. Run the release that wrote it on this node") from error
-        except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
+        except (ValueError, RecursionError) as error:  # ValueError covers msgspec's errors and UnicodeDecodeError.
             raise CorruptionError(f"snapshot: {error}. It is not used; use an older one or a peer's") from error
 
         def begin() -> object:
