@@ -43,7 +43,8 @@ from raftpay.money.units import setting_of
 from raftpay.payments.register import CURRENCY, FILES, RUNS, register_record
 from raftpay.reconcile import planner, replay
 from raftpay.reconcile.mistakes import MistakeFilter
-from raftpay.reconcile.planner import PlanOptions, all_missing, events_since
+from raftpay.reconcile.plan import PlanOptions
+from raftpay.reconcile.planner import all_missing, events_since
 from raftpay.reconcile.replay import replay_plan, summarize_plan
 from raftpay.reconcile.report import reconcile
 from tests.history.histories import PLAIN, run

@@ -28,7 +28,8 @@ from raftpay.ledger.row import ADJUST, FORCED, KEEP_REST, POST, REVERSAL, TAKE_R
 from raftpay.ledger.tables.ledger_tables import CLOSING, CLOSING_DEBIT
 from raftpay.ledger.types import ReplaySteps
 from raftpay.reconcile.mistakes import MistakeFilter
-from raftpay.reconcile.planner import PlanOptions, all_missing, events_since
+from raftpay.reconcile.plan import PlanOptions
+from raftpay.reconcile.planner import all_missing, events_since
 from raftpay.reconcile.replay import PlanSummary, read_spooled_plan, replay_plan, spool_plan, summarize_plan
 from raftpay.reconcile.report import ReportFiles, reconcile
 from tests.ledger.random_cards import DAY, CardMaker

@@ -26,7 +26,8 @@ from raftpay.money.units import units_in
 from raftpay.reconcile.comparison import TransferFate
 from raftpay.reconcile.mistakes import MistakeFilter
 from raftpay.reconcile.old_ledger import Ancestry, check_old_ledger, old_ledger_in, unchecked
-from raftpay.reconcile.planner import PlanOptions, lost_refusals
+from raftpay.reconcile.plan import PlanOptions
+from raftpay.reconcile.planner import lost_refusals
 from raftpay.reconcile.report import ReconcileSummary, ReportFiles
 from raftpay.reconcile.report import reconcile as compare
 from raftpay.replica.failed_entries import events_in

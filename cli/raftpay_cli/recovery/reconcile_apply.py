@@ -12,7 +12,8 @@ from rich.table import Table
 from raftpay.backup.rebuild import RebuiltLedger
 from raftpay.client import Client
 from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
-from raftpay.reconcile.planner import REDATED, PlanItem, PlanOptions, all_missing
+from raftpay.reconcile.plan import PlanItem, PlanOptions
+from raftpay.reconcile.planner import REDATED, all_missing
 from raftpay.reconcile.replay import (
     PlanSummary,
     dropped_since,
