@@ -164,6 +164,6 @@ def replaced_message(bootstrap_id: int) -> str:
 def _taken_over(bootstrap_id: int) -> str:
     return (
         f"another cluster, with the bootstrap id {bootstrap_id:x}, has taken over this ledger already: opened here "
-        "too, there would be two ledgers. Use that cluster, or restore its backup. To give up what it has been paid since, "
-        f"stop all its nodes for good, then run `raftpay open --replace {bootstrap_id:x}`"
+        "too, there would be two ledgers. Use that cluster, or restore its backup. To give up what it has been paid "
+        f"since, stop all its nodes for good, then run `raftpay open --replace {bootstrap_id:x}`"
     )
