@@ -65,10 +65,10 @@ class Bootstrapper:
             raise MembershipError(f"{expected[0]}, the first by name, bootstraps the cluster: ask that node")
         hellos = {**self._membership.hellos, name: self._membership.hello(name)}
         # An empty node that has met a node with data reports that node's bootstrap id: see `hello_received`.
-        belonging = sorted(other for other, hello in hellos.items() if hello.bootstrap_id or not hello.is_fresh)
-        if belonging:
+        initialized = sorted(other for other, hello in hellos.items() if hello.bootstrap_id or not hello.is_fresh)
+        if initialized:
             raise MembershipError(
-                f"cluster {self._options.cluster_id} already exists ({', '.join(belonging)} belong to it), so it is "
+                f"cluster {self._options.cluster_id} already exists ({', '.join(initialized)} belong to it), so it is "
                 "not bootstrapped again. Start the nodes that have its data, with their volumes mounted: they refill "
                 "the empty ones. For a new, empty ledger, use another [cluster] id"
             )
@@ -81,14 +81,14 @@ class Bootstrapper:
         older = [other for other, member in members.items() if member.command_version < SPARES_VERSION]
         if older and any(member.is_spare for member in members.values()):
             raise MembershipError(f"spares need command version {SPARES_VERSION}: upgrade {', '.join(older)} first")
-        self._begin_with(members)
+        self._adopt_config(members)
         return True
 
-    def _begin_with(self, members: Members) -> None:
+    def _adopt_config(self, members: Members) -> None:
         self._log.found(members)
         self._on_members()
         for peer in self._membership.others:
-            self.tell(peer)
+            self.notify(peer)
         self._on_hello_changed()
 
     # ---- messages from peers
@@ -105,9 +105,9 @@ class Bootstrapper:
                 with contextlib.suppress(DiskFullError):  # The next hello tries again.
                     self._log.join(hello.bootstrap_id)
                     self._on_hello_changed()
-        self.tell(hello.sender)
+        self.notify(hello.sender)
 
-    def tell(self, peer: str) -> None:
+    def notify(self, peer: str) -> None:
         """Send the first configuration to a peer that is an initial member and has no configuration yet."""
         hello, member = self._membership.hellos.get(peer), self._membership.members.get(peer)
         if (
@@ -119,7 +119,7 @@ class Bootstrapper:
         ):
             self._send(peer, BootstrapNotice(encode_members(self._membership.members)))
 
-    def told(self, message: BootstrapNotice) -> None:
+    def on_notice(self, message: BootstrapNotice) -> None:
         """Adopt the first configuration from a peer's notice, if it lists this data directory as a member.
 
         Log entries may have arrived before the notice.
@@ -133,7 +133,7 @@ class Bootstrapper:
             and me.incarnation == self._log.hard_state.incarnation
         ):
             with contextlib.suppress(DiskFullError):  # The peer resends the notice when it reconnects.
-                self._begin_with(members)
+                self._adopt_config(members)
 
     # ---- what an empty node waits for
 

@@ -65,7 +65,7 @@ class ClusterClock:
 
     def __init__(self, name: str, reach_ns: int, wall_ns: Callable[[], int], steady_ns: Callable[[], int]) -> None:
         self._name, self.reach_ns, self._wall_ns, self._steady_ns = name, reach_ns, wall_ns, steady_ns
-        self._readings: dict[str, ClockOffset] = {}
+        self._offsets: dict[str, ClockOffset] = {}
         # The cluster's time minus our monotonic clock, as of the last agreement of a majority that this node knows.
         self._agreed: int | None = None
 
@@ -88,23 +88,23 @@ class ClusterClock:
         if not 0 < sent_ns <= now_ns:
             return
         reading = ClockOffset(clock_ns - now_ns, clock_ns - sent_ns, now_ns)
-        if peer in self._readings:
+        if peer in self._offsets:
             # The old and the new bounds both hold, unless the peer's clock was set in between.
-            low, high = self._readings[peer].at(now_ns)
+            low, high = self._offsets[peer].at(now_ns)
             both = ClockOffset(max(low, reading.low), min(high, reading.high), now_ns)
             reading = both if both.low <= both.high else reading
-        self._readings[peer] = reading
+        self._offsets[peer] = reading
 
     def forget(self, peer: str) -> None:
         """Forget the clock of a disconnected peer, because it may be reset while the peer is unreachable."""
-        self._readings.pop(peer, None)
+        self._offsets.pop(peer, None)
 
     # ---- conclusions
 
     @property
     def known(self) -> list[str]:
         """Return the members whose clocks this node knows, including itself."""
-        return [self._name, *self._readings]
+        return [self._name, *self._offsets]
 
     def time_ns(self, is_majority: IsMajority) -> int:
         """Return the cluster's time, which is this node's own clock unless a majority of clocks disagrees with it.
@@ -147,7 +147,7 @@ class ClusterClock:
         """Return the earliest and the latest time that each member's clock may show now."""
         now_ns, wall_ns = self._steady_ns(), self.wall_ns()
         shown = {self._name: (wall_ns, wall_ns)}
-        for peer, reading in self._readings.items():
+        for peer, reading in self._offsets.items():
             low, high = reading.at(now_ns)
             shown[peer] = now_ns + low, now_ns + high
         return shown
@@ -157,9 +157,9 @@ def _shown_utc(low: int, high: int) -> str:
     return utc_text((low + high) // 2, "T") + "Z"
 
 
-_KEPT: Final = 64
+_SAMPLES_KEPT: Final = 64
 # Differing digests block requests only after this delay, because followers report theirs a heartbeat later.
-_DOUBT_S: Final = 1.0
+_DISPUTE_GRACE_S: Final = 1.0
 
 
 @dataclass(slots=True)
@@ -182,8 +182,8 @@ class DivergenceDetector:
         self._name, self._is_majority = name, is_majority
         # Digests by log index: this node's own, the majority's, and (on a leader) those that each member reported.
         self._own: dict[int, int] = {}
-        self._right: dict[int, int] = {}
-        self._told: dict[int, dict[str, int]] = {}
+        self._majority: dict[int, int] = {}
+        self._reported: dict[int, dict[str, int]] = {}
         # The number of samples that it takes to cover the whole ledger once.
         self._turns = 1
         self._doubt: DigestDispute | None = None
@@ -196,14 +196,14 @@ class DivergenceDetector:
 
     def to_followers(self) -> tuple[int, int, bool]:
         """Return the newest index and digest on which a majority agrees, and whether there is a dispute."""
-        return *next(reversed(self._right.items()), (0, 0)), self._doubt is not None
+        return *next(reversed(self._majority.items()), (0, 0)), self._doubt is not None
 
     def from_leader(self, index: int, digest: int, is_in_doubt: bool) -> None:
         """Record the majority's digest from a heartbeat. Raises DivergedLedgerError if this node's differs."""
         self._doubt, self._is_leader_in_doubt = None, is_in_doubt
-        self._told.clear()
+        self._reported.clear()
         if index:
-            _keep(self._right, index, digest)
+            _keep(self._majority, index, digest)
         self._check()
 
     def to_leader(self) -> tuple[int, int]:
@@ -213,11 +213,11 @@ class DivergenceDetector:
     def from_follower(self, peer: str, index: int, digest: int) -> None:
         """Record a follower's digest. Raises DivergedLedgerError if a majority disagrees with this leader."""
         self._is_leader_in_doubt = False
-        if index in self._own and index not in self._right:
-            told = self._told.setdefault(index, {})
+        if index in self._own and index not in self._majority:
+            told = self._reported.setdefault(index, {})
             told[peer] = digest
             self._decide(index, told | {self._name: self._own[index]})
-            _forget(self._told)
+            _forget(self._reported)
         self._check()
 
     def note_replaced(self, peer: str) -> None:
@@ -229,8 +229,8 @@ class DivergenceDetector:
         doubt = self._doubt
         for digest in set(digests.values()):
             if self._is_majority([name for name, other in digests.items() if other == digest]):
-                _keep(self._right, index, digest)
-                del self._told[index]
+                _keep(self._majority, index, digest)
+                del self._reported[index]
                 if doubt is not None and index >= doubt.index:
                     doubt.left -= 1
                     self._doubt = doubt if doubt.left > 0 and index != doubt.index else None
@@ -240,7 +240,7 @@ class DivergenceDetector:
             self._doubt = DigestDispute(index, sorted(digests), since_s, self._turns)
 
     def _check(self) -> None:
-        for index, digest in self._right.items():
+        for index, digest in self._majority.items():
             if self._own.get(index, digest) != digest:
                 raise DivergedLedgerError(
                     f"the ledger of {self._name} has diverged from the majority after entry {index}, so the node "
@@ -263,7 +263,7 @@ class DivergenceDetector:
         """Explain why this leader must refuse requests while digests differ without a majority. Otherwise return an
         empty string."""
         doubt = self._doubt
-        if doubt is None or now() - doubt.since_s <= _DOUBT_S:
+        if doubt is None or now() - doubt.since_s <= _DISPUTE_GRACE_S:
             return ""
         differing = ", ".join(doubt.names)
         return (
@@ -279,7 +279,7 @@ def _keep(samples: dict[int, int], index: int, digest: int) -> None:
 
 
 def _forget(by_index: dict[int, Any]) -> None:  # Any: the values do not matter here.
-    while len(by_index) > _KEPT:
+    while len(by_index) > _SAMPLES_KEPT:
         del by_index[next(iter(by_index))]
 
 

@@ -22,7 +22,7 @@ from raftpay.raft.timing import now
 REFUSALS_MIN: Final = 4
 # A leader that is busy with long work may be silent for this many extra election timeouts. It also waits this many
 # times as long for a majority to answer.
-BUSY_PATIENCE: Final = 4
+BUSY_TIMEOUT_FACTOR: Final = 4
 
 
 class Elections:
@@ -41,7 +41,7 @@ class Elections:
         # This node campaigns at this time unless it hears a leader first. After a start it waits a whole timeout,
         # because an existing leader sends a heartbeat before then.
         self.deadline_s = 0.0
-        self._wait()
+        self._restart_timer()
         # When this node last heard the current leader, or minus infinity if the leader is known to be gone. A start
         # counts as contact, so that peers can report a rolled-back disk (membership.py) before this node votes.
         self._leader_contact_s = now()
@@ -52,7 +52,7 @@ class Elections:
         # How many pre-votes this node has refused for an outdated log since it last heard a leader.
         self._refusals = 0
 
-    def _wait(self) -> None:
+    def _restart_timer(self) -> None:
         """Restart the election timer with a new random timeout (Raft paper 5.2)."""
         timeouts = self._timeouts
         timeout_s = self._rng.uniform(timeouts.election_timeout_min_s, timeouts.election_timeout_max_s)
@@ -63,7 +63,7 @@ class Elections:
     @property
     def _grace_s(self) -> float:
         is_busy = self._busy_term == self._state.term and self._state.leader is not None
-        return BUSY_PATIENCE * self._timeouts.election_timeout_max_s if is_busy else 0.0
+        return BUSY_TIMEOUT_FACTOR * self._timeouts.election_timeout_max_s if is_busy else 0.0
 
     def note_busy(self, *, is_busy: bool) -> None:
         """Extend the election deadline while the leader's heartbeats say that it is busy, and restore it after."""
@@ -89,7 +89,7 @@ class Elections:
         if term > state.term and not self.adopt_term(term):
             # The peer leads, but our disk is too full to save its term. Neither campaign nor support a rival.
             self._leader_contact_s = now()
-            self._wait()
+            self._restart_timer()
             return False
         if state.role == LEADER:
             raise EngineStoppedError(f"{peer} also leads in term {term}: two nodes were elected in one term")
@@ -98,7 +98,7 @@ class Elections:
             self._membership.watermarks.note(peer, term=term)
             state.follow(peer)
         self._leader_contact_s, self._pre_vote, self._refusals = now(), None, 0
-        self._wait()
+        self._restart_timer()
         return True
 
     def receiving(self, peer: str) -> Outgoing:
@@ -161,7 +161,7 @@ class Elections:
         # Clients must not be redirected to a leader that may be gone.
         self._state.forget_leader()
         self._reads.abandon(None)
-        self._wait()
+        self._restart_timer()
         return self._ask_for_pre_votes() if self._may_campaign() else []
 
     def _may_campaign(self) -> bool:
@@ -176,8 +176,8 @@ class Elections:
         """Start a pre-vote, which keeps an isolated node from deposing a leader that the others still hear (S16)."""
         term, journal = self._state.term + 1, self._log.journal
         self._pre_vote = (term, set())
-        question = PreVote(term, journal.last_index, journal.last_term)
-        return [(peer, question) for peer in self._membership.other_voters if peer in self._state.reached]
+        request = PreVote(term, journal.last_index, journal.last_term)
+        return [(peer, request) for peer in self._membership.other_voters if peer in self._state.reached]
 
     def answer_pre_vote(self, message: PreVote) -> PreVoteReply:
         term, journal = self._state.term, self._log.journal
@@ -209,7 +209,7 @@ class Elections:
         self._pre_vote, self._votes = None, set()
         requests: Outgoing = []
         if self._state.hasQuorum and self._may_campaign():
-            self._wait()
+            self._restart_timer()
             self._unless_full(lambda: requests.extend(self._state.campaign()))
         return requests
 
@@ -236,7 +236,7 @@ class Elections:
             with contextlib.suppress(DiskFullError):  # A vote that cannot be saved is not granted.
                 votes = self._state.vote(peer, message)
         if votes:
-            self._wait()
+            self._restart_timer()
         return votes
 
     def on_vote(self, peer: str, message: Vote) -> bool:

@@ -16,7 +16,7 @@ from raftpay.errors import EngineStoppedError, NotLeaderError
 from raftpay.raft.applier import Applier, ProposalDone
 from raftpay.raft.bootstrap import Bootstrapper
 from raftpay.raft.cross_checks import CrossChecks
-from raftpay.raft.elections import BUSY_PATIENCE, Elections
+from raftpay.raft.elections import BUSY_TIMEOUT_FACTOR, Elections
 from raftpay.raft.full_disks import FullDisks
 from raftpay.raft.log import REGULAR, RaftLog, holds_entry
 from raftpay.raft.member_changes import MemberChanges
@@ -155,10 +155,10 @@ class Engine:
             state.role == LEADER
             or state.applied_index < self.applier.due_index
             or self.reads.is_waiting
-            or not self._is_little_left()
+            or not self._is_backlog_small()
         )
 
-    def _is_little_left(self) -> bool:
+    def _is_backlog_small(self) -> bool:
         return self.log.journal.bytes_after(self.state.applied_index) <= SMALL_BACKLOG_BYTES
 
     @property
@@ -191,7 +191,7 @@ class Engine:
         self.replication.met(hello, is_replaced=is_replaced)
         if is_replaced:
             self.cross_checks.divergence.note_replaced(hello.sender)
-        if self.membership.watermarks.is_broken(hello.known):
+        if self.membership.watermarks.shows_rollback(hello.known):
             # The peer knows that our disk once held more, so it was rolled back. Rejoin as a learner.
             self.membership.renew()
             self.state.step_down()
@@ -203,8 +203,8 @@ class Engine:
         self.state.connected(peer)
         if peer in self.replication.followers:
             self.replication.followers[peer].reset_connection()
-            self._speak_to([peer])
-        self.bootstrapper.tell(peer)
+            self._replicate_to([peer])
+        self.bootstrapper.notify(peer)
 
     def disconnected(self, peer: str) -> None:
         """Handle the loss of our connection to the peer. Recent messages to it may be lost too."""
@@ -251,17 +251,17 @@ class Engine:
     def _tick_as_leader(self) -> None:
         self._commit()
         # Wait longer after long work: replies are still unread, and the followers have the same work to do.
-        patience = BUSY_PATIENCE if self._is_busy else 1
-        self.state.tick_as_leader(fallback_timeout_s=patience * 2 * self.timeouts.election_timeout_max_s)
+        factor = BUSY_TIMEOUT_FACTOR if self._is_busy else 1
+        self.state.tick_as_leader(fallback_timeout_s=factor * 2 * self.timeouts.election_timeout_max_s)
         self.applier.advance()
         if self.state.role == LEADER and now() > self._heartbeat_due_s:
-            self._speak()
+            self._broadcast()
         self.changes.tick()
 
     @property
     def _is_busy(self) -> bool:
         """Return whether this leader has recently done long blocking work, so that more may follow."""
-        return now() - self._kept_alive_s < BUSY_PATIENCE * self.timeouts.election_timeout_max_s
+        return now() - self._kept_alive_s < BUSY_TIMEOUT_FACTOR * self.timeouts.election_timeout_max_s
 
     def keep_alive(self, *, expects_work: bool = False) -> None:
         """Send overdue heartbeats or replies during long work. It is safe to call while an entry is being applied.
@@ -296,7 +296,7 @@ class Engine:
         """
         if self.state.role == LEADER and self.state.commit_index < self.log.journal.last_index:
             self._commit_to(self.replication.committed())
-            if self.state.applied_index < self.state.commit_index and self._is_little_left():
+            if self.state.applied_index < self.state.commit_index and self._is_backlog_small():
                 self.applier.advance()  # Apply at once, because clients are waiting.
 
     def _commit_to(self, commit_index: int) -> None:
@@ -387,7 +387,7 @@ class Engine:
                 self._send_all(self.elections.vote(peer, message))
             case Vote():
                 if self.elections.on_vote(peer, message):
-                    self._speak()
+                    self._broadcast()
             case TimeoutNow():
                 self._send_all(self.elections.on_timeout_now(peer, message))
             case ReadIndex():
@@ -397,7 +397,7 @@ class Engine:
             case SnapshotOffer():
                 self._on_snapshot_offer(peer, message)
             case BootstrapNotice():
-                self.bootstrapper.told(message)
+                self.bootstrapper.on_notice(message)
             case _:
                 raise EngineStoppedError(f"the transport passed a {type(message).__name__} to the engine")
 
@@ -437,7 +437,7 @@ class Engine:
             progress = self.replication.followers[peer]
             progress.heard_s = now()
             progress.confirmed_round = max(progress.confirmed_round, reply.round)
-            self.full_disks.told(peer, is_full=reply.is_full)
+            self.full_disks.on_report(peer, is_full=reply.is_full)
             if reply.sent_us:  # A reply that answers no heartbeat has 0 here, and gives no round trip.
                 self.membership.measured(peer, int(now() * 1e6) - reply.sent_us)
                 self.cross_checks.from_follower(peer, reply)
@@ -448,11 +448,11 @@ class Engine:
         """Ask a follower that has the whole log to take over as leader at once (Raft thesis 3.10)."""
         self._send(peer, TimeoutNow(self.term))
 
-    def _speak(self) -> None:
+    def _broadcast(self) -> None:
         self._heartbeat_due_s = now() + self.timeouts.heartbeat_s
-        self._speak_to(self.replication.connected())
+        self._replicate_to(self.replication.connected())
 
-    def _speak_to(self, peers: Iterable[str]) -> None:
+    def _replicate_to(self, peers: Iterable[str]) -> None:
         """Send each peer a heartbeat, then its missing entries or a probe, and a snapshot offer if it needs one."""
         self._send_heartbeats(peers)
         for peer in peers:

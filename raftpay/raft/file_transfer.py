@@ -79,7 +79,7 @@ class Download:
     total_bytes: int | None = None
 
     @property
-    def is_asked(self) -> bool:
+    def is_fully_requested(self) -> bool:
         """Return whether no more chunks can be requested now. Only one is requested until the file size is known."""
         return self.asked_bytes >= (self.have_bytes + 1 if self.total_bytes is None else self.total_bytes)
 
@@ -122,7 +122,7 @@ class FileTransfers:
             for download in list(self.downloads):
                 is_waiting = download in self.downloads and download.asked_bytes > download.have_bytes
                 if is_waiting and now_s - self.heard_s[download.peers[0]] > TIMEOUT_S:
-                    self._pass_on(download)
+                    self._try_next_peer(download)
             self._ask()
         if self.waiting:
             self._serve()
@@ -185,7 +185,7 @@ class FileTransfers:
         """Request more chunks until the window of bytes in flight is full."""
         room = WINDOW_BYTES - sum(download.asked_bytes - download.have_bytes for download in self.downloads)
         for download in self.downloads:
-            while room > 0 and not download.is_asked:
+            while room > 0 and not download.is_fully_requested:
                 if download.asked_bytes == download.have_bytes:
                     self.heard_s[download.peers[0]] = now()
                 size = self.options.chunk_bytes
@@ -205,7 +205,7 @@ class FileTransfers:
         end = chunk.offset + len(chunk.data)
         # The peer may lack the file, or may have replaced it with a shorter one that ends before this offset.
         if not max(end, 1) <= chunk.total_bytes <= download.size_max:
-            self._pass_on(download)
+            self._try_next_peer(download)
             return
         if not chunk.data and end < chunk.total_bytes:
             raise ProtocolError(f"a chunk of {len(chunk.data)} bytes at {chunk.offset} of {chunk.total_bytes}")
@@ -220,7 +220,7 @@ class FileTransfers:
             self._end(download, peer)
         self._ask()
 
-    def _pass_on(self, download: Download) -> None:
+    def _try_next_peer(self, download: Download) -> None:
         """Restart a download with the next peer, or give it up if no peer is left."""
         del download.peers[0]
         download.begin_again()

@@ -36,7 +36,7 @@ class FullDisks:
             self._look_due_s = now() + _LOOK_EVERY_S
             self._journal.recheck_space()
 
-    def told(self, peer: str, *, is_full: bool) -> None:
+    def on_report(self, peer: str, *, is_full: bool) -> None:
         if is_full:
             self.followers.add(peer)
         else:

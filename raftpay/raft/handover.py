@@ -25,13 +25,13 @@ _CANNOT_SERVE_EVERY_S: Final = 5.0
 # A leader with a wrong clock asks less often, because it still stamps commands with the majority's time.
 _WRONG_CLOCK_EVERY_S: Final = 60.0
 # While ledgers differ, each leader stays this long, so that an empty member has time to retry its fetch (RETRY_S).
-_DOUBT_EVERY_S: Final = RETRY_S + 1.0
+_DISPUTE_EVERY_S: Final = RETRY_S + 1.0
 # A clock must be wrong for this long first. If all clocks are set at once, the leader sees the others' a moment later.
 _WRONG_CLOCK_MIN_S: Final = 0.5
 
 # A non-preferred leader hands over after the cluster has been healthy for this long. It then waits _PREFERRED_EVERY_S
 # before trying again, because leadership that leaves a preferred node does so for a reason.
-_CALM_MIN_S: Final = 10.0
+_HEALTHY_MIN_S: Final = 10.0
 _PREFERRED_EVERY_S: Final = 600.0
 # A follower may lag by this many entries and still count as current, because under load some are always in flight.
 _LACKING_MAX: Final = 16
@@ -62,15 +62,15 @@ class Handover:
         # The members that should not lead, according to the latest health check in this term.
         self._unfit: list[str] = []
         # Since when the cluster has been healthy. A handover to a preferred node sets it to a future time.
-        self._calm_s = now()
-        self._moving: asyncio.Task[None] | None = None
+        self._healthy_since_s = now()
+        self._task: asyncio.Task[None] | None = None
         # The node that was last asked to take over, and the earliest time for the next request.
         self._asked, self._next_s = "", float("-inf")
         self._pending_until_s = float("-inf")
         # True if this node was the leader at the last tick.
         self._is_leading = False
         # The last times in this leadership at which our clock was right, and at which no ledger digest was disputed.
-        self._clock_right_s = self._no_doubt_s = now()
+        self._clock_right_s = self._undisputed_s = now()
 
     @property
     def is_pending(self) -> bool:
@@ -78,8 +78,8 @@ class Handover:
         return now() < self._pending_until_s
 
     def stop(self) -> None:
-        if self._moving is not None:
-            self._moving.cancel()
+        if self._task is not None:
+            self._task.cancel()
 
     async def to_another(self, timeout_s: float) -> bool:
         """Hand over to a current follower, at best a healthy and preferred one. Return whether another leads now."""
@@ -151,8 +151,8 @@ class Handover:
             return
         if not self._is_leading:
             self._is_leading = True
-            self._clock_right_s = self._no_doubt_s = now()
-            self._calm_s = max(self._calm_s, self._clock_right_s)
+            self._clock_right_s = self._undisputed_s = now()
+            self._healthy_since_s = max(self._healthy_since_s, self._clock_right_s)
             self._step_aside_policy.begin_term(self._clock_right_s)
             self._unfit, self._engine.timeouts.distance_us = [], 0
         self._hand_over_if_clock_wrong()
@@ -164,7 +164,7 @@ class Handover:
         """Hand over if another member has replaced this node, because only the next leader can remove its vote."""
         if self._engine.membership.is_spare and not self.is_pending and now() >= self._next_s:
             self._next_s = now() + _CANNOT_SERVE_EVERY_S
-            self._moving = asyncio.create_task(self._to_preferred(self._engine.membership.other_voters))
+            self._task = asyncio.create_task(self._to_preferred(self._engine.membership.other_voters))
 
     def _hand_over_if_clock_wrong(self) -> None:
         """Hand over to a node whose clock is right, if this node's clock is wrong."""
@@ -185,12 +185,12 @@ class Handover:
         """
         engine = self._engine
         if not engine.cross_checks.divergence.doubt:
-            self._no_doubt_s = now()
-        elif now() - self._no_doubt_s >= _DOUBT_EVERY_S:
+            self._undisputed_s = now()
+        elif now() - self._undisputed_s >= _DISPUTE_EVERY_S:
             # Do not wait for all entries to commit, because that may need the very members that are still empty.
             connected = [name for name in engine.membership.other_voters if name in engine.state.reached]
             level = [name for name in connected if engine.match_index(name) == engine.last_index]
-            self._ask("this node's ledger may have diverged", level, _DOUBT_EVERY_S)
+            self._ask("this node's ledger may have diverged", level, _DISPUTE_EVERY_S)
 
     def step_aside_if_sick(self) -> None:
         """Hand over if this leader performs clearly worse than a healthy node. Called once a second."""
@@ -212,7 +212,7 @@ class Handover:
         sickness = survey.sickness(name)
         if able:
             slow_s = round_trip_s if sickness == SLOW_LINKS else 0.0
-            self._moving = asyncio.create_task(self._step_aside(able, sickness, slow_s, is_quiet=is_quiet))
+            self._task = asyncio.create_task(self._step_aside(able, sickness, slow_s, is_quiet=is_quiet))
 
     async def _step_aside(self, successors: Sequence[str], sickness: str, slow_s: float, *, is_quiet: bool) -> None:
         """Hand over to one of `successors` because this leader is unhealthy.
@@ -220,10 +220,10 @@ class Handover:
         `slow_s` is the round trip if slow links are the problem, else 0. Unless `is_quiet`, this node's own traffic may
         be the cause, so the round trip is measured again with writes paused.
         """
-        is_doubted = slow_s > 0 and not is_quiet
+        may_be_saturated = slow_s > 0 and not is_quiet
 
         async def may_go() -> bool:
-            if is_doubted and await self._quiet_round_trip_s() < slow_s / 2:
+            if may_be_saturated and await self._quiet_round_trip_s() < slow_s / 2:
                 return False
             logger.warning("this leader steps aside: %s", sickness)
             self._step_aside_policy.stepped_aside(now())
@@ -235,7 +235,7 @@ class Handover:
             self._step_aside_policy.begin_attempt()
             # Allow extra time, because the election timeouts have not adapted to a link that just became slow.
             timeout_s = 2 * self._engine.timeouts.election_timeout_max_s + _ROUND_TRIPS * slow_s
-            if not await self.to_one_of(successors, timeout_s, may_go) and is_doubted:
+            if not await self.to_one_of(successors, timeout_s, may_go) and may_be_saturated:
                 self._step_aside_policy.was_busy(now())
 
     async def _quiet_round_trip_s(self) -> float:
@@ -257,10 +257,10 @@ class Handover:
         is_calm = engine.may_answer and not self.is_pending and len(well) == len(engine.membership.other_voters)
         fit = [name for name in well if name in preferred and name not in self._unfit]
         if not is_calm or not fit:
-            self._calm_s = max(self._calm_s, now())
-        elif now() - self._calm_s >= _CALM_MIN_S:
-            self._calm_s = now() + _PREFERRED_EVERY_S
-            self._moving = asyncio.create_task(self._to_preferred(fit))
+            self._healthy_since_s = max(self._healthy_since_s, now())
+        elif now() - self._healthy_since_s >= _HEALTHY_MIN_S:
+            self._healthy_since_s = now() + _PREFERRED_EVERY_S
+            self._task = asyncio.create_task(self._to_preferred(fit))
 
     async def _to_preferred(self, preferred: Sequence[str]) -> None:
         with contextlib.suppress(LeadershipLostError):  # The error means that this node has stopped.

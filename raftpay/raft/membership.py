@@ -48,11 +48,11 @@ class PeerWatermarks:
         if known is not None and (term > known.term or index > known.index):
             self._known[peer] = Watermark(known.incarnation, max(term, known.term), max(index, known.index))
 
-    def is_broken(self, promise: Watermark) -> bool:
+    def shows_rollback(self, watermark: Watermark) -> bool:
         """Return whether this node's disk is behind the watermark that a peer remembers, and so was rolled back."""
         log = self._log
-        has_less = log.getCurrentTerm() < promise.term or log.journal.last_index < promise.index
-        return promise.incarnation == log.hard_state.incarnation and has_less
+        has_less = log.getCurrentTerm() < watermark.term or log.journal.last_index < watermark.index
+        return watermark.incarnation == log.hard_state.incarnation and has_less
 
     def save(self) -> None:
         """Save the watermarks in the hard state. If the disk is full, they are kept only in memory."""

@@ -321,14 +321,14 @@ Message = (
 Outgoing = list[tuple[str, Message]]
 
 # All other messages are small and urgent. They may overtake these two types, which the Raft rules here tolerate.
-_LANES: Final[dict[type, FramePriority]] = {AppendEntries: FramePriority.ENTRIES, FileChunk: FramePriority.FILES}
+_PRIORITIES: Final[dict[type, FramePriority]] = {AppendEntries: FramePriority.ENTRIES, FileChunk: FramePriority.FILES}
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Message)
 
 
 def priority_of(message: Message) -> FramePriority:
-    return _LANES.get(type(message), FramePriority.URGENT)
+    return _PRIORITIES.get(type(message), FramePriority.URGENT)
 
 
 def encode(message: Message) -> bytes:

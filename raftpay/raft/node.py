@@ -121,7 +121,7 @@ class RaftNode:
             send=self._transport.send,
             on_role=self._role_changed,
             on_members=self._members_changed,
-            on_hello_changed=self._greet_again,
+            on_hello_changed=self._reconnect_all,
             rng=self._parts.rng,
             snapshots=self.snapshots,
             clock_ns=self._parts.clock_ns,
@@ -155,7 +155,7 @@ class RaftNode:
     def _peer_events(self) -> PeerEvents:
         return PeerEvents(
             hello=lambda peer: self._engine.hello(peer),
-            hello_received=self._introduced,
+            hello_received=self._hello_received,
             received=self._received,
             receiving=lambda peer: self._driver.act(self._engine.receiving, peer),
             connected=self._connected,
@@ -171,7 +171,7 @@ class RaftNode:
         await self._transport.start()
         self.health.start()
         self._driver.start(self._parts.syncs)
-        self._hint = self._loop.call_later(HINT_FIRST_S, self._tell_waiting)
+        self._hint = self._loop.call_later(HINT_FIRST_S, self._log_waiting)
 
     async def stop(self) -> None:
         """Close all connections and finish the running fsync. The caller still has to close the journal."""
@@ -497,7 +497,7 @@ class RaftNode:
 
     # ---- events -----------------------------------------------------------------------------------------------------
 
-    def _introduced(self, hello: Hello) -> None:
+    def _hello_received(self, hello: Hello) -> None:
         self.files.reconnected(hello.sender)
         self._driver.act(self._engine.hello_received, hello)
 
@@ -532,14 +532,14 @@ class RaftNode:
         """Stop this node permanently because of an error that was found outside the engine."""
         self._driver.fail(error)
 
-    def _tell_waiting(self) -> None:
+    def _log_waiting(self) -> None:
         """Log periodically why a node without a configuration cannot take part yet."""
         if self.members or self.failure.done():
             return
         logger.warning("this node waits: %s", self.waits_for)
-        self._hint = self._loop.call_later(HINT_EVERY_S, self._tell_waiting)
+        self._hint = self._loop.call_later(HINT_EVERY_S, self._log_waiting)
 
-    def _greet_again(self) -> None:
+    def _reconnect_all(self) -> None:
         """Reconnect to all peers, because this node's hello has changed since the connections were opened."""
 
         def greet() -> None:

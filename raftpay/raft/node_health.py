@@ -82,7 +82,7 @@ class HealthMonitor:
         # The round trips of pings and heartbeats to each peer, including the time spent in both processes.
         self.round_trips: defaultdict[str, Timings] = defaultdict(Timings)
         # For each peer: its latest statistics with their arrival time, and the arrival and duration of recent pongs.
-        self._told: dict[str, tuple[float, HealthStats]] = {}
+        self._reported: dict[str, tuple[float, HealthStats]] = {}
         self._answers: dict[str, deque[tuple[float, float]]] = {}
         self._usual_s: dict[str, float] = {}
         self._fsyncs_s: deque[float] = deque(maxlen=FSYNC_SECONDS)
@@ -103,7 +103,7 @@ class HealthMonitor:
     def peers(self) -> dict[str, HealthStats]:
         """Return the health statistics of the peers that have reported recently."""
         horizon_s = now() - FRESH_S
-        return {peer: health for peer, (at_s, health) in self._told.items() if at_s > horizon_s}
+        return {peer: health for peer, (at_s, health) in self._reported.items() if at_s > horizon_s}
 
     @property
     def silent(self) -> list[str]:
@@ -132,7 +132,7 @@ class HealthMonitor:
         now_s = now()
         if isinstance(message, Ping):
             self._send(peer, Pong(message.sent_us))
-            self._told[peer] = now_s, message.health
+            self._reported[peer] = now_s, message.health
         # Ignore implausible times: the pong may answer a ping from before a restart, with another clock.
         elif 0 < (took_s := now_s - message.sent_us / 1e6) < ANSWERS_KEPT * PING_EVERY_S:
             self._answers.setdefault(peer, deque(maxlen=ANSWERS_KEPT)).append((now_s, took_s))
@@ -287,7 +287,7 @@ class StepAsidePolicy:
         self._better: deque[list[str]] = deque(maxlen=max(1, ceil(sick_s)))
         self._own_asides_s: list[float] = []
         self._latest_aside_s = -inf
-        self._led_since_s = self._patient_until_s = self._rests_until_s = -inf
+        self._led_since_s = self._postponed_until_s = self._rests_until_s = -inf
         self._well_s = 0
         # True if this node has already asked another to take over in this term, and still leads.
         self._has_asked = False
@@ -319,7 +319,7 @@ class StepAsidePolicy:
         gap_end_s = self._latest_aside_s + GAP * self._sick_s
         is_sick_successor = self._well_s < WELL_S and self._led_since_s < gap_end_s and not self._has_asked
         end_s = self._latest_aside_s + self._grown_s(SICK_BACKOFF_FACTOR, now_s) if is_sick_successor else gap_end_s
-        return max(end_s, self._patient_until_s)
+        return max(end_s, self._postponed_until_s)
 
     def begin_attempt(self) -> None:
         """Clear the evidence when an attempt to step aside begins, so that another attempt needs new evidence."""
@@ -333,7 +333,7 @@ class StepAsidePolicy:
 
     def was_busy(self, now_s: float) -> None:
         """Postpone the next attempt to step aside, because the links turned out to be saturated rather than slow."""
-        self._patient_until_s = now_s + SICK_BACKOFF_FACTOR * self._sick_s
+        self._postponed_until_s = now_s + SICK_BACKOFF_FACTOR * self._sick_s
 
     def _remembered(self, now_s: float) -> list[float]:
         return [at_s for at_s in self._own_asides_s if at_s > now_s - REMEMBERED_S]

@@ -55,7 +55,7 @@ class _Loaded:
         assert self.become is not None
         self.was = self.become()
 
-    def let_go(self) -> Steps:
+    def free(self) -> Steps:
         """Free the states off the event loop, because freeing a state takes as long as building one."""
         self.become = self.was = None
         yield
@@ -143,7 +143,7 @@ class SnapshotFetcher:
             try:
                 write_chunk(self.store.disk, part, data, offset)
             except DiskFullError as error:
-                self._found_no_room(error)
+                self._note_disk_full(error)
                 raise
 
         def done(peer: str | None) -> None:
@@ -152,12 +152,12 @@ class SnapshotFetcher:
                 self._given_up(file)
             else:
                 self._arrived(file, peer)
-            self._go_on()
+            self._continue()
 
         download = self.files.fetch(file.name, file.size_bytes, take, done, peers=peers, have_bytes=have)
         self.downloads.append(download)
 
-    def _go_on(self) -> None:
+    def _continue(self) -> None:
         """Request more of the missing files. Once all downloads have ended, read the snapshot again."""
         others = [peer for peer in self.files.connected() if peer != self.leader]
         while self.lacking and len(self.downloads) < DOWNLOADS_MAX:
@@ -193,7 +193,7 @@ class SnapshotFetcher:
         def done(error: StorageError | None) -> None:
             self.verifying.discard(part)
             if isinstance(error, DiskFullError):
-                self._wait_for_room(error)
+                self._abandon_until_space(error)
             elif isinstance(error, CorruptionError):
                 # The corrupt file was deleted, so the next read of the snapshot finds it missing.
                 logger.warning("fetched file rejected from=%s error=%s", peer, error)
@@ -206,12 +206,12 @@ class SnapshotFetcher:
             self.verifying.add(part)
             self.run(chain(self.store.receive_file(part, file), self.machine.take_in(waits=False)), done)
 
-    def _found_no_room(self, error: DiskFullError) -> None:
+    def _note_disk_full(self, error: DiskFullError) -> None:
         logger.warning("no disk space for a peer's snapshot, will retry error=%s", error)
         self.not_before_s, self.full_until_s = now() + RETRY_S, now() + 2 * RETRY_S
 
-    def _wait_for_room(self, error: DiskFullError) -> None:
-        self._found_no_room(error)
+    def _abandon_until_space(self, error: DiskFullError) -> None:
+        self._note_disk_full(error)
         self.abandon()
 
     # ---- loading
@@ -225,7 +225,7 @@ class SnapshotFetcher:
         def done(error: StorageError | None) -> None:
             self.is_reading = False
             if isinstance(error, DiskFullError):
-                self._wait_for_room(error)
+                self._abandon_until_space(error)
             elif isinstance(error, CorruptionError):
                 logger.warning("fetched snapshot rejected error=%s", without_advice(error))
                 if written.info is not None:
@@ -242,7 +242,7 @@ class SnapshotFetcher:
                 wanted = {part_name(digest) for digest in (offer.digest, *(file.digest for file in lacking))}
                 self.store.forget(name for name in self.store.parts() if name not in wanted)
                 self.lacking.extend(first_to_fetch(lacking))
-                self._go_on()
+                self._continue()
 
         self.run(self._take_in(offer, lacking, written, loaded), done)
 
@@ -280,8 +280,8 @@ class SnapshotFetcher:
             is_installed = self.install(info, loaded.take_over)
         except DiskFullError as error:
             is_installed = False
-            self._found_no_room(error)
+            self._note_disk_full(error)
         if is_installed:
             self.store.forget(self.store.adopt(info))
             self.full_until_s = float("-inf")
-        self.run(loaded.let_go(), lambda _: None)
+        self.run(loaded.free(), lambda _: None)

@@ -24,9 +24,9 @@ from raftpay.raft.replication import FollowerProgress
 # `replace_after_s`.
 _CURRENT_S: Final = 60.0
 _LAG_S: Final = 5.0
-_LOOKS_PER_LAG: Final = 10
+_CHECKS_PER_LAG: Final = 10
 # A spare is reported as unusable only after this long, so that a restart raises no alarm.
-_PATIENCE_S: Final = 30.0
+_REPORT_AFTER_S: Final = 30.0
 
 
 class SparePolicy:
@@ -45,9 +45,9 @@ class SparePolicy:
 
     def begin_term(self) -> None:
         self.outlook = ""
-        self._looked_s = float("-inf")
+        self._checked_s = float("-inf")
         # The leader's commit index at each of the recent checks, oldest first.
-        self._commit_indexes: deque[int] = deque(maxlen=_LOOKS_PER_LAG)
+        self._commit_indexes: deque[int] = deque(maxlen=_CHECKS_PER_LAG)
         self._current_since_s: dict[str, float] = {}
         self._silent_s: dict[str, float] = {}
         self._unusable_since_s: dict[str, float] = {}
@@ -55,30 +55,30 @@ class SparePolicy:
     @property
     def problem(self) -> str:
         """Tell the operator which spares could not take over, and why. Return "" if all of them could."""
-        members, told = self._membership.members, []
+        members, problems = self._membership.members, []
         for name, since_s in self._unusable_since_s.items():
             member, is_silent = members.get(name), self._silent_s[name] >= self._lag_s
             if member is None:
                 continue
             if member.replaced is not None and (is_silent or name not in self._membership.heard):
-                told.append(f"{name} was replaced by {member.replaced.by}, and does not answer")
-            elif self._looked_s - since_s >= min(_PATIENCE_S, self._after_s):
+                problems.append(f"{name} was replaced by {member.replaced.by}, and does not answer")
+            elif self._checked_s - since_s >= min(_REPORT_AFTER_S, self._after_s):
                 why = "has not seen the backup target" if name in self._current_since_s else "lags behind the log"
-                told.append(f"{name} {'does not answer' if is_silent else why}")
+                problems.append(f"{name} {'does not answer' if is_silent else why}")
             else:
                 continue
             if 0 < member.command_version < min(members[other].command_version for other in intended_voters(members)):
-                told[-1] += f". It holds the cluster at command version {member.command_version}"
-        return ". ".join(told)
+                problems[-1] += f". It holds the cluster at command version {member.command_version}"
+        return ". ".join(problems)
 
     def look(self, followers: Mapping[str, FollowerProgress], commit_index: int, now_s: float) -> Members | None:
         """Check the followers, and return the configuration that starts a replacement if one is due."""
-        if now_s < self._looked_s + self._lag_s / _LOOKS_PER_LAG:
+        if now_s < self._checked_s + self._lag_s / _CHECKS_PER_LAG:
             return None
-        if now_s > self._looked_s + self._lag_s:
+        if now_s > self._checked_s + self._lag_s:
             # This process may have been frozen and missed what happened, so the spares must qualify again.
             self._current_since_s = {}
-        self._looked_s = now_s
+        self._checked_s = now_s
         self._commit_indexes.append(commit_index)
         self._silent_s = {name: now_s - progress.heard_s for name, progress in followers.items()}
         self._current_since_s = {
@@ -147,7 +147,7 @@ class SparePolicy:
         return ""
 
     def _current_s(self, name: str) -> float:
-        return self._looked_s - self._current_since_s.get(name, self._looked_s)
+        return self._checked_s - self._current_since_s.get(name, self._checked_s)
 
     def _is_current(self, spare: str) -> bool:
         return self._current_s(spare) >= self._current_min_s

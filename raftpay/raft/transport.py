@@ -114,12 +114,12 @@ class _Connection(asyncio.Protocol):
         on_lost: Callable[["_Connection"], None],
         on_part: Callable[["_Connection"], None] = lambda _: None,
         *,
-        strangers: LogThrottle,
+        throttle: LogThrottle,
     ) -> None:
         self.decoder = FrameDecoder(frame_bytes_max)
         self._on_message, self._on_lost, self._on_part = on_message, on_lost, on_part
         # Throttles the log lines about connections that broke the protocol before their hello.
-        self._unauthenticated = strangers
+        self._unauthenticated = throttle
         self._outbox = Outbox()
         # True while the kernel's send buffer is full.
         self._is_full = False
@@ -153,14 +153,14 @@ class _Connection(asyncio.Protocol):
             if (is_long or self.decoder.has_partial_payload) and not self.is_closed:
                 self._on_part(self)
         except WireError as error:
-            self._tell_broken(error)
+            self._log_protocol_error(error)
             self.close()
 
-    def _tell_broken(self, error: WireError) -> None:
+    def _log_protocol_error(self, error: WireError) -> None:
         """Log a protocol error. Errors from unauthenticated connections are throttled, as there may be thousands."""
         now_s = asyncio.get_running_loop().time()
-        if untold := self._unauthenticated.take_suppressed_count(now_s):
-            logger.warning("more unauthenticated connections closed count=%d", untold)
+        if suppressed := self._unauthenticated.take_suppressed_count(now_s):
+            logger.warning("more unauthenticated connections closed count=%d", suppressed)
         if self.peer is not None or self._unauthenticated.should_log(now_s):
             logger.warning("peer connection closed peer=%s error=%s", self.describe(), error)
 
@@ -251,7 +251,7 @@ class _Dialler:
         """Dial the peer once, and wait until the connection ends. Return whether the peer accepted our hello."""
         loop = asyncio.get_running_loop()
         self._accepted, self._ended = loop.create_future(), loop.create_future()
-        connection = _Connection(HELLO_BYTES_MAX, self._on_message, self._on_lost, strangers=self._unauthenticated)
+        connection = _Connection(HELLO_BYTES_MAX, self._on_message, self._on_lost, throttle=self._unauthenticated)
         # Dial from the address that we listen on, because firewalls and operators know this node by it.
         own_host, _ = split_address(self._options.own_address)
         tls = None if self._options.tls is None else self._options.tls.call(self._peer)
@@ -345,10 +345,10 @@ class PeerTransport:
         self._diallers: dict[str, tuple[_Dialler, asyncio.Task[None]]] = {}
         self._peers: dict[str, str] = {}
         # The addresses of peers that joined in a configuration which we lack yet. They are dialled so we can reply.
-        self._guests: dict[str, str] = {}
+        self._unlisted: dict[str, str] = {}
         self._leaving: set[asyncio.Task[None]] = set()
         # The newest incoming connection from each peer.
-        self._speakers: dict[str, _Connection] = {}
+        self._incoming: dict[str, _Connection] = {}
         self._unknown: set[_Connection] = set()
         self._refused: dict[str, str] = {}
         self._unauthenticated = LogThrottle()
@@ -367,7 +367,7 @@ class PeerTransport:
     def set_peers(self, peers: Mapping[str, str]) -> None:
         """Set the peers to dial, as a map from name to address. Connections to all other nodes are closed."""
         self._peers = dict(peers)
-        self._guests.clear()
+        self._unlisted.clear()
         if self._server is not None:
             self._dial()
 
@@ -384,7 +384,7 @@ class PeerTransport:
         return {peer: each.retransmits() for peer, each in self.outgoing().items() if not each.is_closed}
 
     def _dial(self) -> None:
-        wanted = self._guests | self._peers
+        wanted = self._unlisted | self._peers
         for peer, (dialler, task) in list(self._diallers.items()):
             if wanted.get(peer) != dialler.address:
                 del self._diallers[peer]
@@ -393,8 +393,8 @@ class PeerTransport:
                 task.cancel()
                 self._leaving.add(task)
                 task.add_done_callback(self._leaving.discard)
-                if peer not in wanted and peer in self._speakers:
-                    self._speakers[peer].close()
+                if peer not in wanted and peer in self._incoming:
+                    self._incoming[peer].close()
         for peer in sorted(wanted.keys() - self._diallers.keys()):
             dialler = _Dialler(self._options, peer, wanted[peer], self._events)
             self._diallers[peer] = dialler, asyncio.create_task(dialler.run(), name=f"dial {peer}")
@@ -406,7 +406,7 @@ class PeerTransport:
         await asyncio.gather(*tasks, return_exceptions=True)
         if self._server is not None:
             self._server.close()
-        for connection in [*self._speakers.values(), *self._unknown]:
+        for connection in [*self._incoming.values(), *self._unknown]:
             connection.close()
 
     def send(self, peer: str, message: Message) -> None:
@@ -430,7 +430,7 @@ class PeerTransport:
 
     def _accept(self) -> _Connection:
         connection = _Connection(
-            HELLO_BYTES_MAX, self._on_message, self._on_lost, self._on_part, strangers=self._unauthenticated
+            HELLO_BYTES_MAX, self._on_message, self._on_lost, self._on_part, throttle=self._unauthenticated
         )
         if len(self._unknown) >= UNKNOWN_CONNECTIONS_MAX:
             self._unknown.pop().close()
@@ -463,12 +463,12 @@ class PeerTransport:
         connection.peer = message.sender
         connection.decoder.frame_bytes_max = self._options.frame_bytes_max
         self._unknown.discard(connection)
-        older = self._speakers.get(message.sender)
-        self._speakers[message.sender] = connection
+        older = self._incoming.get(message.sender)
+        self._incoming[message.sender] = connection
         if older is not None:
             older.close()
         if message.sender not in self._diallers:
-            self._guests[message.sender] = message.address
+            self._unlisted[message.sender] = message.address
             self._dial()
         self._diallers[message.sender][0].wake()
         self._events.hello_received(message)
@@ -495,6 +495,6 @@ class PeerTransport:
     def _on_lost(self, connection: _Connection) -> None:
         self._unknown.discard(connection)
         peer = connection.peer
-        if peer is not None and self._speakers.get(peer) is connection:
-            del self._speakers[peer]
+        if peer is not None and self._incoming.get(peer) is connection:
+            del self._incoming[peer]
             self._events.hung_up(peer)

@@ -127,8 +127,8 @@ class EpochChange(Struct, frozen=True, array_like=True):
 _decoder: Final = msgspec.msgpack.Decoder(EpochChange)
 
 
-def encode_epoch_change(turn: EpochChange) -> bytes:
-    return _EPOCH_CHANGE + msgspec.msgpack.encode(turn)
+def encode_epoch_change(change: EpochChange) -> bytes:
+    return _EPOCH_CHANGE + msgspec.msgpack.encode(change)
 
 
 def encode_followed(index: int, payload: bytes) -> bytes:
@@ -157,13 +157,13 @@ def advance(epoch: Epoch, payload: bytes) -> tuple[Epoch, bytes | None]:
     if payload[:1] != _EPOCH_CHANGE:
         return epoch, payload if epoch.is_open else None
     try:
-        turn = _decoder.decode(memoryview(payload)[1:])
+        change = _decoder.decode(memoryview(payload)[1:])
     except (ValueError, RecursionError) as error:  # ValueError covers msgspec's errors and UnicodeDecodeError.
         raise CorruptionError(
             f"a log entry that changes the epoch cannot be decoded ({error}); the node stops rather than skip it. "
             "Rebuild it from a healthy node"
         ) from error
-    return (turn.after, turn.command) if turn.before.is_same(epoch) else (epoch, None)
+    return (change.after, change.command) if change.before.is_same(epoch) else (epoch, None)
 
 
 def _follow(epoch: Epoch, index: int, payload: bytes) -> tuple[Epoch, bytes | None]:

@@ -319,7 +319,7 @@ class Scrubber:
         self._loop = asyncio.get_running_loop()
         self._task: asyncio.Task[None] | None = None
         # Check one file at a time, because two repairs of a file would write the same temporary file.
-        self._looking = asyncio.Lock()
+        self._lock = asyncio.Lock()
         # The damage that is not repaired yet, by file name.
         self._left: dict[str, PendingRepair] = {}
         self.report = ScrubInfo()
@@ -332,7 +332,7 @@ class Scrubber:
     def damaged(self) -> list[str]:
         """Return the name and the reason of each damaged file that is not repaired yet."""
         self._settle()
-        return [f"{name}: {later.why}" for name, later in self._left.items()]
+        return [f"{name}: {pending.why}" for name, pending in self._left.items()]
 
     def start(self) -> None:
         """Start scrubbing in the background, unless the configured rate is 0."""
@@ -347,7 +347,7 @@ class Scrubber:
     async def check_now(self, name: str) -> None:
         """Check and repair a file at once, because a reader found it damaged. A fatal error stops the node."""
         try:
-            async with self._looking:
+            async with self._lock:
                 for item in items_named(self._parts, name):
                     await self._look_at(item)
         except StorageError as error:
@@ -368,7 +368,7 @@ class Scrubber:
         background, report = self._parts.background, self.report
         begun, found = background.read_bytes, report.found
         for item in items_of(self._parts):
-            async with self._looking:
+            async with self._lock:
                 await self._look_at(item)
             self._settle()
         report.passes += 1
@@ -385,12 +385,12 @@ class Scrubber:
 
     async def _look_at(self, item: ScrubItem) -> None:
         if not item.is_current() or await self._read(item) is None:
-            self._is_right(item)
+            self._note_intact(item)
             return
         # Read the file again, because it may have been compacted or truncated during the first read.
         error = await self._read(item) if item.is_current() else None
         if error is None or not item.is_current():
-            self._is_right(item)
+            self._note_intact(item)
             return
         if not isinstance(error, CorruptionError) and self._disk.exists(item.name):
             log_line(logger, logging.WARNING, "scrub: skipped, will retry in the next pass", error=str(error))
@@ -398,23 +398,23 @@ class Scrubber:
         if item.name not in self._left:
             self._note_found(item.name)
         log_line(logger, logging.ERROR, "scrub: damaged", file=item.name, error=without_advice(error))
-        later = await item.repair(error)
-        if later is None and item.is_current() and (error := await self._read(item)) is not None:
-            later = PendingRepair(f"it was repaired, and is corrupt again: {without_advice(error)}")
-        if later is None:
+        pending = await item.repair(error)
+        if pending is None and item.is_current() and (error := await self._read(item)) is not None:
+            pending = PendingRepair(f"it was repaired, and is corrupt again: {without_advice(error)}")
+        if pending is None:
             self._left.pop(item.name, None)
             self._note_repaired(item.name)
         else:
-            self._left[item.name] = later
-            log_line(logger, logging.ERROR, "scrub: not repaired yet", file=item.name, why=later.why)
+            self._left[item.name] = pending
+            log_line(logger, logging.ERROR, "scrub: not repaired yet", file=item.name, why=pending.why)
 
-    def _is_right(self, item: ScrubItem) -> None:
+    def _note_intact(self, item: ScrubItem) -> None:
         """Count a damaged file as repaired if it is now intact, or has been removed as obsolete."""
         if self._left.pop(item.name, None) is not None:
             self._note_repaired(item.name)
 
     def _settle(self) -> None:
-        for name in [name for name, later in self._left.items() if later.is_over()]:
+        for name in [name for name, pending in self._left.items() if pending.is_over()]:
             del self._left[name]
             self._note_repaired(name)
 

@@ -35,7 +35,7 @@ class Sealer:
         self, ledger: Ledger, archive: Archive, background: BackgroundWorker, clock: Callable[[], float]
     ) -> None:
         self._ledger, self._archive, self._background, self._clock = ledger, archive, background, clock
-        self._is_busy = self._is_tending = False
+        self._is_busy = self._is_indexing = False
         self._retry_at_s = 0.0
         # Called with the number of seconds for which writes should pause, so that sealing can catch up.
         self.on_behind: Callable[[float], None] = lambda seconds: None
@@ -48,7 +48,7 @@ class Sealer:
     def look(self) -> None:
         """Start sealing if the ledger has a complete segment. Called on the event loop after each command."""
         if self._is_busy:
-            self._brake()
+            self._throttle()
             return
         if len(self._ledger.boundaries) < 2 or self._clock() < self._retry_at_s:
             return
@@ -69,7 +69,7 @@ class Sealer:
             return True
         return False
 
-    def _brake(self) -> None:
+    def _throttle(self) -> None:
         before, self._unsealed = self._unsealed, self._ledger.segments_in_memory
         if self._unsealed > before:
             now_s = self._clock()
@@ -110,12 +110,12 @@ class Sealer:
     def maintain_indexes(self) -> None:
         """Build, merge and repair the indexes as long as they need work, taking turns with other background work."""
         for index in self._archive.indexes:
-            if not self._is_tending and index.has_work:
-                self._is_tending = True
-                self._background.run(index.work(), self._tended)
+            if not self._is_indexing and index.has_work:
+                self._is_indexing = True
+                self._background.run(index.work(), self._indexing_done)
 
-    def _tended(self, error: StorageError | None) -> None:
-        self._is_tending = False
+    def _indexing_done(self, error: StorageError | None) -> None:
+        self._is_indexing = False
         if isinstance(error, DiskFullError | CorruptionError):
             log_line(logger, logging.WARNING, "work on the index is put off", error=without_advice(error))
         elif error is not None:

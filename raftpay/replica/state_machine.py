@@ -128,8 +128,8 @@ class LedgerStateMachine:
             sample, epoch = self._ledger.sample(), self.epoch
             self.samples.append((index if epoch.is_open or epoch.successor else epoch.index, sample))
             self.on_sample(index, sample, self._ledger.sample_turns)
-        for tell in self.on_applied:
-            tell()
+        for callback in self.on_applied:
+            callback()
         return results
 
     def _decode(self, index: int, payload: bytes) -> "Command | TransferCommand":

@@ -93,9 +93,9 @@ class DataDirectory:
 
     def _check_identity(self, cluster_id: str, node_name: str) -> None:
         if not self.disk.exists(IDENTITY_NAME):
-            if strangers := contents(self.path):
+            if unexpected := contents(self.path):
                 raise DataDirectoryError(
-                    f"{self.path} has no file {IDENTITY_NAME!r}, but contains {', '.join(strangers[:5])}: it is not a "
+                    f"{self.path} has no file {IDENTITY_NAME!r}, but contains {', '.join(unexpected[:5])}: it is not a "
                     "raftpay data directory, or a damaged one. Give the node an empty one, or put back what was there"
                 )
             self.assign(cluster_id, node_name)

@@ -87,7 +87,7 @@ class _Scan:
         self.durable_index = superblock.now.synced_index
         self.fault: _Fault | None = None
         # A description of a misplaced entry, which shows a misdirected write, or "" if none was found.
-        self.astray = ""
+        self.misplaced = ""
 
     @property
     def next_index(self) -> int:
@@ -149,7 +149,7 @@ class _Scan:
         expected = self.superblock.now.first_segment
         for number in numbers:
             if self.fault is None and number != expected:
-                self.blame(segment_name(expected), 0, "the file is missing", is_torn=True)
+                self.record_fault(segment_name(expected), 0, "the file is missing", is_torn=True)
             expected = number + 1
             file = self.disk.open(segment_name(number))
             self.files.append(file)
@@ -157,9 +157,9 @@ class _Scan:
             self.recovery.bytes_scanned += len(data)
             is_kept = self.fault is None and self.read_segment(file, number, data, is_newest=number == numbers[-1])
             if not is_kept:
-                self.hear_witnesses(file.name, data, 0)
+                self.scan_later_headers(file.name, data, 0)
         if self.fault is None and self.durable_index >= self.next_index:
-            self.blame(segment_name(expected), 0, "the journal ends before it", is_torn=False)
+            self.record_fault(segment_name(expected), 0, "the journal ends before it", is_torn=False)
 
     def read_segment(self, file: DiskFile, number: int, data: bytes, *, is_newest: bool) -> bool:
         """Add a segment with its valid records to the result. Return False if none of the segment is usable."""
@@ -167,10 +167,10 @@ class _Scan:
         header = decode_segment_header(data[:SEGMENT_HEADER_BYTES], file.name, now.cluster)
         if header is None:
             if not is_newest or not _is_zero(data, 0):
-                self.blame(file.name, 0, "the header was never written", is_torn=True)
+                self.record_fault(file.name, 0, "the header was never written", is_torn=True)
             return False
         if header.number != number:
-            self.blame(file.name, 0, f"it is segment {header.number} under another name", is_torn=False)
+            self.record_fault(file.name, 0, f"it is segment {header.number} under another name", is_torn=False)
             return False
         if self.segments and not self.continues(header):
             return False
@@ -183,8 +183,8 @@ class _Scan:
         self.durable_index = max(self.durable_index, run.durable_index)
         if not _is_zero(data, run.end):
             reason, is_torn = self.diagnose(data, segment)
-            self.blame(file.name, run.end, reason, is_torn=is_torn)
-            self.hear_witnesses(file.name, data, run.end)
+            self.record_fault(file.name, run.end, reason, is_torn=is_torn)
+            self.scan_later_headers(file.name, data, run.end)
         return True
 
     def continues(self, header: SegmentHeader) -> bool:
@@ -196,7 +196,7 @@ class _Scan:
         reason = (
             f"{segment_name(header.number)} goes on at entry {found[0]} after term {found[1]}, not after {expected[1]}"
         )
-        self.blame(before.file.name, before.end, reason, is_torn=found[0] > expected[0])
+        self.record_fault(before.file.name, before.end, reason, is_torn=found[0] > expected[0])
         return False
 
     def diagnose(self, data: bytes, segment: JournalSegment) -> tuple[str, bool]:
@@ -212,10 +212,10 @@ class _Scan:
             return f"entry {header.index} of term {header.term} ({header.length} bytes) lies in its place", False
         return "the crc of the record is wrong", has_lost_sector(data, start, (stop + 7) & ~7)
 
-    def blame(self, name: str, offset: int, reason: str, *, is_torn: bool) -> None:
+    def record_fault(self, name: str, offset: int, reason: str, *, is_torn: bool) -> None:
         self.fault = _Fault(name, offset, self.next_index, reason, is_torn)
 
-    def hear_witnesses(self, name: str, data: bytes, start: int) -> None:
+    def scan_later_headers(self, name: str, data: bytes, start: int) -> None:
         """Learn from the record headers after the fault how far the journal was synced, and find misplaced entries."""
         for place, header in find_headers(data, start, self.superblock.now.salt):
             self.durable_index = max(self.durable_index, header.durable_index)
@@ -224,15 +224,15 @@ class _Scan:
                 continue
             # The faulty entry itself is expected here: in part, or whole after an unwritten segment header.
             if (name, place) != (fault.name, fault.offset or SEGMENT_HEADER_BYTES):
-                self.astray = f"; entry {header.index} is in {name} at byte {place}, where it does not belong"
+                self.misplaced = f"; entry {header.index} is in {name} at byte {place}, where it does not belong"
 
     def judge(self) -> None:
         """Raise CorruptionError if the scan found a fault that is not a torn tail (rules 1 and 2)."""
         fault = self.fault
-        if fault is None or (fault.index > self.durable_index and fault.is_torn and not self.astray):
+        if fault is None or (fault.index > self.durable_index and fault.is_torn and not self.misplaced):
             return
         raise CorruptionError(
-            f"{fault.name}: entry {fault.index} at byte {fault.offset}: {fault.reason}{self.astray}; "
+            f"{fault.name}: entry {fault.index} at byte {fault.offset}: {fault.reason}{self.misplaced}; "
             f"entries up to {self.durable_index} were synced. {REBUILD_ADVICE}"
         )
 

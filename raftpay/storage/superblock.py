@@ -35,11 +35,13 @@ _HINT_SLOT: Final = 2
 class Superblock:
     """Holds the open superblock file, and its current content in `now`."""
 
-    __slots__ = ("_file", "_promises", "now")
+    __slots__ = ("_durable_slots", "_file", "now")
 
-    def __init__(self, file: DiskFile, now: SuperblockSlot, promises: Sequence[int] = _DURABLE_SLOTS) -> None:
+    def __init__(self, file: DiskFile, now: SuperblockSlot, durable_slots: Sequence[int] = _DURABLE_SLOTS) -> None:
         self._file = file
-        self._promises = promises  # The two durable slots in the order of writing: the older or damaged slot first.
+        self._durable_slots = (
+            durable_slots  # The two durable slots in the order of writing: the older or damaged slot first.
+        )
         self.now = now
 
     @classmethod
@@ -106,7 +108,7 @@ class Superblock:
 
     def store_durably(self, **changes: int) -> None:
         """Update these fields durably, by writing and syncing the two durable slots one after the other."""
-        for place in self._promises:
+        for place in self._durable_slots:
             self.now = replace(self.now, sequence=self.now.sequence + 1, **changes)
             self._write(place)
             self._file.fdatasync()

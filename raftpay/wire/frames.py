@@ -25,7 +25,7 @@ PIECE_BYTES: Final = 32 * 1024
 _FLAGS_SHIFT: Final = 28
 _LENGTH: Final = (1 << _FLAGS_SHIFT) - 1
 # The two low flag bits are the priority. The next bit is set if the payload continues in another frame.
-_LANE: Final = 3
+_PRIORITY: Final = 3
 _MORE: Final = 4
 
 
@@ -57,17 +57,17 @@ class Outbox:
     """Queues the frames of one connection by priority. `size_bytes` is the total size of the queued frames."""
 
     def __init__(self) -> None:
-        self._lanes: tuple[deque[bytes], ...] = tuple(deque() for _ in FramePriority)
+        self._queues: tuple[deque[bytes], ...] = tuple(deque() for _ in FramePriority)
         self.size_bytes = 0
 
     def put(self, priority: FramePriority, frames: Iterable[bytes]) -> None:
         for frame in frames:
-            self._lanes[priority].append(frame)
+            self._queues[priority].append(frame)
             self.size_bytes += len(frame)
 
     def take(self) -> bytes | None:
         """Remove and return the most urgent frame, or None if the queue is empty."""
-        for priority in self._lanes:
+        for priority in self._queues:
             if priority:
                 frame = priority.popleft()
                 self.size_bytes -= len(frame)
@@ -131,8 +131,8 @@ class FrameDecoder:
 
     def _continued(self, flags: int, length: int) -> list[bytes]:
         """Validate a frame's header, and return the earlier parts of its payload. Raises FrameError if invalid."""
-        priority = flags & _LANE
-        if flags > _MORE | _LANE or priority >= len(self._begun) or (flags & _MORE and length == 0):
+        priority = flags & _PRIORITY
+        if flags > _MORE | _PRIORITY or priority >= len(self._begun) or (flags & _MORE and length == 0):
             raise FrameError(
                 f"a frame begins with {flags << _FLAGS_SHIFT | length:#010x}, which no frame does: "
                 "the other side is not a raftpay node"

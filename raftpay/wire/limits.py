@@ -60,7 +60,7 @@ def _number(limit: int) -> int:
     return 2**31 if limit == resource.RLIM_INFINITY else limit
 
 
-TOLD_EVERY_S: Final = 60.0
+LOG_EVERY_S: Final = 60.0
 
 
 class LogThrottle:
@@ -68,20 +68,20 @@ class LogThrottle:
 
     def __init__(self) -> None:
         self._next_s = float("-inf")
-        self._untold = 0
+        self._suppressed = 0
 
     def should_log(self, now_s: float) -> bool:
         """Record an event at the caller's time `now_s`, and return whether it should get its own log line."""
-        if now_s >= self._next_s and not self._untold:
-            self._next_s = now_s + TOLD_EVERY_S
+        if now_s >= self._next_s and not self._suppressed:
+            self._next_s = now_s + LOG_EVERY_S
             return True
-        self._untold += 1
+        self._suppressed += 1
         return False
 
     def take_suppressed_count(self, now_s: float) -> int:
         """Return and reset the count of unlogged events if it is time to log it, else 0. Call this regularly."""
         if now_s < self._next_s:
             return 0
-        untold, self._untold = self._untold, 0
-        self._next_s = now_s + TOLD_EVERY_S if untold else self._next_s
-        return untold
+        suppressed, self._suppressed = self._suppressed, 0
+        self._next_s = now_s + LOG_EVERY_S if suppressed else self._next_s
+        return suppressed

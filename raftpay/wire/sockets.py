@@ -98,11 +98,11 @@ async def dial(
     host, port = split_address(address)
     own_end = (from_host, 0) if from_host is not None and _is_ipv4(from_host) and _is_ipv4(host) else None
     loop, protocol = asyncio.get_running_loop(), make_protocol()
-    shaken: asyncio.Future[OSError | None] = loop.create_future()
+    handshake: asyncio.Future[OSError | None] = loop.create_future()
 
     def on_handshake_done(_: TlsTransport, error: OSError | None) -> None:
-        if not shaken.done():
-            shaken.set_result(error)
+        if not handshake.done():
+            handshake.set_result(error)
 
     def make() -> asyncio.Protocol:
         if tls is None:
@@ -115,7 +115,7 @@ async def dial(
         raise ConnectionError(f"{host!r} is not a valid host name: {error}") from error
     if tls is not None:
         try:
-            refusal = await shaken
+            refusal = await handshake
         except asyncio.CancelledError:
             transport.abort()
             raise

@@ -148,7 +148,7 @@ class NodeTls:
         clients = _context(ssl.PROTOCOL_TLS_SERVER, self._certificate, CLIENTS_CA, NODES_CA)
         tokens = _context(ssl.PROTOCOL_TLS_SERVER, self._certificate, CLIENTS_CA, NODES_CA)
         tokens.verify_mode = ssl.CERT_OPTIONAL
-        own = self._rehearse(peers, dialling)
+        own = self._test_handshake(peers, dialling)
         # While a CA is being replaced there are two, and only the one that expires later matters.
         authorities = max(ssl.cert_time_to_seconds(str(ca["notAfter"])) for ca in dialling.get_ca_certs())
         self.expires_s = min(ssl.cert_time_to_seconds(own["notAfter"]), authorities)
@@ -190,7 +190,7 @@ class NodeTls:
         return "" if expected in names else f"the caller claims to be {node}, its certificate is for {names}"
 
     # Any: as the ssl module gives it
-    def _rehearse(self, accepting: ssl.SSLContext, dialling: ssl.SSLContext) -> dict[str, Any]:
+    def _test_handshake(self, accepting: ssl.SSLContext, dialling: ssl.SSLContext) -> dict[str, Any]:
         """Test the node's certificate by an in-memory handshake with itself, and return the certificate."""
         to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
         name = node_name(self._cluster_id, self._node)

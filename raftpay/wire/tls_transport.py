@@ -28,9 +28,9 @@ HANDSHAKES_MAX: Final = 1024
 # to UNUSED_S_MAX seconds of unused time may be spent at once, so that clients reconnect quickly after an election.
 HANDSHAKES_SHARE: Final = 0.1
 UNUSED_S_MAX: Final = 3.0
-# At most this many refusals are logged within _FORGET_TOLD_S, and only one for each host and reason.
-REFUSALS_TOLD_MAX: Final = 100
-_FORGET_TOLD_S: Final = 3600.0
+# At most this many refusals are logged within _REFUSALS_WINDOW_S, and only one for each host and reason.
+REFUSALS_LOGGED_MAX: Final = 100
+_REFUSALS_WINDOW_S: Final = 3600.0
 # OpenSSL reads and writes at most one TLS record, of this size, at a time.
 _RECORD_BYTES: Final = 16 * 1024
 # Every TLS handshake begins with this byte. Anything else gets an alert at once, because OpenSSL would wait for more.
@@ -300,8 +300,8 @@ class Handshakes:
         self._waiting: dict[TlsTransport, bool] = {}
         self._turn: asyncio.TimerHandle | None = None
         self._paid_s = 0.0
-        self._told: set[tuple[str, str]] = set()
-        self._told_since_s = 0.0
+        self._logged: set[tuple[str, str]] = set()
+        self._logged_since_s = 0.0
 
     def begin(self) -> TlsTransport:
         """Return the transport for a new connection, evicting the oldest handshake if there are too many."""
@@ -359,10 +359,10 @@ class Handshakes:
         if not isinstance(error, TlsError):
             return
         now_s = self._loop.time()
-        if now_s > self._told_since_s + _FORGET_TOLD_S:
-            self._told.clear()
-            self._told_since_s = now_s
+        if now_s > self._logged_since_s + _REFUSALS_WINDOW_S:
+            self._logged.clear()
+            self._logged_since_s = now_s
         host = _host_of(transport)
-        if (host, str(error)) not in self._told and len(self._told) < REFUSALS_TOLD_MAX:
-            self._told.add((host, str(error)))
+        if (host, str(error)) not in self._logged and len(self._logged) < REFUSALS_LOGGED_MAX:
+            self._logged.add((host, str(error)))
             logger.warning("caller refused address=%s reason=%s", host, error)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftpay.raft.elections import BUSY_PATIENCE
+from raftpay.raft.elections import BUSY_TIMEOUT_FACTOR
 from raftpay.raft.messages import PreVote
 from tests.raft.engine_group import Lab
 
@@ -38,7 +38,7 @@ def test_a_leader_stays_through_long_work_but_not_through_a_partition(lab: Lab) 
     assert not leader.is_ready
 
 
-@pytest.mark.parametrize(("timeouts", "stays"), [(BUSY_PATIENCE - 0.5, True), (BUSY_PATIENCE + 3, False)])
+@pytest.mark.parametrize(("timeouts", "stays"), [(BUSY_TIMEOUT_FACTOR - 0.5, True), (BUSY_TIMEOUT_FACTOR + 3, False)])
 def test_a_leader_that_has_said_it_is_busy_may_be_silent_for_a_while(lab: Lab, timeouts: float, stays: bool) -> None:
     leader = lab.elect("n1")
     term = leader.term
@@ -69,7 +69,7 @@ def test_a_leader_that_is_no_longer_busy_is_replaced_as_soon_as_ever(lab: Lab) -
     leader = lab.elect("n1")
     timeout_s = leader.options.election_timeout_max_s
     leader.keep_alive(expects_work=True)
-    lab.run_s((BUSY_PATIENCE + 0.5) * timeout_s)
+    lab.run_s((BUSY_TIMEOUT_FACTOR + 0.5) * timeout_s)
 
     block(lab, 3 * timeout_s, "n1")
 

@@ -238,7 +238,7 @@ def test_a_leader_that_hands_over_takes_no_proposals(tmp_path: Path) -> None:
 def test_a_preferred_node_takes_over_under_load_and_no_proposal_is_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handover, "_CALM_MIN_S", 0.1)
+    monkeypatch.setattr(handover, "_HEALTHY_MIN_S", 0.1)
 
     async def test(group: Group) -> None:
         leader = await group.leader()
@@ -262,7 +262,7 @@ def test_a_preferred_node_takes_over_under_load_and_no_proposal_is_lost(
 def test_a_preferred_node_is_not_asked_to_lead_while_another_is_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handover, "_CALM_MIN_S", 0.0)
+    monkeypatch.setattr(handover, "_HEALTHY_MIN_S", 0.0)
 
     async def test(group: Group) -> None:
         leader = await group.leader()
@@ -273,7 +273,7 @@ def test_a_preferred_node_is_not_asked_to_lead_while_another_is_down(
 
         leader.raft._handover.hand_over_if_not_preferred()
 
-        assert leader.raft._handover._moving is None
+        assert leader.raft._handover._task is None
 
     with_group(tmp_path, test)
 

@@ -9,7 +9,7 @@ import pytest
 from raftpay.config import LimitsConfig
 from raftpay.server.callers import known_client
 from raftpay.server.slow_clients import SlowClientGuard
-from raftpay.wire.limits import TOLD_EVERY_S, LogThrottle
+from raftpay.wire.limits import LOG_EVERY_S, LogThrottle
 from raftpay.wire.rpc import encode_request
 from tests.server.cluster import Cluster, run_scenario, until
 
@@ -108,9 +108,9 @@ def test_of_many_like_events_the_first_is_told_and_then_their_number() -> None:
 
     assert told == [True, False, False]
     assert repeats.take_suppressed_count(3.0) == 0
-    assert repeats.take_suppressed_count(TOLD_EVERY_S) == 2
-    assert repeats.take_suppressed_count(2 * TOLD_EVERY_S) == 0
-    assert repeats.should_log(2 * TOLD_EVERY_S)
+    assert repeats.take_suppressed_count(LOG_EVERY_S) == 2
+    assert repeats.take_suppressed_count(2 * LOG_EVERY_S) == 0
+    assert repeats.should_log(2 * LOG_EVERY_S)
 
 
 def test_connections_that_send_halves_are_hung_up_on(run_cluster: RunCluster, caplog: pytest.LogCaptureFixture) -> None:

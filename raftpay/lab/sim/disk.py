@@ -161,12 +161,12 @@ class _Inode:
 class SimFile:
     """An open file of a `SimDisk`. It becomes unusable when the disk crashes."""
 
-    __slots__ = ("_disk", "_inode", "_life", "name")
+    __slots__ = ("_disk", "_inode", "_opened_at_crashes", "name")
 
     def __init__(self, disk: "SimDisk", inode: _Inode, name: str) -> None:
         self._disk = disk
         self._inode = inode
-        self._life = disk.crashes
+        self._opened_at_crashes = disk.crashes
         self.name = name
 
     def pread(self, size: int, offset: int) -> bytes:
@@ -192,7 +192,7 @@ class SimFile:
         if disk.delays.byte_s:
             disk.spend(len(data) * disk.delays.byte_s)
         if offset + len(data) > inode.size:
-            disk.take_room(offset + len(data) - inode.size, self.name)
+            disk.check_space(offset + len(data) - inode.size, self.name)
         if disk.is_misdirected(self.name, data, offset):
             inode.size = max(inode.size, offset + len(data))
             inode.miss(data, offset)
@@ -206,7 +206,7 @@ class SimFile:
         self._check_alive()
         self._disk.check_step()
         if size > self._inode.size:
-            self._disk.take_room(size - self._inode.size, self.name)
+            self._disk.check_space(size - self._inode.size, self.name)
             self._inode.size = size
 
     def fdatasync(self) -> None:
@@ -224,10 +224,10 @@ class SimFile:
         return self._inode.size
 
     def close(self) -> None:
-        self._life = self._disk.crashes
+        self._opened_at_crashes = self._disk.crashes
 
     def _check_alive(self) -> None:
-        if self._life != self._disk.crashes:
+        if self._opened_at_crashes != self._disk.crashes:
             raise StorageError(f"{self.name} was opened before the power loss")
 
 
@@ -276,7 +276,7 @@ class SimDisk:
         self.check_step()
         if name in self._names:
             raise StorageError(f"creating {name}: File exists")
-        self.take_room(1, name)
+        self.check_space(1, name)
         self._change({name: _Inode()})
         return self.open(name)
 
@@ -460,7 +460,7 @@ class SimDisk:
         if error is not None:
             raise error
 
-    def take_room(self, size: int, name: str) -> None:
+    def check_space(self, size: int, name: str) -> None:
         # Summing the file sizes is slow, so it is skipped on a disk too large to fill up.
         if self.capacity_bytes < PLENTY_BYTES and size > self.free_bytes():
             raise DiskFullError(f"{name}: no room for {size} bytes on the simulated disk")

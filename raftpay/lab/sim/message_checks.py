@@ -3,7 +3,7 @@
 1. A node that has heard its leader within the shortest election timeout grants no pre-vote (Raft thesis 9.6), so that
    nobody deposes a leader that others hear; it may if the leader has closed the connection.
 2. A leader that no majority has answered for two election timeouts steps down (6.2). For a while after it has
-   announced long work, it may wait BUSY_PATIENCE times as long.
+   announced long work, it may wait BUSY_TIMEOUT_FACTOR times as long.
 
 Breaking them loses no entries, only availability. Called by node.py with every message that arrives.
 
@@ -23,7 +23,7 @@ from typing import Final
 
 from raftpay.lab.sim.invariants import CheckedProcess
 from raftpay.lab.sim.trace import SimTrace
-from raftpay.raft.elections import BUSY_PATIENCE
+from raftpay.raft.elections import BUSY_TIMEOUT_FACTOR
 from raftpay.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -77,7 +77,7 @@ class TimingChecker:
         """As the service does before it decodes a very large request."""
         raft.keep_alive(expects_work=True)
         if raft.role == "leader":
-            self._busy_until_s = self._clock() + BUSY_PATIENCE * raft.timeouts.election_timeout_max_s
+            self._busy_until_s = self._clock() + BUSY_TIMEOUT_FACTOR * raft.timeouts.election_timeout_max_s
 
     def sending(self, message: Message) -> None:
         """Rule 1."""
@@ -97,7 +97,7 @@ class TimingChecker:
         latest_s = self._majority_s
         if latest_s is None:
             latest_s = self._majority_s = self._latest_majority_s()
-        patience = BUSY_PATIENCE if now_s < self._busy_until_s else 1
+        patience = BUSY_TIMEOUT_FACTOR if now_s < self._busy_until_s else 1
         if now_s - latest_s <= patience * 2 * raft.timeouts.election_timeout_max_s:
             self._lonely_since_s = None
         elif self._lonely_since_s is None:

@@ -91,12 +91,12 @@ def test_a_leader_that_sends_bulk_steps_aside_only_if_its_empty_links_are_slow_t
             leader.process.raft._handover._quiet_round_trip_s = drain_and_measure
         simulation._wait(8)
 
-        assert leader.process.raft._handover._moving.done()
+        assert leader.process.raft._handover._task.done()
         assert (leader_of(simulation.members) is leader) == is_queue
 
 
 def test_leadership_returns_to_a_preferred_node_only_once_that_is_well(monkeypatch) -> None:
-    monkeypatch.setattr(handover, "_CALM_MIN_S", 2.0)
+    monkeypatch.setattr(handover, "_HEALTHY_MIN_S", 2.0)
     with running() as (simulation, preferred):
         configure(simulation, preferred_leaders=(preferred.name,))
         cure = starve(simulation, preferred)

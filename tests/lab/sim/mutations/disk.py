@@ -126,7 +126,7 @@ MUTANTS: Final = (
         "astray-is-no-torn-tail",
         "D12",
         "a newest record that the disk wrote elsewhere passes for a torn tail",
-        (ReadAs(_Scan, "astray", lambda _scan: ""),),
+        (ReadAs(_Scan, "misplaced", lambda _scan: ""),),
         faults=("misdirect",),
         first=28,
     ),

@@ -88,7 +88,7 @@ MUTANTS: Final = (
         "older-copies",
         "rebuild",
         "a node whose directory was put back to an older copy counts as what it was",
-        (Returns(PeerWatermarks.is_broken, False),),
+        (Returns(PeerWatermarks.shows_rollback, False),),
         faults=("copy",),
     ),
     Mutant(
