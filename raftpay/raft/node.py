@@ -103,16 +103,7 @@ class RaftNode:
             lambda: [peer.name for peer in self.peers() if peer.is_connected],
             lambda peer: peer in self._engine.state.reached,
         )
-        self.snapshots: Snapshotter | None = None
-        if snapshots is not None:
-            snapshots.background.guard = lambda act, *args: self._driver.act(act, *args)
-            self.snapshots = Snapshotter(
-                snapshots,
-                self.files,
-                members=lambda index: self._engine.log.members_at(index),
-                install=lambda info, become: self._engine.install(info, become),
-                cluster_id=options.cluster_id,
-            )
+        self.snapshots = None if snapshots is None else self._make_snapshotter(snapshots)
         self._engine = Engine(
             options,
             RaftLog(journal, hard_state, None if snapshots is None else snapshots.store.newest),
@@ -151,6 +142,16 @@ class RaftNode:
             step_aside_policy,
         )
         self.health.on_second.append(self._handover.step_aside_if_sick)
+
+    def _make_snapshotter(self, parts: SnapshotParts) -> Snapshotter:
+        parts.background.guard = lambda act, *args: self._driver.act(act, *args)
+        return Snapshotter(
+            parts,
+            self.files,
+            members=lambda index: self._engine.log.members_at(index),
+            install=lambda info, become: self._engine.install(info, become),
+            cluster_id=self.options.cluster_id,
+        )
 
     def _peer_events(self) -> PeerEvents:
         return PeerEvents(
