@@ -13,13 +13,13 @@ import pytest
 
 from tests.upstream_bugs.upstream import DONE
 
-STOCK = Path(__file__).parent / "stock"
-ROOT = STOCK.parent.parent.parent
+UPSTREAM = Path(__file__).parent / "upstream"
+ROOT = UPSTREAM.parent.parent.parent
 DEADLINE_S = 60
 # The names of the exhibits of each hall, read from its source: it must not be imported where raftpay is.
 EXHIBITS = {
     hall.stem: re.findall(r"^def ((?:[sd]\d+|open)_\w+)\(\) -> None:$", hall.read_text(), re.MULTILINE)
-    for hall in sorted(STOCK.glob("[a-z]*.py"))
+    for hall in sorted(UPSTREAM.glob("[a-z]*.py"))
     if hall.stem != "lab"
 }
 
