@@ -74,7 +74,7 @@ class Driver:
             act(*args)
         except WireError:
             raise  # The transport closes the connection of the bad message.
-        except Exception as error:  # noqa: BLE001  as in _step; asyncio would swallow some of them, OSError for one
+        except Exception as error:  # noqa: BLE001  Stop the node, since asyncio would swallow an OSError.
             self.fail(error)
             return
         if self._is_step_due:
@@ -111,7 +111,7 @@ class Driver:
                 return
             else:
                 self._engine.advance()
-        except Exception as error:  # noqa: BLE001  the outermost frame of the engine, where it stops for good
+        except Exception as error:  # noqa: BLE001  Any error in the engine stops the node.
             self.fail(error)
             return
         if self._waiters:

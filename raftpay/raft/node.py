@@ -368,7 +368,7 @@ class RaftNode:
         except DiskFullError:
             self.cannot_serve("the disk is full")
             raise
-        except Exception as error:  # noqa: BLE001  as in _guarded; the entry may be on its way
+        except Exception as error:  # noqa: BLE001  Stop the node. The entry may have been sent already.
             self._driver.fail(error)
             done(None, LeadershipLostError(f"this node stopped: {error}"))
 

@@ -361,7 +361,7 @@ class Scrubber:
                 await self._pass()
                 rest = self._config.interval_s - (self._loop.time() - begun)
                 await pause(max(rest, min(_BETWEEN_S, self._config.interval_s)))
-        except Exception as error:  # noqa: BLE001  the task's outermost frame: a node that cannot mend itself stops
+        except Exception as error:  # noqa: BLE001  A node that cannot repair its disk must stop.
             self._raft.fail(error)
 
     async def _pass(self) -> None:

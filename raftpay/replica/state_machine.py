@@ -163,7 +163,7 @@ class LedgerStateMachine:
         FormatVersionError or CorruptionError.
         """
         if self._archive is not None:
-            self._archive.store.rest()  # Free the read buffers, since all fetched files have been read.
+            self._archive.store.rest()  # Free the reader's memory, since all fetched files are read.
         try:
             epoch, ledger = _split(chunks)
             become = self._ledger.load(ledger)

@@ -154,7 +154,7 @@ class StepThread:
                         return
             except StorageError as failure:
                 error = failure
-            except Exception as failure:  # noqa: BLE001  the thread's outermost frame: the node is to stop
+            except Exception as failure:  # noqa: BLE001  Report any bug to the event loop, which stops the node.
                 error = StorageError(f"background work failed: {failure!r}")
             with suppress(RuntimeError):  # The loop may be closed already if `leave` was called.
                 self._loop.call_soon_threadsafe(done, error)

@@ -117,13 +117,13 @@ class HardStateFile:
 
     def found(self, bootstrap_config: bytes, bootstrap_id: int) -> None:
         """Durably save the cluster's first configuration and its bootstrap id. Raises like `save`."""
-        assert not self.bootstrap_config, "a cluster is founded once"
-        assert self.bootstrap_id in (0, bootstrap_id), "a directory belongs to one founding"
+        assert not self.bootstrap_config, "a cluster is bootstrapped once"
+        assert self.bootstrap_id in (0, bootstrap_id), "a directory belongs to one bootstrap"
         self._replace(msgspec.structs.replace(self._body, bootstrap_config=bootstrap_config, bootstrap_id=bootstrap_id))
 
     def join(self, bootstrap_id: int) -> None:
         """Durably save the bootstrap id of the cluster that this directory joins. Raises like `save`."""
-        assert self.bootstrap_id == 0, "a directory belongs to one founding"
+        assert self.bootstrap_id == 0, "a directory belongs to one bootstrap"
         self._replace(msgspec.structs.replace(self._body, bootstrap_id=bootstrap_id))
 
     def renew(self) -> None:
