@@ -51,7 +51,10 @@ class Applier:
         self.is_paused = False
 
     def advance(self) -> None:
-        """Apply one slice of committed entries. Raises EngineStoppedError if an entry cannot be applied (S8, S18)."""
+        """Apply one slice of committed entries. Raises EngineStoppedError if an entry cannot be applied.
+
+        This avoids PySyncObj defects S8, S18.
+        """
         state = self._state
         first, last = state.applied_index + 1, state.commit_index
         if first > last or self.is_paused:

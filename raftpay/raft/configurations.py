@@ -2,7 +2,7 @@
 
 Following chapter 4 of the Raft thesis, the last configuration in the log is in force, committed or not. Each differs
 from the previous one in at most one voter, so that their majorities overlap. The next is proposed only when the last
-has been applied. PySyncObj breaks both rules (S23, S10).
+has been applied. PySyncObj breaks both rules (PySyncObj defects S23, S10).
 
 A configuration names each member's incarnation, the random id of the data directory that remembers its votes and
 acknowledgements. A replaced disk has a new incarnation. It is not counted until one configuration lists it as a learner

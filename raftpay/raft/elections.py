@@ -173,7 +173,10 @@ class Elections:
         return self._membership.counts_self or (self._refusals >= REFUSALS_MIN and self._membership.is_learner)
 
     def _ask_for_pre_votes(self) -> Outgoing:
-        """Start a pre-vote, which keeps an isolated node from deposing a leader that the others still hear (S16)."""
+        """Start a pre-vote, which keeps an isolated node from deposing a leader that the others still hear.
+
+        This avoids PySyncObj defect S16.
+        """
         term, journal = self._state.term + 1, self._log.journal
         self._pre_vote = (term, set())
         request = PreVote(term, journal.last_index, journal.last_term)
@@ -242,7 +245,7 @@ class Elections:
     def on_vote(self, peer: str, message: Vote) -> bool:
         """Count a vote, and return whether it makes this node the leader.
 
-        PySyncObj's own count is not used, because it knows neither learners nor replaced disks (S17).
+        PySyncObj's own count is not used, because it knows neither learners nor replaced disks (PySyncObj defect S17).
         """
         state = self._state
         if message.term != state.term or state.role != CANDIDATE:

@@ -283,7 +283,10 @@ class Engine:
         self._advance_reads()
 
     def synced(self) -> None:
-        """Handle the end of a journal fsync: a leader may commit, and a follower sends its acknowledgement (D1)."""
+        """Handle the end of a journal fsync: a leader may commit, and a follower sends its acknowledgement.
+
+        This avoids PySyncObj defect D1.
+        """
         if self.state.role == LEADER:
             self._commit()
         elif (reply := self.follower_log.synced()) is not None:
@@ -506,7 +509,7 @@ class Engine:
         `become` replaces the state machine's state with the snapshot's. Raises DiskFullError with the state unchanged.
 
         The log is kept if it has the snapshot's last entry, and is otherwise reset to start after it. This is done
-        before anything is acknowledged (S5). After a crash in between, `align_journal` completes it.
+        before anything is acknowledged (PySyncObj defect S5). After a crash in between, `align_journal` completes it.
         """
         if self._has_applied(info.index):
             return True
@@ -517,7 +520,7 @@ class Engine:
         become()
         self.state.applied_index = info.index
         self._commit_to(info.index)
-        self.applier.abandon()  # Proposals covered by the snapshot get "outcome unknown" (S14).
+        self.applier.abandon()  # Proposals covered by the snapshot get "outcome unknown" (PySyncObj defect S14).
         self.reads.advance(0, self.applied_index)
         if self.leader is not None and self.role == FOLLOWER:
             self.follower_log.verify(info.index)

@@ -162,7 +162,7 @@ def holds_entry(journal: Journal, index: int, term: int) -> bool:
 def align_journal(journal: Journal, snapshots: SnapshotStore) -> SnapshotInfo | None:
     """Make the journal continue after the newest snapshot, and return that snapshot, or None if there is none.
 
-    Raises CorruptionError if snapshot and journal leave a gap, rather than start from an incomplete state (D8).
+    Raises CorruptionError if snapshot and journal leave a gap, because the state would be incomplete.
     """
     newest = snapshots.newest
     reached = 0 if newest is None else newest.index

@@ -72,7 +72,10 @@ class MemberChanges:
 
     @property
     def is_under_way(self) -> bool:
-        """Return whether a membership change is not applied yet. The next change must wait until it is (S10)."""
+        """Return whether a membership change is not applied yet. The next change must wait until it is.
+
+        This avoids PySyncObj defect S10.
+        """
         return self._membership.index > self._state.applied_index
 
     # ---- by an operator

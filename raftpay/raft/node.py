@@ -575,7 +575,7 @@ class RaftNode:
 
 
 def _settling(future: asyncio.Future[object]) -> ProposalDone:
-    """Return a callback that completes the future, unless its waiter has already cancelled it (S9)."""
+    """Return a callback that completes the future, unless its waiter has already cancelled it (PySyncObj defect S9)."""
 
     def done(result: object, error: Exception | None) -> None:
         if not future.done():

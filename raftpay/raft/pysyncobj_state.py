@@ -263,7 +263,10 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
         return -1.0
 
     def _SyncObj__connectedToAnyone(self) -> bool:
-        """Let PySyncObj start an election only during `campaign`. It checks this before each candidacy (S16)."""
+        """Let PySyncObj start an election only during `campaign`. It checks this before each candidacy.
+
+        This avoids PySyncObj defect S16.
+        """
         return self._may_campaign
 
     def _SyncObj__setCurrentTerm(self, term: int, voted_for: str | None) -> None:
@@ -280,7 +283,7 @@ class RaftState(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
     def _SyncObj__applyLogEntries(self) -> bool:
         """Apply nothing, because applier.py does that. False tells PySyncObj that there is nothing to send.
 
-        PySyncObj would unpickle entries, and apply a failed entry again on every tick (S8, S18).
+        PySyncObj would unpickle entries, and apply a failed entry again on every tick (PySyncObj defects S8, S18).
         """
         return False
 

@@ -78,7 +78,10 @@ class FollowerProgress:
             self.next_index = self._next_after(reply, last_index)
 
     def _next_after(self, refusal: AppendReply, last_index: int) -> int:
-        """Return the next index to probe after a rejection. It must go back, or the same probe would repeat (S7)."""
+        """Return the next index to probe after a rejection. It must go back, or the same probe would repeat.
+
+        This avoids PySyncObj defect S7.
+        """
         return max(self.match_index + 1, min(refusal.match_index + 1, refusal.prev_index, last_index + 1))
 
     def _matched(self, match_index: int) -> None:
@@ -277,11 +280,17 @@ class FollowerLog:
         return (self.leader, self.term) == (leader, term)
 
     def committed(self, commit_index: int) -> int:
-        """Return the leader's commit index, capped at the point up to which our log is known to match (S3)."""
+        """Return the leader's commit index, capped at the point up to which our log is known to match.
+
+        This avoids PySyncObj defect S3.
+        """
         return min(commit_index, self.index) if self._is_of(self._state.leader, self._state.term) else 0
 
     def durable_index(self) -> int:
-        """Return the highest index that may be acknowledged: it matches the leader's log and is fsynced (D1)."""
+        """Return the highest index that may be acknowledged: it matches the leader's log and is fsynced.
+
+        This avoids PySyncObj defect D1.
+        """
         return min(self.index, self._log.journal.synced_index)
 
     def acknowledge(self) -> AppendReply:
@@ -301,7 +310,10 @@ def matches_previous_entry(journal: Journal, index: int, term: int) -> bool:
 
 
 def retry_after(journal: Journal, prev: int, commit_index: int) -> int:
-    """Return the index after which the leader should retry, skipping all entries of the conflicting term (S7)."""
+    """Return the index after which the leader should retry, skipping all entries of the conflicting term.
+
+    This avoids PySyncObj defect S7.
+    """
     if prev > journal.last_index:
         return journal.last_index
     conflicting, index = journal.term_at(prev), prev
@@ -330,7 +342,7 @@ def append_entries(log: RaftLog, entries: list[LogEntry], prev: int, commit_inde
             try:
                 log.add(entry.payload, entry.index, entry.term)
             except DiskFullError:
-                # The entry is not acknowledged (D10). The leader resends it with each heartbeat until there is space.
+                # The entry is not acknowledged. The leader resends it with each heartbeat until there is space.
                 break
         matched = entry.index
     return matched

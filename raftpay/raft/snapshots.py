@@ -43,7 +43,10 @@ class Compaction:
             self.pinned = None
 
     def offer_to(self, peer: str, term: int, send: Send) -> None:
-        """Offer a snapshot to a follower that is too far behind. Do nothing if there is no snapshot yet (S21)."""
+        """Offer a snapshot to a follower that is too far behind. Do nothing if there is no snapshot yet.
+
+        This avoids PySyncObj defect S21.
+        """
         info = self.pinned or self.store.newest
         if info is not None and info.index >= self.journal.first_index - 1:
             self.pinned, self.offered_s = info, now()

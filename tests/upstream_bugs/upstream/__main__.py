@@ -1,4 +1,4 @@
-"""Runs one exhibit in a process of its own: `python -m tests.upstream_bugs.upstream HALL EXHIBIT`, in a folder that it may fill.
+"""Runs one reproduction: `python -m tests.upstream_bugs.upstream MODULE FUNCTION`, in a folder that it may fill.
 
 An exhibit asserts the harm itself, so that it fails where stock PySyncObj does none. One that ends well says so in its
 last line: a process that merely ended would look the same.

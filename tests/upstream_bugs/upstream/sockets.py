@@ -86,7 +86,7 @@ def append(first: int, last: int) -> dict[str, object]:
 
 def s6_an_older_connection_is_read_after_a_newer_one() -> None:
     """A reconnecting peer replaces its connection in a table, but the older socket stays in the poller and what it
-    still delivers is taken (raft/transport.py, _onIncomingMessageReceived). A frame from before the reconnect arrives after
+    still delivers is taken (transport.py, _onIncomingMessageReceived). A frame from before the reconnect arrives after
     those from behind it, and cuts what the follower has acknowledged on the new one.
     """
     node = Node(peers=2)
@@ -122,7 +122,7 @@ def open_whoever_reaches_the_port_runs_code() -> None:
 
 def open_a_stranger_removes_the_members_of_a_cluster() -> None:
     """Utility commands (add, remove, set_version, transfer) are taken from any connection without a word of who asks
-    (raft/transport.py, _onUtilityMessage). A stranger leaves a leader without followers: it then acknowledges alone.
+    (transport.py, _onUtilityMessage). A stranger leaves a leader without followers: it then acknowledges alone.
     """
     node = Node(peers=2)
     members = [Caller(node, peer) for peer in node.peers]
@@ -144,7 +144,7 @@ def open_a_stranger_removes_the_members_of_a_cluster() -> None:
 
 
 def open_a_stranger_reads_the_log() -> None:
-    """Whoever says "readonly" is sent the log like a follower (raft/transport.py, _onIncomingMessageReceived). All payments
+    """Whoever says "readonly" is sent the log like a follower (transport.py, _onIncomingMessageReceived). All payments
     of all customers are there for anyone on the network.
     """
     node = Node(peers=0)
