@@ -1,5 +1,7 @@
-"""The simulator: whole clusters of real nodes in one thread, on simulated clocks, network and disks, from one seed.
+"""A deterministic simulator that runs whole clusters of real nodes in one thread, on simulated clocks, networks and
+disks.
 
-`run.simulate` runs one seed; `soak` runs many on all cores. Called by `raftpay sim`. docs/internals/testing.md
-describes what it checks and what it leaves out.
+One seed determines a whole run. `raftpay sim` calls `simulation` to run one seed, and `seed_search` to run many.
+`faults` injects the faults, `workload` plays the clients, and `invariants` and `linearizability` hold the main checks.
+docs/internals/testing.md describes what is checked and what is left out.
 """

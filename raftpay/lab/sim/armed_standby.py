@@ -1,10 +1,11 @@
-"""An armed standby in the simulator: its operator arms it, and then only watches. Called by failover.py.
+"""Simulates a standby that is armed to promote itself, while its operator only watches. failover.py drives this.
 
-A lull may come before the disaster: the first cluster is silent, but the target is away or full, or a pause is in
-force. New faults strike the standby once it has decided, and the first cluster may come back just then. Besides all
-that must hold of any promotion,
-1. it decides only a whole silence after it was armed, and after a lull; or AFTER_FULL_S after the target was full;
-2. it does take over, unless it says what holds it back. Then the operator promotes it.
+Before the disaster there may be a quiet period, in which the primary is silent only because the backup store is down or
+full, or because of maintenance. New faults strike the standby once it decides, and the primary may return just then.
+Besides the rules of every promotion, these must hold:
+1. The standby decides only after a full silence period since it was armed or since a quiet period ended. After a full
+   store, AFTER_FULL_S is enough.
+2. The standby does take over, unless it reports what holds it back. In that case the operator promotes it.
 """
 
 import asyncio
@@ -28,21 +29,22 @@ from raftpay.lab.sim.settings import CLUSTER
 from raftpay.protocol.recovery import SILENCE_S_MIN
 
 QUIET_PERIOD_S: Final = SILENCE_S_MIN + 6.0
-# A standby does not notice a full target early in a silence, so less of the silence may be left once there is room.
+# A standby does not notice a full backup store early in a silence, so it may decide this soon after space returns.
 AFTER_FULL_S: Final = 5.0
-# The standby's weather stays as it is for so long after the disaster. It never has a whole silence of good weather.
+# The standby's backup store may misbehave for this long after the disaster. Then it is made healthy, because random
+# failures would never leave it working for a whole silence period.
 STORM_S: Final = (0.0, 6.0)
-# Faults go on for so long after the decision.
+# Faults continue for this long after the standby has decided to promote itself.
 AFTER_DECISION_S: Final = 10.0
-# The operator steps in if the standby has been held back for so long.
+# The operator promotes the standby manually once it has been held back for this long.
 WAIT_TIMEOUT_S: Final = 10.0
 POLL_S: Final = 0.25
-# In this share of runs the first cluster comes back during the promotion.
+# In this fraction of runs, the old primary comes back during the promotion.
 FALSE_ALARMS: Final = 0.3
 
 
 class ArmedStandby:
-    """standby: gives its present cluster. needs_operator: he must promote it."""
+    """Arms the standby, and checks when it promotes itself. The `standby` callback returns its current cluster."""
 
     def __init__(
         self, seed: int, first: SimCluster, backup: SimBackup, standby: Callable[[], SimCluster | None]
@@ -58,11 +60,12 @@ class ArmedStandby:
 
     @property
     def is_over(self) -> bool:
-        """Whether the faults may end."""
+        """Return whether faults may stop, because the standby decided long enough ago or needs its operator."""
         return self.needs_operator or self._schedule.now_s > self.decided_s + AFTER_DECISION_S
 
     async def arm(self, client: AsyncClient, strike: Callable[[], None], on_decided: Callable[[], None]) -> None:
-        """strike: the disaster, which follows. on_decided: begins more faults."""
+        """Arm the standby, then schedule `strike` to cause the disaster. `on_decided` is called when the standby
+        decides."""
         self._quiet_s = self._schedule.now_s
         while self._schedule.now_s < self._quiet_s + WAIT_TIMEOUT_S:
             with suppress(NotCommitted, OutcomeUnknown, Rejected):
@@ -122,7 +125,8 @@ class ArmedStandby:
             self._schedule.after(POLL_S, self._look, on_decided)
 
     def _is_held_back(self) -> bool:
-        """As `raftpay standby status` shows it. A promotion that waits for the lease is not."""
+        """Return whether `raftpay standby status` shows the promotion as blocked. Waiting for the lease does
+        not count."""
         leader = None if (cluster := self._standby()) is None else leader_of(cluster.members)
         if leader is None or leader.process is None or leader.process.replica.machine.epoch.is_open:
             return cluster is None

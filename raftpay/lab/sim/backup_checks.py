@@ -1,22 +1,17 @@
-"""Harms the backup of the first cluster, and then compares what `raftpay status` says with what a restore gives.
+"""Two checks of a simulated cluster's backup: that its reported health is true, and that a test restore is harmless.
 
-During the faults the target loses objects, and the node that ships is cut off from it. In some runs a long outage
-follows, while all else is well. It must hold that
-1. the status is not healthy while a restore fails, or lacks what was committed, for longer than REPORTED_S;
-2. if only the node that ships is cut off, another one has shipped within REPLACED_S;
-3. once the target answers, the backup is whole and the status healthy within REPAIRED_S.
+`BackupHealthChecker` makes the backup store lose objects, and cuts the shipping node off from it. In some runs a long
+outage follows the other faults. These rules must hold:
+1. `raftpay status` is not healthy for longer than REPORTED_S while a restore would fail or lack committed entries.
+2. If only the shipping node is cut off, another node ships within REPLACED_S.
+3. Once the store answers again, the backup is complete and the status is healthy within REPAIRED_S.
 
-Called by simulation.py.
-
-Test restores: beside the running cluster, the operator restores its backup with production's own cluster file.
-
-He opens the result, and pays in it. If he has forgotten `--copy`, he keeps trying `raftpay open` until the target's
-outage is over, and only then does what its error says. It must hold that
-1. nothing but a copy opens;
-2. neither of them writes or removes any object, so production is never fenced;
-3. the copy takes test payments, and none of a payer who has the addresses of both.
-
-Called by simulation.py.
+`RestoreTrial` restores the backup beside the running cluster, with production's own configuration, and pays in it. An
+operator who forgot `--copy` retries `raftpay open` until the store's outage ends, and only then follows the error's
+advice. These rules must hold:
+1. Only a cluster that was restored as a copy opens.
+2. The restored cluster never writes or removes a backup object, so production is never fenced.
+3. The copy accepts test payments, but none from a client that has the addresses of both clusters.
 """
 
 import asyncio
@@ -38,11 +33,11 @@ from raftpay.lab.sim.settings import client_address
 from raftpay.ledger.types import Account
 from raftpay.protocol import NodeStatus
 
-# As docs/guides/backup.md states them.
+# These three deadlines are the ones that docs/guides/backup.md promises.
 REPORTED_S: Final = 60.0
 REPLACED_S: Final = 15.0
 REPAIRED_S: Final = 30.0
-# For so long after REPORTED_S the status must stay unhealthy.
+# The status must stay unhealthy for this long after REPORTED_S has passed.
 WATCHED_S: Final = 8.0
 RESTARTS_S: Final = (5.0, 15.0)
 POLL_S: Final = 0.5
@@ -51,7 +46,10 @@ ANSWER_S: Final = 0.05
 
 
 class BackupHealthChecker:
-    """wait: lets so many seconds pass. pay: makes a payment, and returns once it is acknowledged."""
+    """Damages the primary's backup, and checks that `raftpay status` agrees with what a restore would give.
+
+    `wait` lets simulated seconds pass. `pay` makes a payment, and returns once it is acknowledged.
+    """
 
     def __init__(
         self, seed: int, first: SimCluster, backup: SimBackup, *, wait: Callable[[float], None], pay: Callable[[], None]
@@ -77,7 +75,7 @@ class BackupHealthChecker:
         self._backup.route.cuts[name] = self._backup.scenario.cut
 
     def _shipper(self) -> str:
-        """The first follower by name, which is the one that ships unless it has made way."""
+        """Return the node that normally ships the log to the backup, which is the first follower by name."""
         return min((member.name for member in self._first.present() if member.role == "follower"), default="")
 
     def stop_faults(self) -> None:
@@ -85,16 +83,16 @@ class BackupHealthChecker:
         for member in self._first.members:
             self._backup.route.cuts.pop(member.name, None)
 
-    # ---- after the faults
+    # ---- checks that run after the faults have stopped
 
     def check(self) -> None:
-        """Go through the outage, if there is one, and wait for the repair. Raises ViolationError."""
+        """Run the scenario's backup outage, if any, and wait for the backup to be repaired. Raises ViolationError."""
         scenario, cuts = self._backup.scenario, self._backup.route.cuts
         if not self._backup.is_used or scenario.ending is not ScenarioEnding.KEPT:
             return
         if scenario.outage == EVERYONE:
             self._cut(EVERYONE)
-            # With a lease, payments may have to wait for the target.
+            # Pay only without a lease, because with a lease payments may have to wait for the backup store.
             if scenario.lease_s is None:
                 self._pay()
             self._watch()
@@ -107,7 +105,7 @@ class BackupHealthChecker:
         self._wait_until_whole("the backup is repaired", REPAIRED_S)
 
     def _watch(self) -> None:
-        """Nothing can be shipped meanwhile, so what a restore lacks now it lacks until the end."""
+        """Check that the status turns unhealthy during a total outage of the store, if a restore would lack entries."""
         index, begun_s = self._first.world.invariants.commit_max, self._schedule.now_s
         restart_s = begun_s + self._rng.uniform(*RESTARTS_S)
         while (lasted_s := self._schedule.now_s - begun_s) < REPORTED_S + WATCHED_S:
@@ -126,14 +124,14 @@ class BackupHealthChecker:
             self._wait(RESTORE_EVERY_S)
 
     def _lack(self, index: int) -> str:
-        """Why a plain `raftpay restore` does not give the ledger up to that entry, or ""."""
+        """Return why a plain `raftpay restore` would not reach the log entry `index`, or "" if it would."""
         with self._backup.rebuilt(self._backup.objects, accepts_gap=False) as state:
             if isinstance(state, str):
                 return f"a restore fails: {state}"
             return f"a restore ends at entry {state.index}, before {index}" if state.index < index else ""
 
     def _complaint(self) -> str:
-        """Why `raftpay status` does not exit with 0, or ""."""
+        """Return the problem that would make `raftpay status` fail, or "" if the status is healthy."""
         nodes: list[NodeStatus] = []
 
         def ask(process: SimProcess) -> None:
@@ -158,19 +156,23 @@ def _term(node: NodeStatus) -> int:
 NODES: Final = 3
 BEGINS_S: Final = (2.0, 6.0)
 RETRY_S: Final = 1.0
-# Long enough for every node of the copy to begin shipping, if it did.
+# The test copy runs for this long, which is enough for any of its nodes to wrongly start shipping backups.
 RUNS_S: Final = 4.0
 ADVICE: Final = "raftpay restore --copy"
 ACCOUNT: Final = "a test"
 
 
 class RestoreTrial:
-    """first: production. number: of the restored cluster's first node. is_done: the copy is used and stopped."""
+    """Restores the backup beside the production cluster `first`, and checks that production is unaffected.
+
+    `number` is the number in the name of the restored cluster's first node.
+    """
 
     def __init__(self, seed: int, first: SimCluster, backup: SimBackup, *, number: int) -> None:
         self._rng = random.Random(f"trial {seed}")
         self._first, self._backup = first, backup
         self._schedule, self._trace = first.world.schedule, first.world.invariants.trace
+        # Whether the test copy has been used and stopped, or this run has no test restore.
         self.is_done = backup.scenario.trial is None
         self._is_copy = backup.scenario.trial is TrialKind.COPY
         self._is_stubborn = backup.scenario.outage == EVERYONE
@@ -180,7 +182,7 @@ class RestoreTrial:
 
     @property
     def addresses(self) -> list[str]:
-        """Those that payers are given by mistake."""
+        """Return the test copy's client addresses, which the payers are given by mistake."""
         return [client_address(name) for name in self._names] if self._is_copy else []
 
     def begin(self) -> None:
@@ -188,18 +190,18 @@ class RestoreTrial:
             self._schedule.after(self._rng.uniform(*BEGINS_S), self._restore)
 
     def relent(self) -> None:
-        """The outage is over."""
+        """Let the operator stop retrying and follow the error's advice, because the store's outage is over."""
         self._is_stubborn = False
 
     def close(self) -> None:
-        """Leave no task behind."""
+        """Stop all tasks of the restored cluster and of its operator."""
         if self._cluster is not None:
             self._cluster.close()
         if self._operator is not None:
             self._operator.loop.die()
 
     def _restore(self) -> None:
-        # A firewall may stand between the test and production.
+        # Half of the time, a firewall keeps the restored cluster from probing production.
         knock = self._rng.choice([self._first.knock, lambda _address: None])
         follows = self._rng.choice([None, STANDBY_CONFIG]) if self._is_copy else None
         site = BackupSite(self._backup.new_route(), self._backup.config, follows, knock, on_open=self._opening)

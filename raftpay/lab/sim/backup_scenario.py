@@ -1,16 +1,12 @@
-"""What happens to the backup of a run, and what its operator does. Drawn from the seed; tests write their own.
+"""Simulates a run's backup: draws the scenario of what happens to it, and checks what can be restored from it.
 
-The backup of a simulated cluster, and what can be restored from it.
-
-In a run that the first cluster survives, the ledger is restored in the end from what the target had at some moment, as
-if all nodes had been lost then. It must hold that
-1. it has every entry that a node had reported as backed up, unless the target had lost objects, and none that was never
-   committed;
-2. each entry gives the results that it gave on the nodes, and the ledger is the one that the log gives;
-3. what `raftpay reconcile` lists as missing is what it lacks: nothing else, and nothing less;
-4. with a lease, all of that was acknowledged within one lease, unless the target has lost objects.
-
-Called by simulation.py, and by the operators in backup_checks.py, failover.py and backup_checks.py.
+If the first cluster survives the run, its ledger is finally restored from what the backup store held at a random
+moment, as if all nodes had been lost then. These rules must hold:
+1. The restored ledger has every entry that a node reported as backed up, unless the store lost objects. It has no entry
+   that was never committed.
+2. Each entry gives the same results as on the nodes, and the restored ledger matches a replay of the log.
+3. `raftpay reconcile` lists exactly the transfers that the restored ledger lacks.
+4. With a lease, all missing transfers were acknowledged within one lease period, unless the store lost objects.
 """
 
 import math
@@ -41,15 +37,16 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.reconcile.comparison import compare_transfers, pages
 from raftpay.replica.replica import ReplicaParts
 
-# Of the runs.
+# This fraction of all runs has a backup.
 BACKUP_SHARE: Final = 0.2
-# Longer than a standby waits anyway.
+# The lease is longer than the time that a standby waits anyway, so that it makes a difference.
 LEASE_S: Final = 6.0
-# How fair the weather is. All the steps of a succession, and every renewal of a lease, must find their way through it.
+# These weights favour a healthy backup store over each kind of failure. Runs with a failover or a lease use the higher
+# weight, because every step and every renewal must get through.
 HEALTHY_WEIGHT: Final = 6
 HEALTHIER_WEIGHT: Final = 24
 SHIPPER: Final = "the node that ships"
-# How the names of each kind of object begin.
+# These are the name prefixes of each kind of object in the backup store.
 BLOCKS, STATES, SNAPSHOTS, HISTORY, LEASES = "log-", "states/", "snapshots-", "history/", "end-"
 _CUTS: Final = (
     StoreCondition.AWAY,
@@ -61,7 +58,7 @@ _CUTS: Final = (
 
 
 class ScenarioEnding(Enum):
-    """Which cluster has the ledger at the end."""
+    """Says which cluster holds the ledger at the end of a run."""
 
     KEPT = "the first"
     SWITCH = "a standby, after a switch"
@@ -70,14 +67,14 @@ class ScenarioEnding(Enum):
 
 
 class TrialKind(Enum):
-    """A test restore, with production's cluster file."""
+    """Says how an operator runs a test restore with production's configuration file."""
 
     COPY = "with --copy"
     CARELESS = "without --copy, until the operator heeds the advice"
 
 
 class QuietPeriod(Enum):
-    """A long silence of the first cluster, on which an armed standby must not act."""
+    """A reason for a long but harmless silence of the primary, during which a standby must not promote itself."""
 
     OUTAGE = "the target fails both clusters"
     PAUSE = "the first cluster is stopped for maintenance"
@@ -93,31 +90,35 @@ class SuspendKind(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BackupScenario:
-    """fair: see Way; 0 for no bad weather. cut: how the target answers those who are cut off from it.
-
-    losses: when the target loses objects, and of which kind. shipper_cuts: from when, and for how long, the node that
-        ships is cut off.
-    outage: who is cut off once all other faults are over: SHIPPER, EVERYONE or "". restarts: nodes restart meanwhile.
-    is_stopped: before a promotion or restore the first cluster is stopped, and later comes back. Otherwise it runs on,
-        cut off, which is safe only with a lease. noticed_s: until the operator acts on that.
-    is_wrong: the standby begins with a wrong ledger. is_armed: it promotes itself. lull: comes before that.
-    suspend: every pause of a node is of this kind. A first cluster that is cut off but not stopped is suspended too.
-    """
+    """Describes what happens to the backup in one run, and what the operator does. Tests may write their own."""
 
     ending: ScenarioEnding = ScenarioEnding.KEPT
     lease_s: float | None = None
+    # The odds of a healthy backup store against each kind of failure, or 0 for no random failures.
     healthy_weight: int = 0
+    # How the backup store answers the nodes that are cut off from it.
     cut: StoreCondition = StoreCondition.AWAY
+    # Each pair gives a time at which the store loses objects, and the name prefix of those objects.
     losses: tuple[tuple[float, str], ...] = ()
+    # Each pair gives a start time and a duration for which the shipping node is cut off from the store.
     shipper_cuts: tuple[tuple[float, float], ...] = ()
+    # Who is cut off from the store after all other faults are over: SHIPPER, EVERYONE, or "" for nobody.
     outage: str = ""
+    # Whether nodes are restarted during that outage.
     restarts: bool = False
     trial: TrialKind | None = None
+    # If true, the primary is stopped before a promotion or restore, and returns later. Otherwise it keeps running while
+    # cut off, which is safe only with a lease.
     is_stopped: bool = False
+    # How long the operator takes to react to the loss of the primary.
     noticed_s: float = 0.0
+    # Whether the standby starts with a corrupted ledger.
     is_wrong: bool = False
+    # Whether the standby promotes itself.
     is_armed: bool = False
+    # The harmless silence that precedes the disaster in a run with an armed standby, if any.
     quiet_period: QuietPeriod | None = None
+    # If set, every pause of a node freezes its machine in this way, and so does cutting off a running primary.
     suspend: SuspendKind | None = None
 
     @property
@@ -130,14 +131,14 @@ class BackupScenario:
 
 
 def draw_scenario(seed: int) -> BackupScenario | None:
-    """None for a run without a backup."""
+    """Draw the backup scenario for this seed, or return None if the run has no backup."""
     rng = random.Random(f"backup {seed}")
     if rng.random() >= BACKUP_SHARE:
         return None
     (ending,) = rng.choices([*ScenarioEnding], weights=[9, 4, 5, 2])
     is_kept = ending is ScenarioEnding.KEPT
     lease_s = LEASE_S if rng.random() < (0.4 if is_kept else 0.7) else None
-    # A successor learns of the lease from its object or from the states, so one of them must stay.
+    # A successor learns of the lease from the lease object or from the saved states, so never lose both kinds.
     kinds = [BLOCKS, STATES, SNAPSHOTS, HISTORY, LEASES] if is_kept else [LEASES, LEASES, BLOCKS]
     return BackupScenario(
         ending=ending,
@@ -158,9 +159,9 @@ def draw_scenario(seed: int) -> BackupScenario | None:
     )
 
 
-# When everything is lost; at the end of the run if that is earlier.
+# The final restore uses the store's content at a random time in this range, or at the end of a shorter run.
 LOST_S: Final = (3.0, 20.0)
-# Longer than usual, so that the log is often compacted before it is shipped.
+# The shipping interval is longer than usual, so that the log is often compacted before it is shipped.
 INTERVAL_S: Final = 1.0
 TARGET: Final = "s3://sim/backup"
 STANDBY_CONFIG: Final = StandbyConfig(TARGET)
@@ -168,21 +169,20 @@ STANDBY_CONFIG: Final = StandbyConfig(TARGET)
 
 @dataclass(frozen=True, slots=True)
 class BackupSite:
-    """What one cluster's file says about backups, and how its nodes reach them.
-
-    knock: see Outside. on_shipped: called with the last entry that a node has reported as backed up. on_open: called
-    when a leader proposes to open a closed ledger, with the time up to which that has everything.
-    has_own_clocks: its nodes judge the backup by their own wall clocks, which may be wrong.
-    suspend: how its machines are frozen; None if only their processes are.
-    """
+    """One simulated cluster's backup and standby configuration, and its route to the backup store."""
 
     route: StoreRoute
     backup: BackupConfig | None = None
     standby: StandbyConfig | None = None
+    # Probes whether a node runs at a peer address, and returns None if that cannot be determined.
     knock: Callable[[str], bool | None] = lambda _address: None
+    # Is called with the index of the last entry that a node has reported as backed up.
     on_shipped: Callable[[int], None] = lambda _index: None
+    # Is called with the ledger's time when a leader proposes to open a closed ledger.
     on_open: Callable[[int], None] = lambda _time: None
+    # Whether the nodes judge the backup's age by their own wall clocks, which may be wrong.
     has_own_clocks: bool = False
+    # How a pause freezes this cluster's machines, or None if it stops only their processes.
     suspend: SuspendKind | None = None
 
     @property
@@ -191,11 +191,7 @@ class BackupSite:
 
 
 class SimBackup:
-    """The backup of one run. story: None if it has none. way: the first cluster's.
-
-    objects: those in the target. shipped_index: up to which entry nodes have reported them as complete.
-    has_lost: the target has lost something that a restore may need.
-    """
+    """Holds the backup store of one run, and checks restores from it. `scenario` is None for a run without a backup."""
 
     def __init__(
         self,
@@ -213,8 +209,11 @@ class SimBackup:
         self._is_over = False
         self.objects, self.route = self._buckets[TARGET], self.new_route()
         self.config = BackupConfig(TARGET, lease_s=self.scenario.lease_s, interval_s=INTERVAL_S)
+        # Whether the store has lost an object that a restore may need.
+        # The highest log index that any node has reported as backed up.
         self.shipped_index, self.has_lost = 0, False
-        # What the target had when everything was lost, and what must be in that; None for no promise.
+        # The store's objects at the moment of the assumed total loss, and the index they must reach (None for no
+        # promise).
         self._left: tuple[dict[str, bytes], int | None] | None = None
         self._deleted: dict[str, bytes] = {}
         self._lost_s = math.inf
@@ -222,13 +221,13 @@ class SimBackup:
             schedule.at(self._rng.uniform(*LOST_S), self._lose_all)
 
     def site(self) -> BackupSite:
-        """That of the first cluster."""
+        """Return the backup configuration of the run's first cluster."""
         return BackupSite(
             self.route, self.config if self.is_used else None, on_shipped=self._shipped, suspend=self.scenario.suspend
         )
 
     def new_route(self) -> StoreRoute:
-        """Another cluster's, with weather of its own."""
+        """Return a route to the backup store for another cluster, which fails independently of the other routes."""
         rng = random.Random(self._rng.getrandbits(64))
         self._routes.append(
             StoreRoute(
@@ -243,7 +242,8 @@ class SimBackup:
             route.is_sound = True
 
     def lose(self, kind: str) -> None:
-        """The target loses one object of that kind, the newest, or all. Never the name of a successor."""
+        """Delete a random one, the newest or all of the objects with this prefix, but never the record of a
+        successor."""
         names = [name for name in self.objects if name.startswith(kind) and not name.endswith("/heir")]
         if names and not self._is_over:
             lost = names if kind == LEASES else self._rng.choice([[self._rng.choice(names)], names[-1:], names])
@@ -253,7 +253,7 @@ class SimBackup:
                 self._deleted[name] = self.objects.pop(name)
 
     def undelete(self) -> None:
-        """The operator gets back what the target has lost, as from a versioned bucket."""
+        """Bring back every object that the store has lost, as an operator could with a versioned bucket."""
         if self._deleted:
             self._invariants.trace.note("the operator undeletes", len(self._deleted))
         self.objects.update(self._deleted)
@@ -268,7 +268,8 @@ class SimBackup:
 
     @contextmanager
     def restored(self) -> Iterator[Ledger | None]:
-        """The ledger as it can be restored after the loss of all nodes; None if it cannot, or is not to be."""
+        """Restore the ledger as after the loss of all nodes. The value is None if that fails or the run skips this
+        check."""
         if not self.is_used or self.scenario.ending is not ScenarioEnding.KEPT:
             yield None
             return
@@ -285,9 +286,10 @@ class SimBackup:
 
     @contextmanager
     def rebuilt(self, objects: dict[str, bytes], *, accepts_gap: bool = True) -> Iterator[RebuiltLedger | str]:
-        """The newest ledger in these objects, or why `raftpay restore` fails.
+        """Rebuild the newest ledger from these backup objects. The value is an error message if `raftpay restore` would
+        fail.
 
-        accepts_gap: if entries are missing, the operator goes without the later ones, as the error tells him he may.
+        With `accepts_gap`, a gap in the log ends the restore early instead of failing it, as the error message offers.
         """
         backups = BackupRepository(
             StoreRoute(self._schedule, random.Random(0), defaultdict(dict, {TARGET: objects})).open_store(TARGET)
@@ -325,7 +327,7 @@ class SimBackup:
         self._invariants.restored_digests.setdefault(state.index, state.replica.ledger.state_digest())
 
     def check_lease(self, history: RequestHistory, time: int) -> None:
-        """history: of the first cluster. time: the restored or promoted ledger lacks what is later."""
+        """Check that the acknowledged writes after the ledger time `time`, which were lost, span at most one lease."""
         lease_s, end_s = (
             self.scenario.lease_s,
             self._lost_s if self.scenario.ending is ScenarioEnding.KEPT else math.inf,
@@ -342,9 +344,9 @@ class SimBackup:
             )
 
     def check_missing(self, whole: Ledger, restored: Ledger) -> None:
-        """whole: with everything that was ever committed."""
+        """Check that reconcile reports exactly the transfers of the complete ledger `whole` that `restored` lacks."""
         query = TransferQuery(limit=QUERY_LIMIT_MAX)
-        # The successor of a hold comes back with the request that made it.
+        # Skip the successors of holds, because replaying the request that created one also recreates it.
         ids = [one.id for records in pages(whole.query_transfers, query) for one in records if not one.is_successor]
         kept = {record.id for records in pages(restored.query_transfers, query) for record in records}
         found = compare_transfers(whole, restored, certain_until=whole.time, now_ns=whole.time)
@@ -359,4 +361,4 @@ class SimBackup:
 
 
 def _ignore(_damage: str) -> None:
-    """The command prints it, and goes on with an older snapshot."""
+    """Ignore a damaged snapshot. The real command prints a warning and continues with an older snapshot."""

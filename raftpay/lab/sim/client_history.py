@@ -1,9 +1,8 @@
-"""What payers were told about each transfer, and whether it was true.
+"""Records the last answer that a simulated client got for each transfer, and checks that the answer was true.
 
-A payer believes the last thing that the client library told him, and acts on it: he delivers after a successful
-transfer, and may pay in another way after one that was refused or did not happen. So at the end, when no attempt is
-left anywhere, the books must contain every transfer that he was told exists, and none that he was told does not. Called
-by clients.py.
+A client acts on the last thing that the client library told it: it delivers goods after a success, and may pay another
+way after a definite failure. So once no attempt is left in flight, the ledger must contain every transfer that was
+reported as created, and none that was reported as failed.
 """
 
 from collections import deque
@@ -22,7 +21,7 @@ _SPENT = CreateTransferResult.ID_ALREADY_FAILED
 
 
 def legs_of(transaction: Transaction) -> list[Transfer]:
-    """With the ids and flags that the ledger gives them."""
+    """Return a transaction's legs as transfers, with the ids and flags that the ledger gives them."""
     last = len(transaction.legs) - 1
     return [
         replace(leg, id=f"{transaction.id}/{index}", flags=leg.flags | (TransferFlag.LINKED if index < last else 0))
@@ -36,35 +35,35 @@ def _is_record_of(found: TransferRecord, sent: Transfer) -> bool:
 
 
 class ClientHistory:
-    """The transfers sent in one run, and what was last said about each."""
+    """Holds every transfer that was sent in one run, with the last answer that the client got for it."""
 
     def __init__(self, trace: SimTrace) -> None:
         self._trace = trace
-        # By id; None if it may have happened.
+        # For each transfer id, whether the client was told that the transfer exists. None means the outcome is unknown.
         self._is_made: dict[str, bool | None] = {}
         self._sent: dict[str, tuple[Transfer, str]] = {}
-        # The ids of each call with several transfers, by the first of them.
+        # The transfer ids of each call that sent several transfers, keyed by the first id.
         self._lists: dict[str, list[str]] = {}
         self.latest_made: deque[str] = deque(maxlen=5)
-        # The first answer to each transaction, as a retry must give it.
+        # For each transaction id, the answer that any retry must get, derived from the first answer.
         self._answers: dict[str, TransactionOutcome] = {}
         self.last_transaction: Transaction | None = None
         self.last_refused: tuple[Transfer, CreateTransferResult] | None = None
-        # The ids that were sent again after their answer.
+        # The ids of the transfers that were sent again after they had been answered.
         self._repeated: set[str] = set()
-        # Another cluster goes on without the latest payments, while this one still answers queries.
+        # Whether another cluster has taken over without the latest payments, which excuses some inconsistent answers.
         self.has_lost_writes = False
-        # In all answers, nanoseconds since the epoch; 0 before the first.
+        # The first and the latest ledger time in any answer, in nanoseconds. Both are 0 before the first answer.
         self.first_time = self.latest_time = 0
 
     def by_error(self, transfers: Sequence[Transfer], error: ClientError) -> None:
-        """The call ended without results."""
+        """Record that the call which sent these transfers ended with an error instead of results."""
         is_made = False if isinstance(error, NotCommitted | Rejected) else None
         for transfer in transfers:
             self._note(transfer, is_made, f"{type(error).__name__}: {error}")
 
     def by_results(self, transfers: Sequence[Transfer], outcomes: Outcomes[CreateTransferResult]) -> None:
-        """Each transfer has its result."""
+        """Record the result that the client got for each of these transfers."""
         if len(transfers) > 1:
             self._lists[transfers[0].id] = [transfer.id for transfer in transfers]
         for transfer, outcome in zip(transfers, outcomes, strict=True):
@@ -77,7 +76,7 @@ class ClientHistory:
         self.first_time = self.first_time or self.latest_time
 
     def by_outcome(self, transaction: Transaction, outcome: TransactionOutcome) -> None:
-        """A transaction has its result, perhaps not for the first time."""
+        """Record a transaction's result, and check that it matches any earlier answer to the same transaction."""
         for leg in legs_of(transaction):
             self._note(leg, outcome.is_ok, outcome.result.name)
         again = replace(outcome, result=CreateTransferResult.EXISTS)
@@ -87,7 +86,8 @@ class ClientHistory:
         self.last_transaction = transaction
 
     def note_repeat(self, transfers: Sequence[Transfer]) -> None:
-        """They are about to be sent again. A successor that has lost their refusal may make them."""
+        """Record that these transfers are about to be resent. A cluster that lost their refusal may then accept
+        them."""
         self._repeated.update(transfer.id for transfer in transfers)
 
     def check_retry(self, sent: object, outcome: object, *, is_right: bool) -> None:
@@ -99,7 +99,7 @@ class ClientHistory:
         self._sent[transfer.id] = transfer, words
 
     def check_found(self, ids: Sequence[str], found: Sequence[TransferRecord | None]) -> None:
-        """Transfers that the payer was told exist are found by id, and no others."""
+        """Check that a lookup of `ids` found exactly the transfers that were reported as created."""
         if self.has_lost_writes:
             return
         names = [None if record is None else record.id for record in found]
@@ -109,7 +109,8 @@ class ClientHistory:
             )
 
     def check(self, ledger: Ledger, lost: Container[str]) -> None:
-        """ledger: with everything that was ever committed, but these transfers. Raises ViolationError."""
+        """Check every last answer against the final ledger, in which the ids in `lost` may be missing. Raises
+        ViolationError."""
         ids = [transfer_id for transfer_id, is_made in self._is_made.items() if is_made is not None]
         for transfer_id, found in zip(ids, ledger.lookup_transfers(ids), strict=True):
             transfer, words = self._sent[transfer_id]

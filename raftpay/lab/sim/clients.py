@@ -1,8 +1,8 @@
-"""Programs that use the real client library over simulated sockets and clocks, and the people who pay through them.
+"""Simulates client processes that use the real client library, and the payers who send requests through them.
 
-Each payer wants one thing at a time and follows the advice of every error: he sends again, with the same ids, what may
-have happened; sends again or pays otherwise what did not happen; and drops what never will. workload.py decides what
-payers want, client_history.py checks that they were told the truth, and linearizability.py checks the nodes' answers.
+A payer runs one operation at a time, and follows the advice of every error. It resends with the same ids if the outcome
+is unknown, resends or gives up after a definite failure, and drops what can never succeed. workload.py chooses the
+operations, client_history.py checks what payers were told, and linearizability.py checks the nodes' answers.
 """
 
 import asyncio
@@ -21,49 +21,50 @@ from raftpay.lab.sim.sockets import ConnectedLoop, Sockets
 from raftpay.lab.sim.trace import SimTrace
 from raftpay.ledger.types import Account, Transaction, Transfer
 
-# A payer's deadline for a call: shorter than an election, or long enough for most faults.
+# Each call gets one of these deadlines, which range from shorter than an election to longer than most faults.
 DEADLINES_S: Final = (0.5, 2.0, 4.0)
 SILENCE_S_MAX: Final = 1.5
-# How long he waits before following an error's advice.
+# A payer waits for a random time in this range before it retries after an error.
 RETRY_AFTER_S: Final = (0.01, 0.5)
-# How often a payer who hears that it did not happen pays in another way.
+# After a definite failure, a payer gives up on the transfer with this probability, as if it paid another way.
 GIVE_UP_SHARE: Final = 0.3
 
 ClientAction = Callable[[AsyncClient], Awaitable[object]]
 
 
 class ClientOperation(msgspec.Struct, eq=False):
-    """What a payer wants: transfers, accounts, a transaction, or an answer. pending: a transfer to post."""
+    """One thing that a payer does: create transfers, create accounts, run a transaction, or call the function `ask`."""
 
     transfers: list[Transfer] = []
     accounts: list[Account] = []
     ask: ClientAction | None = None
+    # The id of a hold that this operation creates, and that a later operation may post or void.
     pending: str = ""
     transaction: Transaction | None = None
 
 
 class OperationSource(Protocol):
-    """Where payers get their operations."""
+    """Supplies payers with their operations, and is told how each one ended."""
 
     def next_operation(self) -> ClientOperation | None:
-        """The next operation for an idle payer, None if there are no more."""
+        """Return the next operation for an idle payer, or None if there are no more."""
         ...
 
     def note_answer(self, operation: ClientOperation, *, is_made: bool) -> None:
-        """He is done with it. is_made: it took effect, or was answered."""
+        """Record that a payer has finished an operation. `is_made` says whether it took effect or was answered."""
         ...
 
     def next_beat_s(self) -> float:
-        """When he continues."""
+        """Return the simulated time at which a payer starts its next operation."""
         ...
 
     def note_loss(self, program: "ClientProcess") -> None:
-        """Its client is told that the books lack payments: it has to go on with a new one."""
+        """Handle a client's report that the ledger has lost payments, after which the process needs a new client."""
         ...
 
 
 class ClientProcess:
-    """A process with one client, shared by several payers."""
+    """A simulated application process with one client, which several payers share."""
 
     def __init__(
         self,
@@ -81,26 +82,26 @@ class ClientProcess:
         self._start()
 
     def split_lists(self, part_events: int) -> None:
-        """Let its client send lists in parts that are shorter than real ones."""
+        """Make the client split lists of transfers into parts of `part_events`, far smaller than the real parts."""
         self.client.transfer_creation.kind = self._transfers = replace(TRANSFER_EVENTS, part_events=part_events)
 
     def _start(self) -> None:
         self.loop = ConnectedLoop(self._sockets, self._address, rate=1.0, offset_s=0.0)  # type: ignore[abstract]  # nothing calls the rest of a loop
         self.client = AsyncClient(self.nodes, silence_s_max=SILENCE_S_MAX)
-        # The same choices in every run of a seed.
+        # A seeded router makes the client choose the same nodes in every run of a seed.
         self.client._router = Router(self.nodes, self.rng)
         self.client.transfer_creation.kind = self._transfers
-        # Payers waiting for the same moment continue together, so that their requests meet.
+        # Payers that wait for the same moment share a future, so that their requests are batched together.
         self._moments: dict[float, asyncio.Future[None]] = {}
 
     def restart(self) -> None:
-        """The process is killed and replaced by another, which does not know what this one has sent."""
+        """Kill the process and start a new one, whose client knows nothing of the requests sent before."""
         self.loop.die()
         self._sockets.end(self.loop.host)
         self._start()
 
     def moment(self, at_s: float) -> "asyncio.Future[None]":
-        """Done then."""
+        """Return a future that completes at the simulated time `at_s`."""
         moment = self._moments.get(at_s)
         if moment is None:
             moment = self._moments[at_s] = self.loop.create_future()
@@ -111,7 +112,7 @@ class ClientProcess:
         self._moments.pop(at_s).set_result(None)
 
     def begin(self, errand: Callable[[], Awaitable[None]]) -> None:
-        """Let a payer of this program do something."""
+        """Run `errand` as a task in this process, and report any exception from it as a violation."""
 
         async def run() -> None:
             try:
@@ -123,15 +124,15 @@ class ClientProcess:
 
 
 class Payer:
-    """Works through the operations of workload.py, one at a time."""
+    """A simulated user who runs the workload's operations one at a time, and retries each until it is settled."""
 
     def __init__(self, program: ClientProcess, work: OperationSource) -> None:
         self.program, self._work = program, work
-        # His unanswered operation. It outlives the program.
+        # The operation that is still unanswered. It survives a restart of the client process.
         self._operation: ClientOperation | None = None
 
     async def live(self) -> None:
-        """Until nothing is left to do; starts with what an earlier process of the program may have done already."""
+        """Run operations until none are left, after first resending any operation that a restart interrupted."""
         if self._operation is not None:
             await self.run_to_completion(self._operation, sent_before=True)
         while (operation := self._work.next_operation()) is not None:
@@ -139,7 +140,7 @@ class Payer:
             await self.program.moment(self._work.next_beat_s())
 
     async def run_to_completion(self, operation: ClientOperation, *, sent_before: bool = False) -> None:
-        """Until it is done, or known not to happen."""
+        """Retry an operation until it takes effect, or is known to have failed."""
         self._operation, is_made = operation, None
         while is_made is None:
             is_made = await self._try(operation, sent_before=sent_before)
@@ -149,7 +150,7 @@ class Payer:
         self._work.note_answer(operation, is_made=is_made)
 
     async def _try(self, operation: ClientOperation, *, sent_before: bool) -> bool | None:
-        """Whether it took effect; None if he should try again."""
+        """Attempt an operation once. Return whether it took effect, or None if the payer should try again."""
         program, client, transfers = self.program, self.program.client, operation.transfers
         deadline_s = program.rng.choice(DEADLINES_S)
         try:
@@ -170,7 +171,7 @@ class Payer:
                 self._work.note_loss(program)
                 return None
             if isinstance(error, Rejected):
-                raise  # The request was valid.
+                raise  # The request was valid, so a rejection is a bug.
             gives_up = isinstance(error, NotCommitted) and program.rng.random() < GIVE_UP_SHARE
             return False if transfers and gives_up else None
         program.client_history.by_results(transfers, outcomes)

@@ -1,7 +1,7 @@
-"""The wall clocks of the simulated machines: how they go wrong, and which times commands may have nevertheless.
+"""Makes the simulated wall clocks go wrong, and checks that commands still get timestamps close to the true time.
 
-At any moment the clocks of a majority are right within RIGHT_S. The others show anything, and jump while their nodes
-run. Called by simulation.py, faults.py and node.py.
+At any moment, a majority of the clocks is correct to within RIGHT_S. The other clocks may show any time, and jump while
+their nodes run.
 """
 
 import random
@@ -13,21 +13,21 @@ import msgspec
 from raftpay.lab.sim.trace import SimTrace
 
 RIGHT_S: Final = 0.3
-# These machines' monotonic clocks drift by 3 %, and a reading of another's clock may be seconds old.
+# This allows for drift: monotonic clocks are off by up to 3%, and a reading of a peer's clock may be seconds old.
 DRIFT_S: Final = 0.7
-# A delayed follower or message may make the time late from which a new leader continues.
+# A delayed follower or message can make a new leader's timestamps lag by up to this much.
 LATE_S: Final = 8.0
-# How far a clock may be off: a machine without a battery starts in 1970, and there are worse.
+# A wrong clock is off by about one of these amounts. A machine without a clock battery starts in 1970, or worse.
 SIZES_S: Final = (0.001, 2.0, 20.0, 3600.0, 86_400.0 * 365, 86_400.0 * 365 * 400)
 _time_of: Final = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw])
 
 
-# A leader that is cut off right after it read a wrong clock believes it until it steps down.
+# A leader that is cut off right after reading a wrong clock believes it for this long, until the leader steps down.
 BELIEVED_S: Final = 2.0
 
 
 class HasWallClock(Protocol):
-    """The part of a SimNode that is needed here."""
+    """The attributes of a `SimNode` that the clock faults and checks use."""
 
     name: str
     wall_offset_ns: int
@@ -36,7 +36,7 @@ class HasWallClock(Protocol):
 
 
 def begin(rng: random.Random, seed: int, members: Sequence[HasWallClock]) -> None:
-    """Set clocks that are right but differ, and how far they are trusted."""
+    """Give each node a slightly different but correct clock, and choose the configured limit of clock error."""
     error_max_s = random.Random(f"clocks {seed}").choice([3.0, 10.0])
     for member in members:
         member.clock_error_max_s = error_max_s
@@ -46,7 +46,10 @@ def begin(rng: random.Random, seed: int, members: Sequence[HasWallClock]) -> Non
 def set_wrong(
     members: Sequence[HasWallClock], member: HasWallClock, rng: random.Random, now_s: Callable[[], float]
 ) -> Callable[[], None] | None:
-    """Set one clock wrong if a majority stays right; returns what corrects it. Runs of 4 and 6 nodes change members."""
+    """Set one node's clock wrong and return a function that fixes it, or return None if too many clocks are wrong.
+
+    Only a run with five nodes may have two wrong clocks, because in runs with four or six the membership changes.
+    """
     wrong = {member.name} | {
         other.name
         for other in members
@@ -64,10 +67,10 @@ def set_wrong(
 
 
 def check(trace: SimTrace, member: HasWallClock, payload: bytes, now_ns: int, *, suspended_s: float) -> None:
-    """A proposed command has a time close to the true one, whatever its leader's clock shows.
+    """Check that a proposed command's timestamp is close to the true time, whatever the leader's clock shows.
 
-    So a hold, which starts and ends at such times, ends too early by clock_error_max_s at most. A leader that has
-    been suspended may be late by that time, until its followers have reported their clocks again.
+    This ensures that a hold expires at most `clock_error_max_s` too early. A leader that was suspended may lag by the
+    length of the suspend, until its followers report their clocks again.
     """
     ahead_s = (_time_of.decode(memoryview(payload)[1:])[0] - now_ns) / 1e9
     reach_s = member.clock_error_max_s / 2 + RIGHT_S + DRIFT_S

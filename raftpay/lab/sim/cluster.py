@@ -1,6 +1,6 @@
-"""One cluster of a run: its nodes, who restarts them, and whether all is well again. Called by simulation.py.
+"""A simulated cluster, which starts and restarts its nodes and tells whether they have all recovered.
 
-Another cluster, begun from the first one's backup as `raftpay restore` does it. Called by failover.py, backup_checks.py.
+This module also builds a second cluster from the first one's backup, as `raftpay restore` does.
 """
 
 import random
@@ -32,7 +32,10 @@ FOUND_AGAIN_S: Final = 0.005
 
 
 class SimCluster:
-    """world: what its nodes share. rng: gives each node its own. later: the name of a node that may be added later."""
+    """Owns the nodes of one simulated cluster and their fault injector.
+
+    `rng` seeds each node. `later` names an extra node that a membership change may add.
+    """
 
     def __init__(self, world: SimWorld, rng: random.Random, *, later: str = "") -> None:
         self.world = world
@@ -60,20 +63,20 @@ class SimCluster:
             member.start()
 
     def close(self) -> None:
-        """Leave no task of a node behind."""
+        """Stop all tasks of all nodes, at the end of a run."""
         for member in self.members:
             if member.process is not None:
                 member.process.loop.die()
 
     def retire(self) -> None:
-        """Switch it off for good."""
+        """Stop this cluster's faults, and shut down all its nodes permanently."""
         self.faults.stop()
         for member in self.members:
             member.end(why="switched off for good")
             member.is_absent = True
 
     def switch_off(self) -> None:
-        """Until `switch_on`."""
+        """Stop all nodes as in a site outage, and keep them down until `switch_on` is called."""
         for member in self.members:
             member.is_off = True
             member.end(why="its site is down", is_power_lost=member.is_sound)
@@ -92,11 +95,11 @@ class SimCluster:
             self._start(member.name)
 
     def knock(self, address: str) -> bool:
-        """Whether a node runs at that peer address."""
+        """Return whether a node of this cluster is running at this peer address."""
         return any(member.process is not None and address.startswith(f"{member.name}:") for member in self.members)
 
     def found(self) -> None:
-        """Found the cluster as its operator would, until a node says that it is done."""
+        """Bootstrap the cluster as its operator would, retrying until the first node accepts the request."""
         founders, process, schedule = self.world.names, self.members[0].process, self.world.schedule
 
         def ask() -> None:
@@ -117,7 +120,7 @@ class SimCluster:
             check_change(self.world.invariants, self.world.layout, process, members, self._voters_count)
 
     def _ended(self, member: SimNode, may_start: bool) -> None:
-        """A process that ends by itself is restarted."""
+        """Schedule the restart of a node whose process has ended, unless a fault keeps the node down."""
         if may_start and not self.faults.is_held_down(member.name):
             self.world.schedule.after(self.world.rng.uniform(0.05, 0.5), self._start, member.name)
 
@@ -125,10 +128,11 @@ class SimCluster:
         if not self.faults.is_held_down(name):
             next(member for member in self.members if member.name == name).start()
 
-    # ---- the end
+    # ---- checks at the end of a run
 
     def is_caught_up(self) -> bool:
-        """All members with an intact disk have applied everything committed, and vote or are spares."""
+        """Return whether every member with an intact disk has applied all committed entries, and is a voter or
+        a spare."""
         return (
             not self.faults.is_busy
             and not self._is_replacing()
@@ -145,7 +149,8 @@ class SimCluster:
         )
 
     def _is_replacing(self) -> bool:
-        """Whether a replacement has yet to be finished or logged. A disk that stays corrupt may keep it so."""
+        """Return whether a spare's replacement of a voter is unfinished or unlogged. With a corrupt disk,
+        return False."""
         leader = leader_of(self.members) if self.world.layout.spares else None
         if leader is None or leader.process is None or any(member.is_corrupt for member in self.members):
             return False
@@ -154,14 +159,15 @@ class SimCluster:
         return is_begun or (replica.machine.epoch.is_open and bool(unlogged_steps(replica)))
 
     def present(self) -> list[SimNode]:
-        """The members according to the leader."""
+        """Return the nodes that the leader counts as members, or all nodes if there is no leader."""
         leader = leader_of(self.members)
         present = leader.process.raft.members if leader is not None and leader.process is not None else {}
         return [member for member in self.members if member.name in present or not present]
 
     def unrepaired(self) -> list[str]:
-        """What scrubbing still has to repair, and which nodes have not yet noticed that their books are wrong."""
-        # A node that was removed hears of no other books, and gets no copies.
+        """Describe each damaged file that scrubbing has yet to repair, and each corrupt balance that is still
+        unnoticed."""
+        # Skip removed nodes, because they get neither digests to compare nor copies to repair from.
         present = self.present()
         processes = [(member.name, member.process) for member in present if member.is_scrubbed]
         return [f"{member.name}: a balance in its memory" for member in present if is_altered(member)] + [
@@ -171,7 +177,7 @@ class SimCluster:
         ]
 
     def states(self) -> str:
-        """Where each node stands, for a report."""
+        """Describe each node's role, term and log position, for the message of a violation."""
         return "; ".join(
             f"{member.name}: {member.role}, term {process.raft.term}, commit {process.raft.commit_index} of "
             f"{process.raft.last_index}, leader {process.raft.leader}"
@@ -181,7 +187,7 @@ class SimCluster:
         )
 
     def check_books(self, digest: str) -> None:
-        """Every node's books are those that follow from the log."""
+        """Check that every running member's ledger has this digest, which comes from replaying the committed log."""
         for member in self.present():
             if member.process is not None and member.process.replica.ledger.state_digest() != digest:
                 trace = self.world.invariants.trace
@@ -197,7 +203,8 @@ def restored_cluster(
     *,
     is_copy: bool = False,
 ) -> SimCluster:
-    """Its nodes are not started. Raises Rejected if there is next to nothing in the backup yet."""
+    """Build a cluster from a restored ledger, without starting it. Raises Rejected if the backup is still
+    nearly empty."""
     trace = first.invariants.trace
     shared = {index: entry for index, entry in first.invariants.committed.items() if index <= state.index}
     own = SimWorld(
@@ -225,6 +232,6 @@ def restored_cluster(
 
 
 def program_for(world: SimWorld, address: str, names: Sequence[str], rng: random.Random) -> ClientProcess:
-    """A process at that address, beside those of the payers, with a client for these nodes."""
+    """Create an extra client process at `address` for the named nodes, with a history separate from the payers'."""
     trace, nodes = world.invariants.trace, [*map(client_address, names)]
     return ClientProcess(address, nodes, rng, sockets=world.sockets, client_history=ClientHistory(trace), trace=trace)

@@ -1,12 +1,10 @@
-"""Disk faults: bits that flip, sectors that cannot be read, writes that land elsewhere. Called by faults.py.
+"""Silently corrupts a simulated node's files or its memory, on behalf of faults.py.
 
-Each hits one file of a node, silently: the test is what the node makes of it. It must report the damage and stay away,
-or not need what was damaged; it must not vote without entries that it had acknowledged.
+A disk fault flips a bit, makes sectors unreadable, or misdirects a write. The node must then either report the damage
+and stay down, or not need the damaged data. It must never vote without entries that it has acknowledged.
 
-Corrupts a balance in one node's memory, and checks that it is noticed.
-
-The balance belongs to an account that clients open but never query: what the node answers until it stops is not judged.
-Called by faults.py and simulation.py.
+The memory fault changes one balance, and checks that the node notices. Clients never query that account, so the node's
+answers until it stops are not checked for it.
 """
 
 import random
@@ -19,27 +17,28 @@ from raftpay.lab.sim.trace import SimTrace
 from raftpay.storage.disk import SECTOR_BYTES
 
 HEADER_BYTES = 64
-# The newest record of a journal and a bit more.
+# The last this many bytes of a journal cover its newest record and a little more.
 NEWEST_BYTES = 600
-# The number of correct writes before a misdirected one.
+# A misdirected write comes after at most this many correct writes.
 WRITES_BEFORE_MAX = 40
-# Within the room that the next write does not use.
+# A misdirected entry must land at least this far ahead, so that the next write does not overwrite it.
 AHEAD_BYTES = 4096
 KEEPS_RUNNING_SHARE = 0.8
 
 
 def flip_bit(member: SimNode, rng: random.Random) -> None:
-    """One bit of a file. Only on a killed node: recovery.py explains what stays ambiguous after a power loss."""
+    """Flip a random bit in one of a node's files. Do not combine this with a power loss, which makes damage
+    ambiguous."""
     place = _place(member, rng)
     if place is not None:
         name, offset = place
-        # A third of them in the beginning of the file, which describes the rest.
+        # A third of the flips hit the file's header, which describes the rest of the file.
         offset = rng.choice([offset % HEADER_BYTES, offset, offset])
         member.disk.flip_bit(name, offset, rng.randrange(8))
 
 
 def flip_bit_of_snapshot(leader: SimNode, rng: random.Random, asker: SimNode | None = None) -> None:
-    """One bit of the newest snapshot, or of one of its files that whoever asks for it lacks."""
+    """Flip a bit in the leader's newest snapshot, preferring a file of it that the follower `asker` lacks."""
     process = leader.process
     newest = process.snapshots.newest if process is not None and process.is_open else None
     if newest is None:
@@ -51,7 +50,7 @@ def flip_bit_of_snapshot(leader: SimNode, rng: random.Random, asker: SimNode | N
 
 
 def flip_bit_of_entry(leader: SimNode, follower: str, rng: random.Random) -> bool:
-    """One bit of an entry that the follower lacks and the leader will read from disk, if there is one."""
+    """Flip a bit in an entry that the leader must read from disk for this follower. Return whether there was one."""
     process = leader.process
     if process is None or not process.is_open:
         return False
@@ -69,7 +68,7 @@ def flip_bit_of_entry(leader: SimNode, follower: str, rng: random.Random) -> boo
 
 
 def fail_sectors(member: SimNode, rng: random.Random, trace: SimTrace) -> None:
-    """Some sectors of a file cannot be read until they are written again."""
+    """Make a few sectors of a random file unreadable until they are written again."""
     place = _place(member, rng)
     if place is not None:
         length = rng.choice([1, SECTOR_BYTES, 8 * SECTOR_BYTES])
@@ -78,7 +77,7 @@ def fail_sectors(member: SimNode, rng: random.Random, trace: SimTrace) -> None:
 
 
 def misdirect(member: SimNode, rng: random.Random, trace: SimTrace, landed: Callable[[], None]) -> None:
-    """One of the node's next writes lands in another sector of its file, in another file, or nowhere."""
+    """Make one of the node's next writes land in another sector of its file, in another file, or nowhere."""
 
     def landing(name: str, offset: int) -> tuple[str, int] | None:
         landed()
@@ -97,11 +96,11 @@ def misdirect(member: SimNode, rng: random.Random, trace: SimTrace, landed: Call
 
 
 def misdirect_newest(member: SimNode, rng: random.Random, trace: SimTrace) -> None:
-    """One of the next entries lands in the free space after its place, in the same segment; soon after, the power fails
-    and takes the marks.
+    """Make an upcoming journal entry land further on in its segment, and cut the power before the superblock records
+    it.
 
-    Then only the misplaced entry shows that this is no torn write. Nothing may overwrite it, so there must be room, and
-    the power fails before much else is written.
+    Then only the misplaced entry shows that this was not a torn write. Nothing may overwrite that entry, so the segment
+    must have spare space, and the power fails before much else is written.
     """
 
     def behind(offset: int, size: int) -> int:
@@ -123,12 +122,12 @@ def misdirect_newest(member: SimNode, rng: random.Random, trace: SimTrace) -> No
 
 
 def keeps_running(member: SimNode, rng: random.Random) -> bool:
-    """Whether a node with a damaged disk keeps running and must find that by itself: usually, if it can."""
+    """Decide whether a node with a damaged disk keeps running, so that its scrubber has to find the damage."""
     return member.is_scrubbed and rng.random() < KEEPS_RUNNING_SHARE
 
 
 def _place(member: SimNode, rng: random.Random) -> tuple[str, int] | None:
-    """A byte in a file of the journal, the snapshots, the archive, or the hard state; None if there is none."""
+    """Pick a random file and byte offset on the node's disk to damage, or return None if the chosen folder is empty."""
     disk = member.disk
     folder = rng.choice(["journal", "journal", "snapshots", "snapshots", "index", "archive", ""])
     names = [f"{folder}/{name}" for name in disk.list(folder)] if folder else ["hard_state"]
@@ -136,7 +135,8 @@ def _place(member: SimNode, rng: random.Random) -> tuple[str, int] | None:
     if not names:
         return None
     name = rng.choice(names)
-    # A journal is preallocated: most of it is zeros. A torn tail must be told from the last writes.
+    # A preallocated journal is mostly zeros, so aim at its used part, and often at its end, where damage resembles a
+    # torn write.
     used, way = disk.used_bytes(name), rng.random()
     if used == 0 or way < 0.1:
         return name, rng.randrange(disk.open(name).size())
@@ -144,22 +144,23 @@ def _place(member: SimNode, rng: random.Random) -> tuple[str, int] | None:
     return name, rng.randrange(first, used)
 
 
-# Without other faults, no node answers from wrong books for longer. Time in which nobody is answered does not count:
-# nobody pays, or the leader is in doubt because the correct, up-to-date nodes are not a majority. Nor does time in
-# which the node is behind: it has no new entry to compare at.
+# Without other faults, a node may answer from a diverged ledger for at most this long. Time without any answers does
+# not count: either nobody is paying, or the correct, up-to-date nodes are not a majority. Nor does time in which the
+# node lags, because it then has no new entry at which to compare digests.
 DETECTION_S_MAX: Final = 2.5
-# How often to check whether anybody was answered: as often as payers start something.
+# The check for new answers runs at this interval, which is about how often payers start an operation.
 POLL_S: Final = 0.25
 IMPOSSIBLE_ALTERATIONS: Final = {("alter", role) for role in ("leader", "candidate", "down")}
 
 
 def corrupt_balance(member: SimNode, rng: random.Random, struck: Counter[tuple[str, str]], under_way: Sized) -> bool:
-    """Flip a bit of a balance; returns whether there was one. Never on a leader: nobody may take a snapshot of it.
+    """Flip a bit of one balance in a follower's memory, and return whether that was possible.
 
-    struck, under_way: the faults so far.
+    A leader is never chosen, because others might fetch its snapshot. `struck` counts the faults so far and `under_way`
+    holds the active ones, so that the detection deadline applies only while no other fault interferes.
     """
     process = member.process
-    # A state that it backed up before it stopped would have to be removed by hand.
+    # Skip runs with a backup, because a corrupt state that reached the backup would need manual removal.
     if process is None or member.role != "follower" or member.is_damaged or member.world.site.is_used:
         return False
     accounts = process.replica.ledger._tables.accounts
@@ -190,7 +191,7 @@ def corrupt_balance(member: SimNode, rng: random.Random, struck: Counter[tuple[s
 
 
 def is_altered(member: SimNode) -> bool:
-    """Whether a node runs with such a balance, from this life or from a snapshot taken in an earlier one."""
+    """Return whether a node is running with a corrupted balance, including one that it reloaded from a snapshot."""
     process, row = member.process, member.altered_row
     if row is None or process is None or not process.is_open:
         return False

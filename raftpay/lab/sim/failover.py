@@ -1,18 +1,19 @@
-"""A successor in the simulator: a second cluster, which takes over the ledger from the first.
+"""Simulates a second cluster, the successor, which takes over the ledger from the primary by switchover, promotion or
+restore.
 
-A standby is filled from the backup early, and follows it under faults of its own. Now and then it starts with a wrong
-ledger, as after a bad copy. Later the operator lets it take over, by a switch or by a promotion; or he restores the
-backup and opens that. He does what the errors tell him. Before a promotion or restore the first cluster is cut off from
-the target, which needs a lease, or it is stopped; afterwards it comes back. Payers have the addresses of both clusters,
-and one straggler only those of the first. It must hold that
-1. once the successor may open, the first cluster acknowledges nothing that it lacks, and in the end closes its ledger;
-2. the successor has everything up to the time that it names, and nothing later of the first cluster's; payers are told
-   so, and what `raftpay reconcile` lists is what is missing;
-3. with a lease, all that is missing was acknowledged within one lease, unless the target has lost log blocks;
-4. a wrong ledger is noticed;
-5. everything else that must hold of a cluster, with the payers of before.
+A standby is filled from the backup early, and follows it under faults of its own. Sometimes it starts with a corrupted
+ledger. A simulated operator later makes it take over, or restores the backup instead, and follows the advice in errors.
+Before a promotion or restore, the primary is either stopped, or cut off from the backup store, which needs a lease. It
+returns afterwards. Payers know both clusters, and one straggler knows only the primary. These rules must hold:
+1. Once the successor may open, the primary acknowledges nothing that the successor lacks, and finally closes its
+   ledger.
+2. The successor has all of the primary's writes up to the time that it reports, and none after. Payers are told so, and
+   `raftpay reconcile` lists exactly what is missing.
+3. With a lease, all missing writes were acknowledged within one lease period, unless the store lost log blocks.
+4. A corrupted standby ledger is noticed.
+5. The successor obeys every rule of a normal cluster, serving the same payers.
 
-An armed standby needs no operator: see armed_standby.py. Called by simulation.py.
+armed_standby.py covers a standby that promotes itself.
 """
 
 import asyncio
@@ -44,24 +45,24 @@ from raftpay.reconcile.comparison import pages
 NODES: Final = 3
 FILLED_S: Final = 1.5
 SWITCHED_S: Final = (3.0, 5.0)
-# Earlier, because the successor waits for the lease.
+# A disaster comes earlier in a run than a switchover, because the successor then has to wait for the lease.
 DISASTER_S: Final = (2.0, 3.0)
-# In this share of promotions no fault strikes the standby while it waits: each new leader begins to wait again.
+# In this fraction of promotions the standby is spared faults while it waits, because each new leader restarts the wait.
 PEACEFUL: Final = 0.7
 WAITED_S: Final = 13.0
 CLOSING_S: Final = 4.0
-# In the plan of faults, this stands for the moment at which an armed standby decides. No run lasts so long.
+# In a fault plan, this time stands for the moment when an armed standby decides. No real run lasts this long.
 DECIDED_S: Final = 1000.0
 DRIFT: Final = 0.02
-# The first cluster must have been silent for so long before a restored one opens.
+# A restored cluster opens only after the primary has been silent for this long.
 SILENCE_S: Final = 30.0
-# The operator gives the first cluster so long to repair a gap in its backup.
+# The operator gives the primary this long to repair a gap in its backup.
 WAIT_TIMEOUT_S: Final = 15.0
-# After the opening, until the first cluster is started again; and from then until it reaches the target.
+# The old primary restarts after a delay in this range, and reaches the backup store after another such delay.
 BACK_S: Final = (0.0, 2.0)
 RETRY_S: Final = 0.2
 STRAGGLER_S: Final = 0.5
-# What errors advise.
+# The simulated operator recognises the advice in error messages by these phrases.
 ANEW: Final = "restore this standby anew"
 WAIT: Final = "does not repair that"
 RESTORE: Final = "restore without [standby]"
@@ -69,29 +70,29 @@ REPLACE: Final = re.compile("raftpay open --replace ([0-9a-f]+)")
 
 
 class SimStandby:
-    """first: the cluster that it takes over from. names: of its nodes.
-
-    cluster: None until its directories are filled. epoch: with which its ledger was opened; None before.
-    is_restored: it follows nobody, and is opened with `raftpay open`.
-    _is_wrong: its ledger is not that of the first cluster, and nobody has noticed.
-    _replaces: what the operator has been told to give to --replace. _advised_s: since then he has seen some advice.
-    """
+    """Plays the operator of a successor cluster, which takes over the ledger from the primary cluster `first`."""
 
     def __init__(self, seed: int, first: SimCluster, backup: SimBackup, *, number: int) -> None:
-        """number: of its first node."""
+        """`number` is the number in the name of the successor's first node."""
         self._rng = random.Random(f"standby {seed}")
         self._first, self._backup, self._scenario = first, backup, backup.scenario
         self._schedule, self._trace = first.world.schedule, first.world.invariants.trace
         self.is_used = backup.scenario.ending is not ScenarioEnding.KEPT
         self.names = [f"n{number + place}" for place in range(NODES)] if self.is_used else []
         self.planned: list[Fault] = []
+        # The successor cluster, or None until its data directories are filled.
         self.cluster: SimCluster | None = None
+        # The epoch with which the successor's ledger was opened, or None before the takeover.
         self.epoch: EpochInfo | None = None
+        # Whether the successor is a plain restore, which follows no primary and needs `raftpay open`.
         self.is_restored = backup.scenario.ending is ScenarioEnding.RESTORE
         self._programs: list[ClientProcess] = []
         self._begun, self._has_drift = FOUNDED, False
+        # `_is_wrong` is true while the successor's ledger differs from the primary's and nobody has noticed.
         self._is_wrong, self._is_over, self._is_back = backup.scenario.is_wrong, False, False
+        # The bootstrap id that an error told the operator to pass to `raftpay open --replace`.
         self._replaces: int | None = None
+        # The time at which the operator was first advised to restore anew.
         self._advised_s: float | None = None
         self.unattended = ArmedStandby(seed, first, backup, lambda: self.cluster)
 
@@ -101,7 +102,7 @@ class SimStandby:
 
     @property
     def waits_s(self) -> float:
-        """How long it may take to open, beyond what any cluster needs to recover."""
+        """Return how much longer the successor may take to open than a normal cluster takes to recover."""
         scenario, lease_s = self._scenario, self._scenario.lease_s or 0.0
         waits_s = scenario.noticed_s + lease_s + CLOSING_S + 2 * BACK_S[1] if scenario.accepts_loss else 0.0
         waits_s += 3 * QUIET_PERIOD_S * scenario.is_armed
@@ -110,7 +111,7 @@ class SimStandby:
         return waits_s
 
     def draw_faults(self, kinds: Sequence[str], *, number: int, last_s: float) -> None:
-        """Its own, numbered from there on."""
+        """Draw the successor's own fault plan, numbering its faults from `number` on."""
         if self.is_used:
             drawn = draw_fault_plan(self._rng, kinds, first_s=FILLED_S, last_s=last_s)
             self.planned = [replace(fault, number=number + fault.number) for fault in drawn]
@@ -126,7 +127,7 @@ class SimStandby:
     def begin(self, workload: Workload) -> None:
         if self.is_used:
             self._client_history, workload.heirs = workload.client_history, self.addresses
-            # There must be something to fill it from.
+            # Keep the backup store healthy for now, so that there is a backup to fill the standby from.
             self._backup.route.is_sound = True
             if not self.is_restored:
                 self._schedule.after(FILLED_S, self._fill)
@@ -134,20 +135,21 @@ class SimStandby:
             self._schedule.after(self._rng.uniform(*times_s), self._strike)
 
     def close(self) -> None:
-        """Leave no task behind."""
+        """Stop all tasks of the successor cluster and of its client processes."""
         if self.cluster is not None:
             self.cluster.close()
         for program in self._programs:
             program.loop.die()
 
-    # ---- filling
+    # ---- filling the successor from the backup
 
     def _fill(self) -> None:
-        """Fill its directories as `raftpay restore` does, and start its nodes."""
+        """Fill the successor's data directories as `raftpay restore` does and start its nodes, retrying until that
+        works."""
         with self._backup.rebuilt(self._backup.objects, accepts_gap=self.is_restored) as state:
             cluster = None if isinstance(state, str) else self._try_fill(state)
         if cluster is None:
-            # With the first cluster gone, nothing else would ever make the backup restorable.
+            # The primary is gone and cannot repair its backup, so the operator must undelete the lost objects.
             if EVERYONE in self._backup.route.cuts:
                 self._backup.undelete()
             self._schedule.after(RETRY_S if not self._backup.has_lost else 5 * RETRY_S, self._fill)
@@ -160,9 +162,10 @@ class SimStandby:
         self._schedule.after(RETRY_S, self._look, cluster)
 
     def _try_fill(self, state: RebuiltLedger) -> SimCluster | None:
-        """None if there is next to nothing in the backup yet."""
+        """Build the successor from a restored ledger, or return None if the backup is still nearly empty."""
         ledger, route = state.replica.ledger, self._backup.new_route()
-        # Nobody compares the ledgers of an idle cluster for ten seconds.
+        # Do not corrupt the ledger after the faults end, because an idle cluster compares digests only every ten
+        # seconds.
         self._is_wrong = self._is_wrong and not self._is_over
         if state.index <= BOOTSTRAP_INDEX or (self._is_wrong and not ledger.account_count):
             return None
@@ -185,7 +188,7 @@ class SimStandby:
         return cluster
 
     def _knock(self, address: str) -> bool | None:
-        """A site that is cut off from the target is cut off from the restored cluster too."""
+        """Probe a node of the primary. Return None if the primary is running but cut off, and so is unreachable."""
         return (
             None
             if EVERYONE in self._backup.route.cuts and not self._scenario.is_stopped
@@ -193,7 +196,7 @@ class SimStandby:
         )
 
     def _look(self, cluster: SimCluster) -> None:
-        """The operator looks at `raftpay standby status`, and does what it says."""
+        """Poll the standby's status as an operator would with `raftpay standby status`, and follow its advice."""
         if cluster is not self.cluster or self.epoch is not None or self.is_restored:
             return
         processes = [member.process for member in cluster.members]
@@ -206,7 +209,7 @@ class SimStandby:
         self._schedule.after(RETRY_S, self._look, cluster)
 
     def _heed(self, cluster: SimCluster | None, advice: str) -> None:
-        """If the advice says so, switch the standby off for good, and fill its directories again."""
+        """If the advice says to restore anew, shut the standby down permanently and fill a new one from the backup."""
         if cluster is None or cluster is not self.cluster or not (ANEW in advice or RESTORE in advice):
             return
         self._advised_s = self._advised_s or self._schedule.now_s
@@ -214,22 +217,22 @@ class SimStandby:
             return
         self._trace.note("the operator heeds", advice)
         cluster.retire()
-        # A first cluster that is gone repairs nothing, so no other standby gets past the gap.
+        # A lost primary cannot repair a gap in its backup, so a new standby would be stuck too. Restore instead.
         is_lost = WAIT in advice and EVERYONE in self._backup.route.cuts
         self.cluster, self._is_wrong, self.is_restored = None, False, RESTORE in advice or is_lost
         self._note_name(advice)
         self._fill()
 
     def _note_name(self, advice: str) -> bool:
-        """Whether it tells the operator which cluster to name."""
+        """Remember the bootstrap id if the advice names one for `--replace`, and return whether it did."""
         if (found := REPLACE.search(advice)) is not None:
             self._replaces = int(found[1], 16)
         return found is not None
 
-    # ---- taking over
+    # ---- the takeover
 
     def _strike(self) -> None:
-        """The disaster, or the moment of the switch."""
+        """Start the disaster or the planned switchover, as soon as the successor is ready for it."""
         is_ready = self._backup.shipped_index > BOOTSTRAP_INDEX if self.is_restored else self.cluster is not None
         if not is_ready or self._is_wrong:
             self._schedule.after(RETRY_S, self._strike)
@@ -249,7 +252,7 @@ class SimStandby:
             self._cut_off()
 
     def _trouble(self) -> None:
-        """An armed standby has just decided."""
+        """Start the faults that were planned for the time right after an armed standby decides to promote itself."""
         if self.cluster is not None and not self._is_over:
             self.cluster.world.site.route.is_sound = not self._scenario.healthy_weight
             shift_s, later = (
@@ -275,7 +278,8 @@ class SimStandby:
         self._programs[0].begin(self._succeed)
 
     async def _straggle(self) -> None:
-        """A payer who knows only the first cluster. linearizability.py checks what he is told."""
+        """Keep writing to the old primary only, like a client with stale addresses. linearizability.py checks the
+        answers."""
         for number in count():
             if self._is_back:
                 return
@@ -319,7 +323,7 @@ class SimStandby:
         self._backup.route.cuts.pop(EVERYONE, None)
         self._is_back = True
 
-    # ---- the end
+    # ---- checks at the end of a run
 
     def stop_faults(self) -> None:
         self._is_over = True
@@ -327,15 +331,17 @@ class SimStandby:
             self.cluster.faults.stop()
 
     def states(self) -> str:
-        """Where it stands, for a report."""
+        """Describe the state of the successor's nodes, for the message of a violation."""
         return "" if self.cluster is None else f"; the standby: {self.cluster.states()}, opened: {self.epoch}"
 
     def is_caught_up(self) -> bool:
-        """It has taken over, and all its nodes have everything."""
+        """Return whether the takeover is complete and the successor's nodes have caught up, or the run has no
+        successor."""
         return not self.is_used or (self._is_back and self.cluster is not None and self.cluster.is_caught_up())
 
     def unrepaired(self) -> list[str]:
-        """What has to be repaired or noticed yet."""
+        """Describe what is still wrong: unrepaired damage on the successor, or a ledger still open on the old
+        primary."""
         if self.cluster is None:
             return []
         processes = [member.process for member in self._first.present()]
@@ -345,9 +351,9 @@ class SimStandby:
         return ["the first cluster: its ledger is open"] * is_open + self.cluster.unrepaired()
 
     def check(self, first: Ledger) -> tuple[Ledger, set[str]]:
-        """The books with which payers go on, and the ids of the transfers that they lack.
+        """Check the successor against `first`, the ledger of everything that the primary committed.
 
-        first: everything that was committed by the first cluster.
+        Return the ledger that the payers continue with, and the ids of the transfers that it lacks.
         """
         if self.cluster is None or self.epoch is None:
             return first, set()
@@ -362,7 +368,8 @@ class SimStandby:
                 is_kept = now is not None and now.timestamp == then.timestamp
                 if now is None:
                     lost.add(then.id)
-                # An act has its time in its id, and the timestamp of the entry before it.
+                # An audit event carries the timestamp of the previous entry, so its own time has to be read from its
+                # id.
                 time = int(then.id.split()[1]) if then.debit_account == AUDIT_ACCOUNT else then.timestamp
                 if is_kept != (time <= self.epoch.time):
                     raise self._trace.violated(

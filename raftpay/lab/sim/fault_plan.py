@@ -1,4 +1,4 @@
-"""Which faults strike in a run, and when: a list drawn from the seed. Called by simulation.py; faults.py carries it out."""
+"""Draws a run's fault plan from its seed: a list of which faults strike when. faults.py carries the plan out."""
 
 import random
 from collections.abc import Sequence
@@ -7,35 +7,38 @@ from typing import Final
 
 from raftpay.lab.sim import slow_nodes, volume_faults
 
-# The mean time between two faults of a storm.
+# The mean time between two faults within a burst of faults, which is called a storm.
 PAUSE_S: Final = 0.45
-# An exile lasts until another node leads, and has entries that conflict with the old leader's.
+# The `exile` fault isolates a leader long enough for a new leader to write conflicting entries.
 EXILE_S: Final = (0.5, 2.5)
-# For the last fault, which strikes when the clients are done: no load and no other fault then hides its consequences.
+# This time marks a fault that strikes after the clients are done, when no load or other fault can hide its effect.
 AT_THE_END_S: Final = float("inf")
 LAST_KINDS: Final = ("kill", "power", "blackout", "wipe", "wipe")
-# Faults come in storms, and most runs have lulls between them, without any faults: a cluster that never recovers has
-# nothing to lose.
+# Faults come in bursts (storms), and most runs have fault-free lulls between them, because a cluster that never
+# recovers commits nothing that it could lose.
 STORM_S: Final = (0.8, 3.0)
 LULL_S: Final = (0.5, 2.0)
-# In this share of runs only some kinds are drawn, which then strike often and meet each other ("swarm testing").
+# This fraction of runs uses only a few kinds of fault, which then strike often and overlap ("swarm testing").
 SWARMS: Final = 0.4
 SWARM_KINDS_MAX: Final = 5
-# In this share of runs directories change under their nodes.
+# In this fraction of runs, data directories are unmounted or replaced by older copies.
 VOLUMES_SHARE: Final = 0.35
-# In this share of runs nodes are sick, for longer than a storm lasts.
+# In this fraction of runs, nodes are slowed down for longer than a burst of faults lasts.
 SICKNESS_SHARE: Final = 0.4
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """number: its position in the plan. whom: "leader", "follower" or "any". seed: for its own random choices."""
+    """One planned fault, with its kind, its start time and its duration."""
 
+    # The fault's position in the plan.
     number: int
     at_s: float
     kind: str
+    # The role of the victim: "leader", "follower" or "any".
     whom: str
     lasts_s: float
+    # Seeds the random choices that the fault makes when it strikes.
     seed: int
 
     def __str__(self) -> str:
@@ -44,7 +47,8 @@ class Fault:
 
 
 def draw_fault_plan(rng: random.Random, kinds: Sequence[str], *, first_s: float, last_s: float) -> list[Fault]:
-    """Faults of these kinds over that time, in order. Each run has its own mix and pace."""
+    """Draw faults of these kinds between `first_s` and `last_s`. Each run gets its own mix of kinds and its own
+    pace."""
     others = [kind for kind in kinds if kind in volume_faults.KINDS]
     has_sickness = slow_nodes.KIND in kinds
     kinds = [kind for kind in kinds if kind not in (*volume_faults.KINDS, slow_nodes.KIND)]
@@ -74,7 +78,7 @@ def draw_fault_plan(rng: random.Random, kinds: Sequence[str], *, first_s: float,
     if last in kinds:
         whom = rng.choice(["leader", "follower", "follower"])
         faults.append(Fault(len(faults), AT_THE_END_S, last, whom, 0.0, rng.getrandbits(48)))
-    # Drawn last, so that a seed's other faults are the same with and without them.
+    # Volume faults and slow nodes are drawn last, so that a seed's other faults are the same with and without them.
     if others and (not kinds or rng.random() < VOLUMES_SHARE):
         for _ in range(rng.randint(1, 3)):
             at_s, lasts_s = rng.uniform(first_s, last_s - 2.0), rng.uniform(0.3, 2.5)

@@ -1,7 +1,7 @@
-"""The faults: what each kind does to the cluster, by a plan drawn from the seed.
+"""Injects the planned faults into a simulated cluster: crashes, partitions, disk damage, wrong clocks and more.
 
-A plan is a list, so that a failing run can be shortened by leaving faults out. The victim (the leader, a follower,
-anybody) is chosen when the fault strikes, and the fault is counted by its role. Called by simulation.py.
+The plan is a list, so that a failing run can be shortened by leaving faults out. A fault's victim is chosen only when
+it strikes, and coverage is counted by the victim's role at that moment.
 """
 
 import random
@@ -49,25 +49,26 @@ KINDS: Final = {
     slow_nodes.KIND: "for seconds a process is starved, or all its links or its disk are slow",
 }
 ROLES: Final = ("leader", "follower", "candidate", "down")
-# This share of pauses is long work, of which a leader tells its followers first.
+# This fraction of pauses models long work, which a leader announces to its followers beforehand.
 ANNOUNCED_PAUSES: Final = 0.25
-# A process that is down cannot be paused or stalled, write elsewhere or hand over.
+# These pairs of fault and role cannot occur. For example, a node that is down cannot be paused.
 IMPOSSIBLE: Final = {
     (kind, "down") for kind in ("pause", "stall", "sick", "misdirect", "transfer")
 } | corruption.IMPOSSIBLE_ALTERATIONS
-# A node that comes back asks for a snapshot within this time, or does not need one.
+# A restarted follower asks for a snapshot within this time, if it needs one at all.
 FETCH_S_MAX: Final = 1.5
-# How long to keep a follower down until the leader no longer has the log that it lacks.
+# A follower is kept down for at most this long, waiting for the leader to compact the entries that it lacks.
 BEHIND_S_MAX: Final = 4.0
-# How often to check whether that has happened.
+# A fault that waits for the leader to compact its log checks at this interval.
 POLL_S: Final = 0.1
-# How often to check whether another node leads.
+# While a leader is cut off, the fault checks at this interval whether another node has become leader.
 RECALL_S: Final = 0.02
 RECALLED_S_MAX: Final = 4.0
 
 
 class FaultInjector:
-    """Carries out a plan. coverage: (kind, victim's role) to count; faults without effect are not counted."""
+    """Carries out a fault plan. The method `_<kind>` injects each kind of fault, and may return a function that ends
+    it."""
 
     def __init__(
         self,
@@ -85,13 +86,14 @@ class FaultInjector:
             volume_faults.VolumeFaults(schedule, members, membership_changer),
         )
         self._on_restart = on_restart
+        # Counts the faults that had an effect, by kind and by the victim's role.
         self.coverage: Counter[tuple[str, str]] = Counter()
-        # Functions that end the current faults, by number; all are called at the end of the run.
+        # The function that ends each active fault, by fault number. Any that remain are called at the end of the run.
         self._endings: dict[int, Callable[[], None]] = {}
         self._is_over = False
         self._has_missed = False
         self._last: list[Fault] = []
-        # The node that must survive the end, because only its memory still has something that no disk has.
+        # This node must not be killed at the end, because its memory holds the last good copy of some data.
         self._spared: SimNode | None = None
 
     def start(self, faults: Sequence[Fault]) -> None:
@@ -102,7 +104,7 @@ class FaultInjector:
                 self._schedule.at(fault.at_s, self._strike, fault)
 
     def stop(self) -> None:
-        """Strike the last faults, and end all current ones: links work, disks have room, processes run."""
+        """Inject the faults planned for the very end, then end all active faults so that the cluster can recover."""
         for fault in self._last:
             self._strike(fault)
         self._is_over = True
@@ -114,7 +116,7 @@ class FaultInjector:
 
     @property
     def is_busy(self) -> bool:
-        """Whether something is still to strike after everything else is over."""
+        """Return whether an old copy of a data directory has yet to be put back, or to be noticed."""
         return self._volumes.is_busy
 
     def _strike(self, fault: Fault) -> None:
@@ -133,7 +135,7 @@ class FaultInjector:
             self._schedule.after(fault.lasts_s, self._end, fault.number)
 
     def _miss(self) -> Callable[[], None] | None:
-        """This fault has no effect: its victim is down, or must keep its disk."""
+        """Mark the current fault as having no effect, for example because its victim is down or must keep its disk."""
         self._has_missed = True
         return None
 
@@ -149,20 +151,21 @@ class FaultInjector:
             return leader
         others = [member for member in self._members if member is not leader or fault.whom == "any"]
         running = [member for member in others if member.role != "down"]
-        # Usually a node that feels it.
+        # Usually pick a running node, so that the fault has an effect.
         return rng.choice(running if running and rng.random() < 0.8 else others)
 
     def is_held_down(self, name: str) -> bool:
         """Whether a fault prevents this node from being restarted."""
         return any(name in getattr(ending, "holds", ()) for ending in self._endings.values())
 
-    # ---- processes; killed ones are restarted after the fault's duration
+    # ---- process faults, after which a killed node is restarted when the fault ends
 
     def _down(self, names: list[str]) -> "_Restart":
         return _Restart(names, self._on_restart)
 
     def _kill(self, fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        """At once, or when a node next starts or finishes fetching a snapshot: then the others are killed."""
+        """Kill the victim now, or wait until a node starts or finishes fetching a snapshot and kill its leader or all
+        peers."""
         if fault.at_s != AT_THE_END_S and rng.random() < 0.25:
             act, after_s = rng.choice([FETCH, FETCHED]), rng.uniform(0.0, 0.02)
             for other in self._members:
@@ -183,7 +186,7 @@ class FaultInjector:
         if self._is_over or leader is None or leader is member:
             return
         others = [other for other in self._members if other is not member] if are_all else [leader]
-        # So that the node with the snapshot may be chosen again.
+        # Kill the leader first, so that the node with the snapshot may be elected.
         others.sort(key=lambda other: other is not leader)
         for other in others:
             other.end(why="killed, a snapshot was being fetched")
@@ -203,11 +206,12 @@ class FaultInjector:
         return ending
 
     def _hold(self, fault: Fault, ending: Callable[[], None]) -> None:
-        """Called before the node ends, so that nobody restarts it at once."""
+        """Register a fault's ending before its victim is killed, so that the victim is not restarted immediately."""
         self._endings[fault.number] = ending
 
     def _torn(self, fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        """At once, or within a rare act of several steps: when the node, or any node, next starts it."""
+        """Crash a node in the middle of a disk write, either soon or during a rare multi-step activity such as
+        compaction."""
         act, is_power_lost = rng.choice([None, None, *DISK_ACTIVITIES]), rng.random() < 0.6
         after = rng.randint(0, DISK_ACTIVITIES[act or "start"])
         if act is None:
@@ -255,7 +259,7 @@ class FaultInjector:
         member.slow_disk((0.15, 0.3))
         return lambda: member.slow_disk(SYNC_S)
 
-    # ---- network
+    # ---- network faults
 
     def _partition(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None]:
         names = [other.name for other in self._members]
@@ -271,9 +275,8 @@ class FaultInjector:
         return self._block(ways if rng.random() < 0.5 else [way[::-1] for way in ways])
 
     def _exile(self, fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        """Cut the leader off with less than half of the others; messages from these may be delayed longer. It may be
-        killed as it returns.
-        """
+        """Isolate the leader with a minority, whose messages may stay blocked for longer. The leader may be killed on
+        return."""
         others = [other.name for other in self._members if other is not member]
         side = [member.name, *rng.sample(others, rng.randint(0, max(0, (len(others) - 1) // 2)))]
         unblock = self._block([way for a in side for b in others if b not in side for way in ((a, b), (b, a))])
@@ -303,8 +306,9 @@ class FaultInjector:
         return end
 
     def _recall(self, fault: Fault, member: SimNode) -> None:
-        """Bring it back as soon as another node leads, and have that one hand over to it: replies meant for its earlier
-        term then arrive in its new one, when its log is different.
+        """Reconnect an isolated leader as soon as another node leads, and hand the leadership back to it.
+
+        Replies meant for its earlier term then arrive in its new term, when its log is different.
         """
         leader = leader_of(self._members)
         if self._is_over or -1 - fault.number not in self._endings:
@@ -344,10 +348,11 @@ class FaultInjector:
         network.slow_ways[way] = delays_s
         return lambda: network.slow_ways.pop(way, None) and None
 
-    # ---- disks
+    # ---- disk faults
 
     def _slow(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None]:
-        """At once, or when the node, or any node, next starts a snapshot, after which the log is compacted."""
+        """Slow down the victim's fsyncs now, or any node's once it starts a snapshot, which precedes a log
+        compaction."""
         high = rng.choice([0.02, 0.1, 0.3])
         if rng.random() < 0.5:
             member.slow_disk((high / 4, high))
@@ -365,13 +370,14 @@ class FaultInjector:
         return end
 
     def _full(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None]:
-        """Now and then the leader ends at this moment, so that there is an election."""
+        """Fill the victim's disk, and sometimes kill the leader too, so that an election happens while the disk is
+        full."""
         disk = member.disk
         disk.capacity_bytes = PLENTY_BYTES
         disk.capacity_bytes = PLENTY_BYTES - disk.free_bytes() + rng.choice([-20_000, 0, 3000, 40_000])
         leader = leader_of(self._members)
         if leader is not None and leader is not member and rng.random() < 0.4:
-            # A node that stands now, or votes, has no room for its term.
+            # In the election that follows, the full node has no space to save its new term or vote.
             self._schedule.after(
                 rng.uniform(0.0, 0.2), self._end_if_same, leader, leader.process, "killed, a disk is full"
             )
@@ -386,7 +392,8 @@ class FaultInjector:
             member.end(why=why)
 
     def _rot(self, fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        """A bit flips while the process is down. The node finds the damage; it then stays down."""
+        """Flip a bit on a node's disk, while it is down or running. The node must find the damage if it reads that
+        data."""
         aim = rng.random()
         if aim < 0.25:
             return self._rot_what_is_given(fault, rng)
@@ -402,7 +409,8 @@ class FaultInjector:
         return ending
 
     def _rot_alive(self, member: SimNode, rng: random.Random) -> Callable[[], None]:
-        """Found when the node reads it again, or when it starts, which may not be necessary if its disk is scrubbed."""
+        """Flip a bit on a running node's disk. The node is later restarted to find it, unless that is left to its
+        scrubber."""
         member.is_damaged = member.has_stray_write = True
         corruption.flip_bit(member, rng)
         process = member.process
@@ -414,9 +422,8 @@ class FaultInjector:
         return end
 
     def _rot_what_is_given(self, fault: Fault, rng: random.Random) -> Callable[[], None] | None:
-        """A follower is killed and falls behind; the leader's snapshot, or a file of it, rots when the follower asks
-        for it.
-        """
+        """Keep a follower down until it needs a snapshot, and corrupt the leader's snapshot when the follower asks for
+        it."""
         leader, followers = leader_of(self._members), [other for other in self._members if other.role == "follower"]
         if leader is None or not followers or leader.is_threatened or not self._may_damage(leader):
             return self._miss()
@@ -455,7 +462,7 @@ class FaultInjector:
         return None
 
     def _rot_what_is_lacked(self, fault: Fault, rng: random.Random) -> Callable[[], None] | None:
-        """A follower is killed, and the entries that it lacks when it comes back rot on the leader's disk."""
+        """Kill a follower, and when it returns, corrupt on the leader's disk an entry that the follower lacks."""
         leader = leader_of(self._members)
         followers = [other for other in self._members if other.role == "follower"]
         if leader is None or not followers or not self._may_damage(leader):
@@ -474,7 +481,7 @@ class FaultInjector:
         return None
 
     def _unreadable(self, fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        """Found at once if the node reads there, by its scrub, or when it starts again."""
+        """Make some sectors unreadable. The node finds out when it reads them, scrubs them or restarts."""
         if not self._may_damage(member):
             return self._miss()
         member.is_damaged = True
@@ -483,7 +490,8 @@ class FaultInjector:
         return self._end_process(fault, member) if is_killed else None
 
     def _misdirect(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        """Found at once if the node reads what it writes, or when it starts again, as in `_rot_alive`."""
+        """Misdirect one of the victim's next writes. The node finds out when it reads that data, scrubs it or
+        restarts."""
         if member.process is None or member.is_threatened or member.has_stray_write or not self._may_damage(member):
             return self._miss()
         member.is_threatened = True
@@ -505,12 +513,12 @@ class FaultInjector:
         return end
 
     def _may_damage(self, member: SimNode) -> bool:
-        """Whether this node's disk may be damaged, in addition to those already damaged."""
+        """Return whether this node's disk may be damaged without losing a majority of intact copies."""
         if member.is_absent or not self._membership_changer.is_settled(member.name):
             return False
         return member.is_damaged or self._membership_changer.may_lose(member.name)
 
-    # ---- memory, clocks and leadership
+    # ---- faults of memory, clocks and leadership
 
     def _alter(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
         is_altered = self._may_damage(member) and corruption.corrupt_balance(member, rng, self.coverage, self._endings)
@@ -518,17 +526,18 @@ class FaultInjector:
 
     def _clock(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
         if member.world.site.suspend is SuspendKind.VM_PAUSE:
-            # A wall clock that is set back would hide such a pause, which the guarantees exclude.
+            # Skip this fault, because a wall clock that is set back would hide a VM pause, which the guarantees
+            # exclude.
             return self._miss()
         return clocks.set_wrong(self._members, member, rng, lambda: self._schedule.now_s) or self._miss()
 
     def _transfer(self, _fault: Fault, member: SimNode, _rng: random.Random) -> Callable[[], None] | None:
         return None if member.hand_over() else self._miss()
 
-    # ---- members
+    # ---- faults that replace disks, upgrade nodes or change the membership
 
     def _wipe(self, fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        """Replace a disk with an empty one if that loses nothing; usually a damaged one."""
+        """Replace a node's disk with an empty one, if no committed data is lost that way. Prefer a corrupt disk."""
         corrupt = [other for other in self._members if other.is_corrupt]
         if corrupt and rng.random() < 0.7:
             member = rng.choice(corrupt)
@@ -539,7 +548,7 @@ class FaultInjector:
         leader = leader_of(self._members)
         member.wipe()
         if fault.at_s == AT_THE_END_S and leader is not None and leader is not member and rng.random() < 0.3:
-            # It takes no more snapshots by itself, and the leader, which has everything in memory, survives.
+            # The leader's snapshot is damaged next, so the leader must survive: only its memory can produce a good one.
             leader.disk.interrupt(0, None)
             leader.triggers.clear()
             self._spared = leader
@@ -553,7 +562,8 @@ class FaultInjector:
         return None if self._volumes.copy(member, rng) else self._miss()
 
     def _upgrade(self, fault: Fault, member: SimNode, _rng: random.Random) -> Callable[[], None]:
-        """Its program knows a version of commands that the others' do not know yet."""
+        """Restart the victim with a newer release, which knows a command version that the other nodes may not
+        know yet."""
         ending = self._down([member.name])
         self._hold(fault, ending)
         member.end(why="killed, its release is replaced")
@@ -561,7 +571,7 @@ class FaultInjector:
         return ending
 
     def _membership(self, _fault: Fault, _member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        """Now and then the leader is cut off right after it, so that the change is undone when it comes back."""
+        """Add or remove a member. Sometimes isolate the leader right afterwards, so that the change is rolled back."""
         self._membership_changer.change(rng)
         leader = leader_of(self._members)
         if leader is None or rng.random() < 0.6:
@@ -573,7 +583,7 @@ class FaultInjector:
 
 
 class _Restart:
-    """Ends a fault that took nodes down. holds: the nodes that stay down until then."""
+    """Restarts the nodes that a fault took down. Until it is called, the nodes in `holds` stay down."""
 
     def __init__(self, names: list[str], on_restart: Callable[[str], None]) -> None:
         self.holds = tuple(names)

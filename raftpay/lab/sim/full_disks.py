@@ -1,11 +1,11 @@
-"""The last act of some runs: all disks fill up, each at its own time, and a neighbour takes every byte that gets free.
+"""The final phase of some runs, in which all disks fill up and another program takes every byte that is freed.
 
-It must hold that
-1. writes end in a refusal that names the disks;
-2. reads are answered, also without the leader, and after all nodes have restarted without some derived files;
-3. a write succeeds once there is room, without a restart.
+These rules must hold:
+1. Writes are eventually refused, with an error that names the full disks.
+2. Reads are still answered, even without the leader, and after all nodes restart with some index files missing.
+3. A write succeeds once there is space again, without a restart.
 
-linearizability.py checks these answers and refusals like all others. Called by simulation.py.
+linearizability.py checks these answers and refusals like all others.
 """
 
 import asyncio
@@ -20,10 +20,10 @@ from raftpay.lab.sim.disk import PLENTY_BYTES
 from raftpay.lab.sim.node import SimNode, leader_of
 from raftpay.ledger.types import Account
 
-# Of the runs with the fault "full".
+# This fraction of the runs that include the fault "full" ends with all disks full.
 SHARE: Final = 0.1
 LASTS_S_MAX: Final = 90.0
-# Nodes refill the reserves that earlier faults have used.
+# The disks fill only after this delay, so that nodes can rebuild the space reserves that earlier faults used up.
 _CALM_S: Final = 0.3
 _PATIENCE_S: Final = 15.0
 _NEIGHBOUR_EVERY_S: Final = 0.2
@@ -34,7 +34,7 @@ def is_drawn(seed: int) -> bool:
 
 
 class AllDisksFull:
-    """Begins when it is made. cluster: all its members are well."""
+    """Fills all disks of a healthy cluster, and checks its reads and writes. The constructor starts the scenario."""
 
     def __init__(self, seed: int, cluster: SimCluster) -> None:
         self._rng = random.Random(f"full disks {seed}")

@@ -1,6 +1,7 @@
-"""Parts of a node that announce what they start: moments that a fault may wait for. Created by node.py.
+"""Subclasses of a node's Raft and storage classes that add hooks and checks for the simulator.
 
-A simulated node's journal, which checks what is appended and truncated, and what is really on disk.
+Each class announces when it starts an activity such as a snapshot, so that a fault can strike at that moment.
+`WatchedJournal` also checks every append and truncation, and that data counted as synced is really on disk.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -22,12 +23,12 @@ from raftpay.storage.segment import JournalSegment
 from raftpay.storage.snapshots import FOLDER, SnapshotHeader, SnapshotResult, SnapshotStore, StateFile
 from raftpay.storage.superblock import SUPERBLOCK_NAME
 
-# Called with the name of what a node starts.
+# A function of this type is called with the name of an activity when a node starts that activity.
 ActivityCallback = Callable[[str], None]
 
-# Rare acts that change the disk several times, with the approximate number of changes: opening existing data,
-# truncating the log, restarting it after a snapshot, compacting it, writing a snapshot, installing a fetched part of
-# one, sealing, and saving term and vote.
+# Maps each rare multi-step disk activity to its approximate number of writes, so that a crash can hit any step. The
+# activities are: opening the data, truncating the log, resetting it after a snapshot, compacting it, writing a
+# snapshot, installing a fetched file, sealing a history segment, and saving the term and vote.
 DISK_ACTIVITIES: Final = {
     "start": 12,
     "cut": 12,
@@ -38,13 +39,13 @@ DISK_ACTIVITIES: Final = {
     "seal": 36,
     "save": 5,
 }
-# Other moments that a fault may wait for: a command is proposed, a follower asks for the first piece of a snapshot, or
-# has all of it and starts to check it.
+# A fault can also wait for these moments: a command is proposed, a follower starts fetching a snapshot, or it has
+# fetched all of it.
 PROPOSE, FETCH, FETCHED = "propose", "fetch", "fetched"
 
 
 class WatchedStore(SnapshotStore):
-    """Counts what it has written and verified, and announces what it starts."""
+    """A snapshot store that counts the snapshots it writes, and announces when it starts writing or installing one."""
 
     counts: RunCounts
     on_activity: ActivityCallback
@@ -65,7 +66,7 @@ class WatchedStore(SnapshotStore):
 
 
 class _EagerIndex(KeyIndex):
-    """Merges within the few segments of a run."""
+    """An index that merges its runs early, so that merges happen within the few segments of a simulated run."""
 
     fan_in = 2
     unmerged = 1
@@ -76,12 +77,12 @@ class _EagerAccountRuns(AccountSegmentIndex):
 
 
 class WatchedArchive(Archive):
-    """Announces what it starts. A run seals some ten segments, and has lists of their files as well."""
+    """A history archive that announces each seal. Its limits are small, because a run seals only about ten segments."""
 
     list_segments = 3
     index_type = _EagerIndex
     by_account_type = _EagerAccountRuns
-    # A seed must cause the same reads with and without compiled code.
+    # Compiled code is off, so that a seed causes the same disk reads whether or not the extension is built.
     is_compiled = False
 
     on_activity: ActivityCallback
@@ -92,7 +93,7 @@ class WatchedArchive(Archive):
 
 
 class WatchedHardState(HardStateFile):
-    """Tells what begins."""
+    """A hard state file that announces each save of the term and vote."""
 
     on_activity: ActivityCallback
 
@@ -102,14 +103,18 @@ class WatchedHardState(HardStateFile):
 
 
 class WatchedRaft(RaftNode):
-    """Announces what it starts. heir: hands over to this node, up to date or not; "" for its own choice."""
+    """A Raft node that announces each proposal, and lets the simulator choose the target of a leadership transfer."""
 
     on_activity: ActivityCallback
     on_propose: Callable[[bytes], None]
+    # Returns the node to hand leadership to, even if it lags, or "" to let Raft choose.
     successor: Callable[[], str]
 
     def known_index(self, peer: str, incarnation: int) -> int:
-        """How far it knows a peer's disk to have been; 0 if it met another one there, or is not connected."""
+        """Return the log index that this node knows a peer's disk to have reached.
+
+        The result is 0 if the peer is disconnected, or was last seen with a disk of another incarnation.
+        """
         promise, match_index = self._engine.membership.watermarks.of(peer), self._engine.match_index(peer) or 0
         if promise.incarnation != incarnation or peer not in self._engine.state.reached:
             return 0
@@ -128,7 +133,7 @@ class WatchedRaft(RaftNode):
 
 
 class JournalObserver(Protocol):
-    """The cluster's invariants, as far as a journal reports to them."""
+    """The part of `RaftInvariants` to which a journal reports its appends and truncations."""
 
     trace: SimTrace
     counts: RunCounts
@@ -141,29 +146,30 @@ class JournalObserver(Protocol):
 
 
 class WatchedJournal(Journal):
-    """The journal, checking what is appended and truncated."""
+    """A journal that reports appends and truncations to the invariants, and checks that synced data is really
+    on disk."""
 
     name = ""
     invariants: JournalObserver | None = None
-    # The index from which it is being truncated: if the process dies meanwhile, the next one completes that.
+    # The start index of a truncation in progress. If the process dies meanwhile, the next start completes it.
     cut_index: int | None = None
-    # A snapshot is replacing all of it.
+    # True while the whole log is being replaced by a snapshot.
     is_resetting = False
-    # See held_index.
+    # The synced index before a repair lowered it, which `held_index` keeps reporting.
     _held_before = 0
-    # Called with what starts: "cut", "reset" or "compact".
+    # Is called with "cut", "reset" or "compact" when the journal starts that activity.
     on_activity: Callable[[str], None] = staticmethod(lambda act: None)
-    # The node's commit index.
+    # Returns the node's commit index.
     commit_index: Callable[[], int] = staticmethod(lambda: 0)
-    # The term on the node's disk.
+    # Returns the term that is saved on the node's disk.
     current_term: Callable[[], int] = staticmethod(lambda: 0)
-    # Whether the disk has failed: then its content need not come from the node.
+    # Returns whether a fault has damaged the disk, which may then hold bytes that the node never wrote.
     is_damaged: Callable[[], bool] = staticmethod(lambda: False)
 
     def append(self, index: int, term: int, payload: bytes) -> None:
         entry = (payload, self.last_term)
         if self.invariants is not None:
-            # An interrupted write may be found complete after all.
+            # Record the attempt first, because an interrupted write may turn out to be complete after a restart.
             self.invariants.attempted[self.name] = (index, term, entry)
         super().append(index, term, payload)
         if self.invariants is not None:
@@ -213,7 +219,7 @@ class WatchedJournal(Journal):
 
     @property
     def held_index(self) -> int:
-        """The index up to which it was synced, even while something before it is being repaired."""
+        """Return the highest index that was synced, even while the repair of an earlier entry lowers `synced_index`."""
         held = max(self.synced_index, min(self._held_before, self.last_index))
         return held if self.cut_index is None else min(held, self.cut_index - 1)
 
@@ -223,29 +229,29 @@ class WatchedJournal(Journal):
         return synced_index
 
     def found(self, index: int, size: int) -> bytes:
-        """The bytes of an entry's payload on disk, whether or not the journal would return them."""
+        """Read an entry's payload straight from the disk, bypassing the journal's cache and checksums."""
         segment = self._segment_of(index)
         return segment.file.pread(size, segment.offset_of(index) + RECORD_HEADER_BYTES)
 
     @property
     def next_place(self) -> tuple[str, int]:
-        """File and position of the next entry, if there is room."""
+        """Return the file name and offset where the next entry will be written, if it fits into the active segment."""
         return self._active.file.name, self._active.end
 
     def place_of(self, index: int) -> tuple[str, int, int]:
-        """File, first byte and end of an entry's payload."""
+        """Return the file name and the start and end offsets of an entry's payload."""
         segment = self._segment_of(index)
         return segment.file.name, segment.offset_of(index) + RECORD_HEADER_BYTES, segment.offset_of(index + 1)
 
-    # ---- checks of the disk: a power loss may not strike at the right moment
+    # ---- durability checks, which inspect the disk because a power loss may never hit the critical moment
 
     def is_on_disk(self, name: str, stop: int | None = None) -> bool:
-        """Whether no power loss can take the file, or its first part."""
+        """Return whether the file, or its first `stop` bytes, would survive a power loss."""
         assert isinstance(self._disk, SimDisk)
         return self._disk.is_synced(name, stop)
 
     def _check_written(self) -> None:
-        """After truncating or restarting the log, nothing can bring back the old one."""
+        """Check that a truncation or reset of the log is durable, so that no crash can bring the old entries back."""
         for name in (SUPERBLOCK_NAME, self._active.file.name):
             if not self.is_on_disk(name):
                 raise self._not_durable(
@@ -254,7 +260,7 @@ class WatchedJournal(Journal):
         self.check_ends()
 
     def check_ends(self) -> None:
-        """After the last record of a segment everything is zero: no truncated entry may be found after later ones."""
+        """Check that each segment is all zeros after its last record, so that no truncated entry can reappear."""
         if self.is_damaged():
             return
         for segment in self._segments:
@@ -262,12 +268,12 @@ class WatchedJournal(Journal):
                 raise self._not_durable(f"the end of {segment.file.name} at byte {segment.end}, and more is behind it")
 
     def check_no_cut_is_left(self) -> None:
-        """A start has completed a truncation that a crash interrupted: the next one would remove later entries."""
+        """Check that startup finished any interrupted truncation, or the next startup would remove newer entries."""
         if self._superblock.now.cut_segment:
             raise self._not_durable(f"a log of which {self._superblock.now} says that it is being cut")
 
     def check_synced(self, first: int = 0) -> None:
-        """What counts as synced is on disk, in the segments from the first entry's on."""
+        """Check that every entry counted as synced is really on disk, in the segments from index `first` on."""
         for segment in self._segments:
             last = min(segment.last_index, self.synced_index)
             if max(first, segment.first_index) <= last and not self.is_on_disk(
@@ -276,9 +282,7 @@ class WatchedJournal(Journal):
                 raise self._not_durable(f"entry {last}, and not all of {segment.file.name} up to it is on its disk")
 
     def _check_beginning(self) -> None:
-        """Entries missing from the start of the log are in a durable snapshot, and the log's first segment is
-        durable.
-        """
+        """Check that the log's first segment is durable, and that a durable snapshot covers all entries before it."""
         first = self._segments[0].file.name
         if not self.is_on_disk(first, SEGMENT_HEADER_BYTES):
             raise self._not_durable(f"a log that begins with {first}, and that name is not on its disk")

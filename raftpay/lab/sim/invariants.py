@@ -1,9 +1,8 @@
-"""What must hold after every step of every node, whatever the faults. A violation ends the run at once.
+"""Checks Raft's safety properties after every step of every simulated node. A violation ends the run at once.
 
-Property names are those of the Raft paper, figure 3, and of promises that all nodes make: nothing is sent (a vote, an
-acknowledgement, a commit) before it is durable. Durability is checked on the simulated disk when it is claimed, and
-tested by power losses: what a node claimed to have synced must be there in its next life. Called by node.py;
-independent of faults and clients.
+The properties are those in figure 3 of the Raft paper, plus the rule that no vote, acknowledgement or commit is sent
+before it is durable. Durability is checked on the simulated disk whenever a node claims it, and again after a restart,
+when everything that the node had synced must still be there. The checks know nothing of faults or clients.
 """
 
 from collections.abc import Callable, Container, Sequence
@@ -33,7 +32,7 @@ from raftpay.storage.snapshots import FOLDER, SnapshotStore
 
 
 class CheckedProcess(Protocol):
-    """One life of a node, as the checks see it."""
+    """The attributes of a running node process that the invariant checks read and update."""
 
     name: str
     journal: WatchedJournal
@@ -48,7 +47,7 @@ class CheckedProcess(Protocol):
 
 @dataclass(slots=True)
 class DurabilityClaims:
-    """What a node has claimed to be on its disk; compared with what its next life finds there."""
+    """What a node claimed to have on disk when its process ended. The next process must find all of it there."""
 
     synced_index: int = 0
     synced_term: int = 0
@@ -59,64 +58,63 @@ class DurabilityClaims:
 
 @dataclass(slots=True)
 class CommittedEntry:
-    """One committed entry, and the results of its first application.
-
-    commit_term: in which it was committed. A candidate of an earlier term may still win without it, by late votes.
-    """
+    """A committed log entry, with the results that the first node to apply it got."""
 
     term: int
     payload: bytes
+    # The term in which the entry was committed. Late votes may still elect a node of an earlier term without it.
     commit_term: int
     results: Sequence[Results] | None = None
 
 
 @dataclass(slots=True)
 class RaftInvariants:
-    """The whole cluster through the whole run.
-
-    committed: by index; index 1 is PySyncObj's own first entry. founding: the members that all start with.
-    leaders: by term. votes: who got the vote of a node's incarnation in a term. grants: the incarnations that promised
-        a node their vote for a term; successors: who was asked to stand in it.
-    incarnations: of each node's current disk. configurations: the one each node uses, after the index;
-        configurations_at_end: those that it may use when it starts again. changes: every configuration that was ever
-        written to a log, with its index.
-    entries: (index, term) to (payload, term of the previous entry). attempted: each node's latest append.
-    journals: each node's newest; lost: those of lost disks. restored_digests: by index, of states restored from
-        snapshots.
-    on_change: called with the leader's name when it writes a configuration.
-    """
+    """Tracks the logs, votes and commits of a whole cluster throughout a run, and checks Raft's safety properties."""
 
     trace: SimTrace
+    # The incarnation (random id) of each node's current disk.
     incarnations: dict[str, int] = field(default_factory=dict)
+    # For each node, the log index of the membership that it uses, and that membership.
     configurations: dict[str, tuple[int, Members]] = field(default_factory=dict)
+    # For each stopped node, the memberships that it may use when it starts again.
     configurations_at_end: dict[str, list[Members]] = field(default_factory=dict)
+    # Every membership that was ever written to a log, with its index.
     changes: list[tuple[int, Members]] = field(default_factory=list)
+    # The committed entries by index. Index 1 is PySyncObj's own initial entry, and is left out.
     committed: dict[int, CommittedEntry] = field(default_factory=dict)
     commit_max: int = 1
+    # The membership that every node must start with.
     bootstrap_config: Members | None = None
+    # The leader of each term.
     leaders: dict[int, str] = field(default_factory=dict)
+    # Maps (voter, its incarnation, term) to the candidate that got the vote.
     votes: dict[tuple[str, int, int], str] = field(default_factory=dict)
+    # Maps (candidate, term) to the nodes, with their incarnations, that granted it a pre-vote.
     grants: dict[tuple[str, int], set[tuple[str, int]]] = field(default_factory=dict)
+    # The (node, term) pairs for which a leader asked that node to take over.
     successors: set[tuple[str, int]] = field(default_factory=set)
+    # Maps (index, term) to the entry's payload and the term of the previous entry.
     entries: dict[tuple[int, int], tuple[bytes, int]] = field(default_factory=dict)
+    # Each node's latest attempt to append an entry, which a crash may have interrupted.
     attempted: dict[str, tuple[int, int, tuple[bytes, int]]] = field(default_factory=dict)
     journals: dict[str, WatchedJournal] = field(default_factory=dict)
+    # The journals on disks that were lost or replaced, by node name and incarnation.
     lost: dict[tuple[str, int], WatchedJournal] = field(default_factory=dict)
     claims: dict[str, DurabilityClaims] = field(default_factory=dict)
     counts: RunCounts = field(default_factory=RunCounts)
+    # The digest of each ledger state that was restored from a snapshot, by log index.
     restored_digests: dict[int, str] = field(default_factory=dict)
+    # Is called with the leader's name and the new members whenever a leader logs a membership change.
     on_change: Callable[[str, Members], None] = lambda leader, members: None
 
-    # ---- the log
+    # ---- checks of log appends and truncations
 
     def appended(self, journal: WatchedJournal, index: int, term: int, entry: tuple[bytes, int]) -> None:
-        """Log matching (5.3): index and term determine the payload and everything before. Members change one at
-        a time.
-        """
+        """Check an append for log matching (Raft paper 5.3), and check that only one membership change is pending."""
         payload = entry[0]
         if payload[:1] == MEMBERS and (index, term) not in self.entries:
             before = self.configurations.get(journal.name, (0, {}))[0]
-            # Entries committed in the current iteration of the node's loop have not been checked yet.
+            # Also ask the journal, because commits in the current loop iteration have not been recorded here yet.
             if before > max(self.commit_max, journal.commit_index()):
                 raise self.trace.violated(
                     "one change of members at a time",
@@ -133,9 +131,9 @@ class RaftInvariants:
             )
 
     def cutting(self, journal: WatchedJournal, index: int) -> None:
-        """No committed entry leaves a log, once the node has reached the term in which it was committed.
+        """Check that a truncation removes no committed entry, once the node has reached the term of that commit.
 
-        Until then no leader has counted its copy, and a deposed leader may still replace that.
+        Before that term no leader has counted this node's copy, so a deposed leader may still overwrite it.
         """
         self.counts.cuts += 1
         for place in range(max(index, journal.first_index), min(journal.last_index, self.commit_max) + 1):
@@ -145,10 +143,10 @@ class RaftInvariants:
                     "leader completeness", f"{journal.name} truncates entry {place}, which is committed"
                 )
 
-    # ---- messages of a node
+    # ---- checks of the messages that a node sends
 
     def sending(self, process: CheckedProcess, receiver: str, message: Message) -> None:
-        """Persist before you send: term, vote and entries are on disk before anybody hears of them."""
+        """Check that the term, vote and entries behind an outgoing message are on disk before the message is sent."""
         name, durable = process.name, process.hard_state
         match message:
             case AppendEntries() | Heartbeat():
@@ -178,7 +176,8 @@ class RaftInvariants:
                 return
 
     def _check_pre_vote(self, process: CheckedProcess, term: int) -> None:
-        """A node stands once a majority would vote for it (thesis 9.6), or when its leader asks it to (3.10)."""
+        """Check that a candidate has a majority of pre-votes (Raft thesis 9.6), or was asked by its leader to stand
+        (3.10)."""
         granted = self.grants.get((process.name, term), set()) | {(process.name, process.hard_state.incarnation)}
         voters = [(name, member.incarnation) for name, member in process.raft.members.items() if member.is_voter]
         if len(granted.intersection(voters)) <= len(voters) // 2 and (process.name, term) not in self.successors:
@@ -203,12 +202,12 @@ class RaftInvariants:
                 "one vote a term", f"{process.name} votes for {known} and for {candidate} in term {term}"
             )
 
-    # ---- a node's lives
+    # ---- checks when a node starts, stops or finishes a loop iteration
 
     def starting(self, process: CheckedProcess, *, is_damaged: bool, is_read: bool) -> None:
-        """Everything claimed to be durable is there: in the journal, or in a snapshot that covers it.
+        """Check that a starting node still has everything it claimed to be durable, in its journal or in a snapshot.
 
-        is_read: the disk still has what the node read there; no write of this start has gone elsewhere since.
+        `is_read` is false if a write was misdirected during this start, so the disk may differ from what the node read.
         """
         name, journal, hard_state = process.name, process.journal, process.hard_state
         self.journals[name] = journal
@@ -224,7 +223,7 @@ class RaftInvariants:
         is_kept = claims.synced_index < journal.first_index - 1 or (
             claims.synced_index <= journal.last_index and journal.term_at(claims.synced_index) == claims.synced_term
         )
-        # An entry of an earlier term cannot follow the snapshot's: the start has rightly dropped it (raft/log.py).
+        # An entry from a term before the snapshot's cannot follow that snapshot, so the node was right to drop it.
         is_refuted = newest is not None and claims.synced_term < newest.term
         if not is_kept and not is_refuted and claims.synced_index > reached:
             raise self.trace.violated(
@@ -266,7 +265,7 @@ class RaftInvariants:
             )
 
     def restored(self, process: CheckedProcess, index: int, digest: str) -> None:
-        """Record a state restored from a snapshot: the audit compares it with the log up to there."""
+        """Check and record a state that was restored from a snapshot. The final audit compares it with the log."""
         if index > self.commit_max:
             raise self.trace.violated(
                 "state machine safety",
@@ -284,7 +283,7 @@ class RaftInvariants:
         process.applied_index = index
 
     def ending(self, process: CheckedProcess) -> None:
-        """Record what the node had claimed when its life ended."""
+        """Record what a node claims to have on disk at the moment when its process ends."""
         journal, hard_state = self.journals[process.name], process.hard_state
         synced_index = journal.synced_index
         if journal.cut_index is not None:
@@ -300,23 +299,23 @@ class RaftInvariants:
         )
 
     def forget(self, name: str) -> None:
-        """The node has an empty disk: claims about the old one no longer apply."""
+        """Drop everything recorded about a node's disk, because the disk was replaced by an empty one."""
         if name in self.journals:
             self.lost[name, self.incarnations[name]] = self.journals[name]
         for notes in self.of_disks():
             notes.pop(name, None)
 
-    def of_disks(self) -> list[dict[str, Any]]:  # Any: each has its own
-        """What is known of each node's current disk."""
+    def of_disks(self) -> list[dict[str, Any]]:  # Any: each dict has its own value type
+        """Return the dicts, keyed by node name, that hold everything recorded about each node's current disk."""
         kept = (self.journals, self.claims, self.attempted, self.incarnations)
         return [*kept, self.configurations, self.configurations_at_end]
 
     def uncommitted_changes(self) -> list[Members]:
-        """Configurations that messages under way may still bring to nodes that do not know them."""
+        """Return the uncommitted memberships, which messages in flight may still deliver to other nodes."""
         return [members for index, members in self.changes if index > self.commit_max]
 
     def sound_voters(self, members: Members, unsound: Container[str]) -> list[str]:
-        """Members whose disks have everything that they promised as these members."""
+        """Return the voters in `members` that are not in `unsound` and still run on the disk they joined with."""
         return [
             name
             for name, member in members.items()
@@ -324,9 +323,9 @@ class RaftInvariants:
         ]
 
     def check_iteration(self, process: CheckedProcess) -> tuple[int, int, int, int]:
-        """After each iteration of a node's loop: elections and commits. Most iterations change nothing relevant.
+        """Check any new election, membership or commit after an iteration of a node's event loop.
 
-        Returns the values that this depends on: RaftNode.standing.
+        Return the node's `RaftNode.standing`. Most iterations leave that unchanged, and then nothing is checked.
         """
         raft = process.raft
         self.incarnations[process.name] = process.hard_state.incarnation
@@ -368,9 +367,9 @@ class RaftInvariants:
         return standing
 
     def _check_members(self, process: CheckedProcess, index: int) -> None:
-        """The members come from an entry in the log, or from the snapshot that replaced the log before it."""
+        """Check that a node's membership comes from an entry in its log, or from a snapshot that covers that entry."""
         journal, newest = process.journal, process.snapshots.newest
-        # A snapshot that turned out to be damaged counts all the same.
+        # A snapshot that was later found damaged is still a valid source of the membership.
         lost = [int(name[len(FOLDER) + 1 :][:20]) for name, _ in process.snapshots.damaged]
         if index <= max([1, *lost] if newest is None else [newest.index, *lost]):
             return
@@ -381,7 +380,8 @@ class RaftInvariants:
             )
 
     def _elected(self, process: CheckedProcess, term: int) -> None:
-        """Election safety (5.2), leader completeness (5.4)."""
+        """Check a new leader for a majority of votes, election safety (Raft paper 5.2) and leader completeness
+        (5.4)."""
         self.counts.elections += 1
         voters = {name: member for name, member in process.raft.members.items() if member.is_voter}
         votes = {name: self.votes.get((name, member.incarnation, term)) for name, member in voters.items()}
@@ -402,7 +402,8 @@ class RaftInvariants:
                 )
 
     def _commit(self, process: CheckedProcess, index: int) -> None:
-        """State machine safety (5.4.3), and: a majority has fsynced what is committed."""
+        """Check that all nodes commit the same entry at this index (Raft paper 5.4.3), and that a majority has fsynced
+        it."""
         journal = process.journal
         term = journal.term_at(index)
         known = self.committed.get(index)
@@ -434,15 +435,13 @@ class RaftInvariants:
             )
 
     def _journals(self, name: str, incarnation: int) -> list[WatchedJournal]:
-        """All journals of a node's incarnation, including those of a disk that was lost or replaced by an older
-        copy.
-        """
+        """Return all journals of one incarnation of a node, including that of a lost or replaced disk."""
         present = [self.journals[name]] if self.incarnations.get(name) == incarnation else []
         lost = self.lost.get((name, incarnation))
         return present if lost is None else [*present, lost]
 
     def applied(self, process: CheckedProcess, index: int, payload: bytes, results: Sequence[Results]) -> None:
-        """All nodes apply the same entries in order, with the same results."""
+        """Check that every node applies the same entries in the same order, with the same results."""
         for skipped in range(process.applied_index + 1, index):
             if self.committed_at(process, skipped).payload[:1] not in (NO_OP, MEMBERS):
                 raise self.trace.violated("state machine safety", f"{process.name} skips entry {skipped}")
@@ -458,7 +457,7 @@ class RaftInvariants:
             raise self.trace.violated("state machine safety", f"{process.name} answers entry {index} differently")
 
     def committed_at(self, process: CheckedProcess, index: int) -> CommittedEntry:
-        """The entry, which is applied in the same iteration in which it was committed."""
+        """Return the committed entry at `index`, first recording any commit from the current loop iteration."""
         if index not in self.committed:
             self.check_iteration(process)
         if index not in self.committed:
@@ -469,7 +468,7 @@ class RaftInvariants:
 
 
 def _shown(members: Members) -> str:
-    """n1 n2 n3+ (it learns) n4+* (a spare)"""
+    """Format a membership for the trace, such as "n1 n2 n3+ n4+*", where + marks a non-voter and * a spare."""
     return " ".join(
         f"{name}{'' if member.is_voter else '+'}{'*' * member.is_spare}" for name, member in members.items()
     )

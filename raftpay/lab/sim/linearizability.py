@@ -1,27 +1,20 @@
-"""Answers to queries that waited for the disk while their node applied commands. linearizability.py calls it.
+"""Records every request and answer at the simulated nodes, and checks that this history is linearizable.
 
-Such an answer must be that of one state in between. Only what has become of a transfer, which is read last, may be of
-another.
+Every command has a later ledger time than all commands before it, so these times order the log. An answered write
+carries the time at which it took effect. For an answered query, the time of the state that it saw is recorded. All
+answered requests are ordered by these times, with a query after the write of the same time. Two things are checked:
 
-What nodes were asked and answered, and the proof that it is linearizable.
-
-The ledger's time numbers the log: every command has a later one than all before it. An answered write contains the time
-at which it took effect; for an answered query, the time of the state that it saw is recorded when the node answers.
-Order all answered requests by these times (queries after the write with their time). Two things are checked:
-
-1. During the run: a request that arrived after another had been answered comes later in that order (a query not
+1. During the run: a request that arrived after another was answered comes later in that order (or, for a query, not
    earlier). So the order respects real time.
-2. At the end: a fresh ledger that applies the committed commands in this order gives every write the answer it got, and
-   every query the same answer, byte for byte. So a single ledger could have produced this order.
+2. At the end: a fresh ledger that applies the committed commands in this order gives every write and every query the
+   answer that it got, byte for byte. So a single ledger could have produced these answers.
 
-An order with both properties is what linearizability requires (Herlihy and Wing 1990), so what passes is linearizable;
-no search is needed, because the log provides the order. The check is stricter than necessary: it also rejects a stale
-answer that some other order would excuse, because a promise is broken either way. A request without an answer may take
-effect at any later time or never, but not twice; a refused one never does. For a query that may be answered from the
-node's own state (`local`) only the second is checked; for one whose answer may be so many seconds old, the first as of
-so long before. A query that has waited for the disk may have seen several states (linearizability.py).
+An order with both properties proves linearizability (Herlihy and Wing 1990). No search is needed, because the log
+provides the order. The check is stricter than necessary, since it also rejects a stale answer that another order would
+excuse. An unanswered request may take effect once at any later time, or never. A refused request never takes effect.
 
-Requests are recorded where they enter a node (`record_requests`), whoever sent them.
+A `local` read gets only the second check. A read that may be some seconds stale gets the first check as of that many
+seconds earlier. A query that waited for the disk may have seen several states, and `SpanningAnswer` checks it.
 """
 
 from bisect import bisect_left
@@ -51,12 +44,16 @@ from raftpay.server.service import HANDLERS, QueryContext
 from raftpay.wire.rpc import RpcResponse
 
 _STATUS: Final = ("pending_status", "captured", "remaining", "expires_at", "refunded")
-# The id of a transfer, and those fields.
+# Holds a transfer's id, and the values of its _STATUS fields.
 _Status = tuple[str, tuple[object, ...]]
 
 
 class SpanningAnswer:
-    """answer: as it was sent."""
+    """Checks the answer to a query that waited for the disk while its node kept applying commands.
+
+    The answer must match one of the ledger states during that wait. Only each transfer's status fields, which are read
+    last, may come from another of those states.
+    """
 
     def __init__(self, answer: bytes) -> None:
         self._unseen = set[_Status]()
@@ -68,28 +65,29 @@ class SpanningAnswer:
         return self._is_rest_seen and not self._unseen
 
     def compare(self, ledger: Ledger, answer: bytes) -> None:
-        """Called with each of those states, and its answer."""
+        """Compare the sent answer with one ledger state from during the wait, and with the `answer` that this state
+        gives."""
         self._is_rest_seen |= _without_statuses(msgspec.msgpack.decode(answer), set()) == self._rest
         for found in filter(None, ledger.lookup_transfers(sorted(id_ for id_, _ in self._unseen))):
             listed = ledger.query_transfers(TransferQuery(time_from=found.timestamp, time_to=found.timestamp)).items
             self._unseen -= {(one.id, tuple(getattr(one, name) for name in _STATUS)) for one in (found, *listed)}
 
 
-def _without_statuses(part: Any, statuses: set[_Status]) -> object:  # Any: of any answer
+def _without_statuses(part: Any, statuses: set[_Status]) -> object:  # Any: a part of any decoded answer
     if isinstance(part, list):
         return [_without_statuses(item, statuses) for item in part]
     if not isinstance(part, dict):
         return part
     if "sequence" in part:
-        return part  # An event never changes.
+        return part  # A change event is immutable, so all its fields must match.
     if part.get("pending_status") or "refunded" in part:
         statuses.add((part["id"], tuple(map(part.get, _STATUS))))
     return {name: _without_statuses(value, statuses) for name, value in part.items() if name not in _STATUS}
 
 
-# A node measures the age of its state by its own clock.
+# A node measures the age of its state with its own clock, whose rate may be off by this fraction.
 CLOCK_RATE_ERROR_MAX = 0.05
-# CreateAccountResult and CreateTransferResult both start with it.
+# This is the number of the result CREATED in both CreateAccountResult and CreateTransferResult.
 CREATED = 0
 
 FOUNDED = 0, Epoch()
@@ -98,17 +96,18 @@ _decode_command = msgspec.msgpack.Decoder(Command).decode
 
 OPEN, ANSWERED, REFUSED, UNKNOWN = "open", "answered", "refused", "unknown"
 
-# Identifies a write: the ids of its events.
+# A write is identified by the ids of the accounts, transfers or transactions in it.
 Key = tuple[str, ...]
-# Returns the time of a node's ledger, the index of its entry, and how many of its reads have waited for the disk.
+# Returns a node's ledger time, its applied log index, and how many of its reads have waited for the disk.
 State = Callable[[], tuple[int, int, int]]
 
 
-# Structs: much faster to create than dataclasses, and there are thousands in a run.
+# These records are Structs, because a run creates thousands and a Struct is much faster to create than a dataclass.
 class Attempt(msgspec.Struct, eq=False, gc=False):
-    """One arrival of a write. floor: the latest time in any answer given before it arrived."""
+    """Records one arrival of a write request at a node, and its outcome."""
 
     key: Key
+    # The latest ledger time in any answer that was given before this request arrived.
     floor: int
     outcome: str = OPEN
     time: int = 0
@@ -117,35 +116,34 @@ class Attempt(msgspec.Struct, eq=False, gc=False):
 
 
 class RecordedQuery(msgspec.Struct, eq=False, gc=False):
-    """One arrival of a query. response: as sent. index: of the last entry applied at that moment.
+    """Records one arrival of a query at a node, and the response that was sent."""
 
-    since: if it may have waited for the disk, the time of the earliest state that it may have seen.
-    """
-
-    operation: Operation[Any, Any]  # Any: each row has its own types
-    request: Any  # Any: of that type
+    operation: Operation[Any, Any]  # Any: each operation has its own request and reply types
+    request: Any  # Any: the request type of that operation
     is_local: bool
     floor: int
     outcome: str = OPEN
     time: int = 0
+    # The index of the last entry that the node had applied when it answered.
     index: int = 0
     response: bytes = b""
+    # For a query that may have waited for the disk, the time of the earliest state that it may have seen.
     since: int | None = None
 
 
 class RequestHistory:
-    """All requests that came to any node of a cluster, in order of arrival.
+    """Records all requests that reached any node of one cluster, in order of arrival, and checks their answers.
 
-    sizes: of all ledgers in the run.
+    `sizes` must be the window sizes that all ledgers in the run use.
     """
 
     def __init__(self, trace: SimTrace, sizes: WindowSizes) -> None:
         self._trace, self._sizes = trace, sizes
-        # The latest time in any answer so far: later requests must not be earlier.
+        # The latest ledger time in any answer so far. No request that arrives later may be ordered before it.
         self.floor = 0
-        # Each value of it, by when it was reached.
+        # Each value that `floor` has had, with the simulated time at which it was reached.
         self._floors: list[tuple[float, int]] = []
-        # See `close`.
+        # The ledger time as of which another cluster has taken over, or None if none has.
         self._end: int | None = None
         self.attempts: list[Attempt] = []
         self.questions: list[RecordedQuery] = []
@@ -155,7 +153,7 @@ class RequestHistory:
         self.attempts.append(made)
         return made
 
-    # Any: as in Question.
+    # Any: each operation has its own request and reply types.
     def question(self, operation: Operation[Any, Any], request: Any) -> RecordedQuery:
         made = RecordedQuery(operation, request, request.read != "linearizable", self._floor_for(request.read))
         self.questions.append(made)
@@ -170,7 +168,7 @@ class RequestHistory:
         return self._floors[before - 1][1] if before else 0
 
     def answered(self, attempt: Attempt, result: object) -> None:
-        """result: the time and the result numbers."""
+        """Record and check the answer to a write. `result` starts with the ledger time and the result numbers."""
         assert isinstance(result, tuple)
         attempt.time, attempt.results = result[:2]
         attempt.answered_s = self._trace.now_s()
@@ -182,7 +180,8 @@ class RequestHistory:
         self._note_answer(attempt, is_late_enough=attempt.time > attempt.floor)
 
     def seen(self, question: RecordedQuery, response: bytes, *, time: int, index: int) -> None:
-        """time, index: of the state that the answer is based on."""
+        """Record and check the answer to a query. `time` and `index` identify the ledger state that it was answered
+        from."""
         question.response, question.time, question.index = response, time, index
         self._note_answer(question, is_late_enough=time >= question.floor)
 
@@ -199,25 +198,26 @@ class RequestHistory:
             self._floors.append((self._trace.now_s(), self.floor))
 
     def close(self, time: int) -> None:
-        """Another cluster goes on with the books as of that time: nothing later may be acknowledged any more."""
+        """Record that another cluster took over as of this ledger time, so no later write may be acknowledged here."""
         self._end = time
 
     def refused(self, request: Attempt | RecordedQuery, *, is_unknown: bool) -> None:
         assert request.outcome == OPEN, "a request has one outcome"
         request.outcome = UNKNOWN if is_unknown else REFUSED
 
-    # ---- at the end
+    # ---- the audit at the end of a run
 
     def inherit(self, before: "RequestHistory", time: int) -> None:
-        """These books have what was acknowledged by that other cluster up to that time."""
+        """Add the previous cluster's writes to this history, except those acknowledged after the takeover at `time`."""
         self.attempts += [attempt for attempt in before.attempts if attempt.outcome != ANSWERED or attempt.time <= time]
 
     def audit(
         self, committed: dict[int, CommittedEntry], restored: dict[int, str], begun: tuple[int, Epoch] = FOUNDED
     ) -> Ledger:
-        """Replay the log and compare every answer, and every state restored, by index; returns the ledger.
+        """Replay the committed log on a fresh ledger, check every answer and restored snapshot, and return that ledger.
 
-        begun: the epoch with which this cluster began, and the last entry before it, which is of another cluster.
+        `begun` holds the index of the last entry inherited from another cluster, and the epoch that this cluster began
+        with.
         """
         audit, epoch = _Audit(self._trace, self.attempts, self.questions, self._sizes), Epoch()
         for index in sorted(committed):
@@ -237,11 +237,11 @@ class RequestHistory:
         return audit.ledger
 
 
-# ---- where requests enter a node
+# ---- recording requests where they enter a node
 
 
 class _Named(msgspec.Struct, array_like=True):
-    """The first field of every event."""
+    """Decodes only the id, which is the first field of every account, transfer and transaction in a request."""
 
     id: str
 
@@ -250,7 +250,7 @@ _names_of = msgspec.msgpack.Decoder(tuple[int, list[_Named]]).decode
 
 
 class _Write(RpcCall):
-    """A write whose outcome is recorded."""
+    """Wraps the RPC call of a write, to record its answer or refusal in the history."""
 
     __slots__ = ("_attempt", "_history")
 
@@ -268,7 +268,7 @@ class _Write(RpcCall):
 
 
 class _Ask(RpcCall):
-    """A query whose answer is recorded."""
+    """Wraps the RPC call of a query, to record its answer or refusal in the history."""
 
     __slots__ = ("_arrived", "_history", "_is_altered", "_question", "_state")
 
@@ -285,7 +285,7 @@ class _Ask(RpcCall):
         self._arrived, self._is_altered = state(), is_altered
 
     def send(self, response: bytes) -> None:
-        # A trial balance is there to show such a balance.
+        # A trial balance is meant to reveal a corrupted balance, so its answer need not match the log then.
         is_excused = self._question.operation is Operations.trial_balance and self._is_altered()
         if self._question.outcome == OPEN and not is_excused:
             time, index, jobs = self._state()
@@ -302,7 +302,10 @@ class _Ask(RpcCall):
 def record_requests(
     history: RequestHistory, begin: BeginRequest, state: State, is_altered: Callable[[], bool]
 ) -> BeginRequest:
-    """Service.begin, with every request and reply recorded. is_altered: see corruption.py."""
+    """Wrap a node's request handler `begin`, so that every request and reply is recorded in `history`.
+
+    `is_altered` returns whether a fault has corrupted a balance in this node's memory.
+    """
 
     def watch(call: Call, operation: Operation[Any, Any], read: Callable[[], Any]) -> None:
         assert isinstance(call, RpcCall)
@@ -310,7 +313,7 @@ def record_requests(
         if isinstance(request, CheckedRequest):
             _, events = _names_of(request.encoded)
             call = _Write(call, history, history.attempt(*(event.id for event in events)))
-        # How a sum is split depends on what is paid meanwhile. observers.py checks the whole.
+        # Balance sums arrive in parts that depend on concurrent payments, so observers.py checks the total instead.
         elif operation.is_about_books and operation not in (Operations.balances, Operations.clock):
             call = _Ask(call, history, history.question(operation, request), state, is_altered)
         begin(call, operation, lambda: request)
@@ -322,7 +325,7 @@ _decode_response = msgspec.msgpack.Decoder(RpcResponse).decode
 
 
 def _ask_again(ledger: Ledger, question: RecordedQuery, epoch: Epoch) -> bytes:
-    """The encoded answer of this ledger, with cursors of that epoch."""
+    """Run a recorded query against `ledger`, and return the encoded answer with the cursors of this epoch."""
     setting, lineage = QueryContext(question.index), epoch.lineage
     if question.operation in (Operations.changes, Operations.packed_changes):
         page = Operations.changes.reply_decoder.decode(_decode_response(question.response).result)
@@ -339,7 +342,7 @@ def _sent(question: RecordedQuery) -> bytes:
 
 
 def _meaning(question: RecordedQuery, answer: bytes) -> bytes:
-    """Which events of a page are packed depends on when they came."""
+    """Normalise an answer for comparison, because the packing of change events depends on when they arrived."""
     if question.operation is not Operations.packed_changes:
         return answer
     return msgspec.msgpack.encode(Operations.packed_changes.reply_decoder.decode(answer).unpacked())
@@ -350,12 +353,12 @@ class _Audit:
         self, trace: SimTrace, attempts: list[Attempt], questions: list[RecordedQuery], sizes: WindowSizes
     ) -> None:
         self._trace = trace
-        # epoch: of the books so far.
+        # `epoch` follows the replay, and is the epoch of the ledger at the current entry.
         self.ledger, self.epoch = Ledger(sizes=sizes), Epoch()
         self._by_key: dict[Key, list[Attempt]] = {}
         for attempt in attempts:
             self._by_key.setdefault(attempt.key, []).append(attempt)
-        # How often each write is in the log, and the answers that it got there, by time.
+        # `_seen` counts how often each write is in the log, and `_answers` holds its results by ledger time.
         self._seen: dict[Key, int] = {}
         self._answers: dict[tuple[Key, int], bytes] = {}
         self._created: set[str] = set()
@@ -371,7 +374,7 @@ class _Audit:
         self._ask(lambda question: question.time < command.time)
         for request, results in zip(command.requests, self.ledger.apply(command), strict=True):
             if not isinstance(request, CreateAccounts | CreateTransfers | CreateTransactions):
-                continue  # Carries no id: what it changed is seen by questions and digests.
+                continue  # Other requests have no ids, so only queries and digests check their effect.
             key = tuple(event.id for event in request.events)
             self._seen[key] = self._seen.get(key, 0) + 1
             self._answers[key, results.timestamp] = bytes(results.results)
@@ -384,7 +387,7 @@ class _Audit:
     def _ask(self, is_due: Callable[[RecordedQuery], bool]) -> None:
         for question, spanning in self._spanning.items():
             if (question.since or 0) <= self.ledger.time and not spanning.is_explained:
-                # The cursor of a waiting reader may be of a later state.
+                # A waiting reader's cursor may belong to a later state, and then this state rejects it.
                 with suppress(ValueError, ClientError):
                     spanning.compare(self.ledger, _ask_again(self.ledger, question, self.epoch))
         while self._questions and is_due(self._questions[-1]):

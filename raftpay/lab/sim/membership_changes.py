@@ -1,7 +1,7 @@
-"""Which disks may be lost without breaking a promise, and a run's membership changes. Called by faults.py.
+"""Adds and removes members in a simulated run, and decides which disks a fault may destroy.
 
-Acknowledged writes survive, and a leader can be elected, as long as a majority of the voters keeps its disk, in every
-configuration that is in force somewhere or may still be. Losing more would prove nothing.
+Raft keeps acknowledged writes and elects a leader only while a majority of the voters keeps its disks, in every
+membership that is or may become active on some node. Destroying more disks than that would prove nothing.
 """
 
 import random
@@ -23,27 +23,30 @@ from raftpay.raft.configurations import (
     without_vote,
 )
 
-# A removed node keeps running for so long, and calls nodes that no longer listen.
+# A removed node keeps running for a time in this range, and dials nodes that no longer listen to it.
 RETIRES_S = (0.2, 3.0)
 
 
 class MembershipChanger:
-    """founders: the initial number of voters; the cluster never gets smaller."""
+    """Adds and removes nodes as an operator would. The cluster never shrinks below `founders`, its initial
+    voter count."""
 
     def __init__(
         self, schedule: SimScheduler, members: Sequence[SimNode], invariants: RaftInvariants, founders: int
     ) -> None:
         self._schedule, self._members, self.invariants = schedule, members, invariants
         self._founders = founders
-        # The leaders that were asked to add a node and have not answered. A stalled one has not even logged it.
+        # The pending requests to add a node, each with the leader that was asked. A stalled leader has not even logged
+        # it.
         self._adding: list[tuple[str, SimNode, SimProcess]] = []
-        # Nodes that have their own disk again. A leader may have yet to read the hello of the one that stood in for it.
+        # Nodes whose own disk was just remounted. A leader may still get the hello sent from the temporary empty disk.
         self.remounted: set[str] = set()
-        # Changes that were acknowledged.
+        # These count the membership changes that were acknowledged.
         self.added = self.removed = 0
 
     def may_lose(self, name: str) -> bool:
-        """Whether this node's disk may be lost now, in addition to those already damaged."""
+        """Return whether this node's disk may be lost now, on top of those already damaged, without losing a
+        majority."""
         self.remounted -= {member.name for member in self._members if _is_led(member)}
         unsound = {member.name for member in self._members if not member.is_sound} | self.remounted | {name}
         known = {member.name: self._possible(member) for member in self._members if member.name not in unsound}
@@ -53,26 +56,26 @@ class MembershipChanger:
         # The node that made a change may be the one that is lost, while the entry is still on its way to the others.
         possible += self.invariants.uncommitted_changes()
         possible += [later for members in possible for later in _after_replacements(members)]
-        # A member that does not know the others yet is about to be counted.
+        # A member that has not learned the membership yet is about to be counted, so no disk may be lost now.
         is_joining = any(not known.get(other, [{}]) for members in possible for other in members)
         return not is_joining and all(
             len(self.invariants.sound_voters(members, unsound)) > _voters(members) // 2 for members in possible
         )
 
     def is_settled(self, name: str) -> bool:
-        """Whether all nodes know this one as a voter: a learner may become one with damage that nobody has noticed."""
+        """Return whether every node sees this node as a voter. A damaged learner could become a voter unnoticed."""
         configurations = [members for member in self._members for members in self._possible(member)]
         return all(name in members and members[name].is_voter for members in configurations)
 
     def _possible(self, member: SimNode) -> list[Members]:
-        """The configurations that a node uses or may return to."""
+        """Return the memberships that a node uses now, or could revert to if its log is truncated."""
         process = member.process
         if process is not None and process.is_open:
             return process.raft.configurations
         return self.invariants.configurations_at_end.get(member.name, [])
 
     def change(self, rng: random.Random) -> None:
-        """Add a node, or remove a member; now and then both at once, of which one is refused."""
+        """Add or remove a random member. Sometimes request two changes at once, so that one must be refused."""
         self._change(rng)
         if rng.random() < 0.3:
             self._change(rng)
@@ -83,8 +86,8 @@ class MembershipChanger:
             return
         process = leader.process
         present = process.raft.members
-        # A program that is too old would stop at the first entry in a version that the others have agreed on meanwhile.
-        # One that was removed with damage would become a voter that `may_lose` has not reckoned with.
+        # Add only up-to-date, undamaged nodes. An old release would stop at the first entry in a newer command version,
+        # and a damaged node would become a voter that `may_lose` has not accounted for.
         absent = [
             member
             for member in self._members
@@ -111,7 +114,7 @@ class MembershipChanger:
             await process.raft.add_member(name, new)
             self.added += 1
         except (RaftError, StorageError):
-            return  # Another change in progress, leadership lost, no room: as for an operator.
+            return  # Refusals are normal here: another change is pending, leadership was lost, or the disk is full.
         finally:
             self._adding.remove((name, leader, process))
 
@@ -124,7 +127,7 @@ class MembershipChanger:
         self._schedule.after(retires_s, self._retire, name)
 
     def _retire(self, name: str) -> None:
-        """The operator shuts down a removed node, unless it was added again meanwhile."""
+        """Shut down and wipe a removed node as its operator would, unless the node has been added again meanwhile."""
         leader = leader_of(self._members)
         is_asked_for = any(name == wanted and asked.process is process for wanted, asked, process in self._adding)
         if leader is None or leader.process is None or is_asked_for:
@@ -136,7 +139,7 @@ class MembershipChanger:
 
 
 def _after_replacements(members: Members) -> list[Members]:
-    """The configurations through which each spare may take the place of each voter, before any damage is noticed."""
+    """Return every membership that could arise if any spare replaced any voter before some damage is noticed."""
     pairs = [
         (old, new)
         for old in intended_voters(members)

@@ -1,20 +1,16 @@
-"""Rules about time: who was heard when, in one life of a node, and what must follow, by the node's own clock.
+"""Checks rules about the messages between simulated nodes that no log would show to be broken.
 
-1. A node that has heard its leader within the shortest election timeout grants no pre-vote (Raft thesis 9.6), so that
-   nobody deposes a leader that others hear; it may if the leader has closed the connection.
-2. A leader that no majority has answered for two election timeouts steps down (6.2). For a while after it has
-   announced long work, it may wait BUSY_TIMEOUT_FACTOR times as long.
+`TimingChecker` checks two rules by a node's own clock. Breaking them costs availability, but loses no entries:
+1. A node that has heard from its leader within the minimum election timeout grants no pre-vote (Raft thesis 9.6),
+   unless the leader closed the connection. So no node deposes a leader that others still hear.
+2. A leader that no majority has answered for two election timeouts steps down (thesis 6.2). For a while after it has
+   announced long work, it may wait several times as long.
 
-Breaking them loses no entries, only availability. Called by node.py with every message that arrives.
-
-Rules about messages between nodes over the whole run, whose violation no log would show.
-
-1. A question to the leader has a number that the node has never used before, in any of its lives: the answer to one
-   question must not pass for the answer to another (S13).
-2. A node does not send another the whole of the same file again and again: it takes a new snapshot in place of a
-   damaged one, and a damaged file of history is requested from another peer.
-
-Called by node.py with the messages concerned.
+`MessageChecker` checks two rules over the whole run:
+1. A node never reuses the number of a read-index request, even after a restart, so that no reply is taken for the reply
+   to another request (S13 in docs/internals/raft.md).
+2. A node does not send a peer the same whole file over and over. It replaces a damaged snapshot with a new one, and a
+   damaged history file is requested from another peer.
 """
 
 from collections import Counter
@@ -37,14 +33,17 @@ from raftpay.raft.messages import (
 from raftpay.raft.node import RaftNode
 from raftpay.raft.options import RaftOptions
 
-# Timers fire every quarter of a heartbeat, and an iteration of the loop may take long.
+# A leader may step down this late, because timers fire only every quarter heartbeat and a loop iteration may be slow.
 STEP_DOWN_SLACK_S: Final = 0.1
-# A starved process runs at whole periods, so it can read two messages exactly one timeout apart.
+# This absorbs rounding errors, because a throttled process can read two messages exactly one timeout apart.
 ROUNDING_S: Final = 1e-9
 
 
 class TimingChecker:
-    """clock: the node's own; reading it here causes no stall."""
+    """Checks one node process's pre-votes and step-downs against the times at which it heard from its peers.
+
+    `clock` is the node's own clock, read in a way that does not trigger a stall fault.
+    """
 
     def __init__(self, options: RaftOptions, trace: SimTrace, clock: Callable[[], float]) -> None:
         self._options, self._trace, self._clock = options, trace, clock
@@ -53,34 +52,36 @@ class TimingChecker:
         self._answered_s: dict[str, float] = {}
         self._term, self._members_index = 0, -1
         self._voters: frozenset[str] = frozenset()
-        # Since when no majority has answered; None if not calculated since the last answer.
+        # The time at which a majority last answered, or None if it has to be recomputed after a new answer.
         self._majority_s: float | None = None
         self._lonely_since_s: float | None = None
 
     def received(self, raft: RaftNode, message: Message) -> None:
-        """A message, before the node handles it."""
+        """Record when the node hears from its leader. Call this before the node handles the message."""
         if isinstance(message, Heartbeat | AppendEntries) and message.term >= raft.term:
             self._leader_s = self._clock()
 
     def answered(self, raft: RaftNode, peer: str, message: HeartbeatReply | AppendReply) -> None:
-        """An answer, after the node has handled it: a delayed process takes it for a later one."""
+        """Record a peer's reply. Call this after the node has handled it, because a stalled node dates the
+        reply later."""
         if message.term == raft.term:
             self._answered_s[peer] = self._clock()
             self._majority_s = None
 
     def hung_up(self, raft: RaftNode, peer: str) -> None:
-        """A peer has closed its connection: if it led, it is gone."""
+        """Record that a peer closed its connection. If that peer was the leader, the node may grant pre-votes
+        at once."""
         if peer == raft.leader:
             self._leader_s = float("-inf")
 
     def announce_work(self, raft: RaftNode) -> None:
-        """As the service does before it decodes a very large request."""
+        """Announce long work to the followers, as the server does before it decodes a very large request."""
         raft.keep_alive(expects_work=True)
         if raft.role == "leader":
             self._busy_until_s = self._clock() + BUSY_TIMEOUT_FACTOR * raft.timeouts.election_timeout_max_s
 
     def sending(self, message: Message) -> None:
-        """Rule 1."""
+        """Check that the node grants no pre-vote while it still hears from its leader."""
         if isinstance(message, PreVoteReply) and message.granted:
             heard_for_s = self._clock() - self._leader_s
             if heard_for_s < self._options.election_timeout_min_s - ROUNDING_S:
@@ -90,7 +91,8 @@ class TimingChecker:
                 )
 
     def check_iteration(self, raft: RaftNode, standing: tuple[int, int, int, int]) -> None:
-        """Rule 2, after each iteration of a leader's loop. standing: the node's, now."""
+        """Check that a leader steps down in time when no majority answers. `standing` is its current
+        `RaftNode.standing`."""
         now_s = self._clock()
         if standing[1] != self._term or standing[3] != self._members_index:
             self._begin(raft, now_s)
@@ -109,12 +111,12 @@ class TimingChecker:
             )
 
     def _latest_majority_s(self) -> float:
-        """When a majority, this node included, last answered."""
+        """Return the latest time by which a majority of the voters, counting this node, had answered."""
         needed = (len(self._voters) + 1) // 2
         return sorted(self._answered_s[name] for name in self._voters)[-needed] if needed else float("inf")
 
     def _begin(self, raft: RaftNode, now_s: float) -> None:
-        """A new term in office, or other members: new ones get time to answer."""
+        """Start tracking a new term as leader or a new membership, and give each new voter time to answer."""
         known = self._voters if raft.term == self._term else frozenset()
         others = frozenset(name for name, member in raft.members.items() if member.is_voter) - {self._options.name}
         self._answered_s |= dict.fromkeys(others - known, now_s)
@@ -124,22 +126,22 @@ class TimingChecker:
 
 
 CHECKED_MESSAGES: Final = (ReadIndex, FileChunk)
-# A follower that lost what it had fetched fetches it again; so does one that got it from a leader with a damaged disk,
-# until that leader has checked it.
+# A file may be sent to one peer this many times. A follower fetches it again after losing it, or after getting a
+# damaged copy from a leader that has not noticed the damage yet.
 FILE_SENDS_MAX: Final = 8
 
 
 class MessageChecker:
-    """Of one run."""
+    """Checks over a whole run that read-index numbers are never reused, and that no file is resent endlessly."""
 
     def __init__(self, trace: SimTrace) -> None:
         self._trace = trace
         self._asked: set[tuple[str, int]] = set()
-        # How often a node has sent another the last piece of a file, per incarnation of its disk.
+        # Counts the complete sends of each file, by sender, sender's disk incarnation, receiver and file name.
         self._given: Counter[tuple[str, int, str, str]] = Counter()
 
     def sending(self, process: CheckedProcess, receiver: str, message: Message) -> None:
-        """A message is about to leave a node."""
+        """Check a read-index request or a file chunk that a node is about to send."""
         match message:
             case ReadIndex():
                 self._check_question(process.name, message.number)

@@ -1,6 +1,6 @@
-"""An application's copy of the ledger, built from its events alone, that checks each event against those before it.
+"""Rebuilds a ledger's accounts from its change events alone, as an application would, and checks each event on the way.
 
-It shares no arithmetic with the ledger. The simulator's reader (observers.py) and the tests with real processes use it.
+The mirror shares no arithmetic with the ledger. The simulator's change reader and the tests with real processes use it.
 """
 
 from collections.abc import Iterable
@@ -11,23 +11,25 @@ from raftpay.ledger import AccountRecord, Change, TransferFlag, TransferRecord
 
 
 class WrongChangeError(AssertionError):
-    """An event that does not follow from those before it."""
+    """Raised when a change event is inconsistent with the events before it."""
 
 
 class LedgerMirror:
-    """accounts: as the events have left them. ids: of all transfers and transactions. cursor: after the last event."""
+    """A copy of the ledger's accounts that is kept up to date from change events alone."""
 
     def __init__(self) -> None:
+        # The sequence number and the cursor of the last event that was added.
         self.sequence, self.cursor = 0, "start"
         self.accounts: dict[str, AccountRecord] = {}
+        # The ids of all transfers and transactions seen so far.
         self.ids: set[str] = set()
         self._holds: dict[str, TransferRecord] = {}
         self._frozen: set[str] = set()
-        # The transfers of a chain or transaction that has not ended.
+        # The transfers seen so far of a linked chain or transaction that is still incomplete.
         self._linked: list[TransferRecord] = []
 
     def add(self, change: Change) -> None:
-        """Raises WrongChangeError."""
+        """Apply the next change event. Raises WrongChangeError if it is inconsistent with the earlier events."""
         _expect(change.sequence, self.sequence + 1, change)
         self.sequence, self.cursor = change.sequence, change.cursor
         touched: set[str] = set()
@@ -49,7 +51,7 @@ class LedgerMirror:
         _expect(shown, {name: _balances(self.accounts[name]) for name in touched}, change)
 
     def check(self, accounts: Iterable[AccountRecord]) -> None:
-        """accounts: all that the ledger has after the same events. Raises WrongChangeError."""
+        """Compare the mirror with all accounts of the real ledger after the same events. Raises WrongChangeError."""
         real = {account.id: account for account in accounts}
         for name in {**self.accounts, **real}:
             own = self.accounts.get(name)

@@ -1,16 +1,14 @@
-"""The links between the nodes: the delay and width of each, drawn from the seed. Called by simulation.py and network.py.
+"""Simulates the network between nodes, with only the guarantees that raftpay/raft/transport.py gives over TCP.
 
-In half of the runs all nodes are in one room. In the others each pair has a round trip of 1 to 100 ms and a width of 20
-Mbit/s to 1 Gbit/s; here a hundredth of that, because entries and snapshots are smaller, too. What the link cannot carry
-at once waits in the sender, where heartbeats overtake it, or, in some runs, in the network, where nothing does. At
-first the links are so narrow that an entry takes longer than an election timeout.
+Each node dials every other node, and sends on the connection that it dialled. A connection delivers a prefix of what
+was sent, in order within each priority. Each side learns of its end at a different time, or never, and a newer
+connection silences an older one. TCP resends lost packets, so packet loss appears as delay. Messages pass through the
+real codec and, on slow links, the real outbox. faults.py calls `block`, `unblock` and `cut`, and changes the delays.
 
-The simulated network between nodes: what raftpay/raft/transport.py guarantees over TCP, and no more.
-
-Each node dials every other and speaks on the connection it dialled. A connection delivers a prefix of what was sent,
-each lane in order; each side learns of its end at its own time, or not at all; a newer one silences the older. TCP
-resends lost packets, so on a live connection loss is delay. Messages pass through the real codec and, on narrow links,
-the real outbox. faults.py causes faults through `block`, `unblock`, `cut` and `delays`.
+In half of the runs all nodes share a fast local network. In the others each pair has a round trip of 1 to 100 ms and a
+bandwidth of 20 Mbit/s to 1 Gbit/s, divided by 100 because simulated entries and snapshots are smaller too. Excess data
+queues either in the sender, where heartbeats overtake it, or in the network, where nothing does. Until the first fault,
+the links are so slow that one entry takes longer than an election timeout.
 """
 
 import random
@@ -32,23 +30,24 @@ from raftpay.wire.sockets import UNACKNOWLEDGED_MS_MAX
 ROUND_TRIP_S: Final = (0.001, 0.1)
 MBIT_S: Final = (20.0, 1000.0)
 SCALE: Final = 100
-# Before the first fault.
+# Until the first fault, each link has a very low bandwidth in this range.
 NARROW_BYTES_S: Final = (150.0, 600.0)
 CALM_S: Final = 3.5
 
 
 @dataclass(frozen=True, slots=True)
 class LinkProfile:
-    """One link, the same both ways. is_deep: what is sent waits in the network, in order."""
+    """The latency and bandwidth of the link between two nodes, which are the same in both directions."""
 
     round_trip_s: float
     bytes_s: float
     narrow_bytes_s: float
+    # If true, data queues in the network in order, so that heartbeats cannot overtake it.
     is_deep: bool
 
     @property
     def delays_s(self) -> tuple[float, float]:
-        """Shortest and longest delay of a packet, one way."""
+        """Return the shortest and the longest one-way delay of a packet."""
         return 0.45 * self.round_trip_s, 0.55 * self.round_trip_s
 
 
@@ -56,7 +55,7 @@ LinkProfiles = dict[tuple[str, str], LinkProfile]
 
 
 def draw_link_profiles(seed: int, names: Sequence[str]) -> LinkProfiles:
-    """The link of each pair of nodes; none if all are in one room."""
+    """Draw a link profile for each pair of nodes. Return no profiles if the run uses a fast local network."""
     rng = random.Random(f"wires {seed}")
     if rng.random() < 0.5:
         return {}
@@ -73,16 +72,16 @@ def draw_link_profiles(seed: int, names: Sequence[str]) -> LinkProfiles:
 
 
 def _between(rng: random.Random, low: float, high: float) -> float:
-    """Every order of magnitude is equally likely."""
+    """Draw a number between `low` and `high` log-uniformly, so that every order of magnitude is equally likely."""
     return float(low * 2 ** rng.uniform(0, log(high / low, 2)))
 
 
 DELAYS_S: Final = (0.0002, 0.002)
 # TCP's first retransmission after a partition has healed comes within this time.
 RETRANSMIT_S: Final = 0.3
-# The receiver notices parts of a longer transfer at this interval.
+# While a long message is in transit, the receiver is told of its progress at this interval.
 PART_S: Final = 0.05
-# Per message: a heartbeat has its real length, where a real link is a hundred times as wide. It waits for its turn.
+# The first bytes of each message cost no transmission time, because heartbeats are not scaled down as the bandwidth is.
 FREE_BYTES: Final = 200
 
 DOWN: Final = 0
@@ -92,53 +91,52 @@ UP: Final = 2
 
 @dataclass(slots=True, eq=False)
 class _Link:
-    """One node's connection to another, in one of its lives.
-
-    epoch: number of the newest dial, unique in the run. queue: sent and not arrived, with the time of arrival; a
-        message None is the end of the connection. is_broken: what is sent now is lost. is_stuck: something sent is not
-        acknowledged. is_orphan: the other side lost power; it will refuse everything once it is back. outbox: messages
-        waiting for the link, the last since written_s; is_sending: it is busy. refusal: the other side's latest reason
-        for refusing this one.
-    """
+    """The connection that one node process has dialled to another node."""
 
     sender: str
     receiver: str
     options: RaftOptions
+    # The number of the latest dial, which is unique within the run.
     epoch: int = 0
     state: int = DOWN
     pause_s: float = 0.0
+    # The messages in flight, each with its arrival time. A message of None closes the connection.
     queue: deque[tuple[float, bytes | None]] = field(default_factory=deque)
     last_arrival_s: float = 0.0
+    # If true, everything that is sent now is lost.
     is_broken: bool = False
+    # Whether some sent data is still waiting for a TCP acknowledgement.
     is_stuck: bool = False
+    # Whether the other side lost power, and so will reset this connection once it is back.
     is_orphan: bool = False
     hello: Hello | None = None
+    # The messages that wait for the link to be free. The latest one was added at `written_s`.
     outbox: Outbox = field(default_factory=Outbox)
     written_s: float = 0.0
     is_sending: bool = False
+    # The other side's latest reason for refusing this connection.
     refusal: str = ""
 
 
 @dataclass(slots=True, eq=False)
 class _Host:
-    """One life of a node as the network sees it.
-
-    links: to the nodes that it dials. peers: those that it was told to dial; the others called it (raft/transport.py:
-        guests). speakers: the connection on which each peer is heard.
-    """
+    """The network's view of one running node process."""
 
     name: str
     loop: NodeLoop
     options: RaftOptions
     events: PeerEvents
+    # The outgoing connections, by the name of the peer.
     links: dict[str, _Link] = field(default_factory=dict)
+    # The peers that the node was told to dial. It has links to other nodes only because they dialled it first.
     peers: set[str] = field(default_factory=set)
+    # For each peer, the dial number of the incoming connection that this node currently listens to.
     speakers: dict[str, int] = field(default_factory=dict)
     is_started: bool = False
 
 
 class SimLinks:
-    """Replaces PeerTransport. Nobody asks a simulated node for its bytes."""
+    """Replaces `PeerTransport` in a simulated node. It reports no traffic statistics, because nothing reads them."""
 
     sent_bytes = 0
 
@@ -160,7 +158,7 @@ class SimLinks:
         return {}
 
     async def stop(self) -> None:
-        """Nothing to close: the connections end with the simulated node's life."""
+        """Do nothing, because simulated connections end together with the node's process."""
 
     def send(self, peer: str, message: Message) -> None:
         self._on_send(peer, message)
@@ -170,28 +168,28 @@ class SimLinks:
 
 
 class Network:
-    """All connections. delays_s: shortest and longest delay of a message, everywhere or, in slow_ways, one way. wires:
-    the long and narrow links; is_narrow: so narrow that an entry takes as long as an election.
-    """
+    """Simulates all connections between the nodes of one cluster."""
 
     def __init__(
         self, schedule: SimScheduler, rng: random.Random, trace: SimTrace, wires: LinkProfiles | None = None
     ) -> None:
+        # While `is_narrow` is true, the links in `wires` are so slow that an entry takes as long as an election.
         self.wires, self.is_narrow = wires or {}, bool(wires)
         self._schedule, self._rng, self._trace = schedule, rng, trace
         self._hosts: dict[str, _Host] = {}
         self._epochs = 0
+        # The shortest and the longest delay of a message. `slow_ways` overrides this for single directions.
         self.delays_s = DELAYS_S
         self.slow_ways: dict[tuple[str, str], tuple[float, float]] = {}
-        # How many faults currently block each way; ways with none are absent.
+        # For each blocked pair of sender and receiver, the number of active faults that block it.
         self._blocked: dict[tuple[str, str], int] = {}
-        # The last message encoded: if both followers are at the same place, one encoding serves both.
+        # The last encoded message is cached, because a leader often sends the same message to several followers.
         self._encoded: tuple[Message | None, bytes] = (None, b"")
 
-    # ---- hosts
+    # ---- node processes that join or leave the network
 
     def attach(self, loop: NodeLoop, options: RaftOptions, events: PeerEvents) -> _Host:
-        """A node starts a life."""
+        """Connect a newly started node process to the network."""
         host = _Host(options.name, loop, options, events)
         self._hosts[options.name] = host
         for other in self._hosts.values():
@@ -221,9 +219,8 @@ class Network:
             self.dial(host.links[name])
 
     def _hang_up(self, sender: str, receiver: str, epoch: int) -> None:
-        """The receiver has closed the connection: the sender's kernel learns of it, sometimes before hearing that it
-        was accepted.
-        """
+        """Tell the sender that the receiver closed the connection. This news may overtake the news that it was
+        accepted."""
         host = self._hosts.get(sender)
         link = None if host is None else host.links.get(receiver)
         if link is not None and link.epoch == epoch:
@@ -231,7 +228,7 @@ class Network:
             self._schedule.after(self._delay_s(receiver, sender), self._notice_end, link, link.epoch)
 
     def detach(self, name: str, *, is_power_lost: bool) -> None:
-        """A node's life ends. A kernel that lives on tells the peers; without power nobody does."""
+        """Disconnect a node whose process has ended. Its kernel tells the peers, unless the machine has lost power."""
         host = self._hosts.pop(name, None)
         if host is None:
             return
@@ -250,7 +247,7 @@ class Network:
         for link in host.links.values():
             self._end_queue(link, has_end=not is_power_lost)
 
-    # ---- faults
+    # ---- network faults
 
     def is_blocked(self, sender: str, receiver: str) -> bool:
         return (sender, receiver) in self._blocked
@@ -273,7 +270,8 @@ class Network:
                 self._schedule.after(self._rng.uniform(0, RETRANSMIT_S), self._arrive, link, link.epoch)
 
     def cut(self, sender: str, receiver: str) -> None:
-        """Break a connection: only the first part of what is in flight arrives. Each side learns of it at some time."""
+        """Break a connection, so that only a prefix of the data in flight arrives. Each side learns of it
+        separately."""
         host = self._hosts.get(sender)
         link = None if host is None else host.links.get(receiver)
         if link is None or link.state != UP:
@@ -289,12 +287,10 @@ class Network:
         if has_end:
             self._push(link, None)
 
-    # ---- connections
+    # ---- opening and closing connections
 
     def dial(self, link: _Link) -> None:
-        """The dialler of raft/transport.py: dial, say hello, wait for the answer; after a failure again, with growing
-        pauses.
-        """
+        """Dial a peer and send the hello, as the real transport does. A failed dial is retried with growing pauses."""
         sender, receiver = link.sender, link.receiver
         if link.state != DOWN or not self._is_current(link):
             return
@@ -327,9 +323,9 @@ class Network:
             host.loop.deliver(self._accept, host, link, epoch)
 
     def _accept(self, host: _Host, link: _Link, epoch: int) -> None:
-        """On the receiver's loop: from now on it listens to the newest connection, not to the older one."""
+        """Handle a hello on the receiver's loop. An accepted connection replaces any older one from the same sender."""
         if link.epoch != epoch or link.state != DIALLING or not self._is_current(link):
-            return  # Given up, or from an earlier life: its end would follow at once.
+            return  # The sender has abandoned this dial or has restarted, so the connection would close at once.
         assert link.hello is not None
         link.refusal = refusal(host.events.hello(link.sender), link.hello, host.links)
         if link.refusal:
@@ -350,7 +346,7 @@ class Network:
     def _go_up(self, host: _Host, link: _Link, epoch: int) -> None:
         if link.epoch != epoch or link.state != DIALLING:
             return
-        if link.is_broken:  # The other side ended while its answer was in flight.
+        if link.is_broken:  # The other node's process ended while its reply to the hello was in flight.
             self._dial_failed(link, epoch)
             return
         link.state, link.pause_s, link.last_arrival_s = UP, 0.0, 0.0
@@ -361,7 +357,7 @@ class Network:
         host.events.connected(link.receiver)
 
     def _notice_end(self, link: _Link, epoch: int) -> None:
-        """The sender's kernel learns that the connection is gone."""
+        """Tell the sending node that its connection has been closed."""
         host = self._hosts.get(link.sender)
         if host is not None and self._is_current(link):
             host.loop.deliver(self._go_down, host, link, epoch)
@@ -378,7 +374,7 @@ class Network:
         host = self._hosts.get(link.sender)
         return host is not None and host.links.get(link.receiver) is link
 
-    # ---- messages
+    # ---- sending and delivering messages
 
     def send(self, link: _Link, message: Message) -> None:
         if link.state != UP:
@@ -402,7 +398,7 @@ class Network:
                 self._send_next(link, link.epoch)
 
     def _send_next(self, link: _Link, epoch: int) -> None:
-        """Send the next waiting message."""
+        """Start transmitting the next message in the link's outbox, if there is one."""
         if link.epoch != epoch:
             return
         payload = link.outbox.take()
@@ -411,7 +407,7 @@ class Network:
             return
         wire = self.wires[link.sender, link.receiver]
         lasts_s = max(0, len(payload) - FREE_BYTES) / (wire.narrow_bytes_s if self.is_narrow else wire.bytes_s)
-        # A sender that is stalled within its iteration has, by its own clock, not written it yet.
+        # If the sender stalled within its loop iteration, the write happens later than the scheduler's current time.
         waits_s = max(0.0, link.written_s - self._schedule.now_s)
         for number in range(1, int(lasts_s / PART_S) + 1):
             part_s = waits_s + number * PART_S + self._delay_s(link.sender, link.receiver)
@@ -433,7 +429,7 @@ class Network:
             host.events.receiving(sender)
 
     def _is_deaf(self, link: _Link) -> bool:
-        """Whether nothing sent now is acknowledged: it does not arrive, or the acknowledgement does not."""
+        """Return whether either direction is blocked, so that TCP acknowledges nothing that is sent now."""
         return self.is_blocked(link.sender, link.receiver) or self.is_blocked(link.receiver, link.sender)
 
     def _push(self, link: _Link, payload: bytes | None) -> None:
@@ -445,7 +441,7 @@ class Network:
         self._schedule.at(arrival_s, self._arrive, link, link.epoch)
 
     def _stick(self, link: _Link) -> None:
-        """Something is not acknowledged: if that lasts, the kernel closes the connection (TCP_USER_TIMEOUT)."""
+        """Start the timer after which the kernel closes a connection with unacknowledged data (TCP_USER_TIMEOUT)."""
         if not link.is_stuck:
             link.is_stuck = True
             self._schedule.after(UNACKNOWLEDGED_MS_MAX / 1000, self._give_up, link, link.epoch)
@@ -456,7 +452,7 @@ class Network:
             self._notice_end(link, epoch)
 
     def _arrive(self, link: _Link, epoch: int) -> None:
-        """Deliver due messages, unless the way is blocked: then they stay with the sender's kernel."""
+        """Deliver the messages that are due. While this direction is blocked, they stay queued for retransmission."""
         host, queue = self._hosts.get(link.receiver), link.queue
         if link.epoch != epoch or host is None or self.is_blocked(link.sender, link.receiver):
             return
@@ -465,7 +461,7 @@ class Network:
             host.loop.deliver(self._received, host, link.sender, epoch, payload)
 
     def _received(self, host: _Host, sender: str, epoch: int, payload: bytes | None) -> None:
-        """On the receiver's loop. Ignores a connection once a newer one has been accepted."""
+        """Pass a message to the receiving node on its loop, unless a newer connection has replaced this one."""
         if host.speakers.get(sender) != epoch:
             return
         if payload is None:

@@ -1,6 +1,6 @@
-"""One simulated node: the product's `Node` on a simulated disk, network, clock and backup store.
+"""Runs the product's real `Node` on a simulated disk, network, clock and backup store.
 
-A life begins with `start` and ends with `end`; the disk outlives it. faults.py decides which faults it meets.
+`SimNode.start` starts a process and `SimNode.end` ends it. The disk persists from one process to the next.
 """
 
 import random
@@ -52,20 +52,17 @@ from raftpay.replica.state_machine import COMMAND_VERSION
 from raftpay.server.node import Node, NodeParts
 from raftpay.storage.snapshots import FOLDER
 
-# After stopping for damage so often a node needs another disk, as its message tells the operator.
+# After this many stops for disk damage, a node counts as needing a new disk, as its error message advises.
 DAMAGE_STOPS_MAX: Final = 3
-# So that a fault often strikes while an entry is in flight.
+# An fsync takes a time in this range, which is long enough that faults often strike while an entry is in flight.
 SYNC_S: Final = (0.0002, 0.03)
-# The vast majority of messages; only the invariants check them.
+# These types make up most of the traffic, so for speed only the Raft invariants check them.
 _MOST: Final = (Heartbeat, HeartbeatReply, AppendEntries, AppendReply, Ping, Pong)
 
 
 @dataclass(frozen=True, slots=True)
 class SimWorld:
-    """What all nodes share.
-
-    names: of the founders.
-    """
+    """The simulated environment, settings and checkers that all nodes of one cluster share."""
 
     schedule: SimScheduler
     network: Network
@@ -74,6 +71,7 @@ class SimWorld:
     invariants: RaftInvariants
     message_checker: MessageChecker
     rng: random.Random
+    # The names of the nodes that the cluster is bootstrapped with.
     names: list[str]
     settings: SimSettings
     site: BackupSite
@@ -81,52 +79,51 @@ class SimWorld:
 
 
 class SimNode:
-    """A node through all its lives.
-
-    is_damaged: something on its disk is wrong, or was and may not be repaired yet. is_threatened: that may happen at
-        any moment.
-    has_stray_write: a write went elsewhere, in this life or, if none is running, in the last one. stray_write_start: the number of
-        the start in whose life that last happened.
-    sync_s: shortest and longest duration of its fsyncs. wall_offset_ns: how far its wall clock is off.
-    clock_right_s: when it was last set right.
-    clock_error_max_s: as configured. altered_row: of the account whose balance was corrupted in its memory.
-    damage_stops: how often it has stopped because this disk is damaged. is_corrupt: it refuses to start for that
-        reason, or has stopped too often; it stays down until it gets another disk. is_absent: it is not a member, and
-        does not run. is_off: its whole site is down.
-    crashes_by_power_loss: whether power loss rather than a kill ends it within a coming write, if that is armed.
-    ambushes: what happens, once, when the node starts an act.
-    on_end: called when its process has ended, with whether it may start again.
-    """
+    """One simulated machine, with its disk and clocks, across all starts and stops of its node process."""
 
     def __init__(self, world: SimWorld, name: str, seed: int, *, is_absent: bool = False) -> None:
         self.world, self.name = world, name
         self.disk = self._new_disk(seed)
         self.process: SimProcess | None = None
+        # The shortest and the longest duration of an fsync on this disk.
         self.sync_s = SYNC_S
         self.clock_drift = 0.0
+        # How far this machine's wall clock is ahead of the true time.
         self.wall_offset_ns = 0
+        # The simulated time at which the wall clock was last corrected.
         self.clock_right_s = float("-inf")
         self.clock_error_max_s = 10.0
+        # The row of the account whose balance a fault has corrupted in memory, if any.
         self.altered_row: int | None = None
+        # Whether the disk has been damaged, and is not yet known to be fully repaired.
         self.is_damaged = False
+        # Whether a pending fault may damage this node at any moment.
         self.is_threatened = False
+        # Whether a write was misdirected in the current process, or in the last one if the node is down.
         self.has_stray_write = False
+        # The value of `starts` when a write was last misdirected.
         self.stray_write_start = 0
+        # Whether the node refuses to start, or has stopped too often, for disk damage. It then needs a new disk.
         self.is_corrupt = False
+        # How often the node has stopped because its current disk is damaged.
         self.damage_stops = 0
+        # The node stays down while it is not a member (`is_absent`), or while its whole site is down (`is_off`).
         self.is_absent, self.is_off = is_absent, False
-        # The newest version of commands that its program knows. An added node has the newest program.
+        # The newest command version that this node's release knows. A node that is added later has the newest release.
         self.release = NEXT_COMMAND_VERSION if is_absent else COMMAND_VERSION
+        # Whether a crash that `crash_soon` has armed is a power loss rather than a kill.
         self.crashes_by_power_loss = False
+        # Maps the name of an activity to a fault that fires once, when the node next starts that activity.
         self.triggers: dict[str, Callable[[], None]] = {}
+        # Is called when the node's process has ended, with whether the node may be restarted.
         self.on_end: Callable[[bool], None] = lambda _may_start: None
         self.starts = 0
         self.rng = random.Random(seed)
 
-    # ---- lives
+    # ---- starting and stopping the node's process
 
     def start(self) -> None:
-        """Start a life, if none is running and the disk allows it."""
+        """Start the node's process, unless one is running already or the node must stay down."""
         if self.process is not None or self.is_corrupt or self.is_absent or self.is_off:
             return
         self.starts += 1
@@ -154,11 +151,11 @@ class SimNode:
             self.is_corrupt = True
             self.world.invariants.counts.refusals += 1
             self.end(why=f"refuses to start: {error}")
-        except StorageError as error:  # no room to start; tried again later
+        except StorageError as error:  # The disk is too full to start, and the cluster will try again later.
             self.end(why=str(error))
 
     def begins(self, act: str) -> None:
-        """The node starts something that a fault may be waiting for."""
+        """Fire the fault, if any, that is waiting for this node to start the named activity."""
         trigger = self.triggers.pop(act, None)
         if trigger is not None:
             trigger()
@@ -256,7 +253,7 @@ class SimNode:
     def _proposing(self, process: SimProcess, payload: bytes) -> None:
         epoch = process.replica.machine.epoch
         after, command = advance(epoch, payload)
-        # What closed books follow has times of its own.
+        # Check timestamps only in an open ledger, because a standby replays commands with the primary's timestamps.
         if epoch.is_open and command is not None:
             clocks.check(
                 self.world.invariants.trace, self, command, self._true_ns(), suspended_s=process.loop.suspended_s
@@ -265,7 +262,7 @@ class SimNode:
             self.world.site.on_open(process.replica.ledger.time)
 
     def _make_node(self, process: SimProcess) -> Node:
-        """The product's node, with requests and answers recorded."""
+        """Build the product's real `Node`, with its requests and answers recorded in the history."""
         world, site = self.world, self.world.site
 
         def state() -> tuple[int, int, int]:
@@ -283,7 +280,7 @@ class SimNode:
         return Node(config, self.name, process.replica, parts, ExitStack())
 
     def _is_whole(self) -> None:
-        """Nothing on its disk is damaged any more: treat it as if it never was."""
+        """Mark the disk as undamaged again, because scrubbing has repaired all of its damage."""
         if self.is_damaged:
             self.world.invariants.trace.note("whole again", self.name)
             self.world.invariants.counts.healed += 1
@@ -291,7 +288,8 @@ class SimNode:
             self.damage_stops = 0
 
     def hand_over(self, successor: str = "") -> bool:
-        """Make it hand over leadership, to this node or to any that has everything. False if it is not running."""
+        """Transfer leadership to `successor`, or by default to any up-to-date node. Return False if this node
+        is down."""
         process = self.process
         if process is None or not process.is_open or process.raft.failure.done():
             return False
@@ -305,7 +303,7 @@ class SimNode:
         return True
 
     def end(self, *, why: str, is_power_lost: bool = False) -> None:
-        """End the process: by a kill, or by a power loss, which takes what was not synced."""
+        """End the node's process by a kill, or by a power loss, which also discards unsynced data."""
         process, self.process = self.process, None
         if process is None:
             return
@@ -316,16 +314,17 @@ class SimNode:
             process.journal.invariants = None
         self.world.network.detach(self.name, is_power_lost=is_power_lost)
         self.disk.interrupt(0, None)
-        # If a misdirected write is then lost as well, recovery.py cannot tell it from a torn tail.
+        # Keep unsynced data after a misdirected write, because losing both would look like a torn tail to recovery.
         if is_power_lost and not self.has_stray_write:
             self.disk.crash()
         self.world.sockets.end(process.loop.host, is_power_lost=is_power_lost)
         self.on_end(not self.is_corrupt)
 
     def _failed(self, error: Exception) -> None:
-        """The engine has stopped itself. That is correct after a disk error, and only then."""
+        """Handle Raft stopping itself, which is a violation unless the disk is full or a fault has corrupted
+        the node."""
         if self.process is not None and self.process.loop.has_crashed:
-            return  # after_iteration ends this life.
+            return  # The process has crashed within a write, and `after_iteration` will end it.
         if isinstance(error, DivergedLedgerError) and self.altered_row is not None:
             self.world.invariants.counts.wrong_books += 1
             self.end(why=f"stops: {error}")
@@ -355,7 +354,7 @@ class SimNode:
                 self.world.site.on_shipped(process.node.shipping.shipped_index)
 
     def crash_soon(self, after: int, *, is_power_lost: bool) -> None:
-        """End the process within a write or fsync, after so many others."""
+        """Make the process crash in the middle of a write or fsync, once `after` others have completed."""
         self.crashes_by_power_loss = is_power_lost
         self.disk.interrupt(after, PowerLossError())
 
@@ -379,34 +378,34 @@ class SimNode:
         return SimDisk(seed, on_delay=self._disk_delayed, on_interruption=self._cut)
 
     def wipe(self) -> None:
-        """End the process; the next one finds an empty disk."""
+        """End the node's process, and replace its disk with an empty one."""
         self.end(why="killed, its disk is replaced")
         self.disk = self._new_disk(self.rng.getrandbits(64))
         self.is_damaged = self.is_threatened = self.has_stray_write = self.is_corrupt = False
         self.damage_stops, self.altered_row = 0, None
         self.world.invariants.forget(self.name)
 
-    # ---- clocks and disk
+    # ---- the state of the node's clocks and disk
 
     @property
     def is_sound(self) -> bool:
-        """Whether nothing is wrong on its disk or in its memory, or about to be."""
+        """Return whether the node's disk and memory are intact, with no pending fault about to damage them."""
         return not (self.is_damaged or self.is_threatened or self.is_corrupt or self.altered_row is not None)
 
     @property
     def is_scrubbed(self) -> bool:
-        """Whether it reads its disk again and again, to find and repair damage."""
+        """Return whether the node scrubs its disk in the background, to find and repair damage."""
         return self.world.settings.replica.scrub.rate_bytes_max > 0
 
     def _wall_clock_ns(self) -> int:
-        # The kernel's clocks do not go beyond these nanoseconds either.
+        # Clamp the time to 64 bits, as the kernel's clock does.
         return min(max(self._true_ns() + self.wall_offset_ns, -(2**63)), 2**63 - 1)
 
     def _true_ns(self) -> int:
         return EPOCH_NS + int(self.world.schedule.moment_s * 1e9)
 
     def slow_disk(self, sync_s: tuple[float, float]) -> None:
-        """Set how long fsyncs of the journal take; those of the hard state block the loop."""
+        """Set how long fsyncs of the journal take. Slow fsyncs of the hard state also block the event loop."""
         self.sync_s = sync_s
         self.disk.delays = SimDelays(sync_s=sync_s[1] / 4 if sync_s is not SYNC_S else 0.0)
 
@@ -417,12 +416,12 @@ class SimNode:
 
     @property
     def role(self) -> str:
-        """leader, follower, candidate, or down."""
+        """Return "leader", "follower", "candidate" or "down"."""
         process = self.process
         return process.role_seen if process is not None and process.is_open else "down"
 
 
 def leader_of(members: Sequence[SimNode]) -> SimNode | None:
-    """The leader in the highest term, or None."""
+    """Return the node that leads in the highest term, or None if no node leads."""
     leading = [member for member in members if member.role == "leader"]
     return max(leading, key=lambda member: member.process.raft.term if member.process else 0, default=None)

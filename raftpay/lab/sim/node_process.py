@@ -1,4 +1,4 @@
-"""What a simulated node has in memory while it lives: the product's own parts, instrumented."""
+"""Holds the in-memory state of one run of a simulated node's process, and instruments its state machine."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
@@ -31,7 +31,8 @@ NEXT_COMMAND_VERSION: Final = COMMAND_VERSION + 1
 
 
 class _NumberedImage(ReplicaSnapshot):
-    """An image that tells the last applied entry, so that the audit can compare it with the log."""
+    """A snapshot that starts with the index of the last applied entry, so that the audit can compare it with
+    the log."""
 
     def __init__(self, snapshot: ReplicaSnapshot, applied_index: int) -> None:
 
@@ -64,7 +65,8 @@ class WatchedMachine(LedgerStateMachine):
         return watched
 
     def _decode(self, index: int, payload: bytes) -> "Command | TransferCommand":
-        """The next release has another version byte for the same commands, which this one does not know."""
+        """Decode a command. The simulated next release uses a new version byte for the same commands, so map
+        that back."""
         is_next = self._process.release > COMMAND_VERSION and payload[0] == NEXT_COMMAND_VERSION
         return super()._decode(index, bytes((COMMAND_VERSION,)) + payload[1:] if is_next else payload)
 
@@ -75,7 +77,7 @@ class WatchedMachine(LedgerStateMachine):
 
 
 class WatchedReplica(Replica):
-    """A replica with instrumented parts."""
+    """A replica whose parts have the simulator's instrumented types."""
 
     journal: WatchedJournal
     hard_state: WatchedHardState
@@ -86,7 +88,8 @@ class WatchedReplica(Replica):
 
 
 class SimProcess:
-    """One life of a node's process. release: the newest version of commands that it knows."""
+    """One run of a node's process, from its start until it ends. `release` is the newest command version that
+    it knows."""
 
     def __init__(self, name: str, loop: ConnectedLoop, release: int) -> None:
         self.name, self.loop, self.release = name, loop, release
@@ -98,16 +101,16 @@ class SimProcess:
         self.timing_checker: TimingChecker
         self.events: PeerEvents
         self.node: Node
-        # False until everything was opened.
+        # This is false until the process has opened its storage and joined the cluster.
         self.is_open = False
         self.commit_seen = 1
         self.role_seen = "follower"
         # The value of RaftNode.standing at the last check.
         self.standing_seen: tuple[int, int, int, int] | None = None
         self.applied_index = 1
-        # The data directory's when this life began.
+        # The incarnation (random id) that the data directory had when this process started.
         self.first_incarnation = 0
-        # By peer: when it last answered a heartbeat of this node, in true time.
+        # For each peer, the true simulated time at which it last answered a heartbeat from this node.
         self.heard_s: dict[str, float] = {}
-        # The next leader; "" for any.
+        # The node to which this one is handing leadership, or "" to let Raft choose.
         self.successor = ""

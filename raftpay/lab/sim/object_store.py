@@ -1,7 +1,7 @@
-"""The backup target in the simulator: S3 buckets, and each cluster's way to them.
+"""Simulates the S3 buckets that hold the backups, and the unreliable route from each cluster to them.
 
-Only the requests are simulated. The product's BucketStore reads the replies, so a reply that it misreads shows here.
-All requests of one step of a node's thread take effect at one moment. Called by backup_scenario.py.
+Only the requests are simulated. The product's real `BucketStore` interprets the replies, so the simulator finds replies
+that it misreads. All requests in one step of a node's worker thread take effect at the same moment.
 """
 
 import random
@@ -18,26 +18,26 @@ from raftpay.backup.stores.store import ObjectStore
 from raftpay.lab.sim.runtime import SimScheduler, SimSteps, ThreadHost
 from raftpay.lab.sim.settings import EPOCH_NS
 
-# How long the weather stays as it is.
+# The store stays healthy, or keeps failing in one way, for a time in this range.
 CONDITION_S: Final = (0.2, 3.0)
 QUICK_S: Final = (0.001, 0.03)
 SLOW_S: Final = (0.2, 2.0)
 # A request that its sender has given up may still take effect within this time.
 LATE_S: Final = 3.0
-# Of the requests, in flaky weather.
+# While the store is flaky, this fraction of the requests fails.
 FLAKY_SHARE: Final = 0.2
-# Far fewer than S3's thousand, so that listings have several pages.
+# A page of a listing has far fewer keys than S3's thousand, so that listings span several pages.
 PAGE_KEYS: Final = 16
-# The largest object that a full target takes. The records of a promotion fit, and a block with a few payments does not.
+# A full store still accepts objects up to this size. The records of a promotion fit, but a block of payments does not.
 ROOM_BYTES: Final = 300
 EVERYONE: Final = "all nodes"
 
-# The objects of each bucket, by URL and name.
+# Maps each bucket's URL to its objects, which are keyed by name.
 Buckets = defaultdict[str, dict[str, bytes]]
 
 
 class StoreCondition(Enum):
-    """How the target answers."""
+    """A way in which the simulated backup store behaves or fails. Each value says how the store answers."""
 
     WELL = "in time"
     SLOW = "late"
@@ -53,7 +53,7 @@ class StoreCondition(Enum):
     FULL = "507 to writes of large objects, and well otherwise"
 
 
-# Those in which no request succeeds, with the status and code of each reply.
+# In these conditions every request fails, with the given HTTP status and S3 error code.
 OUTAGES: Final = {
     StoreCondition.THROTTLING: (HTTPStatus.SERVICE_UNAVAILABLE, "SlowDown"),
     StoreCondition.AWAY: (0, ""),
@@ -67,27 +67,26 @@ _FLAKES: Final = (*OUTAGES, StoreCondition.CONFLICTS, StoreCondition.STORED_BUT_
 
 
 class StoreRoute:
-    """How one cluster reaches the buckets. fair: the more, the rarer is bad weather.
-
-    is_sound: no more bad weather. cuts: lasting outages, by the name of a node or EVERYONE.
-    changes: the objects that this cluster has tried to write or remove.
-    """
+    """One cluster's connection to the backup store. A higher `healthy_weight` makes random failures rarer."""
 
     def __init__(
         self, schedule: SimScheduler, rng: random.Random, buckets: Buckets, *, healthy_weight: int = 0
     ) -> None:
         self.schedule, self.rng, self.buckets = schedule, rng, buckets
-        # A target stays full for longer than weather lasts, so that comes only as a cut.
+        # A real store stays full for a long time, so FULL is only used for lasting outages and never drawn at random.
         self._conditions = [StoreCondition.WELL] * healthy_weight + [
             condition for condition in StoreCondition if condition is not StoreCondition.FULL
         ]
         self._condition, self._until_s = StoreCondition.WELL, 0.0
+        # If true, the store has no more random failures.
         self.is_sound = not healthy_weight
+        # The lasting outages, keyed by the name of the affected node or by EVERYONE.
         self.cuts: dict[str, StoreCondition] = {}
+        # The names of the objects that this cluster has tried to write or remove.
         self.changes: list[str] = []
 
     def environment(self, host: ThreadHost, name: str, knock: Callable[[str], bool | None]) -> BackupEnvironment:
-        """What a life of that node needs to reach the buckets."""
+        """Return the store, threads and clock through which the named node reaches the backup."""
         return BackupEnvironment(
             open_store=partial(self.open_store, name=name),
             threads=lambda _loop: SimSteps(host, partial(self._lasts_s, name)),
@@ -102,7 +101,7 @@ class StoreRoute:
         return EPOCH_NS + int(self.schedule.moment_s * 1e9)
 
     def condition(self, name: str) -> StoreCondition:
-        """As that node finds it now."""
+        """Return how the store currently behaves towards the named node."""
         if self.schedule.now_s >= self._until_s and not self.is_sound:
             self._until_s = self.schedule.now_s + self.rng.uniform(*CONDITION_S)
             self._condition = self.rng.choice(self._conditions)
@@ -117,7 +116,7 @@ class StoreRoute:
 
 
 class SimRequests:
-    """The requests of one node to one bucket."""
+    """Answers one node's S3 requests to one bucket, failing them as the store's current condition dictates."""
 
     def __init__(self, route: StoreRoute, objects: dict[str, bytes], name: str) -> None:
         self._route, self._objects, self._name = route, objects, name
@@ -151,7 +150,7 @@ class SimRequests:
         self.get(name)
 
     def pages(self, folder: str, after: str) -> Iterator[Mapping[str, int]]:
-        # A wrong server is no flake: it also answers the next request.
+        # A wrong server answers every request, so a merely flaky store never returns this false empty listing.
         if self._route.condition(self._name) is StoreCondition.WELCOME_PAGE:
             return
         prefix = f"{folder}/"

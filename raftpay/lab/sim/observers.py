@@ -1,13 +1,12 @@
-"""A program that follows the ledger's events through all faults, and keeps nothing but its cursor over a restart.
+"""Two simulated clients that read the ledger throughout all faults, and check what they read.
 
-Its events must be exactly those of the log, without a gap or a double, and must rebuild every account (mirror.py). Its
-cursor may be refused only after a recovery with loss; it then rewinds, as docs/guides/changes.md says. Called by
-workload.py and simulation.py.
+`ChangeReader` follows the change events, and keeps only its cursor across a restart. It must see exactly the events of
+the log, with no gap or duplicate, and they must rebuild every account. Its cursor may be refused only after a recovery
+that lost data, and it then rewinds as docs/guides/changes.md describes.
 
-A program that sums balances through all faults, in parts so small that payments and elections come between them.
-
-Each answer must be what the ledger's events add up to at its position (mirror.py), and no older than what payers had
-been told. A past time must give what was answered then. Called by workload.py and simulation.py.
+`BalanceSheetReader` sums balances in parts so small that payments and elections happen in between. Each sum must match
+the events up to its position, and include every payment acknowledged before the query. A query for a past time must
+repeat the answer given at that time.
 """
 
 import asyncio
@@ -43,7 +42,7 @@ _EVENTS_PROPERTY: Final = "the events are those of the log"
 
 
 class ChangeReader:
-    """is_done: it has reached the end after `catch_up`."""
+    """A simulated client that follows the ledger's change events, and checks them with a `LedgerMirror`."""
 
     def __init__(self, program: ClientProcess, trace: SimTrace) -> None:
         self.program, self._trace = program, trace
@@ -51,10 +50,11 @@ class ChangeReader:
         self._seen: list[Change] = []
         self._undone: list[Change] = []
         self._losses: list[Loss] = []
+        # `is_done` becomes true when the reader has reached the last event after a call to `catch_up`.
         self._is_hurried = self.is_done = False
 
     def catch_up(self) -> None:
-        """Read to the end, and stop there."""
+        """Tell the reader to read up to the last event as fast as it can, and then stop."""
         self._is_hurried = True
 
     async def live(self) -> None:
@@ -99,7 +99,7 @@ class ChangeReader:
         self._seen += changes
 
     def check(self, ledger: Ledger) -> None:
-        """ledger: with everything that was committed. Only expiries can have come since the reader stopped."""
+        """Check the events read against the final ledger. Only hold expiries may have come after the reader stopped."""
         first = lineage_of(self._losses[0].rewind_to if self._losses else self._mirror.cursor)
         logged, count = list(all_changes(ledger, Lineages(first, tuple(self._losses)))), len(self._seen)
         for undone in self._undone:
@@ -127,17 +127,18 @@ def all_changes(ledger: Ledger, lineages: Lineages) -> Iterator[Change]:
         after, is_end = page.cursor, page.is_end
 
 
-# A line for each of the payers' accounts. Those whose balances a fault alters begin with another letter.
+# This query gives one line for each payer account. Accounts that a fault may corrupt have another id prefix.
 _PER_ACCOUNT_QUERY: Final = BalancesQuery("a", depth=9)
 _SUMS_MAX: Final = 24
 _SUMS_PROPERTY: Final = "sums are exact"
 
 
 class BalanceSheetReader:
-    """sheets: its answers about the present."""
+    """A simulated client that repeatedly sums all balances, and checks each sum."""
 
     def __init__(self, program: ClientProcess, trace: SimTrace) -> None:
         self.program, self._trace = program, trace
+        # The answers that the client got to its queries for the current balances.
         self.sheets: list[BalanceSheet] = []
 
     async def live(self) -> None:
@@ -176,7 +177,7 @@ class BalanceSheetReader:
             await asyncio.sleep(rng.uniform(*RETRY_AFTER_S))
 
     def check(self, ledger: Ledger) -> None:
-        """ledger: with everything that was committed. After a loss, it may lack what was summed."""
+        """Check each sum against the final ledger's events, unless a failover may have lost the summed payments."""
         if self.program.client_history.has_lost_writes:
             return
         mirror, waiting = LedgerMirror(), [sheet for sheet in self.sheets if sheet.items]

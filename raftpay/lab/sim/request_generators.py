@@ -1,22 +1,13 @@
-"""What controllers and admins do in some runs, while payers pay: access given and taken back, accounts frozen.
+"""Generates the simulated payers' requests beyond plain transfers. workload.py mixes them into the load.
 
-The names and accounts are not those of payers, so that these can go on. That the access list is the same on all nodes,
-and as new as any answer given before, is checked in linearizability.py and by the digests.
+- `AdminGenerator` grants and revokes access, and freezes accounts. It avoids the payers' own names and accounts.
+- `ApplicationGenerator` sends transactions, metadata and searches, and checks that a retry gets the original answer.
+- `CardGenerator` sends forced debits, adjusted and partly captured holds, refunds and value dates, and recomputes their
+  totals from the transfers.
+- `QueryGenerator` sends every kind of query, and checks that a transfer reported as created is found.
 
-What applications do in some runs, besides paying: transactions, metadata, searches, and retries of refused ids.
-
-linearizability.py checks every answer against the log. Here a payer checks what the log cannot show: that a retry tells him the
-same as the first answer did. Called by workload.py.
-
-A card business in some runs: forced debits, holds that are adjusted and captured in parts, refunds, value dates.
-
-linearizability.py checks every answer against the log, and so against the same rules. Here the figures that lookups tell are
-added up again from the transfers themselves. Called by workload.py and simulation.py.
-
-The queries of simulated payers, of every kind that the service answers. Called by workload.py.
-
-linearizability.py checks that every answer matches the books and is new enough. Here a payer only checks that he got what he
-    asked for: a transfer that he was told exists must be found.
+The first three are active only in some runs. Each has its own random stream, so it does not change a seed's other
+draws. linearizability.py checks every answer against the log, so the checks here cover only what the log cannot show.
 """
 
 import random
@@ -53,14 +44,14 @@ from raftpay.ledger.row import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSA
 from raftpay.protocol import NarrowAccess, Operations, Role
 from raftpay.server.query_replies import RESTART_ADVICE
 
-# Of the runs; and in those, of what payers would do.
+# Admin requests occur in this fraction of runs, and then make up the second fraction of the operations.
 ADMIN_SHARE: Final = 0.2
 _ADMIN_OPERATION_SHARE: Final = 0.1
 _NAMES: Final = 20
 
 
 class AdminGenerator:
-    """Those of one run, drawn by themselves, so that other draws stay what they were."""
+    """Generates administrative requests: changes to the access list, account freezes and pauses of automation."""
 
     def __init__(self, seed: int, *, has_spare: bool = False) -> None:
         self._has_spare = has_spare
@@ -68,7 +59,7 @@ class AdminGenerator:
         self._are_done = self._rng.random() < ADMIN_SHARE
 
     def draw(self) -> ClientAction | None:
-        """One, or None if it is not time for it."""
+        """Return a random admin request, or None if the payer should do something else this time."""
         rng = self._rng
         if not self._are_done or rng.random() >= _ADMIN_OPERATION_SHARE:
             return None
@@ -87,15 +78,15 @@ class AdminGenerator:
         return lambda client: client.list_access()
 
 
-# Of the runs; and in those, of what payers would do.
+# Application requests occur in this fraction of runs, and then make up the second fraction of the operations.
 APPLICATION_SHARE: Final = 0.4
 _APPLICATION_OPERATION_SHARE: Final = 0.4
-# So few values that a search finds many.
+# Metadata has only this many distinct values, so that a search finds many matches.
 _VALUES: Final = 5
 
 
 class ApplicationGenerator:
-    """Those of one run, drawn by themselves, so that other draws stay what they were."""
+    """Generates what applications do besides plain payments: transactions, metadata, searches and retries."""
 
     def __init__(self, seed: int, client_history: ClientHistory) -> None:
         self.rng = random.Random(f"applications {seed}")
@@ -105,7 +96,7 @@ class ApplicationGenerator:
         self._opened = ["nobody"]
 
     def draw(self, single: Callable[[], Transfer]) -> ClientOperation | None:
-        """One, or None if it is not time for it. single: makes a transfer with a new id."""
+        """Return a random operation, or None to leave this turn to others. `single` makes a transfer with a new id."""
         rng = self.rng
         if rng.random() >= _APPLICATION_OPERATION_SHARE:
             return None
@@ -140,7 +131,7 @@ class ApplicationGenerator:
         return Transaction(single().id, legs, conditions, rng.choice([None, self._pairs()]))
 
     def question(self) -> ClientAction:
-        """A query, a change to an account, or a retry."""
+        """Return a random query, account update or retry of an earlier request."""
         rng, pairs, value = self.rng, self._pairs(), self._value()
         account, limit = rng.choice(self._opened), rng.choice([1, 20])
         ids = [one.id for one in rng.sample(self._sent, min(3, len(self._sent)))] or ["nobody's"]
@@ -171,12 +162,12 @@ class ApplicationGenerator:
             transfer, result = self._client_history.last_refused
             self._client_history.note_repeat([transfer])
             outcome = await client.create_transfer(transfer)
-            # The reason is None if the deadline has passed.
+            # The original reason for the refusal is None if the deadline passed before it could be looked up.
             is_right = outcome.result is CreateTransferResult.ID_ALREADY_FAILED and outcome.reason in (result, None)
             self._client_history.check_retry(transfer, outcome, is_right=is_right)
 
 
-# Of the runs; and in those, of what payers would do.
+# Card requests occur in this fraction of runs, and then make up the second fraction of the operations.
 CARD_SHARE: Final = 0.25
 _CARD_OPERATION_SHARE: Final = 0.5
 _TODAY: Final = Calendar().day_of(EPOCH_NS)
@@ -184,17 +175,17 @@ _STEPS: Final = (*[POST | KEEP_REST] * 4, *[ADJUST] * 4, POST, POST | FORCED, VO
 
 
 class CardGenerator:
-    """Those of one run, drawn by themselves, so that other draws stay what they were."""
+    """Generates the requests of a card business: holds, partial captures, refunds and backdated payments."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(f"cards {seed}")
         self.are_used = self.rng.random() < CARD_SHARE
-        # Ids that were sent, whatever came of them.
+        # The ids of the holds and payments that were sent, whether or not they succeeded.
         self._holds: list[str] = []
         self._payments = ["nothing"]
 
     def draw(self, single: Callable[[], Transfer]) -> ClientOperation | None:
-        """One, or None if it is not time for it. single: makes a transfer with a new id."""
+        """Return a random operation, or None to leave this turn to others. `single` makes a transfer with a new id."""
         rng = self.rng
         if rng.random() >= _CARD_OPERATION_SHARE:
             return None
@@ -207,7 +198,7 @@ class CardGenerator:
         if choice < 0.7:
             flags, amount = rng.choice([(0, 3), (TAKE_REST, None), (TAKE_REST | FORCED, None)])
             refund = Transfer(new.id, "", "", amount, flags=REVERSAL | flags, target_id=rng.choice(self._payments))
-            # Later refunds aim at this refund, and again at its payment, as in a dispute.
+            # Later refunds may reverse this refund, or refund its payment again, as happens in a dispute.
             self._payments += [refund.id, refund.target_id]
             return ClientOperation([replace(refund, value_date=rng.choice([None, None, date_of(_TODAY - 1)]))])
         if choice < 0.82:
@@ -244,7 +235,8 @@ class CardGenerator:
         return rng.choice(asks)
 
     def check(self, ledger: Ledger, trace: SimTrace) -> None:
-        """ledger: with everything that was committed. Raises ViolationError."""
+        """Check that holds and refunds add up in the final ledger, and that no closed period changed. Raises
+        ViolationError."""
         made = [one for one in items_of(ledger.query_transfers, TransferQuery(), {}) if not one.is_successor]
         closed = ""
         for one in made:
@@ -283,16 +275,16 @@ def _problems(ledger: Ledger, made: list[TransferRecord]) -> Iterator[str]:
             yield f"the open holds of {account} reserve {reserved[account.id]}"
 
 
-# Records per page: so few that there are many pages.
+# The page sizes are small, so that query results span many pages.
 PAGE_SIZES: Final = (1, 3, 20)
-# Answered from one node's state, however old or at most AGE_MAX_S old.
+# These fractions of the queries read one node's local state, either however stale or at most AGE_MAX_S old.
 LOCAL_READ_SHARE: Final = 0.1
 RECENT_READ_SHARE: Final = 0.1
 AGE_MAX_S: Final = 0.4
 
 
 class QueryGenerator:
-    """Draws queries. accounts: the accounts to query."""
+    """Generates random queries of every kind about the given accounts."""
 
     def __init__(self, rng: random.Random, accounts: list[str], client_history: ClientHistory) -> None:
         self._rng, self._accounts, self._client_history = rng, accounts, client_history
@@ -335,7 +327,7 @@ class QueryGenerator:
         return lambda client: client.trial_balance(read=read)
 
     def _lookup(self, read: Read) -> ClientAction:
-        """Look up the latest transfers that were made, and one that never was."""
+        """Return a query that looks up the most recently created transfers, and one id that does not exist."""
         ids = [*self._client_history.latest_made, "nobody's"]
 
         async def ask(client: AsyncClient) -> None:
@@ -347,7 +339,7 @@ class QueryGenerator:
 
 
 async def _pages(client: AsyncClient, query: AccountQuery, read: Read) -> None:
-    """Two pages, the second by the cursor of the first."""
+    """Read two pages of an account's transfers, using the first page's cursor to get the second."""
     page = await client.account_transfers(query, read=read)
     if not page.cursor:
         return
@@ -357,7 +349,7 @@ async def _pages(client: AsyncClient, query: AccountQuery, read: Read) -> None:
             read=read,
         )
     except Rejected as error:
-        # A standby has taken over with a loss, and only one of the two pages was asked of its books.
+        # The cursor may be refused if a standby took over with data loss between the two pages. Then start again.
         if RESTART_ADVICE not in str(error):
             raise
         await _pages(client, query, read)

@@ -1,11 +1,11 @@
-"""Simulated time: one schedule for all, and an asyncio loop on it for each node.
+"""Simulates time, event loops and threads: one scheduler for the whole run, and an asyncio loop on it for each process.
 
-RaftNode and GroupCommit run on a NodeLoop as on a real loop. An event from outside is delivered to a node's loop and
-runs as one iteration, with all the callbacks that it schedules with call_soon. An iteration takes time, so events that
-arrive meanwhile are handled together afterwards; a paused node handles nothing until it resumes. This module knows no
-Raft rules, messages or faults.
+The product's code runs on a `NodeLoop` as on a real loop. An outside event runs as one iteration, together with all
+callbacks that it schedules with `call_soon`. An iteration takes time, so events that arrive meanwhile are handled
+together afterwards. A paused process handles nothing until it resumes.
 
-Replaces the two threads of a node: their work takes simulated time, and the node may end in the middle of it.
+`SimSyncs` and `SimSteps` replace a node's threads. Their work takes simulated time, and the process may end in the
+middle of it. This module knows nothing of Raft, messages or faults.
 """
 
 import asyncio
@@ -25,33 +25,32 @@ from raftpay.lab.sim.disk import PowerLossError
 from raftpay.storage.background import Steps, StepsDone
 from raftpay.storage.journal import SyncJob
 
-# The cost of a loop iteration.
+# Each iteration of a simulated event loop takes this many simulated seconds.
 ITERATION_S: Final = 0.00005
-# Finished tasks are forgotten once there are so many.
+# A loop drops its finished tasks once it tracks this many tasks.
 TASKS_KEPT: Final = 64
-# Check whether a run is over only every so many events: checking after each would take a twentieth of the run.
+# The scheduler checks for the end of a run only once per this many events. Checking each time would cost 5% of a run.
 CHECK_EVERY: Final = 16
 
 Callback = Callable[..., object]
 
 
 class SimScheduler:
-    """Simulated seconds, and the events in them. Events of one moment run in the order in which they were scheduled.
-
-    running: the loop whose iteration it is, so that the engines' shared clock asks the right node. entered: the loop
-        that asyncio takes for the running one, that of the latest iteration.
-    """
+    """Holds the simulated time, and runs events in order of time. Simultaneous events run in the order of
+    scheduling."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
+        # The loop that is in the middle of an iteration, so that `engine_clock` reads the right node's clock.
         self.running: NodeLoop | None = None
+        # The loop that asyncio regards as running, which is the loop of the latest iteration.
         self.entered: NodeLoop | None = None
         self._heap: list[tuple[float, int, Callback, tuple[object, ...]]] = []
         self._count = 0
 
     @property
     def moment_s(self) -> float:
-        """The time for the code that is running: a stall within its iteration has passed, for all else it has not."""
+        """Return the time as the running code sees it, which includes any stall earlier in its loop iteration."""
         return self.now_s if self.running is None else self.now_s + self.running.spent_s
 
     def at(self, when_s: float, act: Callback, *args: object) -> None:
@@ -64,7 +63,8 @@ class SimScheduler:
         heappush(self._heap, (self.now_s + delay_s if delay_s > 0.0 else self.now_s, self._count, act, args))
 
     def run_until(self, end_s: float, is_over: Callable[[], bool]) -> None:
-        """Run events until then, or until it is over, which is checked before the first and every CHECK_EVERY."""
+        """Run events until the time `end_s`, or until `is_over` is true. It is checked first, then every CHECK_EVERY
+        events."""
         heap, left = self._heap, 0
         while heap and heap[0][0] <= end_s:
             if left == 0:
@@ -78,28 +78,28 @@ class SimScheduler:
             self.now_s = max(self.now_s, end_s)
 
     def enter(self, loop: "NodeLoop | None") -> None:
-        """Make asyncio take this loop for the running one. Called rarely: it costs a system call."""
+        """Make asyncio regard this loop as the running one. This costs a system call, so it is done only on a
+        change."""
         if loop is not self.entered:
             self.entered = loop
             asyncio._set_running_loop(loop)
 
     def engine_clock(self) -> float:
-        """The engines' clock: that of the node whose iteration it is."""
+        """Return the monotonic clock of the node whose code is running. All Raft engines share this one clock
+        function."""
         loop = self.running
         if loop is None:
             return self.now_s
         if loop.stalls is not None:
             return loop.time()
-        # loop.time(), without the call: the engines read the clock twenty thousand times a run.
+        # This inlines `loop.time()`, because the Raft engines read the clock twenty thousand times in a run.
         return loop.offset_s + (self.now_s + loop.spent_s) * loop.rate
 
 
 class SimHandle(msgspec.Struct, eq=False):
-    """A scheduled callback, with the part of asyncio's handle that is used. A Struct, because a run makes ten thousand.
+    """A scheduled callback, in place of `asyncio.Handle`. It is a Struct for speed, as a run creates ten thousand."""
 
-    callback: None once it is cancelled.
-    """
-
+    # The function to call, or None once the handle is cancelled.
     callback: Callback | None
     args: tuple[Any, ...]
 
@@ -111,11 +111,10 @@ class SimHandle(msgspec.Struct, eq=False):
             self.callback(*self.args)
 
 
-class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and GroupCommit use
-    """The loop of one life of one node.
+class NodeLoop(asyncio.AbstractEventLoop):
+    """A simulated asyncio event loop for one process. It implements only the methods that the product uses.
 
-    rate, offset_s: relate its monotonic clock to simulated seconds. after_iteration: called after each iteration; set by the
-        owner. has_crashed: the process has ended within the current iteration.
+    The loop's monotonic clock reads `offset_s` plus `rate` times the simulated seconds.
     """
 
     def __init__(
@@ -127,30 +126,32 @@ class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and G
     ) -> None:
         self._schedule = schedule
         self.rate, self.offset_s = rate, offset_s
+        # The loop's owner sets this function, which is called after each iteration.
         self.after_iteration: Callable[[], None] = lambda: None
         self._ready: deque[SimHandle] = deque()
-        # Events from outside, waiting for their iteration.
+        # Outside events wait here while the loop is busy or paused.
         self._inbox: deque[tuple[Callback, tuple[object, ...]]] = deque()
         self._busy_until_s = 0.0
         self._is_wake_due = False
-        # Time that has passed within the current iteration.
+        # The simulated time that has passed within the current iteration.
         self.spent_s = 0.0
-        # Number of the clock reading after which the node stalls, and for how long.
+        # A pending stall, given as the number of clock readings until it happens and its length in seconds.
         self.stalls: tuple[int, float] | None = None
         self._tasks: list[asyncio.Task[Any]] = []
-        # The seconds that the monotonic clock has missed in suspends, and the part that the boot clock missed.
+        # The seconds that the monotonic clock has missed during suspends, and the part that the boot clock missed too.
         self.suspended_s = self._boot_missed_s = 0.0
         # Suspends may overlap. Timers that come due meanwhile are scheduled again when the last one ends.
         self._suspend_count, self._suspended_at_s = 0, 0.0
         self._held_timers: list[tuple[SimHandle, float]] = []
         self.is_paused = False
         self.is_dead = False
+        # Whether the process has crashed in the middle of the current iteration.
         self.has_crashed = False
 
-    # ---- from outside
+    # ---- methods that the simulator calls
 
     def deliver(self, act: Callback, *args: object) -> None:
-        """Run something on this loop, now or as soon as it has time."""
+        """Run a callback on this loop now, or queue it if the loop is busy or paused."""
         schedule = self._schedule
         assert schedule.running is not self, "code on a loop uses call_soon"
         if self.is_dead:
@@ -169,8 +170,8 @@ class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and G
                 if handle.callback is not None:
                     handle.callback(*handle.args)
         except Exception:
-            # If power loss or a kill interrupted a write, the rest of the iteration never happened; the owner ends this
-            # life.
+            # A crash in the middle of a write aborts the iteration with an exception, and the owner then ends the
+            # process.
             if not self.has_crashed:
                 raise
         finally:
@@ -181,7 +182,7 @@ class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and G
 
     @property
     def busy_s(self) -> float:
-        """How long it takes until the next iteration can begin."""
+        """Return the seconds until the loop can start its next iteration."""
         return max(0.0, self._busy_until_s - self._schedule.now_s)
 
     def pause(self) -> None:
@@ -192,7 +193,7 @@ class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and G
         self._arm()
 
     def suspend(self, *, stops_boot_clock: bool) -> Callable[[], None]:
-        """Pause the process, and stop its monotonic clock and its timers. Returns the function that ends this."""
+        """Pause the process, and stop its monotonic clock and its timers. Return the function that ends the suspend."""
         if not self._suspend_count:
             self._suspended_at_s = max(self._schedule.now_s, self._busy_until_s)
         self._suspend_count += 1
@@ -221,18 +222,18 @@ class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and G
         self.is_dead = True
         self._inbox.clear()
         self._ready.clear()
-        while self._tasks:  # Ending tasks may start others.
+        while self._tasks:  # Closing a task may start other tasks, so repeat until none is left.
             task = self._tasks.pop(0)
             coroutine = task.get_coro()
             if not task.done() and isinstance(coroutine, CoroutineType) and not coroutine.cr_running:
                 coroutine.close()
 
     def stall(self, readings: int, seconds: float) -> None:
-        """Stall the process at its n-th next clock reading, in the middle of whatever it is doing."""
+        """Stall the process for `seconds` at the `readings`-th next reading of its clock, whatever it is doing then."""
         self.stalls = (readings, seconds)
 
     def spend(self, seconds: float) -> None:
-        """Make the current iteration take longer."""
+        """Make the current iteration take `seconds` longer."""
         self.spent_s += seconds
 
     def _arm(self) -> None:
@@ -251,7 +252,7 @@ class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and G
         self._inbox.clear()
         self.deliver(_do_all, acts)
 
-    # ---- the interface that asyncio and the node's code use
+    # ---- methods that asyncio and the node's code call
 
     def time(self) -> float:
         if self.stalls is not None:
@@ -262,10 +263,11 @@ class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and G
         return self.offset_s + (self._schedule.now_s + self.spent_s) * self.rate
 
     def reading(self) -> float:
-        """The clock's value without counting as a reading for `stall`: for observers."""
+        """Return the loop's clock without counting towards a pending stall, so that checkers do not disturb the
+        node."""
         return self.offset_s + (self._schedule.now_s + self.spent_s) * self.rate
 
-    # asyncio's declarations are wider than what is used here, and abstract for what is never called.
+    # These methods override asyncio's with narrower types. The methods that the product never calls stay abstract.
     def call_soon(self, callback: Any, *args: Any, context: Any = None) -> SimHandle:  # type: ignore[override]  # fewer type variables
         handle = SimHandle(callback, args)
         self._ready.append(handle)
@@ -314,7 +316,7 @@ class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and G
         return self.is_dead
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Futures that die with their node are expected; anything else is a bug of ours."""
+        """Fail on any unhandled exception, unless the process is dead, in which case abandoned futures are expected."""
         if not self.is_dead and context.get("exception") is not None:
             raise AssertionError(f"unhandled on a simulated loop: {context}")
 
@@ -324,13 +326,14 @@ def _do_all(acts: Iterable[tuple[Callback, tuple[object, ...]]]) -> None:
         act(*args)
 
 
-# The duration of one step of writing or checking a snapshot.
+# One step of writing or checking a snapshot takes a time in this range.
 STEP_S: Final = (0.0001, 0.004)
 
 
 @dataclass(frozen=True, slots=True)
 class ThreadHost:
-    """Where the threads of one life run. on_crash: called when the process ends within their work."""
+    """What a simulated thread needs from its process. `on_crash` is called if the process crashes in the
+    thread's work."""
 
     schedule: SimScheduler
     rng: random.Random
@@ -339,7 +342,7 @@ class ThreadHost:
 
 
 class SimSyncs:
-    """Replaces the fsync thread: at some moment the data is on disk, later the node is told."""
+    """Replaces the fsync thread. The data becomes durable at a random moment, and the node is told some time later."""
 
     def __init__(
         self,
@@ -352,12 +355,12 @@ class SimSyncs:
     def submit(self, job: SyncJob) -> None:
         rng = self._host.rng
         job.took_s = lasts_s = rng.uniform(*self._lasts_s())
-        # Data written after that moment is not on disk when the fsync ends.
+        # The fsync takes effect at this random moment, so data written later is not durable when the fsync returns.
         synced_s = rng.random() * lasts_s
         self._host.schedule.after(synced_s, self._run, job, lasts_s - synced_s)
 
     def stop(self) -> None:
-        """Nothing runs on."""
+        """Do nothing, because there is no real thread to stop."""
 
     def _run(self, job: SyncJob, left_s: float) -> None:
         host = self._host
@@ -375,9 +378,9 @@ class SimSyncs:
 
 
 class SimSteps:
-    """Replaces a thread for long work: each step takes a while, and the node may end between any two.
+    """Replaces a worker thread. Each step of a job takes simulated time, and the process may end between two steps.
 
-    lasts_s: returns the duration of the next step.
+    `lasts_s` returns the duration of the next step.
     """
 
     def __init__(self, host: ThreadHost, lasts_s: Callable[[], float] | None = None) -> None:
@@ -390,10 +393,10 @@ class SimSteps:
             self._later()
 
     def stop(self) -> None:
-        """Nothing runs on."""
+        """Do nothing, because there is no real thread to stop."""
 
     def leave(self) -> None:
-        """Nothing runs on."""
+        """Do nothing, because there is no real thread to abandon."""
 
     def _later(self) -> None:
         self._host.schedule.after(self._lasts_s(), self._step)
@@ -417,5 +420,5 @@ class SimSteps:
         self._series.popleft()
         if self._series:
             self._later()
-        # `done` may submit the next series, which starts by itself if none is waiting.
+        # Call `done` last, because it may submit another job, which starts by itself if the queue is empty.
         self._host.loop.deliver(done, error)

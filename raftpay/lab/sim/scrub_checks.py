@@ -1,16 +1,16 @@
-"""Scrubbing in the simulator: how a run configures it, and what must hold whatever it finds.
+"""Configures disk scrubbing for a simulated run, and checks what the scrubber finds and repairs.
 
-1. Reported damage is real: no false alarm, whatever is compacted, truncated or replaced meanwhile.
-2. A rewritten entry is, byte for byte, the one with that index and term, and does not count as synced before it is
-   (WatchedJournal checks the disk at each such write).
-3. Repairs are right: entries and header of a journal segment are as appended, a file of history and the files derived
-   from it as before the fault.
-4. Once the faults are over, everything that a running node reads again is repaired in time, except what must wait for
-   the next snapshot.
-5. Only damage stops a node (node.py); once its disk is intact again, not even that.
+1. Reported damage is real, whatever is compacted, truncated or replaced meanwhile.
+2. A rewritten entry equals the original byte for byte, and does not count as synced before it is on disk.
+   `WatchedJournal` checks this at each such write.
+3. After a repair, a journal segment's header and entries are as they were appended, and a history file or derived file
+   is as it was before the fault.
+4. Once the faults are over, everything that a running node scrubs is repaired in time, except what must wait for the
+   next snapshot.
+5. A node stops only while its disk is damaged. node.py checks this.
 
-A disk without damage counts as one that never had any: what its node claims is checked in full again, and another disk
-may be damaged. Created by node.py, which knows whose disk it is; independent of faults.
+A fully repaired disk counts as never damaged, so its node's claims are checked in full again, and another disk may then
+be damaged.
 """
 
 import random
@@ -30,15 +30,15 @@ from raftpay.storage.overlay import SpillDisk
 from raftpay.storage.segment import segment_number
 from raftpay.storage.snapshots import FOLDER
 
-# In this share of runs the disks are scrubbed; in the others damage is found when a node reads there, or starts.
+# Disks are scrubbed in this fraction of runs. In the others, damage is found only when a node reads it or restarts.
 SCRUBBED: Final = 0.5
 NEVER: Final = ScrubConfig(rate_bytes_max=0)
-# The meaningful part of a journal segment's header.
+# Only this many bytes at the start of a journal segment's header carry data.
 HEADER_BYTES: Final = 48
 
 
 def draw_scrub_config(seed: int) -> ScrubConfig:
-    """The configuration for that seed's run. Uses its own random numbers, so that other draws stay the same."""
+    """Draw a run's scrub settings from a separate random stream, so that the seed's other draws stay the same."""
     rng = random.Random(f"scrub {seed}")
     if rng.random() >= SCRUBBED:
         return NEVER
@@ -48,7 +48,7 @@ def draw_scrub_config(seed: int) -> ScrubConfig:
 
 
 class WatchedScrubbing(Scrubber):
-    """Scrubbing in one life of a node. on_whole: called when nothing on the disk is damaged."""
+    """A scrubber that checks its own findings and repairs. It calls `on_whole` after a pass that leaves no damage."""
 
     def __init__(
         self,
@@ -63,9 +63,10 @@ class WatchedScrubbing(Scrubber):
         assert isinstance(parts.journal, WatchedJournal)
         super().__init__(config, parts, clock_ns)
         self._name, self._journal, self._invariants, self._on_whole = name, parts.journal, invariants, on_whole
-        # Damage found: the number of disk faults until then, and the file's earlier content.
+        # For each file found damaged, the number of disk faults up to then, and the file's undamaged content.
         self._found: dict[str, tuple[int, bytes | None]] = {}
-        # The number of disk faults when the current check began, and whether its file was damaged.
+        # The number of disk faults when the scrubber started on the current file, and whether that file was damaged
+        # then.
         self._looked = (0, False)
 
     @property
@@ -99,7 +100,7 @@ class WatchedScrubbing(Scrubber):
         self._invariants.trace.note("scrub repaired", self._name, name)
         strikes, right = self._found.pop(name)
         disk = self._sim_disk
-        # It may have been removed with what it belonged to, or damaged again after the check.
+        # Skip the check if the file has been deleted since, or if a new fault may have damaged it again.
         if not disk.exists(name) or disk.strikes > strikes:
             return
         number = segment_number(name.rpartition("/")[2])
@@ -109,10 +110,10 @@ class WatchedScrubbing(Scrubber):
             self._check_same(name, right)
 
     def unrepaired(self) -> list[str]:
-        """Damage on the disk that a pass would find and could have repaired.
+        """Return the damaged files that a scrub pass should have found and repaired.
 
-        Not the snapshots: if nothing has been applied since the newest one, no other can be taken. Nor segments of the
-        journal that wait for a snapshot to be compacted away.
+        Snapshots are left out, because no new one can be taken until another entry is applied. So are journal segments
+        that wait to be compacted away after the next snapshot.
         """
         archive, damaged = self._parts.archive, self._sim_disk.damaged()
         names = {*(file.name for file in archive.files), *archive.derived}
@@ -124,7 +125,7 @@ class WatchedScrubbing(Scrubber):
         ]
 
     def _is_damaged(self, reading: ExpectedSegment) -> bool:
-        """Whether header or entries differ from what was written; the bytes between them do not matter."""
+        """Return whether a journal segment's header or entries are damaged. The padding between them is ignored."""
         disk, entries, first = self._sim_disk, self._invariants.entries, reading.header.first_index
         places = [(0, HEADER_BYTES)]
         for index, (offset, term) in enumerate(zip(reading.offsets, reading.terms, strict=True), first):
@@ -132,7 +133,7 @@ class WatchedScrubbing(Scrubber):
         return any(disk.is_damaged_within(reading.name, *place) for place in places)
 
     def _check_segment(self, name: str, number: int) -> None:
-        """The part of it that counts as synced is what was appended."""
+        """Check that the synced part of a repaired journal segment equals what was originally appended."""
         reading = self._journal.reading(number)
         if reading is None:
             return

@@ -1,7 +1,6 @@
-"""Runs many seeds: one after another in this process, or for a given time in child processes on all cores.
+"""Runs the simulator on many seeds for `raftpay sim`, either in this process or in child processes on all cores.
 
-Results are summed up in a `SeedTally`, which a child sends as one JSON document on stdout. Called by `raftpay sim`; run as
-`python -m raftpay.lab.sim.seed_search` it is such a child.
+Each child runs `python -m raftpay.lab.sim.seed_search`, and writes its `SeedTally` to stdout as one JSON document.
 """
 
 import gc
@@ -25,7 +24,7 @@ FAILURES_KEPT: Final = 20
 
 
 class FailedSeed(msgspec.Struct):
-    """A seed that failed. command: repeats it."""
+    """A seed whose run violated a property, with the command line that reproduces the run."""
 
     seed: int
     violation: str
@@ -34,20 +33,20 @@ class FailedSeed(msgspec.Struct):
 
 
 class SeedTally(msgspec.Struct):
-    """The results of many runs.
-
-    answered_min: in one run. fully_answered: runs in which every request was answered. faults: by kind and role of the
-        victim, "kill leader". cpu_s: of this process.
-    """
+    """The combined results of many simulator runs."""
 
     seeds: int = 0
     failed: int = 0
     simulated_s: float = 0.0
+    # The CPU time of the processes that ran the seeds.
     cpu_s: float = 0.0
     counts: RunCounts = msgspec.field(default_factory=RunCounts)
+    # The smallest number of answered requests in any single run.
     answered_min: int = sys.maxsize
+    # The number of runs in which every request was answered.
     fully_answered: int = 0
     recovery_max_s: float = 0.0
+    # Counts the faults by kind and by the victim's role, with keys such as "kill leader".
     faults: dict[str, int] = {}
     failures: list[FailedSeed] = []
 
@@ -81,21 +80,21 @@ class SeedTally(msgspec.Struct):
 
     @property
     def seeds_per_minute(self) -> float:
-        """Of one core."""
+        """Return how many seeds one core runs per minute."""
         return 60 * self.seeds / self.cpu_s if self.cpu_s else 0.0
 
 
 def search(
     seeds: Iterator[int], like: SimPlan, *, until_s: float = float("inf"), report: Callable[[SimOutcome], None]
 ) -> SeedTally:
-    """Run these seeds one after another, as long as `time.monotonic` is below until_s; calls told after each."""
+    """Run the plan `like` with each seed until `time.monotonic` reaches `until_s`, passing each outcome to `report`."""
     tally, began_s = SeedTally(), time.process_time()
     with _frozen():
         for seed in seeds:
             outcome = simulate(replace(like, seed=seed))
             tally.add(outcome)
             report(outcome)
-            gc.collect()  # A run leaves thousands of cycles, and is not collected while it lasts.
+            gc.collect()  # The collector is off during a run, which leaves thousands of reference cycles behind.
             if time.monotonic() >= until_s:
                 break
     tally.cpu_s = time.process_time() - began_s
@@ -103,7 +102,8 @@ def search(
 
 
 def soak(like: SimPlan, *, seconds: float, jobs: int, report: Callable[[str], None]) -> SeedTally:
-    """Run fresh seeds from like.seed on, on so many cores for so long. told gets the children's progress lines."""
+    """Run the seeds from `like.seed` on in `jobs` child processes for `seconds`. `report` is told of crashed
+    children."""
     children = []
     for place in range(jobs):
         command = [
@@ -131,17 +131,15 @@ def soak(like: SimPlan, *, seconds: float, jobs: int, report: Callable[[str], No
 
 
 def cores() -> int:
-    """The number of cores that this process may use."""
-    if hasattr(os, "sched_getaffinity"):  # macOS has none
+    """Return the number of CPU cores that this process may use."""
+    if hasattr(os, "sched_getaffinity"):  # macOS does not have this function.
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1
 
 
 @contextmanager
 def _frozen() -> Iterator[None]:
-    """Exclude existing objects from garbage collection: neither those from before the first run, after each run, nor a
-    run's own at its end, when all are still in use.
-    """
+    """Turn off automatic garbage collection, and freeze existing objects so that collecting after each run is fast."""
     is_collecting = gc.isenabled()
     gc.disable()
     gc.collect()
@@ -155,7 +153,10 @@ def _frozen() -> Iterator[None]:
 
 
 def main(arguments: Sequence[str]) -> None:
-    """A child of `soak`: first seed, step, seconds, and the plan to run as JSON. Reports failures on stderr at once."""
+    """Run as a child process of `soak`, and report each failure on stderr at once.
+
+    The arguments are the first seed, the step between seeds, the duration in seconds, and the plan as JSON.
+    """
     first, step, seconds = int(arguments[0]), int(arguments[1]), float(arguments[2])
     like = msgspec.json.decode(arguments[3], type=SimPlan)
 

@@ -1,6 +1,7 @@
-"""What differs between runs besides the faults: configuration values drawn from the seed. Called by simulation.py.
+"""Draws the nodes' configuration for a simulated run from its seed.
 
-Sizes are small, so that a run rolls over, compacts, seals, reads back from disk and fills up.
+All sizes are tiny, so that even a short run rolls over journal segments, compacts, seals history, reads from disk and
+fills the disk.
 """
 
 import random
@@ -27,42 +28,42 @@ from raftpay.replica.replica import ReplicaOptions
 from raftpay.storage.journal import JournalOptions
 
 CLUSTER: Final = "sim"
-# The wall clocks start in 2026.
+# Simulated wall clocks start at this time, which is in 2026.
 EPOCH_NS: Final = 1_780_000_000 * 10**9
 LIMITS: Final = LimitsConfig(request_timeout_s=1.0, queue_requests_max=256, queue_bytes_max=1 << 20)
 JOURNAL_OPTIONS: Final = JournalOptions(
     segment_bytes=8 * 1024, first_segment_bytes=2 * 1024, reserve_bytes=16 * 1024, cluster_id=CLUSTER
 )
-# So that a log has many files, one of which has only just been started whatever else happens.
+# Very short segments give the log many files, so that faults often hit a segment that was only just started.
 SHORT_SEGMENTS: Final = replace(JOURNAL_OPTIONS, segment_bytes=2 * 1024, first_segment_bytes=1024)
-# So that every run takes several, and a node that was down for a second needs one.
+# With these limits every run takes several snapshots, and a node that was down for a second has to fetch one.
 SNAPSHOT_OPTIONS: Final = SnapshotOptions(
     log_bytes_max=4 * 1024, tail_bytes=1024, chunk_bytes=1500, rate_bytes_s=1 << 20, pin_log_bytes_max=64 * 1024
 )
 LONG_TAIL_BYTES: Final = 1 << 20
-# A run seals several segments, or none.
+# With SEALED a run seals several history segments, and with UNSEALED it seals none.
 SEALED: Final = WindowSizes(block_entries=16, segment_entries=64)
 UNSEALED: Final = WindowSizes(block_entries=512, segment_entries=1 << 16)
-# One page, and the filters of two segments.
+# This cache holds only one page and the filters of two history segments.
 TINY_CACHE: Final = HistoryConfig(cache_bytes_max=4096 + 256)
-# Former limits of rows, pending transfers, cursors and the id index.
+# Earlier releases could not count rows, holds, cursors or indexed ids beyond these values, so some runs cross them.
 OLD_LIMITS: Final = (2**31, 2**32, 10**10)
 
 
 def client_address(name: str) -> str:
-    """Where clients find a node: n1, n2 …"""
+    """Return the client address of a node whose name is n1, n2 and so on."""
     return f"127.0.0.1:{7200 + int(name[1:])}"
 
 
 def peer_address(name: str) -> str:
-    """Only ever knocked at: the simulated network connects nodes by name."""
+    """Return a node's peer address. Only probes use it, because the simulated network connects nodes by name."""
     return f"{name}:71"
 
 
 def cluster_config(
     names: Iterable[str], commit: CommitConfig, backup: BackupConfig | None, standby: StandbyConfig | None
 ) -> ClusterConfig:
-    """The part of the cluster file that `Node` uses. Settings has the options for everything else."""
+    """Build the part of the cluster configuration that `Node` reads. `SimSettings` holds all other options."""
     return ClusterConfig(
         path=Path("/sim/cluster.toml"),
         cluster_id=CLUSTER,
@@ -76,16 +77,14 @@ def cluster_config(
 
 @dataclass(frozen=True, slots=True)
 class SimSettings:
-    """The settings of one run. heartbeat_s: as configured, or slower, with fewer events between two elections.
+    """The node configuration of one run."""
 
-    replica: the entries that followers lack are mostly in memory, or mostly read from disk; in some runs more followers
-        need a snapshot, because no log is kept for them; history is sealed or not, and in half of the runs its numbers
-        start just below former limits; disks are scrubbed or not. commit: with one command in flight, an isolated
-        leader leaves one entry that conflicts with the next leader's, with more it leaves many.
-    """
-
+    # The heartbeat interval. A longer one means fewer simulated events between two elections.
     heartbeat_s: float
+    # These vary whether lagging followers are served from memory, disk or a snapshot, whether history is sealed,
+    # whether row numbers start just below a former limit, and whether disks are scrubbed.
     replica: ReplicaOptions
+    # The limit on commands in flight decides whether an isolated leader leaves one conflicting entry or many.
     commit: CommitConfig
 
     @classmethod
@@ -100,21 +99,23 @@ class SimSettings:
         return cls(heartbeat_s, ReplicaOptions(journal, snapshots, scrub, sizes, TINY_CACHE), commit)
 
     def with_long_log(self) -> Self:
-        """Nothing leaves the log before it is backed up, however long that takes, unless a node loses its disk."""
+        """Return these settings with a log so long that no entry is compacted away before it is backed up."""
         snapshots = replace(self.replica.snapshots, tail_bytes=LONG_TAIL_BYTES)
         return replace(self, replica=replace(self.replica, snapshots=snapshots))
 
 
 @dataclass(frozen=True, slots=True)
 class SpareLayout:
-    """spares: the last of the founders, or none. zones: by name, also of a node that may be added later."""
+    """The spare nodes of a simulated cluster, and the zones of all its nodes."""
 
+    # The names of the spare nodes, which are the last of the initial nodes. Most runs have none.
     spares: tuple[str, ...] = ()
     replace_after_s: float = 600.0
+    # Each node's zone by name, including that of a node which may be added later.
     zones: dict[str, str] = field(default_factory=dict)
 
 
 def first_number(seed: int) -> int:
-    """The number of a run's first row. Drawn separately, so that other draws stay the same."""
+    """Draw the number of a run's first ledger row, from a separate random stream so that other draws stay the same."""
     dice = random.Random(f"first number {seed}")
     return dice.choice((0, dice.choice(OLD_LIMITS) - dice.randrange(400)))

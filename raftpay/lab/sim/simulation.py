@@ -1,8 +1,8 @@
-"""One run of the simulator: a cluster, clients and faults, all drawn from one seed, and the verdict.
+"""Runs one simulation: builds a cluster, clients and faults from one seed, runs them, and checks the result.
 
-The nodes start, clients work, faults strike. After FAULTS_MIN_S, when the clients are done, or after FAULTS_MAX_S, the
-faults end; then everything asked must be answered and one more write succeed within RECOVERY_S (liveness). Finally the
-nodes are compared and the history is audited. Called by seed_search.py and `raftpay sim`.
+The faults stop once FAULTS_MIN_S has passed and the clients are done, or at FAULTS_MAX_S. Then all open requests must
+be answered, and one more write must succeed, within RECOVERY_S (liveness). Finally the nodes' ledgers are compared, and
+the history of requests is audited.
 """
 
 import gc
@@ -37,14 +37,16 @@ from raftpay.lab.sim.workload import Workload
 from raftpay.raft.timing import clock_replaced
 
 FIRST_FAULT_S: Final = 0.2
-# Faults strike for at least this long; up to the second number if not everything is answered by then.
+# Faults strike for at least FAULTS_MIN_S, and for up to FAULTS_MAX_S while requests remain unanswered.
 FAULTS_MIN_S: Final = 10.0
 FAULTS_MAX_S: Final = 14.0
-# Unless a standby is yet to promote itself.
+# Faults may continue for up to this long in a run whose standby has yet to promote itself.
 UNATTENDED_S_MAX: Final = 90.0
-# After the last fault: dials waiting for an answer (3 s), connections that the kernel gives up (5 s), elections.
+# The cluster must recover this soon after the last fault. That allows for dial timeouts (3 s), TCP timeouts (5 s) and
+# elections.
 RECOVERY_S: Final = 12.0
-# After that: two passes of the slowest scrub, or a sample of the books of an idle cluster.
+# Damage must be repaired this soon after the recovery. That allows for two slow scrub passes, or one digest comparison
+# in an idle cluster.
 REPAIR_S: Final = 12.0
 LAST_EVENTS: Final = 60
 # To shorten a failing run, try these numbers of requests, the fewest first.
@@ -53,24 +55,23 @@ SHORTER_REQUESTS: Final = (50, 150)
 
 @dataclass(frozen=True, slots=True)
 class SimPlan:
-    """What to run. only: the numbers of the planned faults to use, all if None.
-
-    spares: the seed may give the cluster a spare.
-    story: for tests; drawn from the seed if None.
-    may_use_cards: False for tests whose seeds were chosen without them.
-    """
+    """The parameters of one simulator run."""
 
     seed: int
     nodes: int = 3
     requests: int = 300
     kinds: tuple[str, ...] = tuple(KINDS)
+    # The numbers of the planned faults to inject, or None for all of them.
     only: tuple[int, ...] | None = None
+    # A fixed backup scenario for tests, or None to draw it from the seed.
     scenario: BackupScenario | None = None
+    # Whether the seed may give the cluster a spare node.
     spares: bool = False
+    # Tests whose seeds were chosen without card requests set this to False.
     may_use_cards: bool = True
 
     def command(self) -> str:
-        """The command that repeats the run."""
+        """Return the `raftpay sim` command line that reproduces this run."""
         parts = [f"raftpay sim --seed {self.seed} --nodes {self.nodes} --requests {self.requests}"]
         if self.kinds != tuple(KINDS):
             parts.append(f"--faults {','.join(self.kinds) or 'none'}")
@@ -83,9 +84,10 @@ class SimPlan:
 
 @dataclass(slots=True)
 class SimOutcome:
-    """The result of a run. violation: the broken property and the details, "" if none."""
+    """The result of one simulator run."""
 
     plan: SimPlan
+    # The name of the violated property, or "" if the run passed. `what` has the details.
     violation: str = ""
     what: str = ""
     trace_digest: str = ""
@@ -98,12 +100,12 @@ class SimOutcome:
 
     @property
     def answered(self) -> int:
-        """The number of answered requests."""
+        """Return the number of requests that were answered in the run."""
         return self.counts.answered
 
 
 class Simulation:
-    """Everything in one run."""
+    """Builds and runs one simulation, with its cluster, clients, faults and checks."""
 
     def __init__(
         self,
@@ -113,7 +115,7 @@ class Simulation:
         links: network.LinkProfiles | None = None,
         settings: SimSettings | None = None,
     ) -> None:
-        """links, settings: drawn from the seed if None."""
+        """Build the run. If `links` or `settings` is None, it is drawn from the seed."""
         self.plan = run
         rng = random.Random(run.seed)
         self.schedule = SimScheduler()
@@ -159,7 +161,7 @@ class Simulation:
             self.trace,
             acts=AdminGenerator(run.seed, has_spare=bool(layout.spares)),
             requests=run.requests,
-            # So that enough of them come after the succession.
+            # In a run with a failover, spread the requests further, so that enough of them come after the takeover.
             spread_s=FAULTS_MAX_S if self.standby.is_used else FAULTS_MIN_S,
         )
         self.workload.split_lists(run.seed, sockets, self.trace)
@@ -184,7 +186,7 @@ class Simulation:
                 planned[:] = [fault for fault in planned if fault.number in run.only]
 
     def run(self) -> None:
-        """Run to the end. Raises ViolationError."""
+        """Run the simulation through all its phases and final checks. Raises ViolationError if a check fails."""
         self.begin()
         self._pass_time(FAULTS_MIN_S, lambda: False)
         self._pass_time(FAULTS_MAX_S, lambda: self.workload.is_done)
@@ -199,7 +201,8 @@ class Simulation:
             self._compare()
 
     def begin(self) -> None:
-        """Start everything; if links are long, let time pass until the first fault."""
+        """Start the nodes, the clients and the fault plan. With slow links, also run up to the time of the
+        first fault."""
         self.cluster.start()
         self.cluster.found()
         self.workload.start()
@@ -211,7 +214,7 @@ class Simulation:
             self._stay_calm()
 
     def _stay_calm(self) -> None:
-        """Before the first fault, a leader that all follow is not deposed, however long an entry takes to arrive."""
+        """Run until the first fault, and check that slow links alone never depose an established leader."""
         followed = {member.name: member for member in self.members if member.process is not None}
         self._pass_time(
             network.CALM_S,
@@ -231,7 +234,7 @@ class Simulation:
         self.network.is_narrow = False
 
     def counted(self) -> RunCounts:
-        """What has happened so far."""
+        """Return the counts of what has happened in the run so far."""
         counts = self.invariants.counts
         counts.answered, counts.commands = self.workload.answered, len(self.invariants.committed)
         counts.starts = sum(member.starts for member in self.members)
@@ -239,7 +242,7 @@ class Simulation:
         return counts
 
     def close(self) -> None:
-        """Leave no task of a node behind."""
+        """Stop all tasks of all simulated nodes and clients."""
         self.cluster.close()
         self.standby.close()
         self.trials.close()
@@ -262,12 +265,11 @@ class Simulation:
         if self.workload.answered == answered:
             raise self.trace.violated("liveness", f"no payment within {RECOVERY_S} s: {self.cluster.states()}")
 
-    # ---- the end
+    # ---- the phases after the faults have stopped
 
     def _recover(self) -> None:
-        """Liveness: once the faults have ended, everything is answered, all nodes catch up, and a new write
-        succeeds.
-        """
+        """Stop the faults, and check liveness: all requests are answered, all nodes catch up, and a new write
+        succeeds."""
         self.faults.stop()
         self.standby.stop_faults()
         self.backup.stop_faults()
@@ -283,7 +285,7 @@ class Simulation:
             states = f"{self.cluster.states()}{self.standby.states()}"
             raise self.trace.violated("liveness", f"{RECOVERY_S} s after the last fault: {states}; answered {answered}")
         self.recovered_s = self.schedule.now_s
-        # A sweep of expiries may be committed meanwhile: compare the books when all have applied that, too.
+        # Holds may expire meanwhile, so wait until all nodes have applied that too before their ledgers are compared.
         self._pass_time(self.recovered_s + REPAIR_S, lambda: not self._unrepaired() and self._is_caught_up())
         if unrepaired := self._unrepaired():
             raise self.trace.violated("damage is repaired", f"{REPAIR_S} s later: {'; '.join(unrepaired)}")
@@ -291,7 +293,7 @@ class Simulation:
             raise self.trace.violated("liveness", f"{REPAIR_S} s after they were level some have not applied all")
 
     def _go_on(self) -> None:
-        """Check the backup of the recovered cluster, and let a test restore end."""
+        """Check the recovered cluster's backup, and let any test restore finish."""
         self.backup_health.check()
         self.trials.relent()
         self._pass_time(self.schedule.now_s + 2 * RECOVERY_S, lambda: self.trials.is_done and self._is_caught_up())
@@ -322,11 +324,11 @@ class Simulation:
         return self.cluster.is_caught_up() and self.standby.is_caught_up()
 
     def _unrepaired(self) -> list[str]:
-        """What has to be repaired or noticed yet."""
+        """Describe the damage on either cluster that has not been repaired or noticed yet."""
         return self.cluster.unrepaired() + self.standby.unrepaired()
 
     def _compare(self) -> None:
-        """Every node's books are those that follow from the log."""
+        """Replay the committed log, and check every node's ledger, every answer and the backup against the result."""
         with self.backup.restored() as restored:
             ledger = self.history.audit(self.invariants.committed, self.invariants.restored_digests)
             digest = ledger.state_digest()
@@ -344,9 +346,7 @@ class Simulation:
 
 @contextmanager
 def without_logs_and_gc() -> Iterator[None]:
-    """Without log lines, and without the cyclic garbage collector: it takes a fifth of a run, and finds little before
-    the end.
-    """
+    """Disable logging and the cyclic garbage collector, which would take a fifth of a run's time and free little."""
     disabled, is_collecting = logging.root.manager.disable, gc.isenabled()
     logging.disable(logging.CRITICAL)
     gc.disable()
@@ -359,7 +359,7 @@ def without_logs_and_gc() -> Iterator[None]:
 
 
 def simulate(run: SimPlan, on_line: Callable[[str], None] | None = None) -> SimOutcome:
-    """Run one seed. Never raises for what it finds: that is in the outcome."""
+    """Run one seed and return its outcome. Violations and exceptions are reported in the outcome, not raised."""
     outcome = SimOutcome(run)
     simulation = Simulation(run, on_line)
     try:
@@ -383,8 +383,9 @@ def simulate(run: SimPlan, on_line: Callable[[str], None] | None = None) -> SimO
 
 
 def shrink(failed: SimOutcome, *, runs_max: int = 120) -> SimOutcome:
-    """Reduce a failure to fewer requests and faults: leave out halves, then single faults, as long as the same property
-    is violated.
+    """Shrink a failing run to fewer requests and faults that still violate the same property.
+
+    Faults are dropped in halves first, then in smaller groups, and finally one by one.
     """
     best, runs = failed, 0
     for requests in SHORTER_REQUESTS:
@@ -411,7 +412,7 @@ def shrink(failed: SimOutcome, *, runs_max: int = 120) -> SimOutcome:
 
 
 def check_kinds(names: Sequence[str]) -> tuple[str, ...]:
-    """The kinds with these names, in the order of KINDS; "all" and "none" work, too. Raises ValueError."""
+    """Return the named fault kinds in the order of KINDS, also accepting "all" and "none". Raises ValueError."""
     if list(names) == ["none"]:
         return ()
     if list(names) in (["all"], []):

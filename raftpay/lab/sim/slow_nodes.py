@@ -1,7 +1,6 @@
-"""Nodes that run, but badly, and the rule that leadership does not flap because of them.
+"""Slows down simulated nodes without stopping them, and checks that leadership does not flap as a result.
 
-No leader steps aside within `APART_S` after it did before, or after another did and has told it.
-Called by faults.py and node.py.
+A slow leader may step aside, but not within APART_S after it last did so, or after it heard that another leader did.
 """
 
 import random
@@ -14,16 +13,16 @@ from raftpay.lab.sim.trace import RunCounts, SimTrace
 from raftpay.raft.messages import Ping
 
 KIND: Final = "sick"
-# A run is too short for the default.
+# A slow leader steps aside after this time, because the default is longer than a simulated run.
 STEP_ASIDE_S: Final = 2.0
 LASTS_S: Final = (3.0, 9.0)
 QUOTA_PERIOD_S: Final = 0.1
-# A little less than the gap of raft/node_health.py, because clocks drift.
+# Two step-asides must be this far apart. That is a little less than the product's minimum, because clocks drift.
 APART_S: Final = 4.5
 
 
 def starve(schedule: SimScheduler, loop: NodeLoop, rng: random.Random) -> Callable[[], None]:
-    """Let a process run for only a part of each period, as a quota does. Returns the cure."""
+    """Throttle a process to a part of each period, as a CPU quota does. Return a function that ends the throttling."""
     stalled_s, is_cured = rng.uniform(0.5, 0.9) * QUOTA_PERIOD_S, False
 
     def stall() -> None:
@@ -41,7 +40,7 @@ def starve(schedule: SimScheduler, loop: NodeLoop, rng: random.Random) -> Callab
 
 
 def slow_links(network: Network, name: str, others: list[str], rng: random.Random) -> Callable[[], None]:
-    """Delay everything to and from a node. Returns the cure."""
+    """Delay all messages to and from the named node. Return a function that removes the delay."""
     ways = [way for other in others for way in ((name, other), (other, name))]
     network.slow_ways |= dict.fromkeys(ways, rng.choice([(0.01, 0.012), (0.05, 0.06), (0.1, 0.12)]))
 
@@ -53,16 +52,17 @@ def slow_links(network: Network, name: str, others: list[str], rng: random.Rando
 
 
 class StepAsideChecker:
-    """When the leaders of one cluster stepped aside, as far as one life of a node has done it or been told."""
+    """Checks that one node process does not step aside too soon after the last step-aside that it knows of."""
 
     def __init__(self, name: str, trace: SimTrace, counts: RunCounts) -> None:
         self._name, self._trace, self._counts = name, trace, counts
-        # The latest time of each node that has.
+        # For each node, the latest time at which it is known to have stepped aside.
         self._known_s: dict[str, float] = {}
 
     def received(self, peer: str, ping: Ping) -> None:
         if ping.health.aside_s is not None:
-            # Pings repeat their figures for a second, and may be delayed: the earliest guess at a time is the best.
+            # Pings repeat the same figures for a second and may be delayed, so the earliest estimate is the most
+            # accurate.
             at_s, known_s = self._trace.now_s() - ping.health.aside_s, self._known_s.get(peer, float("-inf"))
             self._known_s[peer] = at_s if at_s > known_s + APART_S else min(at_s, known_s)
 

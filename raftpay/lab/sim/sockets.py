@@ -1,9 +1,9 @@
-"""Simulated TCP between programs and nodes, as seen through asyncio: `create_connection`, `create_server`, transports.
+"""Simulates TCP between clients and nodes, behind asyncio's `create_connection`, `create_server` and transports.
 
-The client library and a node's front run on it unchanged. A connection delivers what was written, in order, until one
-side ends it or is gone. If a process is killed, its kernel tells the other side; if a machine loses power nobody does,
-until it is back and does not know the connection. Data for a stopped process waits there, and is read when it resumes,
-even if the other side has long closed the connection. node.py decides when a node's process ends.
+The client library and a node's RPC server run on this unchanged. A connection delivers its data in order until one side
+closes it or dies. If a process is killed, its kernel tells the other side. If a machine loses power, the other side
+learns nothing until the machine is back and resets the connection. Data for a paused process waits until it resumes,
+even if the sender has long closed the connection.
 """
 
 import asyncio
@@ -15,20 +15,20 @@ from raftpay.lab.sim.runtime import NodeLoop, SimScheduler
 from raftpay.wire.tls import client_name
 
 WAY_S: Final = (0.0002, 0.0015)
-# Responses to the program at this address take so much longer.
+# Responses to the client at FAR_ADDRESS take FAR_S seconds longer, as if it were far away.
 FAR_ADDRESS: Final = "127.0.0.3:1"
 FAR_S: Final = 0.06
-# TCP tries again within this time after a machine is back, and learns that the connection does not exist.
+# Within this time after a machine is back, TCP retransmits and learns that the connection no longer exists.
 RETRANSMIT_S: Final = 0.3
 
-# All programs are known by one name, and may do everything.
+# All simulated clients present this one certificate, whose name has every permission.
 _CERTIFICATE: Final = {"subjectAltName": (("DNS", client_name("sim", "payers")),)}
 
 MakeProtocol = Callable[[], asyncio.Protocol]
 
 
 class Socket(asyncio.Transport):
-    """One end of a connection. host: its process. other: the far end, set from the start."""
+    """One end of a simulated TCP connection. `host` is the process that owns it, and `other` is the far end."""
 
     other: "Socket"
 
@@ -37,20 +37,20 @@ class Socket(asyncio.Transport):
         self.host, self.peer = host, peer
         self._net = net
         self._protocol: asyncio.Protocol | None = None
-        # Closed here, or lost: no more writing or reading.
+        # True once the connection is closed or lost, after which nothing is written or read.
         self._is_closed = False
         self._is_reading = True
         self._unread: list[bytes] = []
-        # Data written in one moment travels together.
+        # All data that is written at the same simulated moment travels as one packet.
         self._packet: list[bytes] = []
         self._packet_s = -1.0
-        # When the last data written arrives at the far end.
+        # The simulated time at which the most recently written data arrives at the far end.
         self.arrival_s = 0.0
 
-    # ---- calls from the protocol
+    # ---- methods that the asyncio protocol calls
 
-    def write(self, data: Any) -> None:  # Any: whatever asyncio takes for bytes
-        # Tasks that end with their process may still try to write.
+    def write(self, data: Any) -> None:  # Any: asyncio accepts any bytes-like object
+        # Ignore writes from a dead process, because its tasks may still write while they are being closed.
         if self._is_closed or not data or self.host.loop.is_dead:
             return
         now_s = self._net.schedule.now_s
@@ -72,13 +72,13 @@ class Socket(asyncio.Transport):
     def is_closing(self) -> bool:
         return self._is_closed
 
-    def get_extra_info(self, name: str, default: Any = None) -> Any:  # Any: as asyncio has it
+    def get_extra_info(self, name: str, default: Any = None) -> Any:  # Any: asyncio declares these types so
         if name == "peercert":
             return _CERTIFICATE
         return self.peer if name == "peername" else default
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Everything written is sent at once."""
+        """Do nothing, because a simulated socket sends all data at once and has no write buffer."""
 
     def get_write_buffer_size(self) -> int:
         return 0
@@ -91,10 +91,10 @@ class Socket(asyncio.Transport):
         if self._unread:
             self.host.loop.call_soon(self._read, b"")
 
-    # ---- events from the network
+    # ---- methods that the simulated network calls
 
     def connect(self, protocol: asyncio.Protocol) -> None:
-        """On this side's loop."""
+        """Attach an asyncio protocol to this socket. Call this on the loop of the process that owns the socket."""
         self._protocol = protocol
         protocol.connection_made(self)
 
@@ -127,29 +127,30 @@ class Socket(asyncio.Transport):
 
 
 class SocketHost:
-    """One process, as the network sees it. listener: creates the protocol for each accepted connection."""
+    """One process as the simulated TCP layer sees it, with its address and its open sockets."""
 
     def __init__(self, address: str, loop: "ConnectedLoop") -> None:
         self.address, self.loop = address, loop
+        # Creates the protocol for each accepted connection, or is None if the process does not listen.
         self.listener: MakeProtocol | None = None
         self.sockets: dict[Socket, None] = {}
 
 
 class Sockets:
-    """All connections of a run. Addresses are "host:port", one per process."""
+    """Simulates all TCP connections between clients and nodes in a run. Each process has one "host:port" address."""
 
     def __init__(self, schedule: SimScheduler, rng: random.Random) -> None:
         self.schedule, self._rng = schedule, rng
-        # Shortest and longest time one way.
+        # The shortest and the longest one-way delay of a packet.
         self.delays_s = WAY_S
         self._listening: dict[str, SocketHost] = {}
-        # Machines without power: nobody answers there, not even to refuse.
+        # The addresses of machines without power, which neither accept nor refuse a connection.
         self._dark: set[str] = set()
-        # Far ends of connections to machines that lost power.
+        # For each machine that lost power, the far ends of its connections, which are reset when it returns.
         self._orphans: dict[str, list[Socket]] = {}
 
     def carry(self, sender: Socket, act: Callable[..., None], *args: object) -> None:
-        """Run it at the far end, after everything that was sent before."""
+        """Run a callback at the far end of a connection after the network delay, in order with all data sent before."""
         arrival_s = self.schedule.moment_s + self._way_s()
         if sender.peer == FAR_ADDRESS:
             arrival_s += FAR_S
@@ -164,7 +165,7 @@ class Sockets:
             self.schedule.after(self._rng.uniform(0.0, RETRANSMIT_S), orphan.hear_end)
 
     def end(self, host: SocketHost, *, is_power_lost: bool = False) -> None:
-        """The process is gone, and with it all data that had arrived but was not read."""
+        """Close all connections of a process that has ended. Any data that it had not read yet is lost."""
         self._listening.pop(host.address, None)
         if is_power_lost:
             self._dark.add(host.address)
@@ -175,7 +176,8 @@ class Sockets:
         host.sockets.clear()
 
     def dial(self, host: SocketHost, address: str, dialled: "asyncio.Future[Socket]") -> None:
-        """Connect: the other kernel accepts, whatever the process is doing."""
+        """Open a connection to `address`. As with a real kernel, a listener accepts even while its process is
+        paused."""
         there = self._listening.get(address)
         if there is None and address in self._dark:
             return
@@ -211,23 +213,23 @@ def _accept(dialled: "asyncio.Future[Socket]", near: Socket) -> None:
 
 
 class _Server:
-    """The result of `create_server`; it listens as long as its process lives."""
+    """Stands in for the `asyncio.Server` that `create_server` returns. It listens until its process ends."""
 
     sockets: Final = ()
 
     def close(self) -> None:
-        """Simulated processes do not stop gracefully."""
+        """Do nothing, because simulated processes never shut down gracefully."""
 
 
 class ConnectedLoop(NodeLoop):
-    """The loop of a process that has sockets."""
+    """A simulated event loop that can also open and accept TCP connections."""
 
     def __init__(self, sockets: Sockets, address: str, *, rate: float, offset_s: float) -> None:
         super().__init__(sockets.schedule, rate=rate, offset_s=offset_s)
         self._sockets = sockets
         self.host: Final = SocketHost(address, self)
 
-    # asyncio's declarations have two dozen more parameters, and are abstract.
+    # These overrides accept only the few of asyncio's many parameters that the product uses.
     async def create_connection(  # type: ignore[override]  # as above
         self, protocol_factory: Any, host: Any = None, port: Any = None, *, local_addr: Any = None
     ) -> Any:

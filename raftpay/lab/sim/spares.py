@@ -1,6 +1,7 @@
-"""Spares in a run: whether it has one, the long outages that it is for, and what a replacement must respect.
+"""Gives some simulated runs a spare node, plans the long outages that make it replace a voter, and checks the
+replacement.
 
-The checks judge each configuration as its leader writes it, by true time and by the messages that have arrived there.
+Each membership is checked when its leader logs it, using the true time and the messages that the leader has received.
 """
 
 import random
@@ -14,12 +15,12 @@ from raftpay.lab.sim.settings import SpareLayout
 from raftpay.raft.configurations import Members, intended_voters, voters
 from raftpay.replica.automatic_steps import pause_of
 
-# Of the runs.
+# This fraction of the runs has a spare node.
 SHARE: Final = 0.25
 _OUTAGES: Final = ("kill", "wipe", "pause", "partition")
-# After all other faults of a run, whose numbers stay what they are.
+# These outages are numbered from here, so that the numbers of a run's other faults do not change.
 _FIRST_NUMBER: Final = 1000
-# A node's monotonic clock may be fast by less than this factor.
+# A node's monotonic clock runs fast by less than this factor.
 _DRIFT: Final = 1.05
 
 
@@ -33,7 +34,8 @@ def draw_layout(seed: int, nodes: int) -> SpareLayout:
 
 
 def outages(seed: int, layout: SpareLayout, kinds: tuple[str, ...], *, first_s: float) -> list[Fault]:
-    """Some end just before a replacement is due, some during it, and some long after."""
+    """Plan outages that end just before the spare would replace the victim, during the replacement, or long
+    after it."""
     rng, usable = random.Random(f"outages {seed}"), [kind for kind in _OUTAGES if kind in kinds]
     faults, at_s = [], first_s
     for number in range(_FIRST_NUMBER, _FIRST_NUMBER + 3) if layout.spares and usable else ():
@@ -47,11 +49,11 @@ def outages(seed: int, layout: SpareLayout, kinds: tuple[str, ...], *, first_s: 
 def check_change(
     invariants: RaftInvariants, layout: SpareLayout, leader: SimProcess, after: Members, configured: int
 ) -> None:
-    """The leader writes this configuration. configured: the number of voters at the bootstrap."""
+    """Check a new membership `after` that the leader is logging. `configured` is the initial number of voters."""
     before, trace = leader.raft.members, invariants.trace
     if len({*voters(before)} ^ {*voters(after)}) > 1:
         raise trace.violated("one voter changes at a time", f"{voters(before)} become {voters(after)}")
-    # A lost disk takes its vote with it, but keeps its seat.
+    # A node that lost its disk loses its vote, but still counts as a seat, because it will vote again once rebuilt.
     demoted = [name for name in voters(before) if name in after and not after[name].is_voter]
     has_disk = any(before[name].incarnation == after[name].incarnation for name in demoted)
     if len(voters(after) if has_disk else intended_voters(after)) < configured:

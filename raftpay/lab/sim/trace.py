@@ -1,6 +1,6 @@
-"""Counts what happened in one run, or in many. Shown by `raftpay sim`.
+"""Records what happens in a simulated run: counters, a hash of all events, and the latest events in full.
 
-What happened in a run: a hash of everything, and the last events in full, to show if something is wrong.
+Equal hashes show that a run is reproducible. The latest events are printed when a check fails.
 """
 
 import hashlib
@@ -15,36 +15,39 @@ from raftpay.raft.messages import AppendEntries, decode
 
 
 class RunCounts(msgspec.Struct):
-    """Counts of one run, or sums over many.
+    """Counts the notable events of one run, or of many runs added together. `raftpay sim` shows these counts."""
 
-    answered: requests. commands: committed entries. cuts: truncations of conflicting log tails. starts: of processes;
-        restarts: starts after each node's first. refusals: nodes that refused to start because their disk is damaged.
-    snapshots_made, snapshots_installed: written and verified; fetched from a leader and restored. restored: states
-        restored from either. resets: logs restarted after a fetched snapshot. compactions: removals of the start of a
-        log.
-    scrubs: passes over all of a node's files. scrub_found, scrub_repaired: damaged files that they found and repaired.
-        healed: how often a disk was free of damage again. wrong_books: nodes that stopped because of wrong books.
-    asides: how often a sick leader stepped aside. replacements: how often a leader gave a spare a dead voter's place.
-    """
-
+    # The number of client requests that were answered.
     answered: int = 0
+    # The number of committed log entries.
     commands: int = 0
     elections: int = 0
+    # The number of times that a node truncated a conflicting tail of its log.
     cuts: int = 0
     starts: int = 0
+    # The number of process starts, not counting each node's first start.
     restarts: int = 0
+    # The number of times that a node refused to start because its disk was damaged.
     refusals: int = 0
     snapshots_made: int = 0
+    # The number of snapshots that were fetched from a leader and restored.
     snapshots_installed: int = 0
+    # The number of ledger states that were restored from a local or a fetched snapshot.
     restored: int = 0
+    # The number of logs that were restarted after a fetched snapshot.
     resets: int = 0
     compactions: int = 0
+    # The number of complete scrub passes. The next two fields count the damaged files found and repaired.
     scrubs: int = 0
     scrub_found: int = 0
     scrub_repaired: int = 0
+    # The number of times that a damaged disk became fully intact again.
     healed: int = 0
+    # The number of times that a node stopped because its ledger had diverged.
     wrong_books: int = 0
+    # The number of times that a slow leader stepped aside.
     asides: int = 0
+    # The number of times that a spare replaced a dead voter.
     replacements: int = 0
 
     def add(self, other: Self) -> None:
@@ -53,13 +56,13 @@ class RunCounts(msgspec.Struct):
 
 
 EVENTS_KEPT = 400
-# Hashing many small pieces one by one costs more.
+# Events are hashed in groups of this many pieces, which is faster than hashing each piece separately.
 HASHED_AT_ONCE = 256
 _DOUBLE = struct.Struct("<d").pack
 
 
 class ViolationError(BaseException):
-    """A promise was broken. name: which one. Not an Exception, so that no code under test catches it."""
+    """Raised when the property `name` is violated. It is not an `Exception`, so the code under test cannot catch it."""
 
     def __init__(self, name: str, what: str) -> None:
         super().__init__(f"{name}: {what}")
@@ -67,18 +70,21 @@ class ViolationError(BaseException):
 
 
 class SimTrace:
-    """now_s: returns simulated seconds. on_line: called with every line as it happens, if all are wanted."""
+    """Hashes every event of a run, and keeps the latest events and the first violation.
+
+    `now_s` returns the simulated time. If `on_line` is given, it gets each event as a line of text.
+    """
 
     def __init__(self, now_s: Callable[[], float], on_line: Callable[[str], None] | None = None) -> None:
         self.now_s, self._on_line = now_s, on_line
         self._hash = hashlib.blake2b(digest_size=16)
         self._unhashed: list[bytes] = []
         self._events: deque[tuple[float, str, str, bytes | None]] = deque(maxlen=EVENTS_KEPT)
-        # The first one; kept here because a task of the node may end with it and tell nobody.
+        # The first violation is stored here, because a node's task may die of the exception without reporting it.
         self.violation: ViolationError | None = None
 
     def violated(self, name: str, what: str) -> ViolationError:
-        """Record a broken promise; the caller raises the returned error."""
+        """Record that a property was violated, and return the error for the caller to raise."""
         error = ViolationError(name, what)
         if self.violation is None:
             self.violation = error
@@ -106,7 +112,8 @@ class SimTrace:
         self._unhashed.clear()
 
     def digest(self) -> str:
-        """Equal for runs in which the same things happened at the same times."""
+        """Return the hash of all events, which is equal for two runs only if the same things happened at the same
+        times."""
         self._hash_all()
         return self._hash.hexdigest()
 

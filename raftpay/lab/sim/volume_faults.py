@@ -1,6 +1,4 @@
-"""Data directories that change under a node: not mounted for a while, or replaced by older copies. Called by
-faults.py.
-"""
+"""Simulates operator mistakes with data directories: a volume that is not mounted, or one restored from an old copy."""
 
 import copy
 import random
@@ -25,27 +23,27 @@ KINDS: Final = {
     "volume": "a node, or all, run with an empty directory for a while, because volumes are not mounted",
     "copy": "a node's data directory is replaced by an older copy of itself",
 }
-# Share of runs that lose all volumes at once.
+# This fraction of the volume faults unmounts the volumes of all nodes at once.
 ALL_SHARE: Final = 0.3
-# Within this time another node has told a running one that it runs on an older copy.
+# Within this time, a peer must tell a node that it is running on an old copy of its data.
 NOTICED_S: Final = 1.5
-# How long to wait for a node that knows more than the copy holds: a dial that a fault has swallowed takes 3 s.
+# The fault waits this long for some node to know more than the old copy holds. A lost dial takes 3 s to time out.
 PUT_BACK_S: Final = 4.0
 POLL_S: Final = 0.01
 
 
 @dataclass(slots=True)
 class Volume:
-    """A disk that is not in its node, and what was known of it. last_index, incarnation: on that disk."""
+    """A disk that has been taken out of its node or copied, with its last log index and its incarnation."""
 
     disk: SimDisk
-    notes: list[Any]  # Any: as returned by Invariants.of_disks
+    notes: list[Any]  # Any: one value from each dict of `RaftInvariants.of_disks`
     last_index: int = 0
     incarnation: int = 0
 
 
 class VolumeFaults:
-    """founders: for the operator who takes missing volumes for a reason to found the cluster again."""
+    """Unmounts nodes' data directories for a while, or replaces them with older copies."""
 
     def __init__(
         self, schedule: SimScheduler, members: Sequence[SimNode], membership_changer: MembershipChanger
@@ -58,13 +56,14 @@ class VolumeFaults:
         )
         self._are_all_out = False
         self._copies: list[tuple[SimNode, Volume, random.Random]] = []
-        # A copy is about to be put back, or to be noticed.
+        # True while an old copy has yet to be put back, or has yet to be noticed by its node.
         self.is_busy = False
 
-    # ---- not mounted
+    # ---- volumes that are not mounted
 
     def volume(self, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
-        """Start with an empty directory; returns a function that mounts the right one again. None if impossible now."""
+        """Restart a node on an empty directory. Return a function that remounts its disk, or None if that is unsafe
+        now."""
         if rng.random() < ALL_SHARE:
             return self._all_volumes()
         if self._are_all_out or not self._is_sound(member) or not self._membership_changer.may_lose(member.name):
@@ -74,7 +73,8 @@ class VolumeFaults:
         stand_in = member.disk
 
         def mount() -> None:
-            # Unless that would lose something, what the stand-in has promised meanwhile is lost with it.
+            # Remounting discards what the node promised on its temporary disk, so do it only if a majority keeps that
+            # data.
             if member.disk is stand_in and self._is_sound(member) and self._membership_changer.may_lose(member.name):
                 self._put_in(member, volume)
                 self._membership_changer.remounted.add(member.name)
@@ -96,7 +96,8 @@ class VolumeFaults:
         return mount
 
     def _found_again(self) -> None:
-        """An operator who finds a node with an empty directory founds the cluster again, which must fail."""
+        """Try to bootstrap the cluster again, as an operator who finds an empty directory might. The attempt
+        must fail."""
         process = self._members[0].process
         if process is None or not process.is_open or self._are_all_out:
             return
@@ -107,24 +108,26 @@ class VolumeFaults:
 
         process.loop.deliver(ask)
 
-    # ---- older copies
+    # ---- data directories that are replaced by older copies
 
     def copy(self, member: SimNode, rng: random.Random) -> bool:
-        """Stop the node for a backup, to be restored when all other faults are over. False if impossible now."""
+        """Stop a node and copy its disk, to put the copy back after all other faults. Return False if that is
+        impossible."""
         process = member.process
         if not self._is_sound(member) or process is None or not process.is_open:
             return False
         incarnation = process.hard_state.incarnation
         member.end(why="stopped for a backup")
         disk = copy.deepcopy(member.disk, {id(member): member})
-        # A disk that is full now gets room again when that fault ends; its copy would stay full for ever.
+        # Give the copy free space, because the end of a "full" fault frees only the original disk.
         disk.capacity_bytes = PLENTY_BYTES
         last_index = last_index_of(copy.deepcopy(disk, {id(member): member}), member.world.settings.replica.journal)
         self._copies.append((member, Volume(disk, self._notes_of(member), last_index, incarnation), rng))
         return True
 
     def put_back(self) -> None:
-        """Restore a copy, now that all other faults are over: as soon as a node knows that it lacks something."""
+        """Start replacing one node's disk with its old copy, as soon as another node can tell that the copy lacks
+        entries."""
         self.is_busy = bool(self._copies)
         if self.is_busy:
             self._try_put_back(self._schedule.now_s + PUT_BACK_S)
@@ -133,7 +136,8 @@ class VolumeFaults:
         for member, volume, rng in self._copies:
             knowing = next((other for other in self._members if self._knows(other, member, volume)), None)
             if knowing is not None and self._is_sound(member) and self._membership_changer.may_lose(member.name):
-                # Faults that are still armed would silence it, or end it before it has saved what it knows.
+                # Disarm pending faults on the informed node, which could silence it or crash it before it saves what it
+                # knows.
                 assert knowing.process is not None
                 knowing.process.loop.stalls = None
                 knowing.disk.interrupt(0, None)
@@ -145,7 +149,7 @@ class VolumeFaults:
             self._schedule.after(POLL_S, self._try_put_back, end_s)
 
     def _knows(self, other: SimNode, member: SimNode, volume: Volume) -> bool:
-        """Whether a running node, the leader or one of its followers, knows that the copy lacks something."""
+        """Return whether `other`, a running leader or follower, knows that the old copy of `member` lacks entries."""
         process, leader = other.process, leader_of(self._members)
         if (
             other is member
@@ -156,21 +160,22 @@ class VolumeFaults:
         ):
             return False
         if process.loop.busy_s > POLL_S:
-            return False  # A stall outlasts the end of the faults, and a stalled node tells nobody.
-        # A disk that was replaced since then counts as another incarnation everywhere.
+            return False  # A stall can outlast the end of the faults, and a stalled node cannot tell anyone.
+        # The copy can be recognised as old only if the membership still lists its incarnation.
         is_same = is_counted(process.raft.members, member.name, volume.incarnation)
         assert isinstance(process.raft, WatchedRaft)
         return is_same and process.raft.known_index(member.name, volume.incarnation) > volume.last_index
 
     def _look(self, member: SimNode, knowing: SimNode, end_s: float, *, is_killed: bool) -> None:
-        """Wait until it has taken a new incarnation; then the node that told it may be killed."""
+        """Wait until the node on the old copy has taken a new incarnation, then maybe kill the node that
+        informed it."""
         process = member.process
         if process is not None and process.is_open and process.hard_state.incarnation != process.first_incarnation:
             self.is_busy = False
             if is_killed:
                 knowing.end(why="killed, it had noticed an older copy")
         elif self._schedule.now_s > end_s and knowing.role != "leader":
-            # A leader that did not know may have filled it before it was told. Then nothing is missing.
+            # An uninformed leader may have caught the node up before it was told. Then nothing is missing.
             self.is_busy = False
         elif self._schedule.now_s > end_s:
             raise self._invariants.trace.violated(
@@ -179,12 +184,12 @@ class VolumeFaults:
         else:
             self._schedule.after(POLL_S, partial(self._look, member, knowing, end_s, is_killed=is_killed))
 
-    # ---- disks
+    # ---- swapping disks in and out
 
     def _is_sound(self, member: SimNode) -> bool:
         return member.is_sound and not member.is_absent
 
-    def _notes_of(self, member: SimNode) -> list[Any]:  # Any: as above
+    def _notes_of(self, member: SimNode) -> list[Any]:  # Any: one value from each dict of `RaftInvariants.of_disks`
         return [notes.get(member.name) for notes in self._invariants.of_disks()]
 
     def _take_out(self, member: SimNode) -> Volume:
@@ -204,12 +209,12 @@ class VolumeFaults:
 
 
 def last_index_of(disk: SimDisk, options: JournalOptions) -> int:
-    """The last entry of a node that starts on this disk, which it changes. A snapshot may be ahead of the journal."""
+    """Return the last log index that a node would start with, counting its snapshot. This modifies `disk`."""
     journal = Journal.open(disk, options)
     align_journal(journal, SnapshotStore.open(disk, options.cluster_id))
     return journal.last_index
 
 
 def is_counted(members: Members, name: str, incarnation: int) -> bool:
-    """Whether the configuration counts a node with that incarnation."""
+    """Return whether the membership contains the named node with this disk incarnation."""
     return name in members and members[name].incarnation == incarnation

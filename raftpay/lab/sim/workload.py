@@ -1,7 +1,7 @@
-"""What simulated payers want: move money, open accounts, ask questions, spread over the duration of a run.
+"""Chooses the operations of the simulated payers, and spreads them over the duration of a run.
 
-Includes requests that meet in one command, chains, and pending transfers that are posted, voided or left to expire.
-clients.py decides who asks, and how. Called by simulation.py.
+The mix includes transfers, new accounts, queries, linked chains, and holds that are posted, voided or left to expire.
+clients.py sends the operations.
 """
 
 import random
@@ -21,26 +21,26 @@ from raftpay.ledger.types import Account, AccountFlag, Transfer, TransferFlag
 ACCOUNTS: Final = 12
 PROGRAMS: Final = 4
 PAYERS_EACH: Final = 10
-# How often programs are killed and restarted in a run.
+# In each run, client processes are killed and restarted one of these numbers of times.
 RESTARTS: Final = (0, 0, 1, 4)
-# Payers start operations at multiples of one of these: independently, or together, so that requests meet in one
-# command, as under load.
+# Payers start operations at multiples of one of these intervals. With a long interval, many requests arrive together
+# and share one command, as they do under load.
 BEATS_S: Final = (0.001, 0.08, 0.2)
-# How many transfers some requests have: with the most, an entry takes long on a narrow link.
+# A batch request has one of these sizes. The largest makes an entry that takes long to cross a slow link.
 BATCHES: Final = (2, 4, 40)
-# In this share of runs, clients send lists in parts of so many transfers. The longest chain fits into one.
+# In this fraction of runs, clients split lists into parts of PART_EVENTS transfers, which fits the longest chain.
 SPLITTING: Final = 0.12
 PART_EVENTS: Final = 4
 LIST_PARTS: Final = 8
-# Payers hurry, as if only this share of the remaining time were usable: there are faults.
+# Payers pace themselves as if only this fraction of the remaining time were usable, because faults cause outages.
 HURRY: Final = 0.4
 
 
 class Workload:
-    """All programs and payers.
+    """Owns all simulated client processes and payers, and hands out their operations.
 
-    nodes: their addresses. requests: the total number of operations, spread over about spread_s seconds, with a higher
-        rate after an outage. is_done: all are answered.
+    `nodes` holds the nodes' client addresses. A total of `requests` operations is spread over about `spread_s` seconds,
+    at a higher rate after an outage.
     """
 
     def __init__(
@@ -59,14 +59,14 @@ class Workload:
         self.left, self._spread_s = requests, spread_s
         self.answered = 0
         self.is_closed = False
-        # The nodes that a program uses once it has been told of a loss.
+        # The addresses of the successor cluster, which a client switches to once it is told that payments were lost.
         self.heirs: list[str] = []
-        # Payers waiting for an answer.
+        # The number of payers that are waiting for an answer.
         self.busy = 0
         self.client_history = ClientHistory(trace)
         self._number = 0
         self._beat_s = rng.choice(BEATS_S)
-        # Pending transfers that were answered and, as far as we know, not yet posted or voided.
+        # The ids of the holds that were created, and that no payer has tried to post or void yet.
         self._pendings: list[str] = []
         self._accounts = [f"a{number}" for number in range(ACCOUNTS)]
         self._questions = QueryGenerator(rng, self._accounts, self.client_history)
@@ -99,7 +99,8 @@ class Workload:
         return self.busy == 0 and (self.left <= 0 or self.is_closed)
 
     def split_lists(self, seed: int, sockets: Sockets, trace: SimTrace) -> None:
-        """In some runs. Drawn separately, so that the others stay the same."""
+        """In some runs, make the clients split their lists into small parts, and add a distant payer that sends only
+        lists."""
         dice = random.Random(f"parts {seed}")
         if dice.random() >= SPLITTING:
             return
@@ -113,7 +114,7 @@ class Workload:
         self._payers.append(Payer(far, _Lists(self, self._single)))
 
     def add_applications(self, seed: int, sockets: Sockets, trace: SimTrace) -> None:
-        """In some runs, with a reader of changes."""
+        """In some runs, add application requests and a client that follows the change events."""
         drawn = ApplicationGenerator(seed, self.client_history)
         if drawn.are_used:
             dice = random.Random(f"reader {seed}")
@@ -129,12 +130,12 @@ class Workload:
             self._programs.append(program)
 
     def add_cards(self, seed: int) -> None:
-        """In some runs."""
+        """In some runs, add the requests of a card business."""
         drawn = CardGenerator(seed)
         self.cards = drawn if drawn.are_used else None
 
     def add_accountant(self, seed: int, sockets: Sockets, trace: SimTrace) -> None:
-        """In the runs with cards."""
+        """In the runs with card requests, add a client that keeps summing all balances."""
         if self.cards is not None:
             dice, nodes = random.Random(f"accountant {seed}"), self._programs[0].nodes
             self._programs.append(
@@ -176,29 +177,29 @@ class Workload:
             self.schedule.after(0.0, self._restart, program)
 
     def end(self) -> None:
-        """Leave no task of a program behind."""
+        """Stop all tasks of all client processes."""
         for program in self._programs:
             program.loop.die()
 
     def next_beat_s(self) -> float:
-        """When a payer continues."""
+        """Return the simulated time at which a payer starts its next operation."""
         now_s, beat_s = self.schedule.now_s, self._beat_s
-        # Together, all payers spread the remaining operations over the remaining time.
+        # Choose the think time so that all payers together spread the remaining operations over the remaining time.
         mean_s = HURRY * len(self._payers) * max(0.0, self._spread_s - now_s) / max(1, self.left) - beat_s / 2
         think_s = self.rng.expovariate(1 / mean_s) if mean_s > 0 else 0.0
         return (int((now_s + think_s) / beat_s) + 1) * beat_s
 
     def close(self) -> None:
-        """Begin nothing new."""
+        """Stop handing out new operations."""
         self.is_closed = True
 
     def one_more(self) -> None:
-        """A write by an idle payer, to see whether the cluster serves."""
+        """Let an idle payer send one more transfer, to check that the cluster still accepts writes."""
         self.busy += 1
         payer = self._payers[0]
         payer.program.begin(partial(payer.run_to_completion, ClientOperation([self._single()])))
 
-    # ---- what they want
+    # ---- choosing the operations
 
     def _opening(self) -> ClientOperation:
         flags = [0, 0, AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS]
@@ -211,7 +212,7 @@ class Workload:
         return ClientOperation(accounts=accounts)
 
     def next_operation(self) -> ClientOperation | None:
-        """The next operation for an idle payer; None if there are no more."""
+        """Return the next operation for an idle payer, or None if there are no more."""
         if self.left <= 0 or self.is_closed:
             return None
         self.left -= 1
@@ -253,7 +254,7 @@ class Workload:
         return Transfer(self._next_number(), debit, credit, amount, flags=flags, timeout_s=timeout_s)
 
     def _two_accounts(self) -> list[str]:
-        """Two different accounts. Random.sample takes four times as long."""
+        """Draw two different accounts. `Random.sample` would take four times as long."""
         first, step = int(ACCOUNTS * self.rng.random()), 1 + int((ACCOUNTS - 1) * self.rng.random())
         return [self._accounts[first], self._accounts[(first + step) % ACCOUNTS]]
 
@@ -265,9 +266,9 @@ class Workload:
 
 
 class _Lists:
-    """The work of a far payer who sends list after list, so that every fault meets some parts on their way.
+    """Supplies a distant payer with list after list of transfers, so that every fault hits a partly sent list.
 
-    They come on top of the workload's requests. draw: makes a transfer.
+    These lists come on top of the workload's requests. `draw` makes one transfer.
     """
 
     def __init__(self, workload: Workload, draw: Callable[[], Transfer]) -> None:
