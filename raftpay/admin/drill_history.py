@@ -1,4 +1,7 @@
-"""The history of drills: what is left of each is its report. Light, because `raftpay status` reads it, too."""
+"""Reads the reports that past drills left on disk, for `raftpay drill` and `raftpay status`.
+
+This module lives apart from the drills and imports little, so that `raftpay status` starts quickly.
+"""
 
 from pathlib import Path
 from typing import Final
@@ -17,7 +20,7 @@ class LostPayments(Struct, frozen=True):
 
 
 class PastDrill(Struct, frozen=True):
-    """What a list needs of a report; for the fields see lab/drills/report.py."""
+    """The fields of a drill's report that a list of past drills shows. `DrillReport` documents each field."""
 
     drill: str
     cluster_id: str
@@ -31,7 +34,7 @@ class PastDrill(Struct, frozen=True):
 
 
 def read_drill_history(folder: Path) -> dict[Path, PastDrill]:
-    """The reports in this folder, oldest first. Raises ConfigError if one cannot be read."""
+    """Return the drill reports in this folder by path, oldest first. Raises ConfigError if a report is unreadable."""
     found = {}
     for path in folder.glob(f"*/{JSON_NAME}"):
         try:

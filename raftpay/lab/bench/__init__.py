@@ -1,6 +1,6 @@
-"""Measures a cluster as its clients see it: `raftpay bench`, and the developers' benchmarks in bench/.
+"""Measures a cluster's speed as its clients see it, for `raftpay bench` and the developers' benchmarks in bench/.
 
-`shapes` makes realistic batches, `loads` sends, `record` notes what became of each call, `books` keeps all that apart
-from real money, `bench` puts them together with what the nodes used, and `compare` says whether two results differ.
-Needs nothing of the server.
+`runner` runs a benchmark. `loads`, `shapes` and `wallet` generate the requests, on the test accounts of `accounts`.
+`results` records the measurements, and `comparison` tells whether two results really differ. The package works in a
+client-only install.
 """

@@ -1,6 +1,7 @@
-"""The accounts of a bench: kept apart from real money by their names and their currency, and at zero after each run.
+"""Opens the benchmark's test accounts, and returns their balances to zero after each run.
 
-A ledger forgets nothing, so they stay in it, with every transfer between them. The next bench uses them again.
+A reserved id prefix and a test currency keep these accounts apart from real money. A ledger deletes nothing, so the
+accounts and their transfers stay in it, and the next benchmark reuses them.
 """
 
 from collections.abc import Sequence
@@ -13,9 +14,9 @@ from raftpay.ledger.internal_accounts import BENCH_PREFIX, TEST_CURRENCY
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 
 PREFIX: Final = BENCH_PREFIX
-# ISO 4217 reserves it for tests: in a trial balance it is a line of its own.
+# ISO 4217 reserves this currency code for tests, so a trial balance shows the benchmark on a separate line.
 CURRENCY: Final = TEST_CURRENCY
-# The hot accounts of shapes.py, and one that can never pay.
+# The realistic loads of shapes.py use these heavily contended accounts. EMPTY has no funds, so its debits always fail.
 PLATFORM: Final = f"{PREFIX}platform"
 FEES: Final = f"{PREFIX}fees"
 MERCHANTS: Final = tuple(f"{PREFIX}merchant:{number}" for number in range(8))
@@ -31,12 +32,12 @@ def account_id(number: int) -> str:
 
 
 async def open_accounts(client: AsyncClient, count: int) -> None:
-    """Open those that are missing. Raises Rejected if the ledger refuses."""
+    """Open `count` numbered benchmark accounts, skipping those that exist. Raises Rejected if the ledger refuses."""
     await open_missing(client, [Account(account_id(number), CURRENCY) for number in range(count)])
 
 
 async def open_missing(client: AsyncClient, accounts: Sequence[Account]) -> None:
-    """The same for these accounts."""
+    """Open each of `accounts` that does not exist yet. Raises Rejected if the ledger refuses."""
     known = {account.id for account in await _accounts(client) if account.currency == CURRENCY}
     missing = [account for account in accounts if account.id not in known]
     if not missing:
@@ -44,7 +45,7 @@ async def open_missing(client: AsyncClient, accounts: Sequence[Account]) -> None
     try:
         opened = await client.create_accounts(missing)
     except Rejected as error:
-        # Who is limited to these accounts may use them, but not open them, because they can be overdrawn.
+        # A token that is limited to these accounts can use them but cannot open them, because they allow overdrafts.
         raise Rejected(
             f"the first bench needs the role payer for all accounts: it opens {PREFIX}… ({error})"
         ) from error
@@ -53,7 +54,7 @@ async def open_missing(client: AsyncClient, accounts: Sequence[Account]) -> None
 
 
 async def settle(client: AsyncClient) -> int:
-    """Bring all balances back to zero, also after a bench that was killed. Returns how many transfers that took."""
+    """Return all benchmark balances to zero, even after a killed run, and return the number of transfers needed."""
     accounts = await _accounts(client)
     # All balances together are zero, so the first account is at zero once the others are.
     first = account_id(0)
@@ -62,7 +63,7 @@ async def settle(client: AsyncClient) -> int:
         balance = one.credits_posted - one.debits_posted
         if balance and one.id != first:
             debit, credit = (one.id, first) if balance > 0 else (first, one.id)
-            # If two benches end at once, both make the same transfer, which takes effect once.
+            # The id is derived from the balance, so if two benchmarks end at once, the transfer takes effect only once.
             id_ = f"{one.id}:{one.debits_posted}:{one.credits_posted}"
             back.append(Transfer(id_, debit, credit, abs(balance)))
     for _, refused in (await client.create_transfers(back)).refused() if back else ():

@@ -1,7 +1,7 @@
-"""Whether two results differ, or only scatter. Pure.
+"""Compares two benchmark results, and tells real differences from random noise. The module does no I/O.
 
-Each run is cut into equal periods. How far their figures scatter says how far the figure of the whole run may be off by
-chance. That does not cover what changes between two runs, such as other work on the machines.
+Each run is cut into equal periods, and the scatter between the periods estimates the error of the whole run's figure.
+This estimate does not cover conditions that change between two runs, such as other work on the machines.
 """
 
 import math
@@ -15,22 +15,22 @@ from raftpay.lab.bench.results import BenchResult, LoadResult, TimeSlice
 from raftpay.lab.charts.histogram import merged, percentile_ms
 
 _PERIODS: Final = 10
-# Fewer say nothing about how figures scatter.
+# With fewer periods than this, the scatter cannot be estimated.
 _PERIODS_MIN: Final = 4
-# How many standard errors chance may make: one difference in a hundred is more.
+# A change counts as real if it exceeds this many standard errors, which chance does once in a hundred times.
 _ERRORS: Final = 2.6
 
 
 class RunDifference(Struct, frozen=True):
-    """One figure of two runs. change, noise: shares of the first: 0.1 is a tenth more. noise: what chance may make;
-    None if the runs are too short to tell.
-    """
+    """The change of one metric, such as p99 latency, between two benchmark runs."""
 
     load: str
     figure: str
     before: float
     after: float
+    # The relative change from `before` to `after`: 0.1 means 10% more.
     change: float
+    # The largest relative change that chance can explain, or None if the runs are too short to tell.
     noise: float | None
 
     @property
@@ -39,7 +39,7 @@ class RunDifference(Struct, frozen=True):
 
 
 def differences(before: BenchResult, after: BenchResult) -> Iterator[RunDifference]:
-    """Of each load that both have, in the order of the first."""
+    """Yield the change of each metric for every load that both results contain, in the order of `before`."""
     for old in before.runs:
         new = next((run for run in after.runs if run.load == old.load), None)
         if new is not None:
@@ -50,7 +50,7 @@ def differences(before: BenchResult, after: BenchResult) -> Iterator[RunDifferen
 
 
 def other_settings(before: BenchResult, after: BenchResult) -> Iterator[str]:
-    """What was not the same in the two benches, so that their figures may differ for that reason."""
+    """Yield a line for each setting that differs between the two benchmarks, and so could explain different figures."""
     for what in ("cluster_id", "version", "members", "accounts"):
         found = getattr(before, what), getattr(after, what)
         if found[0] != found[1]:
@@ -88,7 +88,7 @@ def _difference(old: LoadResult, new: LoadResult, name: str, figure: _Figure) ->
 
 
 def _error(run: LoadResult, figure: _Figure) -> float | None:
-    """The standard error of the figure of a whole run; None if it was too short."""
+    """Return the standard error of a metric over the whole run, or None if the run was too short."""
     size = len(run.slices) // _PERIODS
     if not size:
         return None

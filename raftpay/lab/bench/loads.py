@@ -1,4 +1,4 @@
-"""The loads: each uses a cluster in another way, between accounts that `books` has opened."""
+"""Defines the benchmark's named loads (bulk, single, reads and so on), and the clients that send them."""
 
 import asyncio
 import itertools
@@ -30,30 +30,32 @@ from raftpay.ledger import CreateTransferResult, Transfer
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 
 PAYERS: Final = 64
-# A call has left the client by then.
+# A request has left the client after this many seconds, so preparing the next batch no longer delays it.
 _SENDING_S: Final = 0.002
-# Batches with a shape that are made before a load. Small ones take long to make, and longer to send.
+# At most this many realistic batches are built before a load starts. Small batches are slow to build, and slower still
+# to send.
 _READY_MAX: Final = 500
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """A way to use a cluster. payers: how many calls are under way at once. batch: transfers in each.
-
-    is_apart: each payer has a connection of its own; otherwise they share a client, which groups their calls.
-    is_reading: the payers look up accounts instead.
-    shape: what the batches consist of (shapes.py); None for the simplest transfers, with short ids and no reference.
-    is_wallet: the payers send the requests of wallet.py instead; to `gateway`, if that is a URL.
-    """
+    """One named workload of the benchmark: how many clients send which kind of request."""
 
     name: str
     title: str
+    # The number of calls in flight at once.
     payers: int = 1
+    # The number of transfers in each call.
     batch: int = 1
+    # If true, each payer has its own connection. Otherwise all share one client, which batches their calls.
     is_apart: bool = False
+    # If true, the payers look up accounts instead of creating transfers.
     is_reading: bool = False
+    # The mix of payments in each batch (see shapes.py), or None for plain transfers with short ids.
     shape: Shape | None = field(default=None, hash=False)
+    # If true, the payers send the requests of a wallet application (see wallet.py).
     is_wallet: bool = False
+    # The URL of an HTTP gateway for the wallet requests, or "" to use the native client.
     gateway: str = ""
 
     @property
@@ -78,12 +80,12 @@ LOADS: Final = {
         Load("mixed", "mixed payments, batches of {batch}", batch=BATCH_EVENTS_MAX, shape=MIXED),
     )
 }
-# Runs only if it is named.
+# The wallet load is not among the default loads, so it runs only if the user names it.
 WALLET: Final = Load("wallet", "wallet requests, {payers} at a time", payers=PAYERS, is_wallet=True)
 
 
 class TransferSource:
-    """Makes transfers between random ones of so many accounts, with ids of its own."""
+    """Generates transfers with unique ids between random pairs of benchmark accounts."""
 
     def __init__(self, accounts: int) -> None:
         ids = map(f"bench:{time.time_ns():x}-%d".__mod__, itertools.count(1))
@@ -95,13 +97,13 @@ class TransferSource:
 
 
 class _Supply:
-    """The batches of one payer with a shape, in their order. ready: how many are made at once."""
+    """A queue of realistic batches for one payer. The first `ready` batches are built in advance."""
 
     def __init__(self, source: Iterator[ShapedBatch], ready: int) -> None:
         self._source, self._ready = source, deque(itertools.islice(source, ready))
 
     def take(self) -> ShapedBatch:
-        """Once the stock is used up, the next batch is made while the cluster works on this one."""
+        """Return the next batch. Once the prebuilt batches run out, build the following one while the cluster works."""
         self._fill()
         if len(self._ready) == 1:
             asyncio.get_running_loop().call_later(_SENDING_S, self._fill)
@@ -113,7 +115,7 @@ class _Supply:
 
 
 class MeasuredLoad(LoadGenerator):
-    """Payers whose calls go into a record."""
+    """A load generator that records the latency and the outcome of every call."""
 
     def __init__(self, place: LoadTarget, schedule: CallSchedule, payers: int, *, is_apart: bool = False) -> None:
         super().__init__(place, schedule, payers, is_apart=is_apart)
@@ -122,10 +124,11 @@ class MeasuredLoad(LoadGenerator):
     @property
     @abstractmethod
     def made(self) -> int:
-        """How many transfers they have added to the ledger."""
+        """Return how many transfers this load has added to the ledger."""
 
     async def run(self) -> CallRecorder:
-        """Call until the time is over and everything is answered. Raises Rejected if the nodes will never take it."""
+        """Run the load until time is up and all calls are answered. Raises Rejected if the nodes refuse it
+        permanently."""
         await self._generate()
         for planned_s in self._schedule.missed():
             self.record.give_up(planned_s)
@@ -142,10 +145,11 @@ class MeasuredLoad(LoadGenerator):
 
 
 class BenchPayers(MeasuredLoad):
-    """Those of one load. calls_per_s: of all together; None if each calls again as soon as it has its answer.
+    """Sends the transfers or account lookups of one benchmark load.
 
-    made_before: batches are made before the load begins, up to so many transfers of some 200 bytes each. Later ones
-        take their time from the load, and from nodes on the same cores.
+    `calls_per_s` is the total call rate; with None, each payer calls again as soon as it has its answer. Up to
+    `made_before` transfers, of about 200 bytes each, are built before the load starts, because building them later
+    takes CPU time from the load and from nodes on the same cores.
     """
 
     def __init__(
@@ -181,7 +185,7 @@ class BenchPayers(MeasuredLoad):
             began_s = await self._schedule.turn()
             if began_s is None:
                 return None
-            # The first attempt is made here, where it adds the least to what is measured.
+            # The first attempt is inlined here, so that it adds as little overhead as possible to the measurement.
             try:
                 self.record.note(began_s, await call(client, transfers))
             except (NotCommitted, OutcomeUnknown) as error:
@@ -197,13 +201,14 @@ class BenchPayers(MeasuredLoad):
             if not await self._run_to_completion(self._create_checked, client, last, began_s):
                 return
         if last is not None:
-            # Holds that stay open expire.
+            # If voiding the last holds fails, they expire on their own.
             with suppress(NotCommitted, OutcomeUnknown):
                 voided = await self._create_checked(client, last.closing())
                 self.record.done_in_all += voided
 
     async def _create_checked(self, client: AsyncClient, batch: ShapedBatch) -> int:
-        """Returns how many transfers it has added to the ledger: intended refusals and repeats do not count."""
+        """Send a batch, check its results, and return how many transfers it created, not counting refusals or
+        repeats."""
         numbers = (await client.create_transfers(batch.transfers)).numbers
         wrong = wrong_results(numbers, batch.expected)
         self.record.wrong_results.update(f"{found.wire_name} instead of {due.wire_name}" for found, due in wrong)

@@ -1,6 +1,7 @@
-"""What became of the calls of a bench: counts and latencies by slice of time, in little memory.
+"""Records the latencies and outcomes of a benchmark's calls, and defines the format of its result file.
 
-What a bench has measured, as it is written to a file. Field names are part of its format: add new ones only.
+Calls are counted by slice of time in histograms, so a long run needs little memory. The field names of the Structs are
+part of the file format: add new fields, but never rename one.
 """
 
 from collections import Counter
@@ -12,13 +13,14 @@ from raftpay.lab.charts.histogram import Latencies, merged, percentile_ms, step_
 from raftpay.lab.charts.timeline import ChartMark, bucket_for
 from raftpay.lab.drills.load import CallSchedule
 
-# As many as a picture can show.
+# A run is divided into at most this many time slices, which is as many as the latency chart can show.
 _SLICES_MAX: Final = 240
 
 
 class TimeSlice(Struct):
-    """What was answered within a slice of time. done: transfers made, or accounts read."""
+    """The calls that were answered within one short interval of a benchmark run."""
 
+    # The number of transfers created, or of accounts read.
     done: int = 0
     latencies: Latencies = {}
 
@@ -29,7 +31,7 @@ class TimeSlice(Struct):
 
 
 class Percentiles(Struct, frozen=True):
-    """Of the latencies of all calls, in milliseconds, to a hundredth; None if there was no call."""
+    """Latency percentiles of all calls in milliseconds, accurate to about 1%. Each is None if there was no call."""
 
     p50: float | None
     p90: float | None
@@ -39,26 +41,25 @@ class Percentiles(Struct, frozen=True):
 
 
 class CallRecorder:
-    """What became of the calls that a schedule let begin after the warm-up.
-
-    slices: the first begins with the measurement. errors: answers other than yes, by name.
-    unanswered: calls given up at the end, or never sent; their latency is how long they had waited.
-    wrong_results: in a load with a shape, those that a correct ledger does not give; it has its refusals by design.
-    done_in_all: with those of the warm-up.
-    """
+    """Collects the latency and the outcome of each call that starts after the warm-up."""
 
     def __init__(self, schedule: CallSchedule) -> None:
         self._clock = schedule.clock
         self._begin_s = self._last_s = schedule.begin_s
         self.slice_s = bucket_for(schedule.end_s - schedule.begin_s, buckets_max=_SLICES_MAX)
+        # The calls by time of their answer. The first slice starts when the warm-up ends.
         self.slices: list[TimeSlice] = []
+        # Counts the errors and refusals by name.
         self.errors: Counter[str] = Counter()
+        # Counts the results that a correct ledger would not give. Intended refusals are not among them.
         self.wrong_results: Counter[str] = Counter()
+        # Counts the calls that were abandoned at the end or never sent. Their waiting time counts as latency.
         self.unanswered = 0
+        # Counts the transfers created or accounts read, including those of the warm-up.
         self.done_in_all = 0
 
     def note(self, began_s: float, done: int) -> None:
-        """A call has ended now."""
+        """Record that a call which started at `began_s` has just ended, after completing `done` items."""
         self.done_in_all += done
         if began_s >= self._begin_s:
             self._last_s = self._clock()
@@ -73,12 +74,12 @@ class CallRecorder:
 
     @property
     def now_s(self) -> float:
-        """Since the end of the warm-up."""
+        """Return the seconds since the end of the warm-up."""
         return self._clock() - self._begin_s
 
     @property
     def seconds(self) -> float:
-        """Until the last answer."""
+        """Return the seconds from the end of the warm-up to the last answer."""
         return self._last_s - self._begin_s
 
     @property
@@ -87,7 +88,7 @@ class CallRecorder:
 
     @property
     def rate(self) -> float:
-        """Transfers, or accounts read, per second."""
+        """Return the number of transfers created, or accounts read, per second."""
         return self.done / self.seconds if self.done else 0.0
 
     @property
@@ -100,7 +101,7 @@ FORMAT_VERSION: Final = 1
 
 
 class NodeUse(Struct, frozen=True):
-    """What a node has used during a load, warm-up included. For the fields see UsageInfo."""
+    """The CPU time, network bytes and disk bytes that one node used during a load, including the warm-up."""
 
     name: str
     is_leader: bool
@@ -110,30 +111,28 @@ class NodeUse(Struct, frozen=True):
 
 
 class LoadResult(Struct, frozen=True, kw_only=True):
-    """One load. done: transfers made, accounts read or wallet requests; done_in_all: with the warm-up, as `nodes`.
-
-    load, title, payers, batch: as in Load. wanted_per_s: the rate that was asked for, or None.
-    errors, wrong_results, unanswered: as in Record.
-    nodes: those that ran all the time and say what they use.
-    client_processor_s: of the bench itself, without the warm-up's preparations. leaders: changes of leadership.
-    slice_s, slices: what was answered when, from the end of the warm-up.
-    """
+    """The measurements of one load. Fields that share a name with those of `Load` or `CallRecorder` mean the same."""
 
     load: str
     title: str
     payers: int
     batch: int
+    # The rate that the user asked for, or None for as fast as possible.
     wanted_per_s: float | None
     began_at: str
     seconds: float
+    # The number of transfers created, accounts read or wallet requests answered after the warm-up.
     done: int
     done_in_all: int
     done_per_s: float
     latency_ms: Percentiles
     errors: dict[str, int]
     unanswered: int
+    # The resource use of each node that ran throughout the load and reports its usage.
     nodes: list[NodeUse]
+    # The CPU time of the benchmark process itself, without the time to prebuild batches.
     client_processor_s: float
+    # The leader changes that were seen during the load.
     leaders: list[ChartMark]
     slice_s: float
     slices: list[TimeSlice]
@@ -141,17 +140,18 @@ class LoadResult(Struct, frozen=True, kw_only=True):
 
 
 class BenchResult(Struct, frozen=True, kw_only=True):
-    """A whole bench. members: how many nodes the cluster has. left: transfers that it has added to the books.
-
-    is_settled: the balances are back at zero; if not, the next bench does that. is_stopped: it was interrupted.
-    """
+    """The result of a whole benchmark, with one entry in `runs` for each load."""
 
     cluster_id: str
     version: str
+    # The number of nodes in the cluster.
     members: int
     accounts: int
     runs: list[LoadResult]
+    # The number of transfers that the benchmark has added to the ledger.
     left: int
+    # Whether all benchmark balances are back at zero. If they are not, the next benchmark resets them.
     is_settled: bool
+    # Whether the user interrupted the benchmark.
     is_stopped: bool
     format_version: int = FORMAT_VERSION

@@ -1,4 +1,4 @@
-"""One bench: opens the accounts, runs the loads, watches the nodes meanwhile, and brings the balances back to zero."""
+"""Runs a benchmark: opens the test accounts, runs each load while watching the nodes, and resets the balances."""
 
 import asyncio
 import contextlib
@@ -17,15 +17,16 @@ from raftpay.lab.charts.timeline import ChartMark, MarkKind
 from raftpay.lab.drills.load import LoadTarget
 
 _STATUS_TIMEOUT_S: Final = 1.0
-# How late a new leader may be noticed.
+# The cluster's status is polled at this interval, so a leader change may be noticed this late.
 _WATCH_EVERY_S: Final = 0.1
 
 
 class Bench:
-    """calls_per_s, accounts: as for Payers. on_load: told of each load that begins.
+    """Runs a list of loads against one cluster, one after another, for `seconds` each.
 
-    on_rejected: if given, it is told of a load with a shape that the caller may not send, and the bench goes on. A
-        limited token can neither open their accounts nor reverse a transfer.
+    `per_s` limits the transfers per second, and `on_load` is called as each load starts. If `on_rejected` is given, a
+    realistic load that the caller may not send is reported to it and skipped. That happens with a limited token, which
+    can neither open the merchant accounts nor reverse a transfer.
     """
 
     def __init__(
@@ -45,13 +46,14 @@ class Bench:
         self._is_stopped = False
 
     def stop(self) -> None:
-        """End the load under way, once what was sent is answered, and begin no other."""
+        """End the current load once its calls in flight are answered, and start no further load."""
         self._is_stopped = True
         if self._payers is not None:
             self._payers.stop()
 
     async def run(self) -> BenchResult:
-        """Raises ClientError if the cluster takes no transfers at all."""
+        """Run all loads and return their measurements. Raises ClientError if the cluster accepts no transfers
+        at all."""
         async with self._place.client() as client:
             status, members = await client.status(), (await client.members()).members
             await open_accounts(client, self._accounts)
@@ -73,7 +75,7 @@ class Bench:
                 made += await settle(client)
                 is_settled = await are_settled(client)
             except ClientError:
-                is_settled = False  # What was measured is worth more; the next bench settles it.
+                is_settled = False  # Return the measurements anyway. The next benchmark will reset the balances.
         return BenchResult(
             cluster_id=status.cluster_id,
             version=status.version,
@@ -136,14 +138,15 @@ class Bench:
 
 
 async def _ask(client: AsyncClient, addresses: Sequence[str]) -> dict[str, NodeStatus]:
-    """The status of each node that answers, by name."""
+    """Return the status of each node that answers, by node name."""
     asked = (client.status(address=address, deadline_s=_STATUS_TIMEOUT_S) for address in addresses if address)
     answers = await asyncio.gather(*asked, return_exceptions=True)
     return {status.name: status for status in answers if isinstance(status, NodeStatus)}
 
 
 def _used(before: Mapping[str, NodeStatus], after: Mapping[str, NodeStatus]) -> Iterator[NodeUse]:
-    """Without nodes that were down or have started again: their counters began anew."""
+    """Yield the resources that each node used between two status reports, skipping nodes that were down or
+    restarted."""
     for name, now in after.items():
         then = before.get(name)
         if then is None or then.usage is None or now.usage is None:
@@ -161,14 +164,14 @@ def _used(before: Mapping[str, NodeStatus], after: Mapping[str, NodeStatus]) -> 
 
 
 class _Leaders:
-    """Notes each new leader."""
+    """Records each change of leader during a load, as a mark for the latency chart."""
 
     def __init__(self, record: CallRecorder) -> None:
         self._record, self._term = record, 0
         self.marks: list[ChartMark] = []
 
     async def watch(self, client: AsyncClient) -> None:
-        """Until cancelled."""
+        """Poll the cluster for leader changes until this task is cancelled."""
         while True:
             with contextlib.suppress(ClientError):
                 self.see(await client.status(deadline_s=_STATUS_TIMEOUT_S))

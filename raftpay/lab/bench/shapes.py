@@ -1,7 +1,8 @@
-"""Payments as businesses send them: batches with random UUIDs as ids, references, hot accounts and some refusals.
+"""Generates realistic batches for the benchmark, with UUIDs as ids, references, hot accounts and some refusals.
 
-Each batch comes with the results that a correct ledger gives. They depend only on the batch before it, not on timing
-or on other payers. A batch is made column by column, so that making it costs far less than applying it.
+A "shape" is a mix of business cases, such as card payments or marketplace sales. Each batch comes with the results that
+a correct ledger gives, which depend only on the previous batch and not on timing or other payers. Batches are built
+column by column, so that building one costs far less than applying it.
 """
 
 import itertools
@@ -14,11 +15,12 @@ from typing import Final
 from raftpay.lab.bench.accounts import EMPTY, FEES, MERCHANTS, PLATFORM, account_id
 from raftpay.ledger import CreateTransferResult, Transfer, TransferFlag
 
-# Of holds that the next batch settles. It passes only if the bench is killed.
+# The timeout of holds that the next batch posts or voids. It runs out only if the benchmark is killed.
 HOLD_TIMEOUT_S: Final = 900
-# Of holds that nobody settles.
+# The timeout of holds that are deliberately left to expire.
 EXPIRY_S: Final = 1
-# More than a segment of history has, so that sealing gains nothing when they repeat.
+# The random account pairs repeat after this many. That is more than a history segment holds, so the repetition does not
+# make sealing a segment unrealistically cheap.
 DRAWN_MIN: Final = 200_003
 
 _F: Final = TransferFlag
@@ -28,7 +30,7 @@ _UUID: Final = b"xxxxxxxx-xxxx-4xxx-yxxx-xxxxxxxxxxxx "
 
 
 def random_uuids(count: int) -> list[str]:
-    """Like str(uuid.uuid4()) for each, twenty times faster."""
+    """Return `count` random UUID strings, about twenty times faster than calling `uuid.uuid4` for each."""
     width = len(_UUID)
     text = bytearray(os.urandom((width * count + 1) // 2).hex()[: width * count], "ascii")
     for place, letter in enumerate(_UUID):
@@ -41,20 +43,25 @@ def random_uuids(count: int) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class ShapedBatch:
-    """Transfers for one call. expected: their result numbers. holds: those that the next batch posts or voids."""
+    """The transfers of one call, together with the results that a correct ledger gives for them."""
 
     transfers: list[Transfer]
+    # The expected result number of each transfer.
     expected: bytes
+    # The holds in this batch that the next batch will post or void.
     holds: Sequence[Transfer] = ()
 
     def closing(self) -> "ShapedBatch":
-        """The batch that ends a load after this one: it voids the holds."""
+        """Return a final batch that voids this batch's open holds, to end a load cleanly."""
         voids = _settle(self.holds, _F.VOID_PENDING)
         return ShapedBatch(voids, bytes(len(voids)))
 
 
 def drawn_sides(rng: random.Random, accounts: int, count: int) -> tuple[Iterator[str], Iterator[str]]:
-    """Debit and credit accounts that differ. They repeat after `count` pairs: drawing takes longer than applying."""
+    """Return endless iterators of debit and credit accounts, in which the two sides of a pair always differ.
+
+    The pairs repeat after `count`, because drawing a new pair takes longer than applying a transfer.
+    """
     names = [account_id(number) for number in range(accounts)]
     debits, distances = rng.choices(range(accounts), k=count), rng.choices(range(1, accounts), k=count)
     credits = [names[debit - distance] for debit, distance in zip(debits, distances, strict=True)]
@@ -74,12 +81,12 @@ class OrderSource:
         )
 
     def take(self, count: int) -> Iterator[tuple[str, str, str, str, int, str]]:
-        """So many, each with a new id in front."""
+        """Return the next `count` orders, each as a tuple that starts with a new UUID."""
         return zip(random_uuids(count), *self._columns, strict=False)
 
 
 def _settle(holds: Sequence[Transfer], flag: TransferFlag) -> list[Transfer]:
-    """They name the accounts, as a limited token must."""
+    """Return transfers that post or void these holds. Each names both accounts, as a limited token requires."""
     return [
         Transfer(id_, hold.debit_account, hold.credit_account, None, 0, flag, "", "", hold.id)
         for id_, hold in zip(random_uuids(len(holds)), holds, strict=True)
@@ -99,7 +106,8 @@ def _holds(timeout_s: int, payer: str = "") -> Callable[[OrderSource, int], list
 
 
 def _sales(fee_payer: str) -> Callable[[OrderSource, int], list[Transfer]]:
-    """Chains of three: the buyer pays the platform, which pays the seller and its fee."""
+    """Return a builder of sales. Each is a chain of three transfers: buyer to platform, platform to seller, and
+    a fee."""
     flag = _F.LINKED
 
     def make(orders: OrderSource, count: int) -> list[Transfer]:
@@ -133,19 +141,19 @@ def _reversals(payments: Sequence[Transfer]) -> list[Transfer]:
 
 @dataclass(frozen=True, slots=True)
 class PaymentCase:
-    """Something that happens in a business. results: of its transfers, which stay together.
+    """One kind of business event in a realistic load, such as a sale or a declined card payment."""
 
-    make: returns the transfers of so many cases. then: makes, one batch later, a transfer for each of those.
-    """
-
+    # Builds the transfers for a given number of such events.
     make: Callable[[OrderSource, int], list[Transfer]]
+    # The expected results of one event's transfers, which stay adjacent in the batch.
     results: tuple[CreateTransferResult, ...] = (_R.CREATED,)
+    # Builds one follow-up transfer for each transfer of the previous batch, such as the capture of a hold.
     then: Callable[[Sequence[Transfer]], list[Transfer]] | None = None
     then_result: CreateTransferResult = _R.CREATED
 
     @property
     def size(self) -> int:
-        """The transfers that it adds to each batch."""
+        """Return how many transfers one such event adds to each batch, including its follow-up."""
         return len(self.results) + (self.then is not None)
 
 
@@ -159,10 +167,10 @@ EXPIRED: Final = PaymentCase(_holds(EXPIRY_S))
 LEFT_OPEN: Final = PaymentCase(_holds(7 * 86_400))
 DECLINED: Final = PaymentCase(_holds(HOLD_TIMEOUT_S, EMPTY), (_R.EXCEEDS_CREDITS,))
 SALE: Final = PaymentCase(_sales(PLATFORM), (_R.CREATED,) * 3)
-# Its last transfer fails, so the two before it are rolled back.
+# The last transfer of a failed sale is refused, so the two linked transfers before it are rolled back.
 FAILED_SALE: Final = PaymentCase(_sales(EMPTY), (_R.LINKED_EVENT_FAILED, _R.LINKED_EVENT_FAILED, _R.EXCEEDS_CREDITS))
 
-# The percentage of a batch's transfers that belong to each case. Ordinary payments fill the rest.
+# A shape maps each case to its percentage of a batch's transfers. Ordinary payments fill the rest.
 Shape = Mapping[PaymentCase, int]
 CARDS: Final[Shape] = {POSTED: 92, VOIDED: 6, DECLINED: 2}
 MARKETPLACE: Final[Shape] = {SALE: 98, FAILED_SALE: 2}
@@ -173,9 +181,10 @@ MIXED: Final[Shape] = {
 
 
 def batches(shape: Shape, size: int, orders: OrderSource) -> Iterator[ShapedBatch]:
-    """Batches of `size` transfers, cases in random order, without end. Send each after the one before has its results.
+    """Yield an endless series of batches of `size` transfers, with the cases of `shape` in random order.
 
-    The first is shorter if the shape has transfers that follow up on an earlier batch.
+    Send each batch only after the previous one is answered. The first batch is shorter if the shape has follow-up
+    transfers.
     """
     counts = {case: size * percent // 100 // case.size for case, percent in shape.items()}
     counts[PAYMENT] = size - sum(count * case.size for case, count in counts.items())
@@ -193,7 +202,7 @@ def batches(shape: Shape, size: int, orders: OrderSource) -> Iterator[ShapedBatc
 
 
 def _shuffled(runs: Sequence[bytes]) -> tuple[list[int], bytes]:
-    """A random order of transfers that keeps each run together, and the results in that order."""
+    """Shuffle the groups of results in `runs`, keeping each group together. Return the new order and its results."""
     places = [range(end - len(run), end) for run, end in zip(runs, itertools.accumulate(map(len, runs)), strict=True)]
     random.Random(1).shuffle(places)
     order, results = list(itertools.chain.from_iterable(places)), b"".join(runs)

@@ -1,6 +1,6 @@
-"""The load of a wallet application: balances, history, holds, captures and transactions, each answer checked.
+"""A benchmark load that imitates a wallet application: it reads balances and history, and makes holds and purchases.
 
-Each payer has customers of its own, so it knows what their balances and latest payments must be.
+Every answer is checked. Each payer has its own customers, so it knows what their balances and latest payments must be.
 """
 
 import itertools
@@ -23,7 +23,10 @@ RecentTransfers = list[tuple[str, int]]
 
 
 class WalletBackend(Protocol):
-    """A way to the ledger. Writes return why they were refused, or "". All raise as the client does."""
+    """The operations that the wallet load needs, over either the native client or HTTP.
+
+    `write` returns the reason for a refusal, or "" on success. All methods raise the client library's errors.
+    """
 
     async def balance(self, account: str) -> int: ...
 
@@ -54,19 +57,21 @@ class NativeBackend:
 
 
 class WalletStep(NamedTuple):
-    """One request. call: returns what was wrong, or "". is_owed: it is sent even if the time is over."""
+    """One request in a customer's visit to the wallet application."""
 
+    # Sends the request, and returns what was wrong with the answer, or "".
     call: Callable[[], Awaitable[str]]
     transfers: int = 0
+    # If true, the request is sent even after time is up, so that no hold stays open.
     is_owed: bool = False
 
 
 class Visit:
-    """A customer opens the app, pays by card, buys something, and looks again."""
+    """Simulates one customer who opens the wallet app, pays by card, buys something, and checks the balance again."""
 
     def __init__(self, entrance: WalletBackend, customer: str) -> None:
         self._entrance, self._customer = entrance, customer
-        # As they must be; None until they are first read.
+        # The balance and the history that the next reads must return. Each is None until it is first read.
         self._balance: int | None = None
         self._history: RecentTransfers | None = None
 
@@ -108,14 +113,14 @@ class Visit:
 
 
 class WalletCustomers(MeasuredLoad):
-    """The payers of this load. Its record counts requests."""
+    """Runs the wallet load. Its measurements count requests rather than transfers."""
 
     def __init__(
         self, place: LoadTarget, load: Load, accounts: int, *, seconds: float, calls_per_s: float | None
     ) -> None:
         self._opening: AbstractAsyncContextManager[WalletBackend | None] = nullcontext()
         if load.gateway:
-            # Before the schedule begins, because it takes a while.
+            # This import is slow, so it happens before the timed schedule starts.
             from raftpay.lab.bench.wallet_http import gateway_at  # noqa: PLC0415  needs the extra "server"
 
             self._opening = gateway_at(load.gateway, place)
@@ -140,7 +145,7 @@ class WalletCustomers(MeasuredLoad):
         for step in itertools.chain.from_iterable(visits):
             began_s = await self._schedule.turn()
             if began_s is None and step.is_owed:
-                # A hold that stays open expires.
+                # If this last capture fails, the hold expires on its own.
                 with suppress(NotCommitted, OutcomeUnknown):
                     await self._take(client, step)
             if began_s is None or not await self._run_to_completion(self._take, client, step, began_s):

@@ -1,4 +1,4 @@
-"""The requests of wallet.py over HTTP."""
+"""Sends the wallet benchmark's requests to an HTTP gateway instead of using the native client."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -33,8 +33,9 @@ class HttpBackend:
             reply = await self._send("PUT", f"holds/{event.id}", {**_leg(event), "timeout_s": event.timeout_s})
         return str(reply["code"]) if "happened" in reply else ""
 
-    async def _send(self, method: str, path: str, body: object = None, key: str = "") -> Any:  # Any: JSON
-        """The reply, or the problem of a write that the ledger refused."""
+    # Any: the reply is arbitrary JSON
+    async def _send(self, method: str, path: str, body: object = None, key: str = "") -> Any:
+        """Send one request, and return its JSON reply. A write that the ledger refuses returns its problem document."""
         url, headers = f"{self._url}/v1/{path}", {"Idempotency-Key": key} if key else None
         try:
             async with self._session.request(method, url, json=body, headers=headers) as reply:
@@ -49,7 +50,7 @@ class HttpBackend:
 
 @asynccontextmanager
 async def gateway_at(url: str, place: LoadTarget) -> AsyncIterator[HttpBackend]:
-    """Raises Rejected if it does not answer."""
+    """Open an HTTP session with the gateway at `url`. Raises Rejected if no gateway answers there."""
     token = "" if place.certificate is None else client_tls(place.certificate).token
     async with aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(limit=0),

@@ -1,4 +1,5 @@
-"""Pictures of payments over time, for the demo and the reports of drills. Pure.
+"""Draws charts of throughput and latency for the demo, the benchmark and the drill reports. The package does no I/O.
 
-`timeline` turns acknowledgements into gaps and rates, `plot` draws them as text and `svg` as a picture.
+`timeline` and `histogram` compute the figures. `terminal_chart` draws them as text, and `throughput_chart` and
+`latency_chart` draw them as SVG. `canvas` has the parts that the charts share.
 """

@@ -1,8 +1,6 @@
-"""Round numbers for axes, and how to write them. Pure; used by the terminal plot and the SVG.
+"""The parts that all charts share: axis ticks and their labels, and the header, styles and text of an SVG file.
 
-What the SVG pictures share: the page with its title, and text on it. Pure.
-
-There are two sets of colours, for light and dark pages, so a file needs no styles from the page that shows it.
+Each SVG file embeds one set of colours for light pages and one for dark pages, so it needs no outside styles.
 """
 
 import math
@@ -13,7 +11,7 @@ _STEPS: Final = (1.0, 2.0, 2.5, 5.0, 10.0)
 
 
 def ticks(top: float, *, count_max: int) -> list[float]:
-    """Round values from 0 to the first one not below `top`, at most `count_max` steps; [0, 1] when top is 0."""
+    """Return round axis ticks from 0 up to at least `top`, in at most `count_max` steps. A `top` of 0 gives [0, 1]."""
     if top <= 0:
         return [0.0, 1.0]
     power = 10.0 ** math.floor(math.log10(top / count_max))
@@ -23,12 +21,12 @@ def ticks(top: float, *, count_max: int) -> list[float]:
 
 
 def ticks_within(top: float, *, count_max: int) -> list[float]:
-    """Round values from 0 up to at most `top`: for an axis that ends where the data ends."""
+    """Return round axis ticks from 0 up to at most `top`, for an axis that ends exactly where the data ends."""
     return [value for value in ticks(top, count_max=count_max) if value <= top + 1e-9]
 
 
 def rate_label(value: float) -> str:
-    """Payments per second, short: 950, 2.5 k, 40 k, 1.2 M."""
+    """Format a rate as a short axis label, such as 950, 2.5 k or 1.2 M."""
     for unit, size in (("M", 1e6), ("k", 1e3)):
         if value >= size:
             return f"{value / size:g} {unit}"
@@ -73,7 +71,7 @@ _MARK_KINDS: Final = ("killed", "elected", "started", "caught_up", "paid")
 
 
 def head(title: str, subtitle: str, *, height: int) -> str:
-    """The beginning of the file: size, names, styles, title."""
+    """Return the start of an SVG file, with its size, accessible description, styles and title."""
     return f"""\
 <svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" height="{height}" role="img" \
 aria-labelledby="title summary">
@@ -105,7 +103,7 @@ def _colours(colours: dict[str, str]) -> str:
     rules = [f".{name} {{ fill: {colours[name]}; }}" for name in ("page", "ink", "quiet")]
     rules += [f".{name} {{ stroke: {colours[name]}; }}" for name in ("grid", "axis")]
     rules += [f".area {{ fill: {colours['bar']}; }} .outline {{ stroke: {colours['bar']}; }}"]
-    # The name may overlap the bars: an outline in the page's colour keeps it legible.
+    # A gap's label may overlap the bars, so an outline in the background colour keeps it legible.
     rules += [f".silence, .band, .gap-name {{ fill: {colours['gap']}; }} .gap-name {{ stroke: {colours['page']}; }}"]
     rules += [
         f".mark.{kind} {{ stroke: {colours[kind]}; }} .label.{kind} {{ fill: {colours[kind]}; }}"
@@ -115,5 +113,5 @@ def _colours(colours: dict[str, str]) -> str:
 
 
 def text_at(x: float, y: float, text: str, kind: str, anchor: str) -> str:
-    """anchor: start, middle or end. kind: its classes."""
+    """Return an SVG text element. `kind` holds its CSS classes, and `anchor` is "start", "middle" or "end"."""
     return f'<text class="{kind}" x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}">{escape(text)}</text>'

@@ -1,11 +1,11 @@
-"""How many calls took how long, in steps of a hundredth: any number of calls takes little memory. Pure."""
+"""A logarithmic latency histogram with buckets about 1% wide, which counts any number of calls in little memory."""
 
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-# Calls by step. Each step is 1.1% longer than the one before; the first ends at a microsecond.
+# Maps a bucket number to its count of calls. Bucket 0 ends at one microsecond, and each next one ends 1.1% later.
 Latencies = dict[int, int]
 _STEPS_PER_DOUBLING: Final = 64
 
@@ -15,7 +15,7 @@ def step_of(latency_s: float) -> int:
 
 
 def milliseconds(step: int) -> float:
-    """The longest latency of a step."""
+    """Return the upper bound of a histogram bucket, in milliseconds."""
     return float(2.0 ** (step / _STEPS_PER_DOUBLING) / 1000)
 
 
@@ -27,7 +27,7 @@ def merged(parts: Iterable[Mapping[int, int]]) -> Latencies:
 
 
 def percentile_ms(latencies: Mapping[int, int], share: float) -> float | None:
-    """What at least `share` (0 to 1) of the calls did not exceed; None if there are none."""
+    """Return the latency that at least `share` (0 to 1) of the calls did not exceed, or None if there are no calls."""
     wanted = math.ceil(share * sum(latencies.values()))
     seen = 0
     for step in sorted(latencies):

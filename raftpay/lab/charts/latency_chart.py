@@ -1,6 +1,7 @@
-"""Latencies as an SVG file: for each load a row, with the latencies over time, and beside it how often each occurred.
+"""Draws a benchmark's latencies as an SVG file, with one row for each load.
 
-Both share an axis of milliseconds, in powers, because a pause is a hundred times as long as a payment. Pure.
+A row shows the latencies over time, and their distribution beside that. Both share a logarithmic axis of milliseconds,
+because a pause of the cluster is a hundred times as long as a normal payment.
 """
 
 import math
@@ -19,9 +20,9 @@ _LEFT: Final = 78
 _MIDDLE: Final = 660
 _SHARES_LEFT: Final = 690
 _SHARES_RIGHT: Final = 830
-# The height of a bar of the distribution.
+# The height in pixels of one bar in the latency distribution.
 _BAR: Final = 4
-# The lines over time, with their opacity.
+# Maps each percentile that is drawn as a line to the opacity of that line.
 _LINES: Final = {0.5: 1.0, 0.99: 0.5}
 _NAMED: Final = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "p99.9": 0.999, "max": 1.0}
 _TEXT: Final = 13
@@ -30,10 +31,11 @@ _SUBTITLE: Final = "How long calls took: lines for half of them and for 99 of 10
 
 @dataclass(frozen=True, slots=True)
 class LatencyRow:
-    """One load. slices: the latencies of the calls answered in each slice of `slice_s` seconds."""
+    """The data for one row of the latency chart, which shows one load."""
 
     title: str
     slice_s: float
+    # One latency histogram for each interval of `slice_s` seconds.
     slices: Sequence[Latencies]
     marks: Sequence[ChartMark]
 
@@ -43,7 +45,7 @@ class LatencyRow:
 
     @property
     def silences(self) -> list[TimeSpan]:
-        """When nothing was answered for twice as long as nine of ten calls take: no ordinary pause between answers."""
+        """Return the periods without any answer that last more than twice the p90 latency, and so are real pauses."""
         found: list[TimeSpan] = []
         for number, latencies in enumerate(self.slices):
             if not latencies:
@@ -56,7 +58,7 @@ class LatencyRow:
 
 
 class _Frame:
-    """Converts seconds and milliseconds to pixels. top, bottom: of the plot."""
+    """Converts seconds and milliseconds to pixel positions within one row's plot."""
 
     def __init__(self, row: LatencyRow, top: float, low_ms: float, high_ms: float) -> None:
         self.top, self.bottom, self._end_s = top, top + _PLOT, row.end_s
@@ -71,7 +73,7 @@ class _Frame:
 
 
 def render_latencies(rows: Sequence[LatencyRow], *, title: str) -> str:
-    """The whole file."""
+    """Return the latency chart as the text of a complete SVG file."""
     parts = [head(title, _SUBTITLE, height=_TOP + _ROW * len(rows))]
     for number, row in enumerate(rows):
         parts.extend(_row(row, _TOP + number * _ROW))
@@ -89,7 +91,7 @@ def _row(row: LatencyRow, top: float) -> list[str]:
 
 
 def _scale(low_ms: float, high_ms: float) -> list[float]:
-    """Round values from one not above `low_ms` to one not below `high_ms`."""
+    """Return the ticks of a logarithmic axis (1, 2, 5, 10 and so on) that covers `low_ms` to `high_ms`."""
     powers = range(math.floor(math.log10(low_ms)), math.ceil(math.log10(high_ms)) + 1)
     steps = [round(digit * 10.0**power, 9) for power in powers for digit in (1, 2, 5)]
     first = max(number for number, step in enumerate(steps) if step <= low_ms)
@@ -102,7 +104,7 @@ def _axes(frame: _Frame, row: LatencyRow, scale: Sequence[float]) -> list[str]:
     for latency_ms in scale:
         y, kind = frame.y(latency_ms), "axis" if latency_ms == scale[0] else "grid"
         parts.append(f'<line class="{kind}" x1="{_LEFT}" y1="{y:.1f}" x2="{_SHARES_RIGHT}" y2="{y:.1f}"/>')
-        # Every step would be too many over several powers.
+        # On an axis that spans several powers of ten, label only the powers, or the labels would crowd.
         if len(scale) <= 8 or f"{latency_ms:e}".startswith("1.0"):
             label = seconds_label(latency_ms / 1000) if latency_ms >= 1000 else f"{latency_ms:g} ms"
             parts.append(text_at(_LEFT - 10, y + 4, label, "tick quiet", "end"))
@@ -113,7 +115,7 @@ def _axes(frame: _Frame, row: LatencyRow, scale: Sequence[float]) -> list[str]:
 
 
 def _over_time(frame: _Frame, row: LatencyRow) -> list[str]:
-    """Steps, with a hole where nothing was answered."""
+    """Draw the latencies over time as step lines, leaving a hole where no call was answered."""
     parts = []
     for silence in row.silences:
         left, right = frame.x(silence.start_s), frame.x(silence.end_s)
@@ -150,7 +152,7 @@ def _marks(frame: _Frame, row: LatencyRow) -> list[str]:
 
 
 def _shares(frame: _Frame, total: Latencies) -> list[str]:
-    """How many calls took how long, in powers too, or the slowest would not be seen; and the percentiles by name."""
+    """Draw the latency distribution and label its percentiles. Bars are logarithmic, so that rare slow calls show."""
     bars: dict[int, int] = {}
     for step, calls in total.items():
         place = int((frame.bottom - frame.y(milliseconds(step))) / _BAR)
@@ -165,13 +167,13 @@ def _shares(frame: _Frame, total: Latencies) -> list[str]:
     for name, share in _NAMED.items():
         latency_ms = percentile_ms(total, share)
         assert latency_ms is not None
-        # Not over the one below.
+        # Move each label up far enough that it does not overlap the previous one.
         lowest = min(frame.y(latency_ms) + 4, lowest - _TEXT)
         parts.append(text_at(_SHARES_RIGHT + 8, lowest, f"{name} {short_ms(latency_ms)}", "tick ink", "start"))
     return parts
 
 
 def short_ms(latency_ms: float) -> str:
-    """With three digits: 1.24 ms, 98.1 ms, 1,230 ms."""
+    """Format a latency with about three significant digits, such as 1.24 ms, 98.1 ms or 1,230 ms."""
     decimals = max(0, 2 - math.floor(math.log10(max(latency_ms, 0.01))))
     return f"{latency_ms:,.{min(decimals, 3)}f} ms"

@@ -1,6 +1,6 @@
-"""Throughput over time as text: block characters if they can be shown, otherwise plain ASCII. Pure.
+"""Draws throughput over time as text for a terminal, in Unicode block characters or in plain ASCII.
 
-Lines consist of pieces with an ink, so that the command line can colour them and a file can do without.
+Each line is a list of pieces tagged with an `Ink`, which the command line turns into colours.
 """
 
 import math
@@ -29,7 +29,7 @@ class Inked(NamedTuple):
     ink: Ink
 
 
-# From the lowest to the full cell.
+# These block characters fill a cell from one eighth up to its full height.
 _BARS: Final = "▁▂▃▄▅▆▇█"
 _MARKS: Final = {
     MarkKind.KILLED: "✗",
@@ -38,7 +38,7 @@ _MARKS: Final = {
     MarkKind.CAUGHT_UP: "●",
     MarkKind.PAID: "■",
 }
-# What replaces each of them if only ASCII can be shown.
+# This table replaces each Unicode symbol with an ASCII one, for terminals that cannot show Unicode.
 _ASCII: Final = str.maketrans("▁▂▃▄▅▆▇█✗★▲●■│└┤─┴┊·", "...::###KESCP|++-+|/")
 WIDTH_MIN: Final = 40
 _LABEL_COLUMNS: Final = 7
@@ -47,16 +47,16 @@ InkedLine = list[Inked]
 
 
 def columns_of(width: int) -> int:
-    """How many buckets fit into a plot of this width, one per column."""
+    """Return how many time buckets fit into a chart of this width, at one bucket per column."""
     return max(width, WIDTH_MIN) - _LABEL_COLUMNS - 1
 
 
 def draw(
     series: Series, marks: Sequence[ChartMark], *, width: int, height: int = 10, is_unicode: bool
 ) -> list[InkedLine]:
-    """The lines of a plot at most `width` columns wide: `height` rows of bars, an axis, and a legend of the marks.
+    """Return the lines of a chart at most `width` columns wide, with `height` rows of bars, a time axis and a legend.
 
-    series: of at most `columns_of(width)` buckets, one per column.
+    `series` must have at most `columns_of(width)` buckets, because each bucket takes one column.
     """
     columns = len(series.counts)
     assert columns <= columns_of(width), f"{columns} buckets do not fit into {width} columns"
@@ -73,14 +73,14 @@ def draw(
 
 
 def _columns_of_marks(series: Series, marks: Sequence[ChartMark]) -> dict[int, ChartMark]:
-    """Each mark's column. Two marks in one bucket are placed side by side, the later one to the right if possible."""
+    """Assign each mark to a column. Two marks in one bucket go side by side, the later one to the right if possible."""
     last = len(series.counts) - 1
     placed: dict[int, ChartMark] = {}
     for mark in sorted(marks, key=lambda mark: mark.at_s):
         wanted = min(max(0, int(mark.at_s / series.bucket_s)), last)
         free = [column for column in range(last + 1) if column not in placed]
         if free:
-            # The nearest free column; of two equally near, the one to the right.
+            # Take the nearest free column, and prefer the right one in a tie.
             placed[min(free, key=lambda column: (abs(column - wanted), -column))] = mark
     return placed
 
@@ -95,7 +95,7 @@ def _mark_row(marked: dict[int, ChartMark], columns: int) -> InkedLine:
 def _bar_row(
     series: Series, marked: dict[int, ChartMark], top: float, rate_ticks: list[float], *, height: int
 ) -> InkedLine:
-    """One row of cells, whose upper edge is at the rate `top`."""
+    """Return one row of the chart's bars, whose upper edge stands for the rate `top`."""
     row_rate = rate_ticks[-1] / height
     # A label goes to the row whose upper edge is nearest to it.
     label = next((rate_label(tick) for tick in rate_ticks[1:] if abs(tick - top) <= row_rate / 2 - 1e-9), None)
@@ -112,10 +112,10 @@ def _bar_row(
 
 
 def _cell(rate: float, bottom: float, row_rate: float) -> str:
-    """How full a cell is that covers `row_rate` upwards from `bottom`."""
+    """Return the block character that shows `rate` in a cell covering `bottom` to `bottom + row_rate`."""
     if rate <= bottom:
         return " "
-    # Rounded up, so that even the lowest throughput is visible.
+    # Round up, so that even the lowest throughput is visible.
     level = math.ceil((rate - bottom) / row_rate * len(_BARS) - 1e-9)
     return _BARS[min(level, len(_BARS)) - 1]
 
@@ -138,7 +138,7 @@ def _time_axis(series: Series) -> list[InkedLine]:
 
 
 def _legend(marks: Sequence[ChartMark], width: int) -> list[InkedLine]:
-    """The name and time of each mark, as many per line as fit."""
+    """Return the legend, which gives the label and time of each mark, with as many marks per line as fit."""
     lines: list[InkedLine] = []
     between, used = " · ", width
     for mark in sorted(marks, key=lambda mark: mark.at_s):
@@ -155,5 +155,5 @@ def _legend(marks: Sequence[ChartMark], width: int) -> list[InkedLine]:
 
 
 def _joined(cells: Sequence[Inked]) -> InkedLine:
-    """Joins neighbours with the same ink."""
+    """Merge adjacent cells that have the same ink into one piece of text."""
     return [Inked("".join(cell.text for cell in run), ink) for ink, run in groupby(cells, key=lambda cell: cell.ink)]

@@ -1,7 +1,7 @@
-"""Throughput over time as an SVG file: axes with units, the gap shaded, each event labelled at its time, and below it a
-row for each band. Pure.
+"""Draws throughput over time as an SVG file, for the demo and the drill reports.
 
-Text widths are only estimated, so labels have some extra space.
+The chart shades the outage, labels each event at its time, and shows periods such as faults in rows below the plot.
+Text widths are only estimated, so labels get some extra space.
 """
 
 from collections.abc import Callable, Sequence
@@ -14,27 +14,29 @@ HEIGHT: Final = 460
 _LEFT: Final = 78
 _RIGHT: Final = WIDTH - 28
 _BOTTOM: Final = HEIGHT - 58
-# Title and subtitle end here; then come the rows of labels, then the plot.
+# The title and subtitle end at this height in pixels. The rows of event labels follow, and then the plot.
 _HEAD: Final = 74
 _LANE: Final = 19
 _BAND: Final = 24
-# Width in a 12 px sans-serif font, slightly more than average.
+# The assumed width in pixels of one character in a 12 px sans-serif font, slightly above the average.
 _CHARACTER: Final = 6.7
 _LABEL_GAP: Final = 5
 
 
 class PlacedLabel(NamedTuple):
-    """A label and its place. lane: 0 is next to the plot. is_left: it is to the left of its line."""
+    """An event's label, with the position at which it is drawn."""
 
     mark: ChartMark
     x: float
     text: str
+    # The row of the label above the plot, where 0 is nearest to the plot.
     lane: int
+    # Whether the label is to the left of its vertical line.
     is_left: bool
 
 
 class PlotFrame(NamedTuple):
-    """Converts seconds and payments per second to pixels."""
+    """Converts seconds and payments per second to pixel positions in the plot."""
 
     top: float
     end_s: float
@@ -58,9 +60,10 @@ def render(
     since: str = "the first acknowledgement",
     unit: str = "payments per second",
 ) -> str:
-    """The whole file. silence: the gap to shade and name, if there was one. bands: with short names.
+    """Return the throughput chart as the text of a complete SVG file.
 
-    since: what happened at 0 s. unit: of the series' rates.
+    `silence` is the outage to shade, if any. Each of `bands` becomes a row below the plot, and needs a short name.
+    `since` says what happened at 0 s, and `unit` labels the vertical axis.
     """
     rate_ticks = ticks(max(series.rates), count_max=5)
     labels = place_labels(marks, lambda at_s: PlotFrame(0, series.end_s, 1).x(at_s))
@@ -80,10 +83,10 @@ def render(
 
 
 def place_labels(marks: Sequence[ChartMark], x_of: Callable[[float], float]) -> list[PlacedLabel]:
-    """Give each mark's label a side and a lane, so that no label covers another label or its line.
+    """Choose a side and a row for each mark's label, so that no label covers another label or its line.
 
-    A line runs from its label down to the plot, through all lower lanes. So a label must be above the lanes of all
-    marks whose lines it spans. Labels are to the right of their line, but to the left near the right edge.
+    A line runs from its label down to the plot, through all lower rows. So a label must sit above the rows of all marks
+    whose lines it spans. Labels go to the right of their line, except near the right edge.
     """
     ordered = sorted(marks, key=lambda mark: mark.at_s)
     texts = [f"{mark.label} · {mark.at_s:.2f} s" for mark in ordered]
@@ -128,7 +131,7 @@ def _axes(frame: PlotFrame, series: Series, rate_ticks: Sequence[float], since: 
 
 
 def _bars(frame: PlotFrame, series: Series) -> str:
-    """Steps rather than a smooth curve: nothing is invented between two measurements."""
+    """Draw the throughput as steps rather than a smooth curve, so that no values are invented between measurements."""
     points = []
     for number, rate in enumerate(series.rates):
         y = frame.y(rate)
@@ -152,7 +155,7 @@ def _gap_name(frame: PlotFrame, silence: TimeSpan) -> str:
     name = f"{silence.length_s * 1000:.0f} ms"
     if len(name) * _CHARACTER + 4 <= right - left:
         return text_at((left + right) / 2, frame.top + 18, name, "gap-name", "middle")
-    # Too narrow for its name, which goes beside it.
+    # The shaded gap is too narrow to hold its label, so the label goes beside it.
     return text_at(right + 5, frame.top + 18, f"← {name}", "gap-name", "start")
 
 

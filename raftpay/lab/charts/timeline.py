@@ -1,7 +1,7 @@
-"""Computes figures from acknowledgements: gaps, rates, percentiles, throughput over time. Pure; reads no clock.
+"""Computes outages, rates, percentiles and throughput over time from a list of payment acknowledgements.
 
-All times are seconds on the client's side, as a customer would have noticed them. The drill collects the
-acknowledgements; the plot and the SVG draw the series.
+All times are in seconds, measured at the client, as a customer would experience them. The functions read no clock. The
+demo and the drills collect the acknowledgements, and the other modules of this package draw the results.
 """
 
 import math
@@ -21,10 +21,11 @@ _BUCKET_STEPS: Final = (1.0, 1.2, 1.5, 2.0, 2.5, 3.0, 4.0, 5.0, 6.0, 8.0)
 
 @dataclass(frozen=True, slots=True)
 class Ack:
-    """An answered batch. latency_s: from its first sending to the answer, retries included."""
+    """Records that a batch of payments was acknowledged at the time `at_s`."""
 
     at_s: float
     payments: int
+    # The time from the first attempt to the answer, including retries.
     latency_s: float
 
 
@@ -40,7 +41,7 @@ class TimeSpan(Struct, frozen=True):
 
 
 class PaymentPace(Struct, frozen=True):
-    """How many payments were answered a second, and how long they took; None if there were none."""
+    """The payment rate and latency percentiles of a period. The percentiles are None if nothing was answered."""
 
     per_s: float
     p50_ms: float | None
@@ -56,7 +57,7 @@ class MarkKind(StrEnum):
 
 
 class ChartMark(Struct, frozen=True):
-    """An event at one moment, with its label in the pictures: "n1 killed"."""
+    """An event that a chart marks at one moment, with a label such as "n1 killed"."""
 
     kind: MarkKind
     at_s: float
@@ -64,7 +65,7 @@ class ChartMark(Struct, frozen=True):
 
 
 class Band(Struct, frozen=True):
-    """Periods of one kind, such as a fault while it lasts."""
+    """A named row below a chart that shows periods of one kind, such as the times when a fault was active."""
 
     name: str
     spans: list[TimeSpan]
@@ -78,7 +79,7 @@ class Series(Struct, frozen=True):
 
     @property
     def rates(self) -> list[float]:
-        """Payments per second, bucket by bucket."""
+        """Return the payments per second in each bucket."""
         return [count / self.bucket_s for count in self.counts]
 
     @property
@@ -87,47 +88,47 @@ class Series(Struct, frozen=True):
 
 
 def gaps(acks: Sequence[Ack]) -> list[TimeSpan]:
-    """The periods between successive acknowledgements, in order; none for fewer than two."""
+    """Return the periods between successive acknowledgements, in order of time."""
     times = sorted(ack.at_s for ack in acks)
     return [TimeSpan(before, after) for before, after in pairwise(times)]
 
 
 def longest_gap(acks: Sequence[Ack]) -> TimeSpan | None:
-    """The longest time without an acknowledgement, the first one if there are several; None for fewer than two."""
+    """Return the longest period without an acknowledgement (the first in a tie), or None for fewer than two acks."""
     return max(gaps(acks), key=lambda gap: gap.length_s, default=None)
 
 
 def gap_around(acks: Sequence[Ack], span: TimeSpan) -> TimeSpan | None:
-    """The longest time without an acknowledgement that overlaps the span. acks: in order; the span may be long past."""
+    """Return the longest period without an acknowledgement that overlaps `span`. `acks` must be sorted by time."""
     first = bisect_right(acks, span.start_s, key=lambda ack: ack.at_s)
     end = bisect_left(acks, span.end_s, key=lambda ack: ack.at_s)
     return longest_gap(acks[max(0, first - 1) : end + 1])
 
 
 def failover_gap(acks: Sequence[Ack], *, killed_s: float, elected_s: float) -> TimeSpan | None:
-    """The silence caused by the kill: the longest gap that overlaps the time from the kill to the election.
+    """Return the outage that killing the leader caused: the longest gap that overlaps the time from kill to election.
 
-    Answers of the killed leader may still be in flight when it dies, so the gap need not start before the kill. Without
-    earlier acknowledgements it starts at 0. None if nothing was acknowledged afterwards.
+    Answers of the killed leader may still be in flight when it dies, so the gap can start after the kill. Without
+    earlier acknowledgements the gap starts at 0. The result is None if nothing was acknowledged after the election.
     """
     begin = [Ack(0.0, 0, 0.0)] if all(ack.at_s > killed_s for ack in acks) else []
     touching = [gap for gap in gaps([*begin, *acks]) if gap.end_s > killed_s and gap.start_s <= elected_s]
     longest = max(touching, key=lambda gap: gap.length_s, default=None)
-    # The old leader's last answers alone are no recovery.
+    # Late answers from the old leader do not count as a recovery.
     if longest is None or all(ack.at_s < elected_s for ack in acks):
         return None
     return longest
 
 
 def rate(acks: Sequence[Ack], span: TimeSpan) -> float | None:
-    """Payments acknowledged per second after the start of the span up to its end; None for an empty span."""
+    """Return the payments acknowledged per second within `span`, excluding its start, or None if the span is empty."""
     if span.length_s <= 0:
         return None
     return sum(ack.payments for ack in acks if span.start_s < ack.at_s <= span.end_s) / span.length_s
 
 
 def percentile(values: Sequence[float], share: float) -> float | None:
-    """The smallest value that at least `share` (0 to 1) of the values do not exceed; None if there are no values."""
+    """Return the smallest value that at least `share` (0 to 1) of the values do not exceed, or None for no values."""
     assert 0.0 < share <= 1.0, share
     if not values:
         return None
@@ -135,13 +136,13 @@ def percentile(values: Sequence[float], share: float) -> float | None:
 
 
 def pace(acks: Sequence[Ack], span: TimeSpan) -> PaymentPace:
-    """Of the batches that were answered within the span."""
+    """Return the payment rate and the p50 and p99 latency of the batches that were answered within `span`."""
     latencies_ms = [ack.latency_s * 1000 for ack in acks if span.start_s < ack.at_s <= span.end_s]
     return PaymentPace(rate(acks, span) or 0.0, percentile(latencies_ms, 0.5), percentile(latencies_ms, 0.99))
 
 
 def p50_by_second(acks: Sequence[Ack]) -> list[float | None]:
-    """The median latency in milliseconds of each second from 0 on; None where nothing was answered."""
+    """Return the median latency in milliseconds for each second from 0 on, with None for seconds without an answer."""
     seconds: list[list[float]] = [[] for _ in range(int(max((ack.at_s for ack in acks), default=-1)) + 1)]
     for ack in acks:
         seconds[int(ack.at_s)].append(round(ack.latency_s * 1000, 2))
@@ -149,16 +150,16 @@ def p50_by_second(acks: Sequence[Ack]) -> list[float | None]:
 
 
 def bucket_for(duration_s: float, *, buckets_max: int) -> float:
-    """A round bucket width, at least BUCKET_MIN_S, with which `buckets_max` buckets cover the duration."""
+    """Return a round bucket width, at least BUCKET_MIN_S, with which `buckets_max` buckets cover the duration."""
     needed = max(duration_s / buckets_max, BUCKET_MIN_S)
     power = 10.0 ** math.floor(math.log10(needed))
-    # Rounded so that 0.05 and 0.6 are exactly these numbers.
+    # Rounding removes floating-point error, so that widths such as 0.05 and 0.6 come out exactly.
     candidates = [round(step * scale, 9) for scale in (power, power * 10) for step in _BUCKET_STEPS]
     return next(width for width in candidates if width >= needed - 1e-9)
 
 
 def throughput(acks: Sequence[Ack], *, bucket_s: float, end_s: float) -> Series:
-    """How many payments were acknowledged in each bucket from 0 to at least `end_s`."""
+    """Count the acknowledged payments in buckets of `bucket_s` seconds, from 0 to at least `end_s`."""
     last_s = max([end_s, *(ack.at_s for ack in acks)])
     counts = [0] * max(1, math.ceil(round(last_s / bucket_s, 6)))
     for ack in acks:
@@ -167,7 +168,7 @@ def throughput(acks: Sequence[Ack], *, bucket_s: float, end_s: float) -> Series:
 
 
 def merged(series: Series, *, buckets_max: int) -> Series:
-    """The same in at most `buckets_max` buckets, each made of equally many old ones."""
+    """Return the series with adjacent buckets combined, so that it has at most `buckets_max` buckets."""
     count = math.ceil(len(series.counts) / buckets_max)
     counts = [sum(series.counts[first : first + count]) for first in range(0, len(series.counts), count)]
     return Series(series.bucket_s * count, counts)

@@ -1,5 +1,6 @@
-"""The failover demo behind `raftpay demo`: pay a file, kill the leader on the way, prove the books from the file alone.
+"""Implements `raftpay demo`, which pays a file, kills the leader midway, and proves that no payment was lost or
+doubled.
 
-`drill` runs it, `books` does the proof, `result` is what remains; drills/picture draws it. Only `drill`, `failover`,
-`folder` and the reading half of `books` have side effects; the rest are pure functions.
+`runner` runs the steps, `failover` kills and restarts the leader, `proof` compares the ledger with the payment file,
+and `result` computes the figures.
 """

@@ -1,8 +1,7 @@
-"""Kills the leader when part of the payments is acknowledged, restarts it later, and notes when each event happened.
+"""Kills the leader partway through the demo's payments, restarts it later, and records when each event happened.
 
-It runs in its own thread while payments continue, and polls single nodes for their status to see the election and the
-catching up, so these two moments are a few milliseconds late. All times are from the monotonic clock. Called by the
-drill.
+This runs in its own thread while payments continue. It polls the nodes to see the election and the catching up, so
+these two moments are recorded a few milliseconds late. All times come from the monotonic clock.
 """
 
 import threading
@@ -23,12 +22,10 @@ _ELECTION_POLL_S: Final = 0.005
 
 @dataclass(slots=True)
 class FailoverMoments:
-    """What happened to whom, and when.
-
-    killed, term_before: the leader that was killed, and its term. elected, term: its successor.
-    """
+    """Records which leader was killed, which node succeeded it, and when each step of the failover happened."""
 
     killed: str = ""
+    # The term in which the killed node was the leader.
     term_before: int = 0
     killed_at: float = 0.0
     elected: str = ""
@@ -39,7 +36,7 @@ class FailoverMoments:
 
 
 class LeaderKiller:
-    """kill_at, start_at: after how many acknowledged payments the leader is killed and restarted."""
+    """Kills the leader after `kill_at` acknowledged payments, and restarts that node after `start_at` payments."""
 
     def __init__(self, cluster: LocalCluster, *, kill_at: int, start_at: int) -> None:
         self._cluster = cluster
@@ -51,9 +48,9 @@ class LeaderKiller:
         self._is_abandoned = threading.Event()
 
     def acknowledged(self, total: int) -> None:
-        """Report how many payments are acknowledged so far. From `start_at` on, wait here until the election is over.
+        """Report how many payments are acknowledged so far. From `start_at` on, block until the election is over.
 
-        Otherwise a busy machine could pay a small file to its end before the kill, which would prove nothing.
+        Without that wait, a busy machine could finish paying a small file before the kill, which would prove nothing.
         """
         if total >= self._kill_at:
             self._is_time_to_kill.set()
@@ -68,7 +65,7 @@ class LeaderKiller:
         self._is_time_to_start.set()
 
     def run(self) -> FailoverMoments:
-        """Wait for the moments, act, and return what happened once the killed node has caught up.
+        """Kill the leader and restart it at the right moments, and return the times once that node has caught up.
 
         Raises LocalClusterError if no leader is elected, the node does not come back, or `abandon` was called.
         """
@@ -107,7 +104,7 @@ class LeaderKiller:
         moments.elected, moments.term, moments.elected_at = status.name, status.term, time.monotonic()
 
     def _await_catching_up(self, moments: FailoverMoments) -> None:
-        """Wait until the node has applied everything that was committed a moment before, like any healthy node."""
+        """Wait until the restarted node has applied everything that the other nodes had committed a moment before."""
 
         def has_caught_up() -> bool | None:
             committed = max((status.commit_index for status in self._survivors(moments)), default=None)
@@ -118,7 +115,7 @@ class LeaderKiller:
         moments.caught_up_at = time.monotonic()
 
     def _survivors(self, moments: FailoverMoments) -> Iterator[NodeStatus]:
-        """The status of each node but the killed one, asked one after the other."""
+        """Yield the status of each node that answers, except for the node that was killed."""
         self._check_abandoned()
         for name in self._cluster.names:
             if name != moments.killed and (status := self._cluster.probe(name, timeout_s=_PROBE_TIMEOUT_S)) is not None:

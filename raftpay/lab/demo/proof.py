@@ -1,8 +1,8 @@
-"""The proof: has the judge compare what the nodes have with the file of payments and nothing else.
+"""Checks the demo's outcome by comparing the nodes' ledgers with the payment file alone.
 
-`read_payment_file` reads the file independently (with the csv module, not the reader of `raftpay pay`) and separates the lines
-that must be paid from those that must be refused. `observe` asks single nodes what they have, without the client
-library. `prove` compares the two, and is pure. Nothing relies on what the paying side reported. Called by the drill.
+`read_payment_file` parses the file with the csv module, independently of `raftpay pay`, and separates valid lines from
+flawed ones. `observe` reads the nodes without the client library. `prove` compares the two and does no I/O. The check
+trusts nothing that the paying side reported.
 """
 
 import csv
@@ -30,26 +30,24 @@ from raftpay.payments.register import FILES
 
 @dataclass(frozen=True, slots=True)
 class ObservedLedger:
-    """What the nodes have.
+    """What the nodes report about their ledgers after the demo's payments."""
 
-    looked_up: one node's answer for each line's id, in the order of the lines.
-    walked: the id of every payment in that node's ledger, found by walking all of it.
-    accounts: every account there. counts: how many transfers each node reports, by name.
-    books: the trial balance of each node, and their digests at one applied index.
-    notes: how many other transfers are records of `pay` about its files, which move nothing.
-    """
-
+    # One node's record for each id in the payment file, in the order of the file.
     looked_up: Sequence[TransferRecord | None]
+    # The id of every payment that a full scan of that node's ledger found.
     walked: Sequence[str]
     accounts: Sequence[AccountRecord]
+    # The number of transfers that each node reports, by node name.
     counts: Mapping[str, int]
+    # Each node's trial balance, and the nodes' digests at one applied index.
     ledger_check: ClusterCheck
+    # The number of bookkeeping transfers in which `raftpay pay` records its files. They move no money.
     notes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Proof:
-    """lost, altered, doubled: how many payments. findings: all checks, in the order of the table."""
+    """The outcome of the demo's checks, with the numbers of payments that were lost, altered or doubled."""
 
     lost: int
     altered: int
@@ -57,14 +55,16 @@ class Proof:
     findings: list[DrillFinding] = field(default_factory=list)
 
 
-# --- the file
+# --- reading the payment file
 
 
 @dataclass(frozen=True, slots=True)
 class PaymentFile:
-    """The file as read by an auditor. lines: must be paid. flawed: id -> flaw, for lines that must be refused."""
+    """The payment file as the checker reads it, split into valid and flawed lines."""
 
+    # The valid lines, which must be paid.
     lines: list[SentPayment]
+    # Maps the id of each line that must be refused to its flaw.
     flawed: dict[str, str]
 
     @property
@@ -73,7 +73,7 @@ class PaymentFile:
 
 
 def read_payment_file(accounts: Path, payments: Path) -> PaymentFile:
-    """Read both files of a sample in which every payment has an id."""
+    """Read the sample's account file and payment file. Every payment must have an id."""
     with accounts.open(encoding="utf-8", newline="") as file:
         known = {row["id"] for row in csv.DictReader(file, strict=True)}
     sheet = PaymentFile([], {})
@@ -93,18 +93,18 @@ def read_payment_file(accounts: Path, payments: Path) -> PaymentFile:
 
 
 def read_refused(report: Path | None) -> dict[str, str]:
-    """The report of refused lines written during payment: payment id -> result. None: there is no report."""
+    """Read the report of refused lines, and return the result by payment id. `report` is None if there is no report."""
     if report is None:
         return {}
     with report.open(encoding="utf-8", newline="") as file:
         return {row["id"]: row["result"] for row in csv.DictReader(file, strict=True)}
 
 
-# --- the nodes
+# --- reading the nodes' ledgers
 
 
 def observe(addresses: Mapping[str, str], ids: Sequence[str], *, asked: str, deadline_s: float) -> ObservedLedger:
-    """Ask the nodes what they have. addresses: client addresses by name. asked: the node whose ledger is walked.
+    """Read the ledger from the nodes at `addresses` (by name). Only the node named `asked` is scanned in full.
 
     Raises NotCommitted if a node does not answer.
     """
@@ -119,14 +119,14 @@ def observe(addresses: Mapping[str, str], ids: Sequence[str], *, asked: str, dea
     )
 
 
-# --- the comparison
+# --- comparing the ledgers with the file
 
 
 def prove(sheet: PaymentFile, refused: Mapping[str, str], observed: ObservedLedger, *, flawed: int) -> Proof:
-    """Compare what the nodes have with the file.
+    """Compare the observed ledgers with the payment file.
 
-    refused: payment id -> result, for the lines reported as refused.
-    flawed: how many lines of the file were made to be refused.
+    `refused` gives the result by payment id for the lines reported as refused. `flawed` is the number of lines that
+    were made invalid on purpose.
     """
     lines = sheet.lines
     held = dict(zip(sheet.ids, observed.looked_up, strict=True))
@@ -135,7 +135,7 @@ def prove(sheet: PaymentFile, refused: Mapping[str, str], observed: ObservedLedg
         tally.enter(line, held[line.id])
         tally.count(line)
     lost, altered = tally.missing, tally.altered
-    # Also a line that must be refused is one too many.
+    # A flawed line that reached the ledger also counts as a surplus payment.
     doubled = too_many(observed.walked, known)
     names = dict.fromkeys([*(account.id for account in observed.accounts), *tally.debits, *tally.credits])
     unequal = tally.unequal(names, observed.accounts)
@@ -176,7 +176,7 @@ def _refusals(
 
 
 def _trial_balances(paid: Sequence[SentPayment], ledger_check: ClusterCheck) -> DrillFinding:
-    """The trial balance on every node, compared with the file."""
+    """Check that the trial balance on every node is balanced, and matches the sums of the payment file."""
     sums: Counter[str] = Counter()
     for line in paid:
         sums[line.currency] += line.amount

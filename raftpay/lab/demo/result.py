@@ -1,6 +1,6 @@
-"""The result of a demo: the figures of the failover and the proof, for result.json and for the tables.
+"""Computes the demo's result, which is written to result.json and shown as tables. The module does no I/O.
 
-`conclude` computes them; it is pure. Field names are part of the file's format: add new ones, never change any.
+The field names of the Structs are part of the file format: add new fields, but never rename one.
 """
 
 from collections.abc import Sequence
@@ -29,27 +29,26 @@ from raftpay.lab.drills.verification import DrillFinding
 from raftpay.ledger import CurrencyTotals
 
 FORMAT_VERSION: Final = 1
-# About as many steps as the SVG can show.
+# The throughput series has at most this many buckets, which is about what the SVG chart can show.
 _BUCKETS_MAX: Final = 120
 
 
 class DemoSetting(Struct, frozen=True):
-    """The options. batch: payments per request. workers: processes that paid."""
+    """The options that the demo ran with."""
 
     nodes: int
     payments: int
     accounts: int
     seed: int
+    # The number of processes that sent payments.
     workers: int
+    # The number of payments in each request.
     batch: int
     processors: int
 
 
 class FailoverTimes(Struct, frozen=True):
-    """The failover. Times are seconds since the first acknowledgement; None if it did not happen.
-
-    silence: the longest gap around the kill and the election.
-    """
+    """The timeline of the demo's failover, in seconds since the first acknowledgement."""
 
     killed: str
     killed_term: int
@@ -60,20 +59,22 @@ class FailoverTimes(Struct, frozen=True):
     started_s: float
     caught_up_s: float
     paid_s: float
+    # The longest period without an acknowledgement around the kill and the election, or None if there is none.
     silence: TimeSpan | None
 
 
 class Rates(Struct, frozen=True):
-    """Payments acknowledged per second. during: from the kill until the node had caught up, silence included."""
+    """The payments acknowledged per second, overall and in each phase of the failover."""
 
     overall: float | None
     before: float | None
+    # The rate from the kill until the killed node had caught up, including the outage.
     during: float | None
     after: float | None
 
 
 class Latency(Struct, frozen=True):
-    """Of batches, in milliseconds, all attempts included; without those that waited for the workers to start."""
+    """Batch latencies in milliseconds, including retries. Batches that waited for the workers to start are left out."""
 
     p50_ms: float | None
     p99_ms: float | None
@@ -81,12 +82,13 @@ class Latency(Struct, frozen=True):
 
 
 class DemoResult(Struct, frozen=True):
-    """Everything. longest_gap: between any two successive acknowledgements of the whole run."""
+    """The complete result of a demo, as it is written to result.json."""
 
     is_good: bool
     setting: DemoSetting
     began_at: str
     failover: FailoverTimes
+    # The longest period between two successive acknowledgements in the whole run.
     longest_gap: TimeSpan | None
     longest_gap_ms: float | None
     payments_per_s: Rates
@@ -108,9 +110,10 @@ class DemoResult(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class DemoObservations:
-    """What was observed. acks, moments: by the monotonic clock. began_at: the wall clock at the start, ISO 8601."""
+    """The raw measurements of a demo. The times in `acks` and `moments` come from the monotonic clock."""
 
     setting: DemoSetting
+    # The wall-clock time at the start, in ISO 8601 format.
     began_at: str
     acks: Sequence[Ack]
     moments: FailoverMoments
@@ -119,7 +122,7 @@ class DemoObservations:
 
 
 def conclude(story: DemoObservations, proof: Proof, ledger_check: ClusterCheck) -> DemoResult:
-    """Compute the figures. Time begins with the first acknowledgement; before that, workers were starting."""
+    """Compute the demo's result. Time counts from the first acknowledgement, to leave out the workers' startup."""
     start_at = min(ack.at_s for ack in story.acks)
     acks = [Ack(ack.at_s - start_at, ack.payments, ack.latency_s) for ack in story.acks]
     failover = _failover(story.moments, acks, start_at)
@@ -194,6 +197,6 @@ def _rates(acks: Sequence[Ack], failover: FailoverTimes) -> Rates:
 
 
 def _latency(acks: Sequence[Ack]) -> Latency:
-    # Batches handed out before anything was answered had to wait for the workers to start.
+    # Skip the batches that were queued before the first answer, because they waited for the workers to start.
     latencies = [ack.latency_s * 1000 for ack in acks if ack.at_s - ack.latency_s > 0]
     return Latency(percentile(latencies, 0.5), percentile(latencies, 0.99), max(latencies, default=None))

@@ -1,9 +1,8 @@
-"""The demo's folder: used by one demo at a time, and cleared only of what a demo created. Called by the drill.
+"""Runs `raftpay demo` in a folder of its own: starts a cluster, pays a sample file, kills the leader, and checks the
+ledger.
 
-The demo itself, step by step: a new cluster, a town of accounts, payments, a kill on the way, the proof.
-
-`raftpay demo` calls `run_demo`. It pays with `raftpay.payments`, like `raftpay pay`, and relies on nothing that this
-reports: the proof is in proof.py. However it ends, it leaves no process behind.
+The demo pays through `raftpay.payments`, as `raftpay pay` does, but trusts only the independent checks in proof.py.
+However the demo ends, it leaves no process behind, and it deletes only files that a demo created.
 """
 
 import contextlib
@@ -37,7 +36,7 @@ CLUSTER_NAME: Final = "cluster"
 RESULT_NAME: Final = "result.json"
 PICTURE_NAME: Final = "throughput.svg"
 REFUSED_NAME: Final = "refused.csv"
-# What a demo creates, and the next one may therefore remove, including the sample and unfinished reports.
+# A demo creates these files and folders, including unfinished reports, so the next demo may delete them.
 MADE: Final = (
     CLUSTER_NAME,
     RESULT_NAME,
@@ -50,9 +49,9 @@ MADE: Final = (
 
 @contextlib.contextmanager
 def locked_folder(folder: Path) -> Iterator[Path]:
-    """Create the folder or take over an earlier demo's, clear it, and hold it within the context.
+    """Create the demo's folder or clear an earlier demo's, and lock it for the duration of the context.
 
-    Raises ConfigError if another demo is running there, or if no demo created the folder.
+    Raises ConfigError if another demo is running there, or if the folder has content that no demo created.
     """
     marker = folder / MARKER_NAME
     try:
@@ -89,10 +88,10 @@ def clear(folder: Path) -> None:
 
 PAYMENTS_MIN: Final = 300
 PAYMENTS_MAX: Final = 5_000_000
-# Small enough for an acknowledgement every few milliseconds, so that the gap shows the cluster and not the batches.
+# Small batches give an acknowledgement every few milliseconds, so that a gap shows an outage and not a slow batch.
 _BATCH_MAX: Final = 250
 WORKERS_DEFAULT: Final = 2
-# One payment in so many is flawed on purpose; not a divisor of the sample's cycle of four flaws.
+# One payment in this many is made invalid on purpose, to show that such lines are refused.
 _FLAWED_EVERY: Final = 4_321
 _FLAWED_MIN: Final = 7
 _ACCOUNTS_BATCH: Final = 2_000
@@ -102,40 +101,42 @@ _BOOKS_DEADLINE_S: Final = 30.0
 
 @dataclass(frozen=True, slots=True)
 class DemoOptions:
-    """out: the folder, new or from an earlier demo. nodes: 3 or 5. seed: determines the accounts and payments.
-    is_kept: keep the nodes' data for inspection; their logs are always kept.
-    """
+    """The options of `raftpay demo`."""
 
+    # The output folder, which must be new, empty or from an earlier demo.
     out: Path
     payments: int = 100_000
+    # The size of the cluster, either 3 or 5.
     nodes: int = 3
     seed: int = 1
     accounts: int = 10_000
     workers: int = WORKERS_DEFAULT
+    # If true, the nodes' data is kept for inspection. Their logs are always kept.
     is_kept: bool = False
 
     @property
     def flawed(self) -> int:
-        """How many payments the sample flaws on purpose."""
+        """Return how many payments in the sample file are made invalid on purpose."""
         return max(_FLAWED_MIN, self.payments // _FLAWED_EVERY)
 
     @property
     def batch(self) -> int:
-        """Payments per request: so few that each third of the file has more requests than the workers hold at once."""
+        """Return the payments per request, few enough that the workers never have a third of the file in flight."""
         return max(1, min(_BATCH_MAX, self.payments // 3 // (self.workers * BATCHES_PER_WORKER + 1)))
 
 
 @dataclass(frozen=True, slots=True)
 class DemoListener:
-    """Receives progress. say: a message. paid: how many payments are answered, and how many there are."""
+    """Callbacks through which the demo reports its progress."""
 
     say: Callable[[str], None]
+    # Is called with the number of payments answered so far, and the total number.
     paid: Callable[[int, int], None]
 
 
 @dataclass(slots=True)
 class _AckCollector:
-    """Collects the answers as they come. seen: monotonic time, payments and latency of each batch."""
+    """Records each acknowledged batch, and passes the progress on to the leader killer and the listener."""
 
     total: int
     failover: LeaderKiller
@@ -151,9 +152,10 @@ class _AckCollector:
 
 
 def run_demo(options: DemoOptions, audience: DemoListener) -> DemoResult:
-    """Run the whole demo and return its result, which is also written to the folder, with the picture.
+    """Run the whole demo, write its result and chart to the output folder, and return the result.
 
-    Raises ConfigError (nothing was started) or another RaftpayError; then the audience is told where the logs are.
+    Raises ConfigError if nothing was started. Before any other RaftpayError is raised, the listener is told where the
+    nodes' logs are.
     """
     with locked_folder(options.out) as folder:
         audience.say(f"making {options.accounts:,} accounts and {options.payments:,} payments (seed {options.seed})")
@@ -173,7 +175,7 @@ def run_demo(options: DemoOptions, audience: DemoListener) -> DemoResult:
 
 
 def render_chart(result: DemoResult) -> str:
-    """The SVG of a result."""
+    """Return the demo's throughput chart as SVG text."""
     count, gap = result.setting.payments, result.longest_gap_ms
     overall = result.payments_per_s.overall or 0.0
     verdict = "ledger balanced · digests equal" if result.is_good else "CHECKS FAILED"
@@ -199,7 +201,7 @@ def _run_on_cluster(options: DemoOptions, audience: DemoListener, sample: Sample
         audience.say("all answered; checking the ledger against the file")
         sheet = read_payment_file(sample.accounts, sample.payments)
         addresses = {name: cluster.address(name) for name in cluster.names}
-        # Walk the ledger of the node that was killed: it is the most likely to be wrong.
+        # Scan the ledger of the node that was killed, because that node is the most likely to be wrong.
         observed = observe(addresses, sheet.ids, asked=moments.killed, deadline_s=_BOOKS_DEADLINE_S)
         proof = prove(sheet, read_refused(summary.report), observed, flawed=options.flawed)
         audience.say("stopping the nodes")
@@ -230,7 +232,7 @@ def _open_accounts(options: DemoOptions, cluster: LocalCluster, sample: SamplePa
 def _pay(
     options: DemoOptions, audience: DemoListener, cluster: LocalCluster, sample: SamplePaths
 ) -> tuple[_AckCollector, FailoverMoments, Summary]:
-    """Pay the file while the leader dies and returns. Ends when everything is answered and the node has caught up."""
+    """Pay the file while the leader is killed and restarted. Return once all is answered and the node has caught up."""
     failover = LeaderKiller(cluster, kill_at=options.payments // 3, start_at=options.payments * 2 // 3)
     paying = _AckCollector(options.payments, failover, audience)
     orders = PayOptions(
@@ -244,12 +246,12 @@ def _pay(
     )
     with ThreadPoolExecutor(max_workers=1, thread_name_prefix="raftpay-failover") as thread:
         try:
-            # Inside the `try`: Ctrl-C may arrive when the thread is running but we do not have its future yet.
+            # Submit inside the `try`, because Ctrl-C may arrive after the thread starts but before `submit` returns.
             playing = thread.submit(failover.run)
             summary = pay_file(orders, on_acknowledged=paying.on_acknowledged, on_notice=audience.say)
             if summary.ending != "done":
                 if playing.done():
-                    # A problem with the nodes explains it better than the payer can.
+                    # Raise the failover thread's error, if it has one, because that explains the failure better.
                     playing.result()
                 raise NotCommitted(f"only {summary.lines} of {options.payments} lines were answered: {summary.trouble}")
             return paying, playing.result(), summary

@@ -1,5 +1,6 @@
-"""Drills: disasters on purpose, and a report of what they cost; also the demo and the bench.
+"""Implements `raftpay drill`, which causes disasters on purpose and reports the downtime and the data loss.
 
-`load` generates load and `judge` checks the ledger, for all of them. `payers` notes what clients were told, `report`
-has the figures, `page` shows them to a person. Each drill is a module of its own and fills in a `Course`.
+Each drill records what it observes in a `DrillLog`. `load` generates the payments, and `verification` checks them
+against the ledger. `runner` runs a drill, `report` computes its figures, and `report_page` shows them as HTML. The test
+load and the buttons of the dashboard are here too.
 """

@@ -1,11 +1,8 @@
-"""What drills have in common in which a cluster is lost: the loss, and a new cluster that goes on with its books.
+"""The drills that lose a cluster and recover its ledger in a new one, and the steps that such drills share.
 
-`raftpay drill quorum`: the majority of the disks is lost, and a new cluster begins with what the last one has.
-
-`raftpay drill restore`: every disk of a cluster is lost, and the books come back from the backup.
-
-On clusters made for the drill the disks are lost indeed. Of a cluster in use the backup is restored into a temporary
-copy beside it, as if it had been lost at that moment; it is only read.
+`raftpay drill quorum` destroys the majority of the disks and recovers from the last one. `raftpay drill restore`
+destroys all disks and restores from the backup. A production cluster is only read: its backup is restored into a
+temporary copy, as if the cluster had been lost at that moment.
 """
 
 import shutil
@@ -41,15 +38,16 @@ _PAUSE_S: Final = 0.02
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """A cluster with the old books that takes payments again. sums: posted debits in them, by currency."""
+    """A new cluster that holds the recovered ledger and accepts payments again."""
 
     cluster: LocalCluster
     restored: RestoreSummary
+    # The posted debits in the recovered ledger, by currency.
     sums: dict[str, int]
 
 
 def lose_nodes(cluster: LocalCluster, names: Sequence[str], payers: Payers, drill_log: DrillLog) -> None:
-    """Lose these nodes with their disks, so that nobody can pay any more, and stop the others."""
+    """Kill the named nodes and delete their data, wait until the cluster has no leader, and stop the other nodes."""
     drill_log.ledger = ledger_size(cluster.address(names[0]))
     drill_log.struck_at = time.monotonic()
     for name in names:
@@ -67,9 +65,9 @@ def lose_nodes(cluster: LocalCluster, names: Sequence[str], payers: Payers, dril
 def recovered(
     folder: Path, drill_log: DrillLog, begin: Callable[[ClusterConfig], RestoreSummary]
 ) -> Iterator[Recovered]:
-    """Begin a new cluster in this folder, open its books, and pay there.
+    """Start a new cluster with the recovered ledger in this folder, open the ledger for writes, and make payments.
 
-    begin: writes the data directories of all nodes of the cluster file.
+    `begin` must write the data directories of all nodes in the given cluster configuration.
     """
     drill_log.moments["decided"] = time.monotonic()
     restored = begin(write_config(folder, drill_log))
@@ -86,7 +84,7 @@ def recovered(
 
 
 def write_config(folder: Path, drill_log: DrillLog, settings: str = "") -> ClusterConfig:
-    """The cluster file of another cluster for the books of the one that is drilled."""
+    """Write and load the configuration of a second cluster with the same cluster id as the one under test."""
     folder.mkdir()
     text = render_local(cluster_id=drill_log.cluster_id, ports=free_pairs(drill_log.nodes))
     (folder / CONFIG_NAME).write_text(text + settings)
@@ -94,7 +92,7 @@ def write_config(folder: Path, drill_log: DrillLog, settings: str = "") -> Clust
 
 
 def pay_after_recovery(cluster: LocalCluster, drill_log: DrillLog) -> DrillFinding:
-    """Pay in the cluster that has replaced the lost one. Returns whether its books have these payments."""
+    """Make payments in the replacement cluster, and return a finding on whether its ledger holds all of them."""
     with Payers(cluster.addresses) as payers:
         payers.wait_for_more(1)
         drill_log.moments["first_payment"] = payers.acks[0].at_s
@@ -110,10 +108,10 @@ def pay_after_recovery(cluster: LocalCluster, drill_log: DrillLog) -> DrillFindi
 def verify_and_resend(
     payers: Payers, cluster: LocalCluster, drill_log: DrillLog, say: Callable[[str], None], *, until_ns: int
 ) -> None:
-    """Find what the cluster lacks of what these payers were told before the disaster, and send it again.
+    """Find the acknowledged payments that the recovered cluster lacks, send them again, and check the ledger again.
 
-    until_ns: the time of the books with which it began, and at least one that was seen to be safe before the disaster.
-        Otherwise a recovery that leaves out too much would set its own mark.
+    Payments acknowledged up to the ledger time `until_ns` must be present. Pass the later of the recovery point and a
+    time known to be safe before the disaster, or a recovery that loses too much would pass its own check.
     """
     verdict = verify_ledger(nodes_of(cluster), payers, until_ns=until_ns)
     drill_log.findings += verdict.findings
@@ -134,14 +132,14 @@ def verify_and_resend(
 def restore_into(
     backups: BackupRepository, recipe: RestoreRecipe, config: ClusterConfig, *, is_copy: bool = False
 ) -> RestoreSummary:
-    """Restore the books into the data directories of this cluster file."""
+    """Restore the ledger from the backup into the data directories of this cluster configuration."""
     return restore(backups, recipe, config, time.time_ns(), sizes=WindowSizes(), is_copy=is_copy)
 
 
 def wait_backed_up(
     backups: BackupRepository, cluster_id: str, bootstrap_id: int | None, *, index: int
 ) -> BackupHistory:
-    """Wait until the backup has everything up to that log entry. Raises NotCommitted."""
+    """Wait until the backup reaches the log entry `index`, and return its history. Raises NotCommitted on timeout."""
     give_up_at = time.monotonic() + RECOVERY_TIMEOUT_S
     while time.monotonic() < give_up_at:
         if backups.histories(cluster_id, is_whole=False):
@@ -156,12 +154,12 @@ def wait_backed_up(
 
 
 def nodes_of(cluster: LocalCluster) -> dict[str, str]:
-    """The client addresses, by name."""
+    """Return the client address of each node, by node name."""
     return dict(zip(cluster.names, cluster.addresses, strict=True))
 
 
 def _send_again(cluster: LocalCluster, payers: Payers) -> int:
-    """Send everything again that was acknowledged. Returns how many payments were made by that."""
+    """Resend every acknowledged payment, and return how many of them the ledger had to create anew."""
     made, numbers = 0, payers.acknowledged()
     with Client(cluster.addresses, deadline_s=RECOVERY_TIMEOUT_S) as client:
         while some := list(islice(numbers, _SENT_AT_A_TIME)):
@@ -171,7 +169,7 @@ def _send_again(cluster: LocalCluster, payers: Payers) -> int:
 
 
 def drill_quorum(folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:
-    """Lose the leader's disk and another one of a cluster made for this drill."""
+    """Destroy the disks of the leader and one follower in a test cluster, and recover from the remaining disk."""
     with LocalCluster(folder / "lost") as cluster, Payers(cluster.addresses) as payers:
         drill_log.cluster_id, drill_log.acks = cluster.config.cluster_id, payers.acks
         payers.wait_for_more(drill_log.step)
@@ -189,22 +187,23 @@ def drill_quorum(folder: Path, drill_log: DrillLog, say: Callable[[str], None]) 
         verify_and_resend(payers, found.cluster, drill_log, say, until_ns=max(found.restored.time, safe_ns))
 
 
-# The backup is usually a second behind.
+# The drill fails if the backup lags by more than this. A backup usually lags by about a second.
 _BEHIND_S_MAX: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
 class LiveNode:
-    """A node of a cluster in use, which is only asked. leader: the client address of its leader."""
+    """A node of a production cluster, which the drill only reads from."""
 
     status: NodeStatus
     address: str
+    # The client address of the cluster's leader.
     leader: str
     certificate: Path | None
 
 
 def drill_restore(folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:
-    """Destroy a cluster made for this drill, and bring its books back."""
+    """Destroy all disks of a test cluster, and restore its ledger from the backup."""
     target = folder / "backup"
     target.mkdir()
     backups, drill_log.target = open_backups(target.as_uri(), None), target.as_uri()
@@ -214,7 +213,7 @@ def drill_restore(folder: Path, drill_log: DrillLog, say: Callable[[str], None])
     ):
         drill_log.cluster_id, drill_log.acks = cluster.config.cluster_id, payers.acks
         payers.wait_for_more(drill_log.step)
-        # So that the payers' accounts are in the backup, however soon the disks are lost.
+        # Wait for the backup once, so that it holds the payers' accounts however soon the disks are lost.
         safe = cluster.wait_answer(cluster.wait_leader())
         wait_backed_up(backups, drill_log.cluster_id, None, index=safe.applied_index)
         payers.wait_for_more(drill_log.step)
@@ -228,15 +227,15 @@ def drill_restore(folder: Path, drill_log: DrillLog, say: Callable[[str], None])
 
 
 def drill_restore_live(live: LiveNode, backups: BackupRepository, folder: Path, drill_log: DrillLog) -> None:
-    """Restore the backup of a running cluster beside it, as it is now. What reaches the backup later does not count."""
+    """Restore a running cluster's backup into a temporary copy, and measure what a loss at this moment would cost."""
     drill_log.struck_at, drill_log.disaster = time.monotonic(), "as if lost now"
     began_ns = time.time_ns()
-    # The backup first: a payment between the two looks counts as lost, never as saved.
+    # Read the backup before the cluster, so that a payment between the two reads counts as lost, never as saved.
     history = backups.history(live.status.cluster_id, live.status.founding_id, is_whole=False)
     recipe = history.recipe(history.end)
     now = ask_or_raise(live.leader, Operations.status, Request(), certificate=live.certificate)
     totals = ask_or_raise(live.leader, Operations.trial_balance, ReadRequest(), certificate=live.certificate).totals
-    # The ledger's time is that of its last entry, which may be seconds old.
+    # The ledger's time is the time of its last entry, which may be several seconds old.
     now_ns = max(now.ledger_time, began_ns)
     drill_log.ledger = LedgerSize(now.accounts, now.transfers)
     with recovered(
@@ -260,16 +259,18 @@ def drill_restore_live(live: LiveNode, backups: BackupRepository, folder: Path, 
 
 
 def _first_missing_ns(live: LiveNode, restored: RestoreSummary) -> int:
-    """The time of the oldest transfer that the restored ledger lacks."""
+    """Return the timestamp of the oldest transfer that the restored ledger lacks."""
     asked = TransfersRequest(TransferQuery(time_from=restored.time + 1, limit=1))
     page = ask_or_raise(live.leader, Operations.query_transfers, asked, certificate=live.certificate)
     return page.items[0].timestamp if page.items else restored.time
 
 
 def _compare(live: LiveNode, backups: BackupRepository, restored: RestoreRecipe) -> DrillFinding:
-    """Rebuild the ledger through the restored point to one of which the node gives a digest: it has none of the past.
+    """Check that replaying the backup gives the same ledger digest as the running node has.
 
-    Raises CorruptionError if they differ; NotCommitted if the backup does not get there.
+    A node keeps no digests of past states, so the replay runs past the restored point to an entry for which the node
+    gives a digest. Raises CorruptionError if the digests differ, or NotCommitted if the backup does not reach that
+    entry.
     """
     cluster_id, bootstrap_id = live.status.cluster_id, live.status.founding_id
     memory = ask_or_raise(live.address, Operations.state_digest, DigestAt(restored.index), certificate=live.certificate)

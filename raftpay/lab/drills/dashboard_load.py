@@ -1,7 +1,4 @@
-"""Counts lost and doubled payments while payers go on paying. For the dashboard.
-
-The dashboard's load: payers at a steady rate, what they see of the cluster, and the judge's count so far.
-"""
+"""The dashboard's test load, which pays at a steady rate and counts lost and doubled payments while it runs."""
 
 import secrets
 import threading
@@ -22,7 +19,7 @@ from raftpay.ledger import Transfer
 
 
 class VerifiedCount(Struct, frozen=True):
-    """Of the first `judged` payments, how many are lost or altered; and how many transfers are one too many."""
+    """The result of checking the first `judged` payments: how many are lost, altered or doubled in the ledger."""
 
     judged: int
     lost: int
@@ -31,16 +28,18 @@ class VerifiedCount(Struct, frozen=True):
 
 
 class LiveVerifier:
-    """Judges payers while they pay, against the leader's ledger, without holding them up.
+    """Checks payments against the leader's ledger while the payers keep paying, without slowing them down.
 
-    A look reads the new payments and the sums of the accounts. Only if those differ does it read everything again.
+    Each check reads only the new payments and the accounts' totals. It reads everything again only if the totals
+    differ.
     """
 
     def __init__(self, payers: Payers) -> None:
         self._payers, self._tally, self._judged, self._doubled = payers, PaymentTally(), 0, 0
 
     def look(self) -> VerifiedCount:
-        """Blocks. Raises NotCommitted if no leader answers; a later look loses nothing by that."""
+        """Check the payments answered so far, blocking meanwhile. Raises NotCommitted if no leader answers; retry
+        later."""
         payers, place = self._payers, self._payers.place
         view = survey_cluster({address: address for address in place.addresses}, certificate=place.certificate)
         if view.leader is None:
@@ -49,7 +48,7 @@ class LiveVerifier:
         answered = min([payers.sent, *payers.open(self._judged)])
         accounts = leader.accounts(payers.accounts)
         tally = deepcopy(self._tally).hear(leader, payers, range(self._judged, answered))
-        # Of the later payments, the sums hold those that the ledger took first.
+        # The account totals may already include some later payments, so count those in the ledger's order.
         whole, debits = deepcopy(tally), sum(account.debits_posted for account in accounts)
         later = leader.transfers(payers.transfer(number).id for number in range(answered, payers.sent))
         for record in sorted(filter(None, later), key=lambda record: record.timestamp):
@@ -64,47 +63,50 @@ class LiveVerifier:
 
 
 PER_S: Final = 200
-# Every payment stays in the ledger, so a forgotten load must not run for ever.
+# Every payment stays in the ledger, so a forgotten load stops by itself after this time.
 LOAD_S_MAX: Final = 3600.0
-# ISO 4217 reserves it for tests, so the totals of real currencies stay as they are.
+# ISO 4217 reserves XTS for tests, so the load does not change the totals of real currencies.
 _CURRENCY: Final = "XTS"
-# Enough to keep the rate while payments take a second.
+# This many payers keep up the rate even when each payment takes a second.
 _PAYERS: Final = 200
 _BEAT_S: Final = 0.5
 _LOOK_EVERY_S: Final = 1.0
 
 
 class LoadSample(Struct, frozen=True, array_like=True):
-    """Half a second as the payers saw it. time_s: its middle, in seconds since the epoch. wait_s: the longest."""
+    """The payment rate and the longest wait during one half-second interval of the test load."""
 
+    # The middle of the interval, in seconds since the Unix epoch.
     time_s: float
     per_s: float
     wait_s: float | None
 
 
 class LoadProgress(Struct, frozen=True):
-    """count: None before the first look at the ledger. unchecked: why the last look failed, or "".
-
-    failure: what has ended the load, or "". wait_max_s: of any payment, also while none is answered.
-    """
+    """The state of the test load, as the dashboard shows it."""
 
     is_running: bool
     acknowledged: int
     refused: int
+    # The longest wait of any payment, including the current wait during an outage.
     wait_max_s: float
+    # The result of the latest check of the ledger, or None before the first check.
     count: VerifiedCount | None
+    # The reason why the latest check failed, or "".
     unchecked: str
+    # The error that ended the load, or "".
     failure: str
     beats: list[LoadSample]
 
 
 class DashboardLoad(Payers):
-    """_beats: by the number of the beat on the monotonic clock: payments answered in it, and their longest wait."""
+    """Pays at a steady rate for the dashboard, and keeps the recent rates, waits and verification results."""
 
     def __init__(self, addresses: Iterable[str]) -> None:
         name = f"load-{secrets.token_hex(3)}"
         super().__init__(addresses, name=name, currency=_CURRENCY, per_s=PER_S, tasks=_PAYERS, batch=1, acks_max=1)
         self._schedule.end_s = time.monotonic() + LOAD_S_MAX
+        # For each half second of the monotonic clock, the number of payments answered and their longest wait.
         self._beats: dict[int, tuple[int, float]] = {}
         self._wait_max_s = 0.0
         self._watch = LiveVerifier(self)
@@ -121,7 +123,7 @@ class DashboardLoad(Payers):
         return replace(super().transfer(number), reference="test load")
 
     def progress(self, seconds: float) -> LoadProgress:
-        """With the beats of the last seconds. Does not block: the ledger is checked for a later call."""
+        """Return the load's state with the samples of the last `seconds`. The ledger is checked in the background."""
         if self.answered and not self._judge.is_alive() and time.monotonic() - self._looked_at > _LOOK_EVERY_S:
             self._judge = threading.Thread(target=self._look, name="raftpay-judge", daemon=True)
             self._judge.start()
@@ -145,7 +147,7 @@ class DashboardLoad(Payers):
             return []
         now_s = time.monotonic()
         first = max(min(beats) + 1, int((now_s - seconds) / _BEAT_S))
-        # Neither the first beat nor the last is whole.
+        # Leave out the first and the last interval, because both are incomplete.
         end = max(beats) if self._ended.done() else int(now_s / _BEAT_S)
         shift_s = time.time() - now_s + _BEAT_S / 2
         found = ((number, *beats.get(number, (0, None))) for number in range(first, end))

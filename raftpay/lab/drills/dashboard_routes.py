@@ -1,5 +1,6 @@
-"""The routes behind the dashboard's buttons: they start a load, and kill, pause and slow nodes. Only `raftpay up` has
-them, and only without TLS, because no role is meant to allow that.
+"""The HTTP routes behind the dashboard's test buttons, which start a load and kill, pause or slow down nodes.
+
+Only `raftpay up` serves these routes, and only without TLS, because no access role is meant to allow such actions.
 """
 
 import asyncio
@@ -37,8 +38,9 @@ _LABELS: Final = {
 
 
 class NodeOrder(ApiInput, frozen=True):
-    """node: a name, or "leader". disk, cpu, link: slow that as well."""
+    """A request to act on one node. The actions "disk", "cpu" and "link" add that slowdown to any existing ones."""
 
+    # A node's name, or "leader".
     node: str
     action: Literal["kill", "start", "pause", "resume", "cure", "disk", "cpu", "link"]
 
@@ -48,30 +50,32 @@ class LoadOrder(ApiInput, frozen=True):
 
 
 class TesterAction(Struct, frozen=True):
-    """What the tester did. time_s: in seconds since the epoch."""
+    """One action taken with the dashboard's test buttons, with its time in seconds since the Unix epoch."""
 
     time_s: float
     label: str
 
 
 class NodeProcessState(Struct, frozen=True):
-    """state: a NodeState. sickness: in words; empty for none."""
+    """The state of one local node process, as the dashboard shows it."""
 
     name: str
     state: str
+    # Describes the node's artificial slowdowns, or is empty if it has none.
     sickness: str
 
 
 class TesterState(Struct, frozen=True):
-    """load: the last one, as a watched_load.Progress; None before the first."""
+    """The state of the dashboard's test panel: the nodes, the recent actions and the test load."""
 
     nodes: list[NodeProcessState]
     deeds: list[TesterAction]
+    # The `LoadProgress` of the latest load, or None if no load was started yet.
     load: Struct | None
 
 
 class DashboardTester:
-    """Runs on the supervisor's loop, and gives it orders as `raftpay local` does."""
+    """Handles the dashboard's test buttons on the supervisor's event loop, with the commands of `raftpay local`."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
@@ -80,7 +84,7 @@ class DashboardTester:
         self._load_lock = asyncio.Lock()
 
     def routes(self) -> list[Route]:
-        """Call it once the cluster is open."""
+        """Return the test routes, or none if the cluster uses TLS. Call this only after the cluster has started."""
         if self._cluster.config.tls is not None:
             return []
         options = {"is_described": False, "writes_ledger": False}
@@ -111,7 +115,7 @@ class DashboardTester:
         return self._note(_LABELS[body.action].format(name), asked_s)
 
     def _send(self, asked: NodeOrder) -> str:
-        """Blocks. Returns the node's name."""
+        """Send the command to the supervisor, block until it is done, and return the name of the affected node."""
         cluster, node, action = self._cluster, asked.node, asked.action
         match action:
             case "disk" | "cpu" | "link":
@@ -134,7 +138,7 @@ class DashboardTester:
             return self._note("load started", time.time())
 
     def _start_load(self) -> "DashboardLoad":
-        # Not at the top, so that `raftpay up` starts sooner.
+        # This import is deferred, so that `raftpay up` starts faster.
         from raftpay.lab.drills.dashboard_load import DashboardLoad  # noqa: PLC0415
 
         if self._load is not None:

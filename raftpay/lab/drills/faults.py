@@ -1,11 +1,7 @@
-"""The faults of `raftpay drill faults`: how each strikes a local cluster, and how it is mended.
+"""Implements `raftpay drill faults`, which injects fault after fault into a local cluster of real processes under load.
 
-Which node is hit, and how, comes from a seed; what the machine makes of it does not.
-
-`raftpay drill faults`: strikes a local cluster of real processes under load, again and again, and judges it.
-
-Something breaks for a while, is mended, and the payers must get on. At the end every node must have what they were
-told.
+Each fault lasts for a while and is then repaired, after which payments must continue. At the end every node must hold
+every acknowledged payment. A seed determines the victims and the faults, but not the machine's timing.
 """
 
 import contextlib
@@ -43,13 +39,14 @@ KINDS: Final = {
     "full": "a node's disk is full to the last byte",
     "all-full": "all disks are full; reads must go on, also without the leader and after a restart of all nodes",
 }
-# Those that take a network or disks of one's own.
+# The disk faults need a private file system for each node, and `cut` needs a private network.
 DISK_KINDS: Final = ("full", "all-full")
 ISOLATED_KINDS: Final = ("cut", *DISK_KINDS)
 CLOCKS_VARIABLE: Final = "RAFTPAY_DRILL_CLOCKS"
-# Long enough to be felt.
+# A fault lasts between these numbers of seconds, which is long enough to affect the clients.
 _LASTS_S: Final = (0.2, 2.5)
-# What makes a node want room: some megabytes of journal. Where it is the leader it will not come so far.
+# This many payments write several megabytes of journal, so the node needs new disk space. If the full node is the
+# leader, payments stall before that.
 _PAID_WHILE_FULL: Final = 30_000
 _FULL_LASTS_MAX_S: Final = 6.0
 _FILL_TIMEOUT_S: Final = 120.0
@@ -57,9 +54,9 @@ _REBUILD_TIMEOUT_S: Final = 150.0
 
 
 class LocalFaultInjector:
-    """Breaks things and mends them. clocks: the folder from which the nodes learn how wrong their clocks are.
+    """Injects one fault at a time into a local cluster, and repairs it.
 
-    unread: the moments at which full disks kept the ledger from being read.
+    `clocks` is the folder of the files from which the nodes read their clock offsets.
     """
 
     def __init__(
@@ -67,10 +64,12 @@ class LocalFaultInjector:
     ) -> None:
         self._cluster, self._payers, self._rng = cluster, payers, rng
         self._cuts, self._clocks = NetworkPartitions(hosts), clocks
+        # Describes each occasion on which full disks made the ledger unreadable.
         self.unread: list[str] = []
 
     def strike(self, kind: str) -> str:
-        """Strike, let it last for a while, and mend it. Returns whom it hit. Half of the time that is the leader."""
+        """Inject a fault of this kind, let it last, repair it, and return its victim. Half of the faults aim at the
+        leader."""
         leader = self._cluster.leader()
         victim = leader if leader is not None and self._rng.random() < 0.5 else self._rng.choice(self._cluster.names)
         act = {
@@ -115,9 +114,8 @@ class LocalFaultInjector:
         self._cluster.wait_ready()
 
     def _wipe(self, victim: str) -> None:
-        """Until the empty disk has everything and counts again, the others must be well: one more would be a
-        majority.
-        """
+        """Kill a node, delete its data, and wait until it is rebuilt, because another fault meanwhile would break
+        quorum."""
         self._cluster.kill(victim)
         shutil.rmtree(self._cluster.config.node(victim).data)
         self._last()
@@ -125,7 +123,8 @@ class LocalFaultInjector:
         wait_rebuilt(self._cluster.address(victim), victim, timeout_s=_REBUILD_TIMEOUT_S)
 
     def _shift_clock(self, victim: str) -> None:
-        """One is wrong at a time: a majority of wrong clocks would be believed."""
+        """Shift one node's clock for a while. Only one clock is wrong at a time, as a wrong majority would be
+        believed."""
         size_s = self._rng.choice([0.01, 1.0, 3600.0, 86_400.0 * 400])
         self._set_clock(victim, self._rng.uniform(-size_s, size_s))
         self._last()
@@ -142,14 +141,14 @@ class LocalFaultInjector:
         self._cuts.heal()
 
     def _cut_one_way(self, victim: str) -> None:
-        """To or from some of the others, or all."""
+        """Drop all packets in one direction between the victim and a random subset of the other nodes."""
         others = [name for name in self._cluster.names if name != victim]
         is_outward = self._rng.random() < 0.5
         for other in self._rng.sample(others, self._rng.randint(1, len(others))):
             self._cuts.cut(*((victim, other) if is_outward else (other, victim)))
 
     def _lose_some(self, victim: str) -> None:
-        """Packets of short moments are lost, again and again."""
+        """Drop the victim's packets in a series of short bursts."""
         for _ in range(self._rng.randint(5, 15)):
             self._cut_one_way(victim)
             time.sleep(self._rng.uniform(0.002, 0.05))
@@ -159,13 +158,13 @@ class LocalFaultInjector:
     def _fill(self, victim: str) -> None:
         with self._filled([victim]):
             self._payers.wait_for_more(_PAID_WHILE_FULL, at_most_s=_FULL_LASTS_MAX_S)
-        # A node that met an error which leaves its disk in doubt has stopped itself, as it should.
+        # A node stops itself, correctly, after an error that leaves its disk in doubt, so start it again.
         if self._cluster.state(victim) is NodeState.DIED:
             self._start(victim)
 
     def _fill_all(self, _victim: str) -> None:
         cluster = self._cluster
-        # A node that an earlier fault left behind would have no room to catch up, nor to follow a new leader.
+        # Let all nodes catch up first, because a lagging node with a full disk could not follow a new leader.
         index = cluster.wait_answer(cluster.wait_leader()).commit_index
         cluster.wait(
             lambda: all(cluster.wait_answer(name).applied_index >= index for name in cluster.names) or None,
@@ -187,7 +186,7 @@ class LocalFaultInjector:
         cluster.wait_ready()
 
     def _refusing(self) -> str | None:
-        """The leader, once it refuses writes because of several disks. A snapshot may have freed some journal."""
+        """Return the leader's name once it refuses writes for full disks. Refill the disks, as snapshots free space."""
         for name in self._cluster.names:
             self._top_up(name)
             status = self._cluster.probe(name)
@@ -214,7 +213,7 @@ class LocalFaultInjector:
                 self._filler(name).unlink(missing_ok=True)
 
     def _top_up(self, name: str) -> None:
-        """Leave no byte on the node's own file system."""
+        """Fill the node's private file system to the last byte."""
         with self._filler(name).open("ab", buffering=0) as file:
             for size_bytes in (1 << 16, 1):
                 with contextlib.suppress(OSError):
@@ -228,11 +227,11 @@ class LocalFaultInjector:
         return disk / "filler"
 
 
-# The load that must get through between two faults.
+# This many payments must succeed between two faults.
 _PAID_BETWEEN: Final = 200
 _DISK_MB: Final = 512
-# Small segments, so that on a full disk the journal soon wants another one; and snapshots, so that all strikes together
-# do not fill it for good, and a node without data fetches one. The books grow from strike to strike.
+# Small segments make the journal need new space soon when the disk is full. Frequent snapshots keep the growing journal
+# from filling the disk permanently, and make a wiped node fetch a snapshot.
 _SETTINGS: Final = (
     "[journal]\nsegment_bytes = 1048576\nreserve_bytes = 1048576\n"
     "[snapshot]\nlog_bytes_max = 8388608\ntail_bytes = 1048576\n"
@@ -241,16 +240,17 @@ _SETTINGS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class FaultsOptions:
-    """minutes: each kind strikes at least once, however short the time. seed: of the choices."""
+    """The options of `raftpay drill faults`."""
 
     kinds: Sequence[str]
+    # How long the drill runs. Each kind of fault is injected at least once, however short this is.
     minutes: float
     nodes: int
     seed: int
 
 
 def drill_faults(options: FaultsOptions, folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:
-    """Run the drill on a new cluster in this folder. For kinds that need it, the process has its own network."""
+    """Run the fault drill on a new cluster in this folder. For ISOLATED_KINDS, call `enter_namespaces` first."""
     rng, end_at = random.Random(options.seed), time.monotonic() + options.minutes * 60
     hosts = _write_config(folder, options)
     (folder / "clocks").mkdir()
@@ -273,7 +273,7 @@ def drill_faults(options: FaultsOptions, folder: Path, drill_log: DrillLog, say:
                 kind = left.pop()
                 began_at = time.monotonic()
                 victim = strikes.strike(kind)
-                # Once all are well, payments go on.
+                # After the fault is repaired, payments must continue.
                 payers.wait_for_more(_PAID_BETWEEN)
                 lasted = TimeSpan(began_at, time.monotonic())
                 silence = gap_around(payers.acks, lasted)
@@ -296,7 +296,7 @@ def drill_faults(options: FaultsOptions, folder: Path, drill_log: DrillLog, say:
 
 
 def _write_config(folder: Path, options: FaultsOptions) -> dict[str, str]:
-    """A cluster file as these faults need it; returns the peer host of each node."""
+    """Write a cluster configuration that suits the chosen faults, and return each node's peer IP address."""
     has_network = not {*options.kinds}.isdisjoint(ISOLATED_KINDS)
     ports = free_pairs(options.nodes)
     text = render_local(cluster_id="drill", ports=ports)
@@ -304,7 +304,7 @@ def _write_config(folder: Path, options: FaultsOptions) -> dict[str, str]:
     for number, (peer_port, _) in enumerate(ports, start=1):
         hosts[f"n{number}"] = host = f"127.0.0.1{number if has_network else ''}"
         text = text.replace(f'peer = "127.0.0.1:{peer_port}"', f'peer = "{host}:{peer_port}"')
-        # Within what may be a file system of its own, so that it can be deleted.
+        # The node's folder may be a mount point, so the data goes into a subfolder that can be deleted.
         text = text.replace(f'data = "n{number}"', f'data = "n{number}/data"')
         (folder / f"n{number}").mkdir()
     (folder / CONFIG_NAME).write_text(text + _SETTINGS)
@@ -313,7 +313,7 @@ def _write_config(folder: Path, options: FaultsOptions) -> dict[str, str]:
 
 @contextlib.contextmanager
 def _disks(folder: Path, names: Sequence[str]) -> Iterator[None]:
-    """A small file system for each of these nodes, gone at the end."""
+    """Mount a small private file system for each named node, and unmount them all when the context ends."""
     with contextlib.ExitStack() as mounted:
         for name in names:
             namespaces.mount_small_disk(folder / name, size_mb=_DISK_MB)

@@ -1,7 +1,9 @@
-"""`raftpay drill gray`: a node falls sick without failing. How soon is that noticed, explained, and harmless?
+"""Implements `raftpay drill gray`, which slows down one node and measures how soon the cluster diagnoses it and
+recovers.
 
-Each case has a new cluster, because a cluster remembers who was sick and is slower to hand over again. The doctor is
-asked as `raftpay doctor` asks it, and nobody tells it what was done. The node stays sick to the end of its case.
+Each case uses a new cluster, because a cluster that remembers a slow node hands over leadership more reluctantly. The
+drill runs the same diagnosis as `raftpay doctor`, without telling it the cause. The node stays slow until its case
+ends.
 """
 
 import time
@@ -21,7 +23,7 @@ from raftpay.lab.drills.verification import DrillFinding, LedgerSize, LedgerVerd
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.sickness import USUAL, Sickness
 
-# Named like the options of `raftpay local slow`, each with what the doctor should say.
+# Maps each option of `raftpay local slow` to its slowdown, and to the cause that the diagnosis must name.
 SICKNESSES: Final = {
     "disk": (Sickness(disk_ms=USUAL.disk_ms), Cause.SLOW_DISK),
     "cpu": (Sickness(cpu_percent=USUAL.cpu_percent), Cause.STARVED_CPU),
@@ -29,44 +31,43 @@ SICKNESSES: Final = {
     "loss": (Sickness(loss_percent=USUAL.loss_percent), Cause.LOSSY_LINK),
 }
 ROLES: Final = ("leader", "follower")
-# The drill passes if diagnosis and healing take no longer, but waits longer to measure them.
+# The drill passes if diagnosis and recovery take at most this long. It waits longer, to measure slower ones too.
 LIMIT_S: Final = 30.0
 _PATIENCE_S: Final = 60.0
-# Payments are well if their p50 is at most so many times the calm one, in so many seconds in a row.
+# Payments count as healthy once their p50 latency stays within _WELL_TIMES the baseline for _WELL_S seconds.
 _WELL_TIMES: Final = 2
 _WELL_S: Final = 3
-# The p50 before and after are of this much time.
+# The p50 latencies before and after the slowdown are each measured over this many seconds.
 _MEASURED_S: Final = 5.0
 _ASK_EVERY_S: Final = 0.5
-# Enough to keep the rate while payments take 300 ms.
+# This many payers keep up the rate even when each payment takes 300 ms.
 _PAYERS: Final = 64
 _PER_S: Final = 200
 
 
 @dataclass(frozen=True, slots=True)
 class GrayOptions:
-    """calm_s: how long clients pay before a node falls sick. sick_s: how long it is sick at least before the last
-    measurement.
-    """
+    """The options of `raftpay drill gray`."""
 
     kinds: Sequence[str]
     roles: Sequence[str]
     nodes: int
+    # How long clients pay before the node is slowed down.
     calm_s: float
+    # The minimum time for which the node is slow before the final measurement.
     sick_s: float
 
 
 @dataclass(slots=True)
 class _Rounds:
-    """What the doctor has said of a cluster, by the monotonic clock.
-
-    said: when each pair of node and cause was first reported. leaders: when each change of leader was seen.
-    """
+    """Polls the diagnosis of `raftpay doctor`, and records by the monotonic clock when its findings first appear."""
 
     cluster: LocalCluster
     payers: Payers
     leader: str
+    # The time at which each pair of node and cause was first reported.
     said: dict[tuple[str | None, str], float] = field(default_factory=dict)
+    # The times at which a change of leader was seen.
     leaders: list[float] = field(default_factory=list)
 
     def go_on(self, seconds: float, *, until: Callable[[], bool] = lambda: False) -> None:
@@ -83,7 +84,7 @@ class _Rounds:
 
 
 def drill_gray(options: GrayOptions, folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:
-    """Run each case on a new cluster in this folder."""
+    """Run the gray-failure drill, with a new cluster in this folder for each pair of slowdown and role."""
     verdicts: list[LedgerVerdict] = []
     for kind, role in product(options.kinds, options.roles):
         say(f"{kind}, {role}: {SICKNESSES[kind][0]}")
@@ -91,7 +92,7 @@ def drill_gray(options: GrayOptions, folder: Path, drill_log: DrillLog, say: Cal
             leader = cluster.wait_ready()
             with Payers(cluster.addresses, per_s=_PER_S, tasks=_PAYERS, batch=1) as payers:
                 payers.wait_for_more(1)
-                # The picture leaves out the time between two clusters.
+                # Shift the times so that the chart leaves out the pause between two clusters.
                 shift_s = (drill_log.acks[-1].at_s if drill_log.acks else 0.0) - payers.acks[0].at_s
                 drill_log.cases.append(_case(kind, role, options, _Rounds(cluster, payers, leader), shift_s))
                 cluster.cure(drill_log.cases[-1].node)
@@ -148,16 +149,17 @@ def _case(kind: str, role: str, options: GrayOptions, rounds: _Rounds, shift_s: 
 
 
 def first_well_s(acks: Sequence[Ack], sick_at: float, p50_ms_max: float) -> float | None:
-    """After how many whole seconds payments were well again; 0 if they stayed well, None if they are not yet."""
+    """Return the whole seconds until payment latency was healthy again: 0 if it never suffered, None if it
+    still does."""
     since = [Ack(ack.at_s - sick_at, ack.payments, ack.latency_s) for ack in acks if ack.at_s > sick_at]
-    # The last second is not over.
+    # Drop the last second, because it is still incomplete.
     are_well = [p50_ms is not None and p50_ms <= p50_ms_max for p50_ms in p50_by_second(since)[:-1]]
     firsts = range(len(are_well) - _WELL_S + 1)
     return next((float(first) for first in firsts if all(are_well[first : first + _WELL_S])), None)
 
 
 def _add(drill_log: DrillLog, lost: PaymentSums, size: LedgerSize) -> None:
-    """Count one more cluster."""
+    """Add the losses and the ledger size of one more cluster to the drill's totals."""
     sums = {currency: drill_log.lost.sums.get(currency, 0) + amount for currency, amount in lost.sums.items()}
     drill_log.lost = PaymentSums(drill_log.lost.count + lost.count, drill_log.lost.sums | sums)
     before = drill_log.ledger or LedgerSize(0, 0)

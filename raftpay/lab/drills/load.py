@@ -1,15 +1,12 @@
-"""The one load generator: payers call a cluster on a schedule, and send each call again until it is answered.
+"""Generates the payment load for the drills, the dashboard and the benchmark.
 
-Subclasses say what is sent and what is noted: lab/bench/loads.py measures speed, and load.py remembers every payment.
+A "payer" is a task that calls the cluster on a schedule, and resends each call until it is answered. `LoadGenerator`
+runs the payers, and its subclasses decide what is sent and recorded. `Payers` runs in a background thread, so that a
+drill can break things meanwhile, and remembers every answer for verification.py.
 
-A latency counts from when the call was to begin. Without a rate that is when it did: each payer calls again once it has
-its answer, so a pause of the cluster delays one call of each payer. With a rate the calls are planned beforehand, and
-those that a pause holds up count from their planned time, whether they could be sent by then or not.
-
-The load of a drill or of the dashboard: payers that never give up, and remember what they were told.
-
-They run on an event loop in a thread of their own, so that a drill can break things and wait meanwhile. `judge`
-compares what they were told with the ledger.
+Latency counts from the time when a call was due. Without a fixed rate, each payer calls again as soon as it has its
+answer, so an outage delays one call per payer. With a fixed rate, every call that an outage delays counts from its
+planned time, even if it could not be sent then.
 """
 
 import asyncio
@@ -34,9 +31,9 @@ from raftpay.ledger import Account, Transfer
 from raftpay.wire.loop_thread import new_loop
 
 WARM_UP_S: Final = 0.5
-# After an error that came at once.
+# A payer waits this long before it retries after an error.
 _PAUSE_S: Final = 0.02
-# A payer whose turn is far off notices a stop within twice this time.
+# A waiting payer sleeps in steps of this length, so it notices a stop within twice this time.
 _NAP_S: Final = 0.25
 
 T = TypeVar("T")
@@ -44,9 +41,10 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class LoadTarget:
-    """The cluster that is loaded. certificate: what the clients show; None without TLS."""
+    """The cluster that a load is sent to."""
 
     addresses: list[str]
+    # The credentials that the clients present, or None for a cluster without TLS.
     certificate: Path | None = None
     deadline_s: float = 30.0
 
@@ -55,9 +53,9 @@ class LoadTarget:
 
 
 class CallSchedule:
-    """When the calls of all payers begin: after a warm-up, for so many seconds.
+    """Decides when each call of a load starts, during a warm-up and then for `seconds`.
 
-    calls_per_s: of all payers together; None if each calls again as soon as it has its answer. clock: in seconds.
+    `calls_per_s` is the total rate of all payers. With None, each payer calls again as soon as it has its answer.
     """
 
     def __init__(
@@ -76,16 +74,16 @@ class CallSchedule:
         self.end_s = min(self.end_s, self.clock())
 
     def skip_backlog(self) -> None:
-        """Plan the next call for now."""
+        """Drop the calls that are overdue, and plan the next call for now."""
         self._next_s = self.clock()
 
     def set_rate(self, calls_per_s: float) -> None:
-        """For the calls that are not planned yet."""
+        """Change the rate of all calls that are not planned yet."""
         self._interval_s = 1 / calls_per_s
         self.skip_backlog()
 
     async def turn(self) -> float | None:
-        """Wait for the next call's turn. Returns when it was to begin, or None if there are no more."""
+        """Wait until the next call is due. Return its planned start time, or None if the load is over."""
         now_s = self.clock()
         if now_s >= self.end_s:
             return None
@@ -102,7 +100,7 @@ class CallSchedule:
         return planned_s if planned_s < self.end_s else None
 
     def missed(self) -> list[float]:
-        """The planned times of calls that could not be sent before the end."""
+        """Return the planned times of the calls that could not be sent before the load ended."""
         missed = []
         while self._interval_s is not None and self._next_s < self.end_s:
             missed.append(self._next_s)
@@ -111,29 +109,33 @@ class CallSchedule:
 
 
 class LoadGenerator(ABC):
-    """Runs so many payers. is_apart: each has its own connection; otherwise they share a client, which groups calls."""
+    """Runs `payers` concurrent tasks that call the cluster on a schedule.
+
+    With `is_apart`, each payer has its own connection. Otherwise all share one client, which batches their calls.
+    """
 
     def __init__(self, place: LoadTarget, schedule: CallSchedule, payers: int, *, is_apart: bool = False) -> None:
         self.place, self._schedule, self._payers, self._is_apart = place, schedule, payers, is_apart
 
     def stop(self) -> None:
-        """Begin no more calls."""
+        """Stop starting new calls. Calls in flight are still completed."""
         self._schedule.stop()
 
     @abstractmethod
     async def _pay(self, client: AsyncClient) -> None:
-        """One payer: takes turns from the schedule, and sees a call through in each."""
+        """Run one payer, which waits for each turn in the schedule and then completes one call."""
 
     @abstractmethod
     def _note(self, began_s: float, done: int) -> None:
-        """A call has been answered now."""
+        """Record that a call which was due at `began_s` has just been answered, completing `done` items."""
 
     def _gives_up(self, began_s: float, error: Exception) -> bool:
-        """A call has failed now."""
+        """Return whether to abandon a call that has just failed. By default every call is retried."""
         return False
 
     async def _generate(self) -> None:
-        """Call until the time is over and everything is answered. Raises Rejected if the nodes will never take it."""
+        """Run all payers until time is up and all calls are answered. Raises Rejected if the nodes refuse
+        permanently."""
         clients = [self.place.client() for _ in range(self._payers if self._is_apart else 1)]
         payers = [asyncio.create_task(self._pay(clients[n % len(clients)])) for n in range(self._payers)]
         try:
@@ -147,7 +149,8 @@ class LoadGenerator(ABC):
     async def _run_to_completion(
         self, call: Callable[[AsyncClient, T], Awaitable[int]], client: AsyncClient, work: T, began_s: float
     ) -> bool:
-        """Returns False if it was given up. call: returns how much it has done."""
+        """Retry `call` until it is answered, and return False if it was abandoned. `call` returns its count of
+        items."""
         while True:
             try:
                 self._note(began_s, await call(client, work))
@@ -157,7 +160,7 @@ class LoadGenerator(ABC):
                     return False
 
     async def _tries_again(self, began_s: float, error: Exception) -> bool:
-        """The same again under the same ids, as a payer would: its customer waits for all of that."""
+        """Return whether to resend a failed call with the same ids, after a short pause that counts as latency."""
         if self._gives_up(began_s, error):
             return False
         await asyncio.sleep(_PAUSE_S)
@@ -165,9 +168,10 @@ class LoadGenerator(ABC):
 
 
 def run_load(load: Coroutine[None, None, T], *, is_paced: bool = False) -> T:
-    """Run a load on the event loop that the nodes and the blocking client use: uvloop where it is installed.
+    """Run a load on the event loop that the nodes and the blocking client use, which is uvloop if installed.
 
-    is_paced: it has a rate. Then its timers have to be exact, and only this selector's are to less than a millisecond.
+    A load with a fixed rate (`is_paced`) uses select() instead, because only its timers are exact to under a
+    millisecond.
     """
     factory = (lambda: asyncio.SelectorEventLoop(selectors.SelectSelector())) if is_paced else new_loop
     with asyncio.Runner(loop_factory=factory) as runner:
@@ -178,17 +182,16 @@ ACCOUNTS: Final = 50
 TASKS: Final = 8
 BATCH: Final = 5
 SILENCE_MAX_S: Final = 45.0
-# As long as allowed, so that journals grow.
+# Each transfer carries the longest allowed reference, so that the journals grow quickly.
 _REFERENCE: Final = "r" * 140
 _OPEN: Final = 0
 _REFUSED: Final = -1
 
 
 class BackgroundLoad(LoadGenerator):
-    """A load in a thread of its own, within the context or from `start` on.
+    """A load that runs in its own thread, either as a context manager or after `start`.
 
-    acks: each answered call; older ones than acks_max may be dropped. answered: how many payments.
-    is_paced: see `run_load`.
+    `is_paced` means that the load has a fixed rate, and so needs exact timers.
     """
 
     def __init__(
@@ -202,12 +205,14 @@ class BackgroundLoad(LoadGenerator):
     ) -> None:
         super().__init__(place, schedule, payers)
         self._acks_max, self._is_paced = acks_max, is_paced
+        # One entry for each answered call. Only the latest `acks_max` entries are sure to be kept.
         self.acks: list[Ack] = []
+        # The number of payments answered so far.
         self.answered = 0
         self._progress = threading.Condition()
         self._ended: Future[None] = Future()
         self._abandoned: Future[None] = Future()
-        # A daemon: whatever interrupts a drill, it does not keep the process from ending.
+        # The thread is a daemon, so that it cannot keep the process alive after a drill is interrupted.
         self._thread = threading.Thread(target=self._live, name="raftpay-payers", daemon=True)
 
     def start(self) -> Self:
@@ -220,8 +225,9 @@ class BackgroundLoad(LoadGenerator):
         self.abandon()
 
     def wait_for_more(self, count: int, *, at_most_s: float = math.inf) -> None:
-        """Wait until so many more payments are answered, or for so long. Raises LocalClusterError if there is no answer
-        for a while.
+        """Wait until `count` more payments are answered, or until `at_most_s` has passed.
+
+        Raises LocalClusterError if no payment is answered for SILENCE_MAX_S.
         """
         now = time.monotonic()
         end_s, silent_s, seen = now + at_most_s, now + SILENCE_MAX_S, self.answered
@@ -237,7 +243,7 @@ class BackgroundLoad(LoadGenerator):
         self.check()
 
     def finish(self) -> None:
-        """Send nothing new, and wait until everything is answered. Raises LocalClusterError if it is not."""
+        """Stop sending new calls, and wait until all are answered. Raises LocalClusterError on timeout."""
         self.stop()
         try:
             self._ended.result(SILENCE_MAX_S)
@@ -245,12 +251,12 @@ class BackgroundLoad(LoadGenerator):
             raise LocalClusterError(f"payments were still unanswered after {SILENCE_MAX_S:g} s") from error
 
     def abandon(self) -> None:
-        """Give up: what is not answered yet may have happened or not."""
+        """Stop the load at once. Calls that are still unanswered may or may not have taken effect."""
         self._abandoned.cancel()
         self._thread.join()
 
     def check(self) -> None:
-        """Raises the error that has ended the payers, if one has."""
+        """Raise the error that ended the load, if there is one."""
         if self._ended.done():
             self._ended.result()
 
@@ -281,16 +287,12 @@ class BackgroundLoad(LoadGenerator):
 
 
 class Payers(BackgroundLoad):
-    """Pay within the context, or from `start` on, each batch until it is answered. First the accounts are opened.
+    """A background load that opens test accounts, pays between them, and remembers the answer to every payment.
 
-    What a transfer says follows from its number, so only answers have to be remembered.
+    Each batch is resent until it is answered. A transfer's content follows from its number, so only answers are stored.
 
-    name: begins the ids of all accounts and transfers; None for one that no other drill has.
-    per_s: payments a second, of all payers together; None for as many as the cluster answers.
-    tasks: how many payers there are. batch: payments in each call.
-
-    refused: how many payments. refusals: the first of each kind.
-    _answers: by the transfer's number: its ledger time as the payer was told it, or one of the constants above.
+    `name` is the prefix of all account and transfer ids, and is random by default. `per_s` is the total payments per
+    second, or None for as fast as possible. `tasks` is the number of payers, and `batch` the payments per call.
     """
 
     def __init__(
@@ -311,17 +313,19 @@ class Payers(BackgroundLoad):
         )
         self._name, self.currency = name or f"drill-{secrets.token_hex(4)}", currency
         self._batch, self.refused = batch, 0
+        # Maps the name of each kind of refusal that occurred to its explanation.
         self.refusals: dict[str, str] = {}
+        # For each transfer number, the ledger time in its acknowledgement, or else _OPEN or _REFUSED.
         self._answers = array("q")
 
-    # --- what was sent, and what was answered
+    # --- queries about the transfers sent and their answers
 
     @property
     def accounts(self) -> list[str]:
         return [self._account(number) for number in range(ACCOUNTS)]
 
     def transfer(self, number: int) -> Transfer:
-        """What the payers send under this number. Debit and credit differ, and all pairs occur."""
+        """Return the transfer with this number. Its two accounts always differ, and every pair of accounts occurs."""
         debit, distance = number % ACCOUNTS, 1 + number // ACCOUNTS % (ACCOUNTS - 1)
         return Transfer(
             f"{self._name}:{number}",
@@ -333,23 +337,23 @@ class Payers(BackgroundLoad):
 
     @property
     def sent(self) -> int:
-        """Transfers have the numbers from 0 up to this one."""
+        """Return how many transfers were sent. Their numbers are `range(sent)`."""
         return len(self._answers)
 
     def open(self, first: int = 0) -> list[int]:
-        """The numbers of the transfers that were sent and not answered, so that they may be in the ledger or not."""
+        """Return the numbers of the transfers that are sent but unanswered, and so may or may not be in the ledger."""
         return [number for number, answer in enumerate(self._answers[first:], first) if answer == _OPEN]
 
     def acknowledged_at(self, number: int) -> int | None:
-        """The ledger time of a transfer that was answered as made, or a later one if it was sent again."""
+        """Return the ledger time in a transfer's acknowledgement (later, if it was resent), or None if it has none."""
         answer = self._answers[number]
         return None if answer in (_OPEN, _REFUSED) else answer
 
     def acknowledged(self) -> Iterator[int]:
-        """The numbers of the transfers that were answered as made."""
+        """Yield the numbers of the transfers that were acknowledged as successful."""
         return (number for number, answer in enumerate(self._answers) if answer not in (_OPEN, _REFUSED))
 
-    # --- on the payers' own loop
+    # --- the methods below run on the payers' own event loop
 
     async def _pay(self, client: AsyncClient) -> None:
         while (began_s := await self._schedule.turn()) is not None:

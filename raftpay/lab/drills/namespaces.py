@@ -1,8 +1,8 @@
-"""A network and mounts of one's own on one machine, for faults that would otherwise touch the machine itself.
+"""Gives a drill private Linux network and mount namespaces, so that its faults do not affect the rest of the machine.
 
-The process moves into namespaces with nothing but loopback, where each node has an address. Packets from one address to
-another are dropped by a routing rule (`ip rule … blackhole`), which needs nothing but the kernel and iproute2: the
-sender's TCP sees them as lost and sends again, as on a cut cable. All of it ends with the process, however that ends.
+The private network has only loopback, with one address for each node. A routing rule (`ip rule … blackhole`) drops the
+packets between two addresses, which needs only the kernel and iproute2. The sender's TCP retransmits them, as on a cut
+cable. The namespaces vanish with the process, however it ends.
 """
 
 import ctypes
@@ -23,10 +23,10 @@ _NEW_NETWORK: Final = 0x40000000
 
 
 def enter_namespaces() -> None:
-    """Move this process into a network and mounts of its own, for the rest of its life.
+    """Move this process permanently into private network and mount namespaces.
 
-    Only threads and processes that are started later move with it: call this first. Raises ConfigError if this machine
-    does not permit it.
+    Call this first, because only threads and processes that start later share the namespaces. Raises ConfigError if the
+    machine does not permit them.
     """
     assert threading.current_thread() is threading.main_thread()
     if sys.platform != "linux" or os.geteuid() != 0:
@@ -39,16 +39,16 @@ def enter_namespaces() -> None:
             f"this machine permits no private network ({os.strerror(ctypes.get_errno())}), as in many containers: "
             "run the drill outside of it"
         )
-    # What is mounted here must not appear outside.
+    # Make all mounts private, so that the drill's file systems do not appear outside its namespace.
     _run("mount", "--make-rprivate", "/")
     _run("ip", "link", "set", "lo", "up")
-    # Our rules have to be asked before the table of local addresses.
+    # Move the lookup of local addresses behind the drill's blackhole rules, which would otherwise never match.
     _run("ip", "rule", "add", "pref", "100", "lookup", "local")
     _run("ip", "rule", "del", "pref", "0")
 
 
 def mount_small_disk(folder: Path, *, size_mb: int) -> None:
-    """A file system of its own in this folder."""
+    """Mount a tmpfs of `size_mb` megabytes on this folder."""
     _run("mount", "-t", "tmpfs", "-o", f"size={size_mb}m", "raftpay-drill", str(folder))
 
 
@@ -57,20 +57,20 @@ def unmount(folder: Path) -> None:
 
 
 class NetworkPartitions:
-    """What is cut between the nodes now. hosts: by node."""
+    """Cuts and restores the network paths between nodes. `hosts` gives each node's IP address by name."""
 
     def __init__(self, hosts: dict[str, str]) -> None:
         self._hosts = hosts
         self._ways: set[tuple[str, str]] = set()
 
     def cut(self, sender: str, receiver: str) -> None:
-        """Lose every packet from one node to another; what comes back the other way arrives."""
+        """Drop every packet from `sender` to `receiver`. Packets in the other direction still arrive."""
         if (sender, receiver) not in self._ways:
             self._rule("add", sender, receiver)
             self._ways.add((sender, receiver))
 
     def isolate(self, name: str) -> None:
-        """Cut a node from all others, both ways."""
+        """Drop all packets between this node and every other node, in both directions."""
         for sender, receiver in permutations(self._hosts, 2):
             if name in (sender, receiver):
                 self.cut(sender, receiver)

@@ -1,11 +1,9 @@
-"""The machines of a cluster, as a drill takes one away: those of a new cluster, of `raftpay up`, or real ones.
+"""The drills that lose a minority of a cluster's machines, and the ways in which a drill takes a machine away.
 
-`raftpay drill node`: the machine of the leader is lost with its disk, and replaced, while clients pay.
-
-`raftpay drill site`: five nodes stand in three zones, and the leader's zone is lost with all its disks.
-
-No zone has a majority, so every acknowledged payment is on a disk in another zone. That is the one setup that loses
-nothing with a site: a backup and a standby are always a little behind.
+`raftpay drill node` loses the leader's machine with its disk, and replaces it while clients pay. `raftpay drill site`
+runs five nodes in three zones, and loses the leader's zone. No zone has a majority, so every acknowledged payment is
+also on a disk in another zone. Only that setup survives the loss of a site without losing data, because a backup or a
+standby always lags a little.
 """
 
 import contextlib
@@ -32,26 +30,28 @@ from raftpay.local.control import SOCKET_NAME, ControlRequest, send
 from raftpay.local.ports import free_pairs
 
 _REBUILD_TIMEOUT_S = 150.0
-# People need longer than programs.
+# A person gets a whole day to replace a real machine.
 _PATIENCE_S = 86_400.0
 
 
 class Machines(Protocol):
-    """addresses: of the clients' ports, by node. rebuild_timeout_s: how long a replaced machine may take."""
+    """The machines of a cluster, which a drill can take away and replace one at a time."""
 
+    # The client address of each node, by node name.
     addresses: Mapping[str, str]
     certificate: Path | None
+    # How long a replacement machine may take to get the whole ledger.
     rebuild_timeout_s: float
 
     def lost(self, name: str) -> contextlib.AbstractContextManager[float]:
-        """Without the machine and its disk within the context; at its end there is a new one, with an empty disk.
+        """Remove a node's machine and disk for the duration of the context, then provide a new one with an empty disk.
 
-        The value is the moment of the loss, by the monotonic clock.
+        The context's value is the moment of the loss, by the monotonic clock.
         """
 
 
 class NewMachines:
-    """Those of a cluster made for the drill."""
+    """The machines of a local test cluster that was started for the drill."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.addresses: Mapping[str, str] = {name: cluster.address(name) for name in cluster.names}
@@ -68,7 +68,7 @@ class NewMachines:
 
 
 class SupervisedMachines:
-    """Processes of `raftpay up`. The data of the lost one is moved aside."""
+    """The node processes of `raftpay up`. A lost node's data is moved aside rather than deleted."""
 
     def __init__(
         self,
@@ -93,7 +93,7 @@ class SupervisedMachines:
 
 
 class RealMachines:
-    """Machines that a person has to take away and replace."""
+    """Real machines, which the drill asks a person to switch off and replace."""
 
     def __init__(self, addresses: Mapping[str, str], certificate: Path | None, say: Callable[[str], None]) -> None:
         self.addresses, self.certificate, self.rebuild_timeout_s = addresses, certificate, _PATIENCE_S
@@ -116,7 +116,7 @@ class RealMachines:
 def live_machines(
     config: ClusterConfig, view: ClusterSurvey, certificate: Path | None, say: Callable[[str], None]
 ) -> Machines:
-    """Those of a cluster in use. Raises ConfigError unless all of its members are well."""
+    """Return the machines of a cluster that is in use. Raises ConfigError unless all its members are healthy."""
     if view.leader is None:
         raise ConfigError("the cluster has no leader, so the drill did not begin: see `raftpay status`")
     addresses = view.member_addresses
@@ -129,13 +129,13 @@ def live_machines(
 
 
 def wait_rebuilt(address: str, name: str, *, timeout_s: float, certificate: Path | None = None) -> None:
-    """Wait until a node votes and has everything. Raises LocalClusterError."""
+    """Wait until a node is a voter again and has the whole ledger. Raises LocalClusterError on timeout."""
     if problem := wait_for(catch_up_problem, address, deadline_s=timeout_s, certificate=certificate):
         raise LocalClusterError(f"{name} is not back after {timeout_s:g} s: {problem}")
 
 
 def drill_node(machines: Machines, payers: Payers, drill_log: DrillLog, say: Callable[[str], None]) -> None:
-    """Take the leader's machine away. The payers pay already."""
+    """Lose and replace the leader's machine. `payers` must already be running."""
     payers.wait_for_more(drill_log.step)
     leader = _leader(machines)
     drill_log.disaster = f"{leader}, the leader, is lost"
@@ -151,7 +151,7 @@ def survive(
     *,
     say: Callable[[str], None],
 ) -> None:
-    """Lose a minority of the nodes under load, replace them, and judge all. loss: as of `Machines.lost`."""
+    """Lose the named nodes under load, replace them, and verify the ledger. `loss` works like `Machines.lost`."""
     addresses, certificate = machines.addresses, machines.certificate
     drill_log.acks = payers.acks
     drill_log.ledger = ledger_size(addresses[names[0]], certificate)
@@ -161,7 +161,7 @@ def survive(
         while probe(addresses[names[0]], certificate=certificate) is not None:
             pass
         drill_log.moments["detected"] = time.monotonic()
-        # More than the answers that were on their way.
+        # Wait for more answers than can have been in flight, to be sure that payments have really resumed.
         payers.wait_for_more(max(drill_log.step, 2 * TASKS * BATCH))
         gap = gap_around(payers.acks, TimeSpan(lost_at, time.monotonic()))
         assert gap is not None
@@ -191,7 +191,7 @@ _LOST_ZONE: Final = "east"
 
 
 def drill_site(folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:
-    """Run the drill on a new cluster in this folder."""
+    """Start a five-node cluster in this folder, and lose and replace the leader's zone under load."""
     _write_config(folder)
     names = [name for name, zone in ZONES.items() if zone == _LOST_ZONE]
     with LocalCluster(folder, is_new=True) as cluster, Payers(cluster.addresses) as payers:
@@ -214,8 +214,10 @@ def _write_config(folder: Path) -> None:
 
 @contextlib.contextmanager
 def _lost(cluster: LocalCluster, names: list[str]) -> Iterator[float]:
-    """Like `Machines.lost`. The nodes fall silent: unlike a killed process, a lost site closes no connection, so
-    everybody has to wait for a timeout.
+    """Freeze the named nodes during the context, then restart them with empty disks.
+
+    Unlike a killed process, a lost site closes no connections, so the other nodes and the clients must wait for
+    timeouts.
     """
     lost_at = time.monotonic()
     for name in names:

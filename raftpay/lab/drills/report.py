@@ -1,6 +1,6 @@
-"""The report of a drill: what an auditor asks, measured.
+"""Defines the report of a drill, with the figures that an auditor asks for, and computes it from a `DrillLog`.
 
-`conclude` makes it of what was observed. Field names are part of the file's format: add new ones, never change any.
+The field names of the Structs are part of the format of report.json: add new fields, but never rename one.
 """
 
 import datetime
@@ -32,61 +32,65 @@ _BUCKETS_MAX: Final = 200
 
 
 class RecoveryTimes(Struct, frozen=True, kw_only=True):
-    """Seconds from the disaster until … None: not part of this drill.
+    """The seconds from the disaster to each step of the recovery. A step that the drill does not include is None."""
 
-    detected_s: a program that watches the cluster noticed. decided_s: the recovery was begun.
-    restored_s: the cluster answered again. first_payment_s: the next payment was acknowledged.
-    redundant_s: as many copies of the books as before.
-    """
-
+    # The time until a program that monitors the cluster noticed the disaster.
     detected_s: float | None = None
+    # The time until the recovery was started.
     decided_s: float | None = None
+    # The time until the cluster answered again.
     restored_s: float | None = None
+    # The time until the next payment was acknowledged.
     first_payment_s: float | None = None
+    # The time until the ledger had as many copies as before.
     redundant_s: float | None = None
 
 
 class PaymentSums(Struct, frozen=True):
-    """How many, and their sums by currency in minor units."""
+    """A number of payments, and their total amount by currency in minor units."""
 
     count: int
     sums: dict[str, int]
 
 
 class InjectedFault(Struct, frozen=True):
-    """One fault. node: whom it hit. lasted: from the strike until everything was mended. silence_s: the longest time
-    without an acknowledgement around it.
-    """
+    """One fault that a drill injected, and the outage that it caused."""
 
     kind: str
     node: str
+    # The period from the injection until everything was repaired.
     lasted: TimeSpan
+    # The longest time without an acknowledgement around the fault.
     silence_s: float
 
 
 class GrayCase(Struct, frozen=True, kw_only=True):
-    """One sick node. Times are seconds from when it fell sick; None if that did not happen.
+    """The measurements for one slowed node in `raftpay drill gray`.
 
-    kind, role: what ailed it, and whether it led. sickness: in words. lasted: for so long it was sick.
-    detected_s: the doctor had any new finding. diagnosed_s: it named this node and the right cause.
-    handed_over_s: another node led. healed_s: a payer's p50 was within twice the calm one again; 0 if it stayed so.
-    before_ms, during_ms, after_ms: that p50 while calm, until it was healed, and at the end with the node still sick.
-    wrong: findings before the sickness, and about other nodes.
+    Times are in seconds since the slowdown began, or None if the event never happened.
     """
 
     kind: str
+    # Whether the slowed node was the leader or a follower.
     role: str
     node: str
+    # Describes the slowdown in words.
     sickness: str
     lasted: TimeSpan
+    # The time until `raftpay doctor` reported any new finding.
     detected_s: float | None
+    # The time until `raftpay doctor` named this node and the right cause.
     diagnosed_s: float | None
+    # The time until another node became the leader.
     handed_over_s: float | None
     leader_changes: int
+    # The time until the p50 latency was back within twice its baseline, or 0 if it never rose that far.
     healed_s: float | None
+    # These three p50 latencies are from before the slowdown, until recovery, and at the end with the node still slow.
     before_ms: float | None
     during_ms: float | None
     after_ms: float | None
+    # False findings: those reported before the slowdown, and those about other nodes.
     wrong: list[str]
 
     @property
@@ -95,26 +99,21 @@ class GrayCase(Struct, frozen=True, kw_only=True):
 
 
 class DrillReport(Struct, frozen=True, kw_only=True):
-    """Everything. Times in seconds count from the first acknowledgement, or from the disaster if that came
-    first, but for those in `recovery`.
+    """The complete report of a drill, as it is written to report.json.
 
-    drill: its name on the command line. scope: on what it ran. is_live: whether that was a cluster in use.
-    began_at: ISO 8601. release: of raftpay.
-    outage_s: how long nobody could pay: the longest time without an acknowledgement, around the disaster if there was
-        one.
-    at_risk: payments that the disaster caught unanswered, or not yet safe. lost: payments that had been acknowledged
-        and were not in the books afterwards. lost_age_s: how long before the disaster the oldest of them was
-        acknowledged; 0 if none was lost.
-    target: the URL of the backup, "" if the drill used none. operator, host: who ran it, and on which machine.
-    ledger: at the disaster, or at the end where there are many; None if the drill did not get so far.
-    cases, p50_ms: only of the drill gray; a payer's p50 in each second, None if nothing was answered.
+    Times in seconds count from the first acknowledgement, or from the disaster if that came first. Those in `recovery`
+    always count from the disaster.
     """
 
+    # The drill's name on the command line.
     drill: str
+    # Describes what the drill ran on.
     scope: str
+    # Whether the drill ran on a cluster in use, rather than on a test cluster.
     is_live: bool
     cluster_id: str
     nodes: int
+    # The start time, in ISO 8601 format.
     began_at: str
     seconds: float
     is_good: bool
@@ -122,18 +121,25 @@ class DrillReport(Struct, frozen=True, kw_only=True):
     recovery: RecoveryTimes | None = None
     strikes: list[InjectedFault] = []
     cases: list[GrayCase] = []
+    # The p50 latency of each second, or None for a second without answers. Only the gray-failure drill fills this.
     p50_ms: list[float | None] = []
     acknowledged: int
+    # The payments that were unanswered, or not yet safely stored, when the disaster struck.
     at_risk: PaymentSums
+    # The payments that were acknowledged but missing from the ledger afterwards.
     lost: PaymentSums
+    # How long before the disaster the oldest lost payment was acknowledged, or 0 if none was lost.
     lost_age_s: float = 0.0
+    # The longest time without an acknowledgement, measured around the disaster if there was exactly one.
     outage_s: float
     marks: list[ChartMark]
     bands: list[Band]
     payments: Series
+    # The URL of the backup, or "" if the drill used none.
     target: str = ""
     operator: str = ""
     host: str = ""
+    # The ledger's size at the disaster, or at the end of a drill with many faults. None if it was not measured.
     ledger: LedgerSize | None = None
     release: str = raftpay.__version__
     format_version: int = FORMAT_VERSION
@@ -141,23 +147,23 @@ class DrillReport(Struct, frozen=True, kw_only=True):
 
 @dataclass(slots=True)
 class DrillLog:
-    """What a drill observes on its way. All moments are by the monotonic clock.
-
-    step: how many payments clients make between two events. cases: their times count from the first of `acks`, at 0.
-    moments: by the names of the fields of `RecoveryTimes`, without `_s`. struck_at: the disaster; None where there are many.
-    """
+    """Collects what a drill observes while it runs. All moments come from the monotonic clock."""
 
     drill: str
     scope: str
     cluster_id: str = ""
     nodes: int = 3
     is_live: bool = False
+    # The number of payments that clients make between two events of the drill.
     step: int = 500
     began: datetime.datetime = field(default_factory=lambda: datetime.datetime.now(tz=datetime.UTC))
+    # The moment of the disaster, or None in a drill with many faults.
     struck_at: float | None = None
     disaster: str = ""
+    # The moment of each recovery step, keyed by the field name in `RecoveryTimes` without its `_s` suffix.
     moments: dict[str, float] = field(default_factory=dict)
     strikes: list[InjectedFault] = field(default_factory=list)
+    # The gray-failure cases. Their times count from the first entry of `acks`, which is at 0.
     cases: list[GrayCase] = field(default_factory=list)
     acks: list[Ack] = field(default_factory=list)
     findings: list[DrillFinding] = field(default_factory=list)
@@ -170,7 +176,7 @@ class DrillLog:
     ledger: LedgerSize | None = None
 
 
-# The names below the picture, and the moments that end them.
+# Maps each step of a recovery to the label of its row below the chart.
 _PHASES: Final = {
     "detected": "detected",
     "decided": "decided",
@@ -181,7 +187,7 @@ _PHASES: Final = {
 
 
 def conclude(drill_log: DrillLog) -> DrillReport:
-    """Compute the figures."""
+    """Compute a drill's report from what the drill observed."""
     acks = sorted(drill_log.acks, key=lambda ack: ack.at_s)
     starts = [ack.at_s for ack in acks[:1]] + ([] if drill_log.struck_at is None else [drill_log.struck_at])
     zero = min(starts, default=0.0)
@@ -241,15 +247,15 @@ def conclude(drill_log: DrillLog) -> DrillReport:
 
 
 def _outage_s(acks: Sequence[Ack], marks: Sequence[ChartMark]) -> float:
-    """marks: the disaster and the first payment after it, if there was one disaster."""
+    """Return the length of the outage. After a single disaster, `marks` holds it and the first payment after it."""
     if len(marks) == 2 and all(ack.at_s > marks[0].at_s for ack in acks[:1]):
-        # Nobody paid in this cluster before.
+        # No payment preceded the disaster, so the outage runs from the disaster to the first payment.
         return marks[1].at_s - marks[0].at_s
     gap = gap_around(acks, TimeSpan(marks[0].at_s, marks[1].at_s)) if len(marks) == 2 else longest_gap(acks)
     return 0.0 if gap is None else gap.length_s
 
 
 def payments(payers: Payers, numbers: Iterable[int]) -> PaymentSums:
-    """Those of the payers with these numbers, added up."""
+    """Return the count and the total amount of the payers' transfers with these numbers."""
     amounts = [payers.transfer(number).amount or 0 for number in numbers]
     return PaymentSums(len(amounts), {payers.currency: sum(amounts)} if amounts else {})

@@ -1,4 +1,4 @@
-"""The report of a drill as one HTML page, for a screen and for paper. The page needs no network."""
+"""Renders a drill's report as one self-contained HTML page, for screen and print. The CLI reuses its table rows."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from html import escape
@@ -40,7 +40,7 @@ CASE_HEADS: Final = ("sickness", "of", "detected", "diagnosed", "new leader", "h
 
 
 def render_page(report: DrillReport) -> str:
-    """The whole file."""
+    """Return the report as the text of a complete HTML file."""
     template = Template(files("raftpay.lab.drills").joinpath("page.html").read_text(encoding="utf-8"))
     when = report.began_at.replace("T", " ").replace("+00:00", " UTC")
     facts = f"{when} · cluster {report.cluster_id or '-'}, {report.nodes} nodes · took {seconds(report.seconds)}"
@@ -62,7 +62,7 @@ def render_page(report: DrillReport) -> str:
 
 
 def subject(report: DrillReport) -> list[tuple[str, str]]:
-    """Which cluster, backup and ledger the report is about, and who answers for it."""
+    """Return table rows that say which cluster, backup and ledger were drilled, and who ran the drill."""
     size = report.ledger
     kind = "in use" if report.is_live else "made for this drill, with all nodes on one machine"
     return [
@@ -74,7 +74,7 @@ def subject(report: DrillReport) -> list[tuple[str, str]]:
 
 
 def phases(report: DrillReport) -> list[tuple[str, str, str]]:
-    """Of the recovery, as they came: name, after how long, what that means."""
+    """Return a table row for each recovery step in order of time, with its name, its time and its meaning."""
     reached = [
         (after_s, name, meaning)
         for phase, name, meaning in _PHASES
@@ -84,7 +84,7 @@ def phases(report: DrillReport) -> list[tuple[str, str, str]]:
 
 
 def case_row(case: GrayCase) -> list[str]:
-    """Under CASE_HEADS."""
+    """Return the table row for one gray-failure case, with the columns of CASE_HEADS."""
     times = (case.detected_s, case.diagnosed_s, case.handed_over_s, case.healed_s)
     detected, diagnosed, handed_over, healed = ("never" if at_s is None else f"{at_s:.0f} s" for at_s in times)
     if case.leader_changes != 1:
@@ -94,25 +94,25 @@ def case_row(case: GrayCase) -> list[str]:
 
 
 def outage(report: DrillReport | PastDrill) -> str:
-    """A drill that failed may not have measured it."""
+    """Format the length of the outage, or return "unknown" if the drill failed before measuring it."""
     return seconds(report.outage_s) if report.is_good or report.outage_s else "unknown"
 
 
 def lost_count(report: DrillReport | PastDrill) -> str:
-    """Only a drill that passed shows that nothing was lost, or one that was judged and only took too long."""
+    """Format the number of lost payments. Zero becomes "unknown" if the drill failed before verifying the ledger."""
     is_judged = isinstance(report, DrillReport) and report.cases and ALL_THERE in (one.claim for one in report.findings)
     return f"{report.lost.count:,}" if report.is_good or is_judged or report.lost.count else "unknown"
 
 
 def lost_words(report: DrillReport) -> str:
-    """What became of the payments that `lost_count` counts."""
+    """Return the words that say what became of the lost payments, such as "lost and brought back"."""
     if report.drill != "system" or not report.is_good or not report.lost.count:
         return "lost"
     return "lost and reconciled" if any(one.kind == CUTOFF for one in report.strikes) else "lost and brought back"
 
 
 def amounts(some: PaymentSums) -> str:
-    """The sums, such as "1,234.50 EUR"."""
+    """Format the total of each currency, such as "1,234.50 EUR"."""
     return ", ".join(f"{_grouped(money.format(amount, currency))} {currency}" for currency, amount in some.sums.items())
 
 

@@ -1,7 +1,4 @@
-"""The folder of a drill: its clusters while it runs, then its report.
-
-Runs any drill: gives it a folder, and makes a report of it however it ends. Called by `raftpay drill`.
-"""
+"""Runs a drill for `raftpay drill`: creates its folder, and writes a report there whether the drill passes or fails."""
 
 import contextlib
 import datetime
@@ -21,13 +18,13 @@ from raftpay.lab.drills.verification import DrillFinding
 from raftpay.storage.disk import storage_error
 
 PAGE_NAME: Final = "report.html"
-# The clusters of a drill, with their data and logs.
+# This subfolder holds the data and logs of a drill's clusters.
 CLUSTERS_NAME: Final = "clusters"
 
 
 @contextlib.contextmanager
 def drill_folder(out: Path, drill: str) -> Iterator[Path]:
-    """A new folder for one drill, removed if the drill ends without a report. Raises ConfigError."""
+    """Create a folder for one drill, and remove it again if no report is written. Raises ConfigError on failure."""
     now = datetime.datetime.now(tz=datetime.UTC)
     folder = out / f"{now:%Y%m%dT%H%M%S}-{drill}-{os.getpid()}"
     try:
@@ -40,11 +37,11 @@ def drill_folder(out: Path, drill: str) -> Iterator[Path]:
         if not (folder / JSON_NAME).exists():
             shutil.rmtree(folder, ignore_errors=True)
             with contextlib.suppress(OSError):
-                out.rmdir()  # if this was its first drill
+                out.rmdir()  # This succeeds only if `out` holds no other drill.
 
 
 def save(report: DrillReport, folder: Path) -> None:
-    """Write the report. Data and logs stay only after a failed drill. Raises StorageError."""
+    """Write the report as JSON and HTML, and delete the clusters' data if the drill passed. Raises StorageError."""
     try:
         (folder / PAGE_NAME).write_text(render_page(report), encoding="utf-8")
         written = folder / f"{JSON_NAME}.new"
@@ -57,9 +54,10 @@ def save(report: DrillReport, folder: Path) -> None:
 
 
 def run_drill(drill_log: DrillLog, out: Path, body: Callable[[Path], None]) -> tuple[DrillReport, Path]:
-    """Run `body` with a folder for its clusters. Returns the report and where it is.
+    """Call `body` with a folder for the drill's clusters, and return the report and the folder that holds it.
 
-    A drill that cannot go on has failed, and its report says why. Raises ConfigError if it did not begin.
+    A RaftpayError from `body` fails the drill and is named in the report. A ConfigError means that the drill did not
+    start, and is raised.
     """
     with drill_folder(out, drill_log.drill) as folder:
         try:

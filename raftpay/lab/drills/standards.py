@@ -1,7 +1,7 @@
-"""What standards ask of the recovery from disasters, beside what a drill has measured. Pure.
+"""Compares a drill's measurements with what disaster-recovery standards such as DORA and GB/T 20988 require.
 
-The levels also cover sites, staff and papers, of which a drill knows nothing: figures correspond to a level, and never
-comply with it.
+The standards also cover sites, staff and documents, which a drill cannot assess. So the texts say that figures
+"correspond" to a level, and never that they comply with it.
 """
 
 from collections.abc import Iterator
@@ -13,15 +13,15 @@ _MINUTE_S: Final = 60.0
 _HOUR_S: Final = 3600.0
 # The greatest RTO that both editions of GB/T 20988 allow at level 5.
 _LEVEL_5_S: Final = 2 * _HOUR_S
-# Drills that lose a whole site without warning. Only they measure what the levels are about.
+# These drills lose a whole site without warning, so only they measure what the standards' levels describe.
 _DISASTERS: Final = ("site", "promote", "restore")
-# Drills that move to another cluster.
+# These drills move the payments to another cluster.
 _SWITCHING: Final = ("switch", "promote")
 _NO_DISASTER: Final = "No site was lost in this drill, so it shows no level. Run raftpay drill site, promote or restore"
 
 
 class StandardRow(NamedTuple):
-    """One demand. measured: what this drill says about it."""
+    """One requirement of a standard, together with what the drill measured for it."""
 
     standard: str
     asks: str
@@ -29,7 +29,7 @@ class StandardRow(NamedTuple):
 
 
 def answers(report: DrillReport) -> Iterator[StandardRow]:
-    """The table for a drill that went well."""
+    """Yield the rows of the standards table for a drill that passed."""
     outage_s, lost_s = report.outage_s, report.lost_age_s
     is_top = outage_s < 6 * _HOUR_S and lost_s < 15 * _MINUTE_S
     yield StandardRow(
@@ -68,7 +68,7 @@ def _rated(report: DrillReport, rating: str) -> str:
 
 
 def _level(report: DrillReport) -> str:
-    # A backup and a standby are asynchronous: if they lost nothing, that was luck.
+    # Only the zone drill earns level 6. A backup or a standby is asynchronous, so losing nothing there is luck.
     if report.drill == "site" and report.lost.count == 0 and report.outage_s < _HOUR_S:
         return "level 6"
     return "level 5" if report.outage_s <= _LEVEL_5_S and report.lost_age_s <= 30 * _MINUTE_S else "a level below 5"
@@ -92,7 +92,7 @@ def _restored(report: DrillReport) -> str:
 
 
 def seconds(value: float) -> str:
-    """A measured time with the precision that it deserves: 85 ms, 2.31 s, 14 min 5 s."""
+    """Format a measured duration with a sensible precision, such as 85 ms, 2.31 s or 14 min 5 s."""
     if 0 < value < 0.9995:
         return f"{value * 1000:.0f} ms"
     if value < _MINUTE_S:

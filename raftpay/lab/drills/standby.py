@@ -1,4 +1,4 @@
-"""`raftpay drill switch` and `promote`: payments move to a standby, as planned or because the first cluster is lost."""
+"""Implements `raftpay drill switch` and `raftpay drill promote`: a planned switchover and a failover to a standby."""
 
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -24,7 +24,7 @@ from raftpay.lab.drills.report import DrillLog, payments
 from raftpay.lab.drills.verification import ledger_size, verify_ledger
 from raftpay.local.cluster import LocalCluster
 
-# A standby that has followed is seldom older.
+# A standby counts as caught up if its ledger is less than this many seconds old.
 _AGE_S_MAX: Final = 2.0
 
 
@@ -35,7 +35,10 @@ def drill_switch(
     say: Callable[[str], None],
     certificate: Path | None,
 ) -> None:
-    """Let the standby take over while clients pay that know both clusters. standby: its client addresses, by name."""
+    """Switch over to the standby while `payers`, who know both clusters, keep paying.
+
+    `standby` gives the client addresses of the standby's nodes by name.
+    """
     drill_log.acks = payers.acks
     payers.wait_for_more(drill_log.step)
     drill_log.ledger = ledger_size(next(iter(standby.values())), certificate)
@@ -56,13 +59,13 @@ def drill_switch(
 
 
 def drill_new_switch(folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:
-    """The same with clusters made for the drill."""
+    """Run the switchover drill on a primary and a standby that are started for the drill."""
     with _followed(folder, drill_log) as (_, standby, payers):
         drill_switch(payers, nodes_of(standby), drill_log, say, None)
 
 
 def drill_promote(folder: Path, drill_log: DrillLog, say: Callable[[str], None]) -> None:
-    """Lose the first cluster, and go on with the standby."""
+    """Destroy the primary cluster, promote its standby, and measure what was lost."""
     with _followed(folder, drill_log) as (first, standby, payers):
         drill_log.disaster = "the first cluster is lost"
         safe_ns = standby.wait_answer(standby.wait_leader()).ledger_time
@@ -79,7 +82,7 @@ def drill_promote(folder: Path, drill_log: DrillLog, say: Callable[[str], None])
 
 @contextmanager
 def _followed(folder: Path, drill_log: DrillLog) -> Iterator[tuple[LocalCluster, LocalCluster, Payers]]:
-    """A cluster, its standby, and payers who know both."""
+    """Start a primary cluster, a standby that has caught up with it, and payers who know both."""
     target = folder / "backup"
     target.mkdir()
     backups = open_backups(target.as_uri(), None)
@@ -100,7 +103,8 @@ def _followed(folder: Path, drill_log: DrillLog) -> Iterator[tuple[LocalCluster,
 
 
 def _is_close(standby: LocalCluster) -> bool | None:
-    """None if the standby is not close behind the cluster that it follows."""
+    """Return True if the standby has nearly caught up with its primary, or else None so that the caller keeps
+    waiting."""
     status = standby.probe(standby.wait_leader())
     following = None if status is None else status.following
     return (following is not None and time.time() - following.time / 1e9 < _AGE_S_MAX) or None

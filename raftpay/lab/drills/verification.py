@@ -1,8 +1,8 @@
-"""The one judge: compares what payers sent and were told with what the ledger has.
+"""Verifies that a ledger holds exactly the payments that clients sent and had acknowledged.
 
-A `NodeReader` asks one node, without the client library. A `PaymentTally` holds each payment against its record and adds them up
-anew, so one that is there twice, or that nobody sent, shows in the sums of its accounts. `verify_ledger` does that for the
-payers of a drill when they have ended, dashboard_load.py while they pay, and lab/demo/proof.py for a file.
+`NodeReader` reads one node without the client library. `PaymentTally` compares each payment with its record and
+recomputes the account totals, which exposes any payment that was doubled or never sent. `verify_ledger` does this at
+the end of a drill. The dashboard's load and the demo use the same parts.
 """
 
 from collections import Counter
@@ -32,7 +32,7 @@ from raftpay.protocol import (
 )
 
 ALL_THERE: Final = "every acknowledged payment is in the ledger"
-# Ids per request and transfers per page: some 700 KiB per answer.
+# Each request looks up or lists this many transfers, which makes an answer of about 700 KiB.
 _ASKED_AT_A_TIME: Final = 2_000
 _SAME_INDEX_WITHIN_S: Final = 60.0
 _SHOWN_MAX: Final = 3
@@ -41,7 +41,7 @@ _AGAIN: Final = bytes.maketrans(bytes([_R.CREATED, _R.EXCEEDS_CREDITS]), bytes([
 
 
 class DrillFinding(Struct, frozen=True):
-    """One claim and whether it holds. found: what was seen, in words."""
+    """The result of one check in a drill: a claim, whether it holds, and a description of what was found."""
 
     claim: str
     is_good: bool
@@ -54,7 +54,7 @@ class LedgerSize(Struct, frozen=True):
 
 
 class SentPayment(NamedTuple):
-    """A payment as it was sent. amount: minor units."""
+    """A payment as the client sent it, with its amount in minor units."""
 
     id: str
     debit_account: str
@@ -65,7 +65,8 @@ class SentPayment(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class NodeReader:
-    """The node at a client address. Its methods raise NotCommitted if it does not answer."""
+    """Reads the ledger directly from the node at one client address. Raises NotCommitted if the node does not
+    answer."""
 
     address: str
     certificate: Path | None = None
@@ -88,7 +89,7 @@ class NodeReader:
         )
 
     def walk(self) -> Iterator[TransferRecord]:
-        """Every transfer in the ledger."""
+        """Yield every transfer in the node's ledger."""
         query = TransferQuery(limit=_ASKED_AT_A_TIME)
         return items_of(
             lambda page: self.ask(Operations.query_transfers, TransfersRequest(page, read=self.read)), query, {}
@@ -100,15 +101,17 @@ class NodeReader:
 
 @dataclass(slots=True)
 class PaymentTally:
-    """missing, altered: ids of payments. debits, credits: by account, the sums of the payments that were counted."""
+    """Compares sent payments with their ledger records, and recomputes each account's total debits and credits."""
 
+    # The ids of the payments that have no record in the ledger.
     missing: list[str] = field(default_factory=list)
+    # The ids of the payments whose record differs from what was sent.
     altered: list[str] = field(default_factory=list)
     debits: Counter[str] = field(default_factory=Counter)
     credits: Counter[str] = field(default_factory=Counter)
 
     def enter(self, line: SentPayment, found: TransferRecord | None) -> None:
-        """Hold a payment that must be in the ledger against its record."""
+        """Compare a payment that must be in the ledger with its record, and note it if it is missing or altered."""
         if found is None:
             self.missing.append(line.id)
         elif line != (found.id, found.debit_account, found.credit_account, found.amount, found.currency):
@@ -119,7 +122,7 @@ class PaymentTally:
         self.credits[payment.credit_account] += payment.amount
 
     def hear(self, witness: NodeReader, payers: Payers, numbers: range) -> "PaymentTally":
-        """Enter these of the payers' transfers. One that was not acknowledged may be in the ledger or not."""
+        """Look up and tally the payers' transfers with these numbers. An unacknowledged transfer may be absent."""
         records = witness.transfers(payers.transfer(number).id for number in numbers)
         for number, found in zip(numbers, records, strict=True):
             sent = payers.transfer(number)
@@ -131,7 +134,7 @@ class PaymentTally:
         return self
 
     def unequal(self, ids: Iterable[str], accounts: Iterable[AccountRecord]) -> list[str]:
-        """Those of these accounts that are missing, or have other sums than were counted."""
+        """Return the accounts among `ids` that are missing, or whose totals differ from the recomputed totals."""
         found = {
             one.id: (one.debits_posted, one.credits_posted, one.debits_pending, one.credits_pending) for one in accounts
         }
@@ -139,25 +142,28 @@ class PaymentTally:
 
 
 def too_many(walked: Iterable[str], known: Container[str]) -> list[str]:
-    """The ids that occur twice in a ledger, or that nobody sent."""
+    """Return the ids in `walked` that occur more than once, or that are not among the `known` ids that were sent."""
     return [name for name, times in Counter(walked).items() if times > 1 or name not in known]
 
 
 def wrong_results(numbers: bytes, expected: bytes) -> list[tuple[CreateTransferResult, CreateTransferResult]]:
-    """The results of a batch that differ from those expected, each with the expected one. It may have been resent."""
+    """Return a (found, expected) pair for each wrong result of a batch. The results of a resent batch are accepted."""
     if numbers in (expected, expected.translate(_AGAIN)):
         return []
     return [(_R(found), _R(due)) for found, due in zip(numbers, expected, strict=True) if found != due]
 
 
 def finding(claim: str, wrong: Sequence[str], said: str, fault: str = "") -> DrillFinding:
-    """A claim that nothing is wrong. wrong: the names of what is. fault: a word for that, such as "lost"."""
+    """Build a finding that passes if `wrong`, the list of offending items, is empty.
+
+    `said` is the text for a pass. `fault` describes the offending items in a word, such as "lost".
+    """
     blame = f"{len(wrong):,} {fault}" if fault else "not so"
     return DrillFinding(claim, not wrong, f"{blame}: {abbreviate(wrong)}" if wrong else said)
 
 
 def same_ledger(claim: str, ledger_check: ClusterCheck, said: str) -> DrillFinding:
-    """That all nodes have answered with one digest. said: a format for it and its index."""
+    """Check that all nodes reported the same ledger digest. `said` is a format string for the digest and its index."""
     differing = (
         []
         if ledger_check.has_equal_digests
@@ -176,30 +182,31 @@ def abbreviate(names: Sequence[str]) -> str:
 
 
 def ledger_size(address: str, certificate: Path | None = None) -> LedgerSize:
-    """That of the node at this client address. Raises NotCommitted if it does not answer."""
+    """Return the number of accounts and transfers at this node. Raises NotCommitted if the node does not answer."""
     status = NodeReader(address, certificate).ask(Operations.status, Request())
     return LedgerSize(status.accounts, status.transfers)
 
 
 @dataclass(frozen=True, slots=True)
 class LedgerVerdict:
-    """missing: the numbers of the payments that were answered as made and are not in the ledger of every node."""
+    """The findings from verifying a ledger against what the payers were told."""
 
     findings: list[DrillFinding]
+    # The numbers of the acknowledged payments that at least one node lacks.
     missing: list[int]
 
     def summary(self, claim: str, said: str) -> DrillFinding:
-        """All findings in one."""
+        """Combine all findings into a single one, which passes only if each of them does."""
         return finding(claim, [f"{one.claim}: {one.found}" for one in self.findings if not one.is_good], said)
 
 
 def verify_ledger(
     nodes: Mapping[str, str], payers: Payers, *, until_ns: int | None = None, certificate: Path | None = None
 ) -> LedgerVerdict:
-    """Compare the ledger of the nodes at these client addresses (by name) with what the payers were told.
+    """Compare the ledger on each of `nodes` (client addresses by name) with what the payers were told.
 
-    until_ns: the ledger time at which a restored ledger ends; what was acknowledged later may be missing.
-    Raises NotCommitted if a node does not answer.
+    For a restored ledger, `until_ns` is the ledger time at which it ends, and later payments may be missing. Raises
+    NotCommitted if a node does not answer.
     """
 
     def hear(address: str) -> tuple[PaymentTally, list[str]]:
@@ -207,7 +214,7 @@ def verify_ledger(
         tally = PaymentTally().hear(witness, payers, range(payers.sent))
         return tally, tally.unequal(payers.accounts, witness.accounts(payers.accounts))
 
-    # Once this has seen all nodes at one log entry, each has applied what was acknowledged before.
+    # This check waits until all nodes are at the same log entry, so each has applied every acknowledged payment.
     ledger_check = check_ledgers(nodes, deadline_s=_SAME_INDEX_WITHIN_S, certificate=certificate)
     seen = ask_all(nodes, hear)
     missing = sorted({int(name.rpartition(":")[2]) for tally, _ in seen.values() for name in tally.missing})

@@ -1,1 +1,1 @@
-"""What a node loads before anything else in a drill: a clock that can be wrong."""
+"""Holds a `sitecustomize` module that lets the fault drill shift the wall clock of a node's process."""

@@ -1,7 +1,8 @@
-"""Loaded by a node's Python before anything else (it is on its PYTHONPATH): its wall clock is off by what a file says.
+"""Shifts a node's wall clock by an offset read from a file, for the `clock` fault of `raftpay drill faults`.
 
-The file bears the node's name and holds nanoseconds; it is read at every look at the clock, which so can jump. Only the
-clock that a leader stamps commands with is shifted: no other clock takes part in the ledger.
+The drill puts this folder on the node's PYTHONPATH, so Python loads this module first. The file is named after the node
+and holds nanoseconds. It is read on every clock reading, so the clock can jump. Only `time.time_ns` is shifted, because
+that is the only clock whose values enter the ledger.
 """
 
 import os

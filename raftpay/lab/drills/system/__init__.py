@@ -1,8 +1,9 @@
-"""`raftpay drill system`: disasters strike a whole payment system, and the runbook's commands bring it back.
+"""Implements `raftpay drill system`, which strikes a whole payment system with disasters and follows the runbook to
+recover.
 
-`sites` runs the product: nodes, gateways, relays and an operator's commands. `shop` and `receiver` stand for the user's
-programs, and speak only HTTP. `disasters` has the stories, `rehearsal` the steps that they share, `verdict` the checks.
-`unattended`, `cutoff` and `harmless` run the same system with a spare and an armed standby.
+`sites` runs the nodes, gateways and relays, and types the operator's commands. `shop` and `receiver` play the user's
+applications over HTTP. `disasters` has the scenarios, `rehearsal` their shared steps, and `checks` the comparisons.
+`automatic_recovery` drills the same system with a spare node and a standby that promotes itself.
 """
 
 from typing import Final

@@ -1,13 +1,11 @@
-"""`raftpay drill system --unattended`: two voters are destroyed, then their site is lost, and nobody types a command.
+"""The three system drills for automatic recovery, which use a spare node and a standby armed to promote itself.
 
-An operator comes only once payments and webhooks are back: he reconciles, and makes the old site the standby.
-
-`raftpay drill system cutoff`: the primary loses the backup target and keeps running, and its standby takes over.
-
-The standby is armed with `--admit`, so the shop goes on at once with holds whose last changes are lost. The primary
-needs a lease for this, which would stop the payments that the other disasters are to lose. So this one runs alone.
-
-`raftpay drill harmless`: everyday events, on which neither a spare nor an armed standby may act.
+- `raftpay drill system --unattended` destroys two voters and then their site. An operator acts only after payments and
+  webhooks are back, to reconcile and to make the old site the standby.
+- `raftpay drill system cutoff` cuts a running primary off from the backup target, so its standby takes over. The
+  standby admits writes at once, so the shop continues with holds whose last changes were lost. This drill runs alone,
+  because the primary's lease would stop the payments that other disasters must lose.
+- `raftpay drill harmless` causes everyday events, to which neither the spare nor the standby may react.
 """
 
 import json
@@ -35,10 +33,10 @@ from raftpay.lab.drills.verification import DrillFinding, finding
 from raftpay.ledger import Account, Transfer
 from raftpay.local.sickness import Sickness
 
-# Beyond the silence and the lease.
+# Payments must resume within this time after the standby's silence period and the lease have run out.
 RESUMED_S_MAX: Final = 15.0
 _UNATTENDED_STEP: Final = 22
-# Of the lease: for so long the site pays while nothing reaches the backup.
+# The doomed site keeps taking payments for this fraction of its lease while nothing reaches the backup.
 _UNBACKED_SHARE: Final = 0.3
 
 Say = Callable[[str], None]
@@ -80,7 +78,10 @@ def _destroy_voters(now: Rehearsal, times: AutomationTimes) -> None:
 
 
 def _lose_site(system: PaymentSystem, times: AutomationTimes, rng: random.Random, say: Say) -> None:
-    """The old site's shop reaches only its own gateway, so its orders rest until what they need is back."""
+    """Lose the primary site, time the automatic failover, and reconcile.
+
+    The old site's shop knows only that site's gateway, so its orders pause until their lost payments are restored.
+    """
     sites, drill_log = system.sites, system.drill_log
     old, new = sites.live, sites.other
     with system.rehearsal("2. site", rng, _UNATTENDED_STEP, at=[old]) as before:
@@ -149,7 +150,7 @@ def drill_cutoff(
 
 
 def _fail_over(now: Rehearsal, holds: InterruptedHolds, times: AutomationTimes) -> Payers:
-    """Cut the primary off, and go on at the standby. Returns a client that has kept trying to pay at the primary."""
+    """Cut the primary off, and continue at the standby. Return the payers that kept trying to pay at the primary."""
     old, new = now.sites.live, now.sites.other
     certificate = old.cluster.config.certificate
     with Payers(
@@ -178,7 +179,7 @@ def _fail_over(now: Rehearsal, holds: InterruptedHolds, times: AutomationTimes) 
 
 
 def _reconcile(now: Rehearsal, holds: InterruptedHolds, direct: Payers) -> None:
-    """The old site rejoins first, so `reconcile` has to find the data that its nodes have set aside."""
+    """Reconcile after the old site has rejoined, so that `raftpay reconcile` must find the data set aside there."""
     live = now.sites.live
     now.sites.rejoin()
     options = [*(f"--old={disk}" for disk in now.sites.other.disks()), "--apply", "--yes", "--json"]
@@ -197,7 +198,7 @@ def _reconcile(now: Rehearsal, holds: InterruptedHolds, direct: Payers) -> None:
 _HARMLESS_STEP: Final = 11
 _BULK: Final = 20_000
 _PARTITION_S: Final = (3.0, 8.0)
-# Of the silence, or of the time after which a voter is replaced.
+# Events last this multiple of an automation timeout, to be clearly longer or clearly shorter than the timeout.
 _LONGER: Final = 1.3
 _SHORTER: Final = 0.3
 
@@ -205,7 +206,7 @@ _SHORTER: Final = 0.3
 def drill_harmless(
     times: AutomationTimes, seed: int, folder: Path, drill_log: DrillLog, say: Callable[[str], None], *, minutes: float
 ) -> None:
-    """No event begins after so many minutes, or after the first automatic step."""
+    """Cause harmless events for `minutes`, and fail as soon as one of them triggers an automatic recovery."""
     rng, wrong = random.Random(seed), list[str]()
     with running_system(folder, drill_log, times) as system, system.rehearsal("", rng, _HARMLESS_STEP) as now:
         now.pay()
@@ -233,14 +234,14 @@ def _shuffled(rng: random.Random) -> Iterator[str]:
 
 
 def automatic_steps(sites: DrillSites) -> list[str]:
-    """Those that were taken or begun so far."""
+    """Return a description of each automatic recovery step that has been taken or started so far."""
     _, arming = ArmingRecord(open_store(sites.other.target), CLUSTER_ID).read()
     logged = [f"{step.step}: {step.evidence}" for step in sites.live.leader().automatic]
     return [*logged, *[f"{SPARE} votes"] * (SPARE in sites.live.voters()), *filter(None, [arming.decision])]
 
 
 class _Events:
-    """A method for each of EVENTS."""
+    """Causes the harmless events. Each key of EVENTS names one method of this class."""
 
     def __init__(self, now: Rehearsal, times: AutomationTimes, rng: random.Random) -> None:
         self._live, self._other, self._times, self._rng = now.sites.live, now.sites.other, times, rng
@@ -263,7 +264,8 @@ class _Events:
             client.create_transfers([Transfer(f"{name}-{n}", f"{name}:a", f"{name}:b", 1) for n in range(_BULK)])
 
     def partition(self) -> None:
-        """As over TCP, what was sent meanwhile arrives afterwards."""
+        """Isolate the leader and then a random node for a few seconds. As with TCP, the delayed data arrives
+        afterwards."""
         for name in (self._live.leader().name, self._rng.choice(self._live.cluster.names)):
             lasts_s = min(self._rng.uniform(*_PARTITION_S), _SHORTER * self._times.replace_after_s)
             self._live.cluster.slow(name, Sickness(link_ms=1000 * lasts_s))
@@ -272,7 +274,7 @@ class _Events:
             self._live.wait_applied(name)
 
     def outage(self) -> None:
-        """The worst order: the standby sees the target again before the first site does."""
+        """Take the backup target from both sites, and return it to the standby first, which is the riskiest order."""
         self._other.unmount(waits=False)
         self._live.unmount(waits=False)
         time.sleep(_LONGER * self._times.silence_s)

@@ -1,4 +1,5 @@
-"""The checks of the system drill: what the shop was told, against the ledger, the receiver and the export. Pure."""
+"""The checks of the system drill, which compare the shop's answers with the ledger, the webhook receiver and the
+export."""
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -16,20 +17,24 @@ TAKEOVER_S_MAX: Final = 30.0
 
 
 class BookedTransfer(NamedTuple):
-    """A transfer in the books of the receiver, or in the export. held: the change of the pending balances."""
+    """A transfer as the webhook receiver or the Parquet export has recorded it."""
 
     id: str
     debit_account: str
     credit_account: str
     moved: int
+    # The amount by which the transfer changes the pending balances.
     held: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SystemEvidence:
-    """All four parties in the shop's currency, once it has ended its holds. told, surprises: see `Shop`."""
+    """What the shop, the ledger, the webhook receiver and the export each hold once the shop has ended all its
+    holds."""
 
+    # The shop's requests that got their expected answer.
     told: Sequence[ShopRequest]
+    # Describes each unexpected answer that the shop got.
     surprises: Sequence[str]
     transfers: Sequence[TransferRecord]
     accounts: Sequence[AccountRecord]
@@ -38,12 +43,12 @@ class SystemEvidence:
 
 
 def name_of(record: TransferRecord) -> str:
-    """What the shop calls this transfer."""
+    """Return the id by which the shop knows this transfer, which is the end-to-end id for an ISO 20022 payment."""
     return record.metadata.get(END_TO_END_ID, record.id)
 
 
 def lacking(told: Iterable[ShopRequest], transfers: Iterable[TransferRecord]) -> list[SentPayment]:
-    """The acknowledged payments that a ledger with these transfers does not have."""
+    """Return the acknowledged payments that are missing from `transfers`."""
     there = set(map(name_of, transfers))
     return [line for write in told for line in write.lines if line.id not in there]
 
@@ -98,7 +103,7 @@ def _agrees(
 
 
 def all_listed(lost: Sequence[SentPayment], listed: Collection[str], where: str) -> DrillFinding:
-    """A disaster that was meant to lose payments, and did not, has shown nothing."""
+    """Check that every lost payment is in `listed`. The check also fails if the disaster lost nothing to test with."""
     unlisted = [line.id for line in lost if line.id not in listed] if lost else ["nothing was lost"]
     return finding("every loss is listed", unlisted, f"all {len(lost):,} {where}")
 
@@ -106,7 +111,11 @@ def all_listed(lost: Sequence[SentPayment], listed: Collection[str], where: str)
 def reconciled(
     lost: Sequence[SentPayment], listed: Collection[str], transfers: Sequence[TransferRecord]
 ) -> list[DrillFinding]:
-    """listed: the ids that reconcile printed. transfers: the ledger after it, before the shop has repeated anything."""
+    """Check that `raftpay reconcile` listed and restored every lost payment.
+
+    `listed` holds the ids that it printed. `transfers` is the ledger right afterwards, before the shop resends
+    anything.
+    """
     names = {name_of(one) for one in transfers if one.id in listed or one.transaction_id in listed}
     missing = sorted({line.id for line in lost}.difference(map(name_of, transfers)))
     return [
@@ -117,7 +126,7 @@ def reconciled(
 
 def listed_outcomes(
     expected: Mapping[str, str], printed: Mapping[str, Any], exit_code: int
-) -> list[DrillFinding]:  # Any: JSON
+) -> list[DrillFinding]:  # Any: the command prints arbitrary JSON
     """Check the output of a `reconcile --apply` that has to leave something to the operator.
 
     `expected` names the list that must have each id. Any other id must have been brought back.
@@ -138,7 +147,7 @@ def listed_outcomes(
 
 
 def no_split_brain(acknowledged_at: Sequence[float], *, cut_at: float, opened_at: float) -> DrillFinding:
-    """A primary that acknowledged nothing after it was cut off has shown nothing."""
+    """Check that the cut-off primary kept acknowledging for a while, but stopped before the standby took over."""
     last = max(acknowledged_at, default=cut_at)
     found = f"it paid for {last - cut_at:.1f} s, and the standby opened after {opened_at - cut_at:.1f} s"
     return DrillFinding("the primary stops before the standby opens", cut_at < last < opened_at, found)
@@ -149,7 +158,7 @@ def left_out(mistake: str, omitted: Collection[str]) -> DrillFinding:
 
 
 def copy_refused(tried: Iterable[CompletedProcess[str]]) -> DrillFinding:
-    """A command that failed for another reason has shown nothing."""
+    """Check that each of these commands failed, and failed because the ledger is a test copy."""
     wrong = [done.args[0] for done in tried if not done.returncode or "test copy" not in done.stderr]
     return finding("the copy sends and exports nothing", wrong, "relay and export refuse it")
 

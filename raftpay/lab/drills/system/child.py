@@ -1,4 +1,4 @@
-"""`python -m raftpay.lab.drills.system.child PID WORD…` is `raftpay WORD…` in a process that dies with the drill."""
+"""Runs `raftpay ARGS…` in a process that dies with the drill: `python -m raftpay.lab.drills.system.child PID ARGS…`."""
 
 import os
 import runpy
@@ -7,6 +7,6 @@ import sys
 from raftpay.local.parent import die_with_parent
 
 if __name__ == "__main__":
-    # Nobody waits for the descriptor to be closed.
+    # The call needs a descriptor to close, but no process waits for that here, so a copy of stdin will do.
     die_with_parent(int(sys.argv.pop(1)), os.dup(0))
     runpy.run_module("raftpay_cli", run_name="__main__")

@@ -1,6 +1,7 @@
-"""The disasters that an operator handles, each with its recovery as docs/runbook.md gives it.
+"""The disaster scenarios of `raftpay drill system`, each with the recovery that docs/runbook.md tells an operator to
+do.
 
-Each begins and ends with a live site and a standby that follows it, so they can come in any order.
+Each scenario starts and ends with a primary site and a standby that follows it, so they can run in any order.
 """
 
 import json
@@ -20,14 +21,14 @@ from raftpay.lab.drills.system.rehearsal import Rehearsal, running_system
 from raftpay.lab.drills.system.shop import FLOAT, SUPPLIER
 from raftpay.lab.drills.system.sites import SITE_TIMEOUT_S
 
-# Payments between two events: at least an order of each customer.
+# The shop makes this many payments between two events, enough for at least one order from each customer.
 _STEP: Final = (22, 44)
 
 
 def drill_system(
     kinds: Sequence[str], seed: int, folder: Path, drill_log: DrillLog, say: Callable[[str], None]
 ) -> None:
-    """Build a system in this folder, and let these disasters strike it. It stops after the first that ends wrong."""
+    """Start a payment system in this folder, and run the disasters in `kinds`, stopping after the first that fails."""
     rng = random.Random(seed)
     with running_system(folder, drill_log) as system:
         for number, kind in enumerate(kinds, start=1):
@@ -67,7 +68,7 @@ def _lose_site(now: Rehearsal, rng: random.Random) -> None:
 def _old_site_returns(now: Rehearsal, rng: random.Random) -> None:
     _promote(now, rng)
     old = now.sites.other
-    # Without the backup target it cannot know that it was replaced.
+    # The old site cannot reach the backup target, so it does not know that it has been replaced.
     old.start_nodes()
     now.sites.start_programs(old)
     now.check_new_token()
@@ -108,7 +109,7 @@ def _undo_mistake(now: Rehearsal, rng: random.Random) -> None:
 
 
 def _lose_quorum(now: Rehearsal, rng: random.Random) -> None:
-    """The worst case: the backup has stalled, and the disk that is left was behind."""
+    """Lose two of three disks in the worst case: the backup has stalled, and the surviving disk was behind."""
     live = now.sites.live
     live.unmount()
     now.pay()
@@ -132,7 +133,8 @@ def _lose_quorum(now: Rehearsal, rng: random.Random) -> None:
 
 
 def _pay_in_vain(now: Rehearsal, rng: random.Random) -> None:
-    """These payments are about to be lost. The receiver has the first ones by then, and the export may."""
+    """Make payments that the disaster will lose. The receiver, and sometimes the export, already sees the first
+    ones."""
     now.pay()
     if rng.random() < 0.5:
         now.export()
@@ -145,7 +147,7 @@ def _open(now: Rehearsal) -> None:
 
 
 def _replace_orphan(now: Rehearsal) -> None:
-    """The standby still follows the cluster that was replaced."""
+    """Verify the recovered cluster, then rejoin the standby, which still follows the cluster that was replaced."""
     now.pay()
     now.verify()
     now.notice(now.sites.other, "standby_orphaned")

@@ -1,4 +1,5 @@
-"""The drill's receiver of webhooks. It keeps balances by the rule of docs/guides/receivers.md alone."""
+"""The system drill's webhook receiver, which keeps its own balances using only the rules in
+docs/guides/receivers.md."""
 
 import base64
 import hmac
@@ -16,11 +17,12 @@ from raftpay.local.ports import LOOPBACK
 
 
 class WebhookReceiver:
-    """_handled: by cursor, the sequence of each event and what was booked for it."""
+    """Verifies signed webhooks and records their transfers, as a user's application would."""
 
     def __init__(self) -> None:
         self._key = secrets.token_bytes(32)
         self.secret = f"whsec_{base64.b64encode(self._key).decode()}"
+        # Maps the cursor of each handled event to its sequence number and the transfer recorded for it.
         self._handled: dict[str, tuple[int, BookedTransfer | None]] = {}
         self._changed = threading.Condition()
 
@@ -30,11 +32,11 @@ class WebhookReceiver:
             return [booking for _, booking in self._handled.values() if booking is not None]
 
     def wait_for(self, transfer_id: str, timeout_s: float) -> bool:
-        """Wait until that transfer is booked. False if it is not in time."""
+        """Wait until a webhook has reported this transfer. Return False on timeout."""
         with self._changed:
             return self._changed.wait_for(lambda: any(one.id == transfer_id for one in self.bookings), timeout_s)
 
-    def handle(self, event: Mapping[str, Any]) -> None:  # Any: JSON
+    def handle(self, event: Mapping[str, Any]) -> None:  # Any: an event is arbitrary JSON
         with self._changed:
             if event["cursor"] in self._handled:
                 return
@@ -53,7 +55,7 @@ class WebhookReceiver:
         return BookedTransfer(transfer["id"], transfer["debit_account"], transfer["credit_account"], moved, held)
 
     def take(self, headers: Mapping[str, str], body: bytes) -> int:
-        """Handle a webhook if it is signed. Returns the status of the reply."""
+        """Handle a webhook if its signature is valid, and return the HTTP status of the reply."""
         signed = f"{headers.get('webhook-id')}.{headers.get('webhook-timestamp')}.".encode() + body
         signature = base64.b64encode(hmac.digest(self._key, signed, "sha256")).decode()
         if f"v1,{signature}" not in headers.get("webhook-signature", "").split():
@@ -64,13 +66,13 @@ class WebhookReceiver:
 
 @contextmanager
 def serving(receiver: WebhookReceiver) -> Iterator[str]:
-    """Gives its URL."""
+    """Serve the receiver over HTTP for the duration of the context, whose value is the receiver's URL."""
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
         def handle(self) -> None:
-            # Relays are killed at any moment.
+            # The drill kills relays at any moment, so broken connections are expected.
             with suppress(ConnectionError):
                 super().handle()
 

@@ -1,4 +1,4 @@
-"""One disaster from its first payment to its verdict: the runbook's steps that disasters share, and their checks."""
+"""The runbook steps and the checks that the disasters of the system drill share."""
 
 import json
 import random
@@ -42,19 +42,21 @@ from raftpay.lab.drills.system.sites import (
 from raftpay.lab.drills.verification import DrillFinding, SentPayment, finding, ledger_size, same_ledger
 from raftpay.ledger import TransferRecord
 
-# Each look starts a process.
+# `raftpay status` is polled only this often, because each poll starts a process.
 _STATUS_EVERY_S: Final = 4.0
 _ROWS: Final = "SELECT id, debit_account, credit_account, moved, held FROM read_parquet(?) WHERE currency = ?"
 
 
 @dataclass(slots=True)
 class PaymentSystem:
-    """What lasts from disaster to disaster. told: the writes of earlier ones. exports: how many targets were begun."""
+    """The drill's payment system, which lasts from one disaster to the next."""
 
     sites: DrillSites
     receiver: WebhookReceiver
     drill_log: DrillLog
+    # The shop's answered requests from earlier disasters.
     told: list[ShopRequest] = field(default_factory=list)
+    # The number of export targets that were started so far.
     exports: int = 1
     tokens: tuple[str, str] = ("", "")
 
@@ -66,7 +68,10 @@ class PaymentSystem:
     def rehearsal(
         self, title: str, rng: random.Random, step: int, at: Sequence[DrillSite] = ()
     ) -> "Iterator[Rehearsal]":
-        """With a new shop, which uses the gateways of those sites, or both. title: begins its findings."""
+        """Start one disaster with a new shop, which uses the gateways of the sites in `at`, or of both by default.
+
+        `title` is put in front of each of the disaster's findings.
+        """
         gateways = [site.gateway_port for site in at or (self.sites.live, self.sites.other)]
         with Shop(f"{rng.getrandbits(32):08x}", LoadTarget(self.sites.addresses), gateways, *self.tokens) as shop:
             now, lead = Rehearsal(self, shop, step), title and f"{title}: "
@@ -79,7 +84,7 @@ class PaymentSystem:
 
 @contextmanager
 def running_system(folder: Path, drill_log: DrillLog, times: AutomationTimes | None = None) -> Iterator[PaymentSystem]:
-    """A running system in this folder. times: None for one without a spare, a lease or arming."""
+    """Run a payment system in this folder during the context. Without `times`, it has no automatic recovery."""
     receiver = WebhookReceiver()
     with serving(receiver) as url, closing(DrillSites(folder, webhook_url=url, secret=receiver.secret)) as sites:
         drill_log.cluster_id, drill_log.target = CLUSTER_ID, (folder / "backup").as_uri()
@@ -88,23 +93,25 @@ def running_system(folder: Path, drill_log: DrillLog, times: AutomationTimes | N
 
 
 class Rehearsal:
-    """step: payments between two events. findings: of this disaster. _noticed: the conditions that it was to cause."""
+    """The steps and findings of one disaster. The shop makes `step` payments between two events."""
 
     def __init__(self, system: PaymentSystem, shop: Shop, step: int) -> None:
         self.system, self.sites, self.shop, self._step = system, system.sites, shop, step
         self.findings: list[DrillFinding] = []
+        # The health conditions that this disaster was expected to cause.
         self._noticed: set[str] = set()
         self._has_lost = False
 
     def pay(self) -> None:
-        """Let the shop pay for a while, and the receiver hear of it. Raises LocalClusterError."""
+        """Let the shop pay for a while, and wait for the last payment's webhook. Raises LocalClusterError on
+        timeout."""
         self.shop.rush(self._step)
         if not self.system.receiver.wait_for(self.last_paid(), SITE_TIMEOUT_S):
             raise LocalClusterError(f"no webhook told of a payment within {SITE_TIMEOUT_S:g} s")
 
     @contextmanager
     def strike(self, kind: str, whom: str) -> Iterator[None]:
-        """Enter what happens within the context in the report."""
+        """Record the context's duration and longest outage in the report, as one fault of this kind."""
         began_at, first = time.monotonic(), max(0, len(self.shop.acks) - 1)
         yield
         silence, lasted = longest_gap(self.shop.acks[first:]), TimeSpan(began_at, time.monotonic())
@@ -114,18 +121,18 @@ class Rehearsal:
         return next((one.lines[0].id for one, _ in reversed(self.shop.told) if one.lines and one.path != ISO_PATH), "")
 
     def export(self) -> None:
-        """The scheduled export. If its target has rows that were lost, the operator names a new one."""
+        """Run the periodic export. If its target holds rows that the ledger has lost, switch to a new target."""
         live, codes = self.sites.live, (0, 1) if self._has_lost else (0,)
         if live.run("export", "--to", self.system.export_target, codes=codes, is_step=False).returncode:
             self.system.exports += 1
             live.run("export", "--to", self.system.export_target)
 
-    # --- after a loss
+    # --- recovery steps after payments were lost
 
     def reconcile(self, disks: Iterable[Path], *options: str) -> list[str]:
-        """Bring back what the opened ledger lacks from the old disks, and admit writes. Returns what stays out."""
+        """Restore the lost payments from the old disks, admit writes, and return the ids that were left out."""
         omitted = self.bring_back(self._notice_loss(), disks, *options)
-        # A caller may repeat any request, and must get its old answer.
+        # The shop resends every request, because any repeated request must get its original answer.
         self._admit(self.told())
         return omitted
 
@@ -137,7 +144,8 @@ class Rehearsal:
         return [one["id"] for one in listed["omitted"]]
 
     def send_again(self, complete_until_ns: int) -> None:
-        """No disk has what was lost: admit writes, and let the shop repeat what it was told after that time."""
+        """Admit writes, and let the shop resend all that was answered after this time. This is for losses on no
+        disk."""
         lost = self._notice_loss()
         later = [write for write, at_ns in self.shop.told if at_ns > complete_until_ns and not write.is_refused]
         names = {line.id for write in later for line in write.lines}
@@ -151,7 +159,7 @@ class Rehearsal:
         return self.count_loss()
 
     def count_loss(self) -> list[SentPayment]:
-        """The shop's payments that the live ledger lacks. They are entered in the report."""
+        """Return the shop's payments that the live ledger lacks, and add them to the report's losses."""
         self._has_lost = True
         lost, drill_log = lacking(self.told(), self._transfers()), self.system.drill_log
         moving = {line for write in self.told() if write.moves for line in write.lines}
@@ -166,10 +174,10 @@ class Rehearsal:
         self.sites.live.run("admit", "--yes")
         self.shop.go_on(repeated)
 
-    # --- checks
+    # --- checks that add findings to the report
 
     def notice(self, site: DrillSite, condition: str) -> None:
-        """Check that `raftpay status` reports this condition there."""
+        """Check that `raftpay status` at this site reports this health condition."""
         self._noticed.add(condition)
         began_at = time.monotonic()
         is_found = wait_until(lambda: condition in _conditions(site), pause_s=_STATUS_EVERY_S)
@@ -177,7 +185,8 @@ class Rehearsal:
         self.findings.append(DrillFinding(f"status reports {condition}", is_found, found))
 
     def check_calm(self) -> None:
-        """Other conditions do not count: a crowded machine does starve its nodes."""
+        """Check that the conditions caused by the disaster have cleared. A busy machine may cause others, which are
+        ignored."""
 
         def left() -> list[str]:
             return sorted(self._noticed & {*_conditions(self.sites.live), *_conditions(self.sites.other)})
@@ -186,13 +195,14 @@ class Rehearsal:
         self.findings.append(finding("status reports none of that afterwards", wrong, "at both sites"))
 
     def check_new_token(self) -> None:
-        """The old cluster runs, and has never heard of it."""
+        """Check that both gateways accept a new token, although the old cluster still runs and does not know
+        the token."""
         token = self.sites.grant(f"auditor-{time.time_ns()}", "--role=reader")
         wrong = [site.name for site in (self.sites.live, self.sites.other) if not is_accepted(site.gateway_port, token)]
         self.findings.append(finding("a new token works beside the old cluster", wrong, "at both gateways"))
 
     def verify(self) -> None:
-        """End the shop's orders, and compare all four parties."""
+        """Finish the shop's orders, and check that the shop, the ledger, the webhook receiver and the export agree."""
         system, live = self.system, self.sites.live
         self.shop.finish()
         system.told += self.told()
@@ -224,7 +234,8 @@ class Rehearsal:
         return [write for write, _ in self.shop.told]
 
     def _transfers(self) -> list[TransferRecord]:
-        """ISO messages are recorded in another currency."""
+        """Return the live ledger's transfers in the shop's currency, which excludes the records of ISO 20022
+        messages."""
         return [one for one in self.sites.live.node_reader().walk() if one.currency == CURRENCY]
 
 
@@ -233,13 +244,13 @@ def _conditions(site: DrillSite) -> Collection[str]:
     if not done.stdout:
         raise LocalClusterError(f"`raftpay status` at {site.name} failed: {done.stderr.strip()}")
     status = json.loads(done.stdout)
-    # Nothing is wrong with a copy, so it is no finding.
+    # Being a test copy is not a health finding, so it has to be read from the nodes' status.
     is_copy = any(node["is_up"] and node["epoch"]["is_copy"] for node in status["nodes"])
     return [one["condition"] for one in status["findings"]] + ["test_copy"] * is_copy
 
 
 def is_accepted(port: int, token: str) -> bool:
-    """Whether the gateway there answers a read with this token."""
+    """Return whether the gateway on this port answers a read that uses this token."""
     answers = []
 
     def is_final() -> bool:
@@ -250,7 +261,7 @@ def is_accepted(port: int, token: str) -> bool:
 
 
 def _exported(target: Path) -> list[BookedTransfer]:
-    """As a user of the export reads it."""
+    """Read the exported transfers from the Parquet files with DuckDB, as a user of the export would."""
     files = [str(path) for path in target.glob("transfers/*/*.parquet")]
     with duckdb.connect() as database:
         return [BookedTransfer(*row) for row in database.execute(_ROWS, [files, CURRENCY]).fetchall()] if files else []

@@ -1,16 +1,13 @@
-"""The drill's HTTP client: one request to a port on loopback, with nothing of raftpay's in between.
+"""The system drill's application: a shop that pays over plain HTTP with a limited token, and follows each error's
+advice.
 
-What the drill's shop sends for an order, and what it then enters in its own books. Pure.
+    no reply, `same_id`, PDNG    send the same request again, to any gateway
+    `new_id`, RJCT               continue the order under new ids
+    `restored`                   wait until an operator admits writes
+    anything else                record a surprise, which fails the drill
 
-Each payment spends what an earlier one brought, so a recovery that changes their order gets one refused. The two that
-are refused could be paid later, so a recovery that forgets a refusal gets one paid.
-
-The drill's application: it pays over HTTP with a limited token, and does what each error advises.
-
-no reply, `same_id`, PDNG    the same again, at any gateway
-`new_id`, RJCT               the order goes on under other ids
-`restored`                   nothing, until an operator says that writes are admitted
-anything else                a surprise, which fails the drill
+Each payment in an order spends what an earlier one brought, so a recovery that reorders them gets one refused. Two
+payments are refused but would succeed later, so a recovery that forgets a refusal gets one paid.
 """
 
 import asyncio
@@ -42,7 +39,7 @@ _TIMEOUT_S: Final = 30.0
 def fetch(
     port: int, path: str, headers: Mapping[str, str] | None = None, *, method: str = "GET", body: str | None = None
 ) -> tuple[int, str]:
-    """The status and the body of the reply; NO_REPLY and the reason if none came."""
+    """Send an HTTP request to a loopback port. Return the reply's status and body, or NO_REPLY and the reason."""
     try:
         with closing(HTTPConnection(LOOPBACK, port, timeout=_TIMEOUT_S)) as connection:
             connection.request(method, path, body, headers or {})
@@ -53,11 +50,11 @@ def fetch(
 
 
 CURRENCY: Final = "EUR"
-# The name in the shop's token, which is limited to accounts that begin with it.
+# The name of the shop's token, which may only use accounts whose ids start with this name.
 SHOP: Final = "shop"
-# The name in its second token, which may force.
+# The name of the shop's second token, which may force transfers beyond an account's limit.
 DISPUTES: Final = "disputes"
-# An operator opens these, without limits.
+# An operator opens these three accounts, and gives them no overdraft limit.
 FLOAT: Final = "shop:float"
 FEES: Final = "shop:fees"
 SUPPLIER: Final = "supplier"
@@ -67,25 +64,27 @@ _DAY: Final = "2024-02-29"
 
 @dataclass(frozen=True, slots=True)
 class ShopRequest:
-    """One HTTP request. lines: the transfers that it makes; an ISO payment goes by its end-to-end id.
-
-    moves: they move money, unlike a hold or a void. is_refused: the ledger must refuse it, now and for ever.
-    by: whose token sends it. value_date: that its transfers must have, or "".
-    """
+    """One HTTP request of the shop, together with its expected effect on the ledger."""
 
     id: str
     method: str
     path: str
     body: str
+    # The transfers that the request creates. An ISO 20022 payment is listed under its end-to-end id.
     lines: tuple[SentPayment, ...] = ()
+    # Whether those transfers move money, which a hold or a void does not.
     moves: bool = True
+    # Whether the ledger must refuse the request, now and on every retry.
     is_refused: bool = False
+    # The name of the token that sends the request.
     by: str = SHOP
+    # The value date that the transfers must have, or "" for any.
     value_date: str = ""
 
 
 def order(name: str, price: int) -> Iterator[ShopRequest]:
-    """All writes of an order. The last one ends its hold, and may be sent much later. price: in minor units."""
+    """Yield the requests of one order at `price` in minor units. The last request ends its hold, and may be
+    sent later."""
     wallet, seller = f"{SHOP}:{name}:wallet", f"{SHOP}:{name}:seller"
 
     def line(part: str, debit: str, credit: str, amount: int = price) -> SentPayment:
@@ -110,7 +109,7 @@ def order(name: str, price: int) -> Iterator[ShopRequest]:
         f"transactions/{name}-sale/post", {}, *(leg._replace(id=f"{name}-sold/{at}") for at, leg in enumerate(legs))
     )
     yield _message(line("payout", seller, SUPPLIER))
-    # The seller has nothing left, so only force gets the money back.
+    # The seller's account is empty by now, so only a forced reversal gets the money back.
     dispute = f"transfers/{name}-sold%2F0/reverse"
     yield replace(_post(dispute, {"flags": ["forced", "take_rest"]}, line("chargeback", seller, wallet)), by=DISPUTES)
     yield _transfer(line("cover", FLOAT, seller, price + 1))
@@ -124,20 +123,21 @@ def order(name: str, price: int) -> Iterator[ShopRequest]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InterruptedHolds:
-    """The writes for holds that are changed at a primary which is cut off, and then ended at its standby."""
+    """The requests for holds that are changed at a primary which is cut off, and then ended at its standby."""
 
     before: list[ShopRequest]
     lost: list[ShopRequest]
     after: list[ShopRequest]
-    # These return what the captures at the standby took beyond what the lost writes allow.
+    # These refunds return what the standby's captures took beyond what the lost requests would have allowed.
     refunds: list[ShopRequest]
-    # By the id of each lost write, the list of `reconcile --apply --json` that must have it.
+    # Maps the id of each lost request to the list in the output of `reconcile --apply --json` that must contain it.
     outcomes: dict[str, str]
 
 
 def interrupted_holds() -> InterruptedHolds:
     guest, total, lowered, part = f"{SHOP}:guest", 30_000, 10_000, 7_000
-    # The lost capture comes back without a question only if nothing new is paid between its two accounts.
+    # The car has its own payee, because reconcile replays a lost capture unasked only if no new payment links its
+    # accounts.
     payees = {"flight": FEES, "hotel": FEES, "car": SUPPLIER, "deposit": FEES}
 
     def change(hold: str, action: str, id_: str, amount: int = total, /, **body: object) -> ShopRequest:
@@ -172,7 +172,7 @@ def interrupted_holds() -> InterruptedHolds:
 
 
 def _post(path: str, body: dict[str, object], *lines: SentPayment) -> ShopRequest:
-    """Its key is the id of its transfer, or of the transaction whose legs these are."""
+    """Build a POST request whose idempotency key is the id of its transfer, or of the transaction with these legs."""
     return ShopRequest(lines[0].id.partition("/")[0], "POST", f"/v1/{path}", json.dumps(body), lines)
 
 
@@ -194,7 +194,7 @@ def _message(line: SentPayment) -> ShopRequest:
 
 
 _CUSTOMERS: Final = 3
-# A trickle, but for the moments around a disaster: a drill mostly waits.
+# The shop pays slowly most of the time, because a drill mostly waits. It speeds up only around a disaster.
 _WRITES_PER_S: Final = 4
 _RUSH_PER_S: Final = 100
 _RETRY_AFTER_S: Final = 0.3
@@ -209,7 +209,7 @@ class GatewayAnswer(Enum):
 
 
 def classify_reply(status: int, body: str) -> GatewayAnswer:
-    """What a gateway's reply tells its caller."""
+    """Classify a gateway's HTTP reply by what it tells the caller to do next."""
     if status in (NO_REPLY, 202):
         return GatewayAnswer.AGAIN
     if status in (200, 201):
@@ -223,11 +223,10 @@ def classify_reply(status: int, body: str) -> GatewayAnswer:
 
 
 class Shop(BackgroundLoad):
-    """Takes orders within the context. `finish` completes them, so that no hold stays open.
+    """Sends a stream of orders in the background. `finish` completes the open orders, so that no hold stays open.
 
-    name: begins its ids, and seeds its prices. gateways: their ports. forcing: its token for disputes.
-    told: the writes that were answered as they should be, in that order, with the time in nanoseconds.
-    surprises: all other final answers. _waiting: how many customers wait for `go_on`.
+    `name` is the prefix of its ids and the seed of its prices. `gateways` holds the gateways' ports, and `forcing` is
+    the token for disputes.
     """
 
     def __init__(self, name: str, place: LoadTarget, gateways: Sequence[int], token: str, forcing: str = "") -> None:
@@ -235,32 +234,38 @@ class Shop(BackgroundLoad):
         self._gateways, self._tokens = list(gateways), {SHOP: token, DISPUTES: forcing}
         rng = random.Random(name)
         self._orders = (order(f"{name}-{number}", rng.randint(100, 99_999)) for number in itertools.count(1))
+        # The requests that got their expected answer, in order, each with the time of the answer in nanoseconds.
         self.told: list[tuple[ShopRequest, int]] = []
+        # Describes each final answer that was not the expected one.
         self.surprises: list[str] = []
+        # The number of customers who are waiting for `go_on`.
         self._waiting = 0
         self._is_admitted = False
         self._may_go_on: Future[None] = Future()
 
     def rush(self, payments: int, *, at_most_s: float = math.inf) -> None:
-        """Make so many payments quickly; the next are under way when this returns. Raises LocalClusterError."""
+        """Make this many payments quickly, and return with more in flight. Raises LocalClusterError if none is
+        answered."""
         self._schedule.set_rate(_RUSH_PER_S)
         self.wait_for_more(payments, at_most_s=at_most_s)
         self._schedule.set_rate(_WRITES_PER_S)
 
     def wait_turned_away(self) -> bool:
-        """Wait until all customers were told that the ledger is restored. False if they were not."""
+        """Wait until every customer has been refused with the error `restored`. Return False on timeout."""
         with self._progress:
             return self._progress.wait_for(lambda: self._waiting == _CUSTOMERS, SILENCE_MAX_S)
 
     def go_on(self, repeated: Sequence[ShopRequest]) -> None:
-        """Writes are admitted: send these again, then new ones. Raises LocalClusterError if one is not answered."""
+        """Resume after writes are admitted, resending `repeated` first. Raises LocalClusterError if one gets no
+        answer."""
         self._is_admitted = True
         for write in repeated:
             self._send_until_answered(write)
         self._may_go_on.set_result(None)
 
     def send(self, writes: Sequence[ShopRequest]) -> None:
-        """Send these one after the other. Raises LocalClusterError if one is not answered or not admitted."""
+        """Send these requests in order. Raises LocalClusterError if one gets no answer, or if writes are not
+        admitted."""
         for write in writes:
             began_at = time.monotonic()
             answer = self._send_until_answered(write)
@@ -271,7 +276,7 @@ class Shop(BackgroundLoad):
                 self._note(began_at, len(write.lines))
 
     def forget(self, ids: Collection[str]) -> None:
-        """Take these writes out of the shop's books, because an operator has said that they stay lost."""
+        """Remove these requests from the shop's records, because an operator has decided that they stay lost."""
         self.told = [(write, at_ns) for write, at_ns in self.told if write.id not in ids]
 
     def _send_until_answered(self, write: ShopRequest) -> GatewayAnswer:
@@ -282,7 +287,7 @@ class Shop(BackgroundLoad):
         return answer
 
     async def _pay(self, client: AsyncClient) -> None:
-        # A hold ends with the customer's next order, so some are open whenever a disaster strikes.
+        # Each hold is ended only with the customer's next order, so some holds are open whenever a disaster strikes.
         due: list[ShopRequest] = []
         while due or not self._schedule.is_over():
             new = [] if self._schedule.is_over() else list(next(self._orders))

@@ -1,7 +1,7 @@
-"""Two sites on one machine, each with three nodes, a gateway and a relay; and the operator who types commands there.
+"""Runs the system drill's two sites on one machine, each with three nodes, a gateway and a relay.
 
-Everything is a process of the real command line. The sites reach one encrypted backup through a link each, like a
-mount, which a disaster can take away.
+Every process and every operator's command is the real `raftpay` command line. Each site reaches the shared, encrypted
+backup through its own symlink, which a disaster can remove like a network mount.
 """
 
 import itertools
@@ -28,14 +28,14 @@ from raftpay.local.ports import LOOPBACK, free_ports
 from raftpay.protocol import NodeStatus, Operations, Request
 
 CLUSTER_ID: Final = "drill"
-# Generous, for a crowded machine. Only a drill that fails waits so long.
+# This timeout is generous, to suit a busy machine. Only a failing drill waits this long.
 SITE_TIMEOUT_S: Final = 120.0
-# Beside the report, where it outlasts the clusters.
+# The log of all commands is written next to the report, so that it survives when the clusters are deleted.
 _TRANSCRIPT_NAME: Final = "commands.log"
 _NODES: Final = ("n1", "n2", "n3")
 SPARE: Final = "n4"
 _PORTS: Final = 2 * (len(_NODES) + 1) + 2
-# Up to nine nodes share this machine.
+# The Raft timeouts are longer than usual, because up to nine nodes share this machine.
 _RAFT: Final = "[raft]\nheartbeat_s = 0.2\nelection_timeout_min_s = 1.0\nelection_timeout_max_s = 2.0\n"
 
 Done = subprocess.CompletedProcess[str]
@@ -43,7 +43,7 @@ Done = subprocess.CompletedProcess[str]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AutomationTimes:
-    """The times of a system with a spare and an armed standby."""
+    """The timeouts that govern automatic recovery, in a system with a spare node and a standby that promotes itself."""
 
     silence_s: float
     lease_s: float
@@ -54,7 +54,7 @@ class AutomationTimes:
 
 
 def wait_until(is_so: Callable[[], object], *, pause_s: float = 0.25, timeout_s: float = SITE_TIMEOUT_S) -> bool:
-    """False if it is not so in time."""
+    """Poll until `is_so` returns a true value. Return False on timeout."""
     give_up_at = time.monotonic() + timeout_s
     while not is_so():
         if time.monotonic() > give_up_at:
@@ -67,7 +67,7 @@ def _spawn(words: Sequence[object], folder: Path, output: int) -> subprocess.Pop
     return subprocess.Popen(
         [sys.executable, "-P", "-m", "raftpay.lab.drills.system.child", str(os.getpid()), *map(str, words)],
         cwd=folder,
-        # These would point the commands at the user's own cluster.
+        # Drop the variables that would point the commands at the user's own cluster.
         env={
             name: value for name, value in os.environ.items() if name not in ("RAFTPAY_CONFIG", "RAFTPAY_CERTIFICATE")
         },
@@ -80,7 +80,8 @@ def _spawn(words: Sequence[object], folder: Path, output: int) -> subprocess.Pop
 
 
 class DrillSite:
-    """It keeps its addresses, whichever cluster runs there. commands: the steps taken here, without options."""
+    """One site of the drill, with a cluster, a gateway and a relay. Its ports stay the same when its cluster is
+    replaced."""
 
     def __init__(self, root: Path, name: str, ports: Sequence[int]) -> None:
         self.root, self.name = root, name
@@ -89,14 +90,15 @@ class DrillSite:
         self.cluster = LocalCluster(root)
         self._mount = root / f"mount-{name}"
         self.target = (self._mount / "ledger").as_uri()
+        # The recovery commands that the operator has run at this site, without their options.
         self.commands: list[str] = []
         self.programs: dict[str, subprocess.Popen[str]] = {}
         self._folders = (root / f"{name}-{number}" for number in itertools.count(1))
 
     def run(self, command: str, *options: object, codes: Collection[int] = (0,), is_step: bool = True) -> Done:
-        """Run `raftpay` in the operator's folder. Raises LocalClusterError if it exits with another code.
+        """Run a `raftpay` command in this site's folder. Raises LocalClusterError if its exit code is not in `codes`.
 
-        is_step: it counts for a recovery, unlike a look or what a timer runs.
+        `is_step` counts the command as a step of the recovery. Pass False for status queries and scheduled jobs.
         """
         words = [*command.split(), *map(str, options)]
         self.commands += [command] * is_step
@@ -117,9 +119,10 @@ class DrillSite:
         return Done(words, process.returncode, out, err)
 
     def init(self, *options: object, settings: str = "", keys: str = "") -> None:
-        """Make the files of the next cluster here, with this site's ports and mount.
+        """Create the configuration of this site's next cluster with `raftpay init`, using the site's ports and backup
+        path.
 
-        settings, keys: the sections of the first one, and its lines under [cluster].
+        The drill's first cluster also gets the extra sections in `settings`, and the extra [cluster] lines in `keys`.
         """
         self.cluster.kill_all()
         self.mount()
@@ -142,7 +145,7 @@ class DrillSite:
         self.leader()
 
     def leader(self) -> NodeStatus:
-        """Waits for one. Raises LocalClusterError."""
+        """Wait until this site has a leader, and return its status. Raises LocalClusterError on timeout."""
 
         def look() -> NodeStatus | None:
             answers = filter(None, (self.cluster.probe(name, timeout_s=5) for name in self.cluster.names))
@@ -155,11 +158,11 @@ class DrillSite:
         return {leader.name, *(peer.name for peer in leader.peers if peer.is_voter)}
 
     def node_reader(self, node: str = "") -> NodeReader:
-        """That node, or the leader."""
+        """Return a reader for the named node, or for the leader by default."""
         return NodeReader(self.cluster.address(node or self.leader().name), self.cluster.config.certificate)
 
     def wait_applied(self, node: str) -> None:
-        """Wait until it has all that was acknowledged so far."""
+        """Wait until this node has applied everything that the leader has applied so far."""
         index, node_reader = self.leader().applied_index, self.node_reader(node)
         wait_until(lambda: node_reader.ask(Operations.status, Request()).applied_index >= index)
 
@@ -173,7 +176,7 @@ class DrillSite:
             self._mount.symlink_to("backup")
 
     def unmount(self, *, waits: bool = True) -> None:
-        """Nothing that is acknowledged from now on reaches the backup. waits: all before it does."""
+        """Cut this site off from the backup. With `waits`, first wait until everything acknowledged is backed up."""
         if waits:
             self.wait_backed_up()
         self._mount.unlink()
@@ -186,7 +189,7 @@ class DrillSite:
         return [disk.rename(aside / disk.name) for disk in self.disks()]
 
     def start(self, command: str, *options: object) -> None:
-        """Start a gateway or a relay, unless it was started and not killed."""
+        """Start this site's gateway or relay, unless it has been started already and not killed since."""
         if command not in self.programs:
             with open(self.root / f"{self.name}-{command}.log", "ab") as log:
                 self.programs[command] = _spawn([command, *options], self.root, log.fileno())
@@ -196,18 +199,18 @@ class DrillSite:
             process.kill()
 
     def lose(self) -> None:
-        """All its machines stop at once."""
+        """Kill this site's nodes, gateway and relay all at once."""
         self.cluster.kill_all()
         for command in list(self.programs):
             self.kill(command)
 
     def is_sending(self) -> bool:
-        """Whether its relay is the one that sends."""
+        """Return whether this site's relay is the active one, which sends the webhooks."""
         return bool(re.search(r"^raftpay_relay_sending\{.*\} 1", fetch(self.relay_port, "/metrics")[1], re.MULTILINE))
 
 
 class DrillSites:
-    """live, other: the site that takes payments, and that of its standby. lab: for a test copy."""
+    """The drill's three sites: `live` takes the payments, `other` runs the standby, and `lab` is for a test copy."""
 
     def __init__(self, root: Path, *, webhook_url: str, secret: str) -> None:
         self.root, self._webhook_url, self._secret = root, webhook_url, secret
@@ -223,7 +226,7 @@ class DrillSites:
             site.lose()
 
     def build(self, times: AutomationTimes | None = None) -> str:
-        """Set everything up as the guides say. Returns the shop's token."""
+        """Set up both sites as the user guides describe, and return the shop's token."""
         (self.root / "backup" / "ledger").mkdir(parents=True)
         first = self.live
         settings = f'{_RAFT}[backup]\ntarget = "{first.target}"\nkey = "{KEY_NAME}"\n'
@@ -239,10 +242,10 @@ class DrillSites:
         accounts.write_text("id,currency\n" + "".join(f"{name},{CURRENCY}\n" for name in (FLOAT, FEES, SUPPLIER)))
         first.run("account load", accounts)
         token = self.grant(SHOP, "--role=payer", f"--accounts={SHOP}:")
-        # A bulk is not to become webhooks.
+        # In the automatic-recovery drills the relay sees only the shop's accounts, so bulk payments send no webhooks.
         self.grant("relay", "--role=reader", "--with=relay", *([f"--accounts={SHOP}:"] if times else []))
         self.start_programs(first)
-        # A new endpoint begins at the end of the ledger, so nobody may pay before.
+        # A new webhook endpoint starts at the end of the ledger, so no payment may be made before the relay is sending.
         self.wait_sending()
         self.clone(self.other)
         self.start_programs(self.other)
@@ -255,7 +258,7 @@ class DrillSites:
         return token
 
     def is_armed(self) -> bool:
-        """Whether the spare and the standby would act."""
+        """Return whether both the spare node and the standby are ready to take over automatically."""
         leader, following = self.live.leader(), self.other.leader().following
         has_spare = leader.pause is None and any(peer.is_spare and peer.connected for peer in leader.peers)
         return bool(has_spare and following and following.arming and not following.arming.held_back)
@@ -265,7 +268,7 @@ class DrillSites:
             raise LocalClusterError(f"no relay sends after {SITE_TIMEOUT_S:g} s: see the logs in {self.root}")
 
     def grant(self, name: str, *options: str) -> str:
-        """Returns the new token."""
+        """Grant access under this name with `raftpay access add`, and return the new token."""
         path = self._tls / f"{name}.token"
         self.live.run("access add", name, *options, "--output", path, is_step=False)
         return path.read_text().strip()
@@ -274,14 +277,15 @@ class DrillSites:
         self.live, self.other = self.other, self.live
 
     def clone(self, site: DrillSite, *options: str) -> None:
-        """Start a cluster there from the backup, with the live one's CAs and settings. options: of `restore`."""
+        """Start a cluster at `site` from the backup, with the live site's CAs and settings. `options` go to
+        `restore`."""
         self.live.wait_backed_up()
         first = self.live.cluster
         site.init("--standby-of", first.config_path, "--identity", first.directory / IDENTITY_NAME)
         site.restore(*options)
 
     def rejoin(self) -> None:
-        """Bring back what is down at the other site, and make it the standby."""
+        """Restart whatever is down at the other site, and make that site the standby."""
         self.other.mount()
         self.other.cluster.start()
         self.other.run("standby rejoin", "--identity", IDENTITY_NAME)
@@ -302,7 +306,7 @@ class DrillSites:
         return self.root / f"{site.name}-relay"
 
     def relay_options(self, site: DrillSite) -> list[object]:
-        """Put production's file on that site's relay host."""
+        """Write the production relay configuration to this site's relay host, and return the relay's arguments."""
         host = self.relay_host(site)
         host.mkdir(exist_ok=True)
         (host / "shop.secret").write_text(self._secret)
@@ -312,7 +316,7 @@ class DrillSites:
         return [host / "relay.toml", "--certificate", self._tls / "relay.token"]
 
     def died(self) -> list[str]:
-        """What has ended by itself."""
+        """Return a description of each gateway or relay that has exited without being killed."""
         return [
             f"`raftpay {command}` at {site.name}"
             for site in (self.live, self.other)
