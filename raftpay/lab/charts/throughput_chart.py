@@ -16,7 +16,7 @@ _RIGHT: Final = WIDTH - 28
 _BOTTOM: Final = HEIGHT - 58
 # The title and subtitle end at this height in pixels. The rows of event labels follow, and then the plot.
 _HEAD: Final = 74
-_LANE: Final = 19
+_LABEL_ROW: Final = 19
 _BAND: Final = 24
 # The assumed width in pixels of one character in a 12 px sans-serif font, slightly above the average.
 _CHARACTER: Final = 6.7
@@ -30,7 +30,7 @@ class PlacedLabel(NamedTuple):
     x: float
     text: str
     # The row of the label above the plot, where 0 is nearest to the plot.
-    lane: int
+    row: int
     # Whether the label is to the left of its vertical line.
     is_left: bool
 
@@ -67,8 +67,8 @@ def render(
     """
     rate_ticks = ticks(max(series.rates), count_max=5)
     labels = place_labels(marks, lambda at_s: PlotFrame(0, series.end_s, 1).x(at_s))
-    lanes = 1 + max((label.lane for label in labels), default=0)
-    frame = PlotFrame(_HEAD + lanes * _LANE + 8, series.end_s, rate_ticks[-1])
+    rows = 1 + max((label.row for label in labels), default=0)
+    frame = PlotFrame(_HEAD + rows * _LABEL_ROW + 8, series.end_s, rate_ticks[-1])
     parts = [
         head(title, subtitle, height=HEIGHT + len(bands) * _BAND),
         _axes(frame, series, rate_ticks, since, unit),
@@ -97,15 +97,15 @@ def place_labels(marks: Sequence[ChartMark], x_of: Callable[[float], float]) -> 
     while turns_at > 0 and xs[turns_at - 1] + widths[turns_at - 1] > edge:
         turns_at -= 1
         edge = xs[turns_at]
-    lanes: dict[int, int] = {}
+    rows: dict[int, int] = {}
     spans: dict[int, tuple[float, float]] = {}
     for number in (*reversed(range(turns_at)), *range(turns_at, len(ordered))):
         is_left = number >= turns_at
         span = (xs[number] - widths[number], xs[number]) if is_left else (xs[number], xs[number] + widths[number])
-        below = [lanes[other] for other in lanes if spans[other][0] <= span[1] and span[0] <= spans[other][1]]
-        lanes[number], spans[number] = max(below, default=-1) + 1, span
+        below = [rows[other] for other in rows if spans[other][0] <= span[1] and span[0] <= spans[other][1]]
+        rows[number], spans[number] = max(below, default=-1) + 1, span
     return [
-        PlacedLabel(mark, xs[number], texts[number], lanes[number], number >= turns_at)
+        PlacedLabel(mark, xs[number], texts[number], rows[number], number >= turns_at)
         for number, mark in enumerate(ordered)
     ]
 
@@ -160,7 +160,7 @@ def _gap_name(frame: PlotFrame, silence: TimeSpan) -> str:
 
 
 def _label(frame: PlotFrame, label: PlacedLabel) -> str:
-    kind, y = str(label.mark.kind), frame.top - 8 - label.lane * _LANE
+    kind, y = str(label.mark.kind), frame.top - 8 - label.row * _LABEL_ROW
     x = label.x - _LABEL_GAP if label.is_left else label.x + _LABEL_GAP
     return (
         f'<line class="mark {kind}" x1="{label.x:.1f}" y1="{y - 10:.1f}" x2="{label.x:.1f}" y2="{_BOTTOM}"/>\n'

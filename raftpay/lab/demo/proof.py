@@ -76,20 +76,20 @@ def read_payment_file(accounts: Path, payments: Path) -> PaymentFile:
     """Read the sample's account file and payment file. Every payment must have an id."""
     with accounts.open(encoding="utf-8", newline="") as file:
         known = {row["id"] for row in csv.DictReader(file, strict=True)}
-    sheet = PaymentFile([], {})
+    payment_file = PaymentFile([], {})
     with payments.open(encoding="utf-8", newline="") as file:
         for row in csv.DictReader(file, strict=True):
             debit, credit, currency = row["debit_account"], row["credit_account"], row["currency"]
             try:
                 line = SentPayment(row["id"], debit, credit, money.parse(row["amount"], currency), currency)
             except money.AmountError:
-                sheet.flawed[row["id"]] = "amount"
+                payment_file.flawed[row["id"]] = "amount"
                 continue
             if debit == credit or not {debit, credit} <= known:
-                sheet.flawed[line.id] = "accounts"
+                payment_file.flawed[line.id] = "accounts"
             else:
-                sheet.lines.append(line)
-    return sheet
+                payment_file.lines.append(line)
+    return payment_file
 
 
 def read_refused(report: Path | None) -> dict[str, str]:
@@ -122,14 +122,14 @@ def observe(addresses: Mapping[str, str], ids: Sequence[str], *, asked: str, dea
 # --- comparing the ledgers with the file
 
 
-def prove(sheet: PaymentFile, refused: Mapping[str, str], observed: ObservedLedger, *, flawed: int) -> Proof:
+def prove(payment_file: PaymentFile, refused: Mapping[str, str], observed: ObservedLedger, *, flawed: int) -> Proof:
     """Compare the observed ledgers with the payment file.
 
     `refused` gives the result by payment id for the lines reported as refused. `flawed` is the number of lines that
     were made invalid on purpose.
     """
-    lines = sheet.lines
-    held = dict(zip(sheet.ids, observed.looked_up, strict=True))
+    lines = payment_file.lines
+    held = dict(zip(payment_file.ids, observed.looked_up, strict=True))
     tally, known = PaymentTally(), {line.id for line in lines}
     for line in lines:
         tally.enter(line, held[line.id])
@@ -144,7 +144,7 @@ def prove(sheet: PaymentFile, refused: Mapping[str, str], observed: ObservedLedg
         finding("each as the file has it", altered, "accounts, amounts and currencies equal", "differ"),
         finding("none is there twice", doubled, f"{len(observed.walked):,} transfers walked, all known", "too many"),
         _counts({name: count - observed.notes for name, count in observed.counts.items()}, len(known)),
-        _refusals(sheet.flawed, refused, held, flawed=flawed),
+        _refusals(payment_file.flawed, refused, held, flawed=flawed),
         finding("balances = sums of the file", unequal, f"{len(names):,} accounts recomputed, all equal", "differ"),
         _trial_balances(lines, observed.ledger_check),
         same_ledger("digests equal on every node", observed.ledger_check, "{} at index {:,}"),

@@ -121,27 +121,27 @@ class DemoObservations:
     refused_expected: int
 
 
-def conclude(story: DemoObservations, proof: Proof, ledger_check: ClusterCheck) -> DemoResult:
+def conclude(observations: DemoObservations, proof: Proof, ledger_check: ClusterCheck) -> DemoResult:
     """Compute the demo's result. Time counts from the first acknowledgement, to leave out the workers' startup."""
-    start_at = min(ack.at_s for ack in story.acks)
-    acks = [Ack(ack.at_s - start_at, ack.payments, ack.latency_s) for ack in story.acks]
-    failover = _failover(story.moments, acks, start_at)
+    start_at = min(ack.at_s for ack in observations.acks)
+    acks = [Ack(ack.at_s - start_at, ack.payments, ack.latency_s) for ack in observations.acks]
+    failover = _failover(observations.moments, acks, start_at)
     marks = _marks(failover)
     end_s = max(mark.at_s for mark in marks)
     gap = longest_gap(acks)
     findings = [_took_over(failover), *proof.findings]
     return DemoResult(
         is_good=all(finding.is_good for finding in findings),
-        setting=story.setting,
-        began_at=story.began_at,
+        setting=observations.setting,
+        began_at=observations.began_at,
         failover=failover,
         longest_gap=gap,
         longest_gap_ms=None if gap is None else gap.length_s * 1000,
         payments_per_s=_rates(acks, failover),
         batch_latency=_latency(acks),
-        acknowledged=sum(ack.payments for ack in acks) - story.refused,
-        refused=story.refused,
-        refused_expected=story.refused_expected,
+        acknowledged=sum(ack.payments for ack in acks) - observations.refused,
+        refused=observations.refused,
+        refused_expected=observations.refused_expected,
         lost=proof.lost,
         altered=proof.altered,
         doubled=proof.doubled,

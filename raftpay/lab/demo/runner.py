@@ -96,7 +96,7 @@ _FLAWED_EVERY: Final = 4_321
 _FLAWED_MIN: Final = 7
 _ACCOUNTS_BATCH: Final = 2_000
 _PAY_PATIENCE_S: Final = 20.0
-_BOOKS_DEADLINE_S: Final = 30.0
+_CHECK_DEADLINE_S: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +140,7 @@ class _AckCollector:
 
     total: int
     failover: LeaderKiller
-    audience: DemoListener
+    listener: DemoListener
     answered: int = 0
     seen: list[Ack] = field(default_factory=list)
 
@@ -148,24 +148,24 @@ class _AckCollector:
         self.seen.append(Ack(time.monotonic(), answer.lines, answer.latency_s))
         self.answered += answer.lines
         self.failover.acknowledged(self.answered)
-        self.audience.paid(self.answered, self.total)
+        self.listener.paid(self.answered, self.total)
 
 
-def run_demo(options: DemoOptions, audience: DemoListener) -> DemoResult:
+def run_demo(options: DemoOptions, listener: DemoListener) -> DemoResult:
     """Run the whole demo, write its result and chart to the output folder, and return the result.
 
     Raises ConfigError if nothing was started. Before any other RaftpayError is raised, the listener is told where the
     nodes' logs are.
     """
     with locked_folder(options.out) as folder:
-        audience.say(f"making {options.accounts:,} accounts and {options.payments:,} payments (seed {options.seed})")
+        listener.say(f"making {options.accounts:,} accounts and {options.payments:,} payments (seed {options.seed})")
         size = SampleOptions(options.accounts, options.payments, options.seed, options.flawed)
         sample = write_sample(folder, size)
         try:
-            result = _run_on_cluster(options, audience, sample, folder / CLUSTER_NAME)
+            result = _run_on_cluster(options, listener, sample, folder / CLUSTER_NAME)
         except RaftpayError:
             logs = ", ".join(str(log) for log in sorted((folder / CLUSTER_NAME).glob("*.log")))
-            audience.say(f"the nodes' logs: {logs or 'none'}")
+            listener.say(f"the nodes' logs: {logs or 'none'}")
             raise
         (folder / RESULT_NAME).write_bytes(msgspec.json.format(msgspec.json.encode(result), indent=2) + b"\n")
         (folder / PICTURE_NAME).write_text(render_chart(result), encoding="utf-8")
@@ -189,22 +189,22 @@ def render_chart(result: DemoResult) -> str:
     )
 
 
-def _run_on_cluster(options: DemoOptions, audience: DemoListener, sample: SamplePaths, directory: Path) -> DemoResult:
+def _run_on_cluster(options: DemoOptions, listener: DemoListener, sample: SamplePaths, directory: Path) -> DemoResult:
     began_at = datetime.datetime.now(tz=datetime.UTC).isoformat(timespec="seconds")
-    audience.say(f"starting {options.nodes} nodes in {directory}")
+    listener.say(f"starting {options.nodes} nodes in {directory}")
     with LocalCluster(directory, nodes=options.nodes) as cluster:
         leader = cluster.wait_ready()
-        audience.say(f"{leader} leads; opening {options.accounts:,} accounts")
+        listener.say(f"{leader} leads; opening {options.accounts:,} accounts")
         _open_accounts(options, cluster, sample)
-        audience.say(f"paying {sample.payments} with {options.workers} workers, {options.batch} payments a request")
-        paying, moments, summary = _pay(options, audience, cluster, sample)
-        audience.say("all answered; checking the ledger against the file")
-        sheet = read_payment_file(sample.accounts, sample.payments)
+        listener.say(f"paying {sample.payments} with {options.workers} workers, {options.batch} payments a request")
+        paying, moments, summary = _pay(options, listener, cluster, sample)
+        listener.say("all answered; checking the ledger against the file")
+        payment_file = read_payment_file(sample.accounts, sample.payments)
         addresses = {name: cluster.address(name) for name in cluster.names}
         # Scan the ledger of the node that was killed, because that node is the most likely to be wrong.
-        observed = observe(addresses, sheet.ids, asked=moments.killed, deadline_s=_BOOKS_DEADLINE_S)
-        proof = prove(sheet, read_refused(summary.report), observed, flawed=options.flawed)
-        audience.say("stopping the nodes")
+        observed = observe(addresses, payment_file.ids, asked=moments.killed, deadline_s=_CHECK_DEADLINE_S)
+        proof = prove(payment_file, read_refused(summary.report), observed, flawed=options.flawed)
+        listener.say("stopping the nodes")
     processors = os.cpu_count() or 1
     setting = DemoSetting(
         nodes=options.nodes,
@@ -215,8 +215,8 @@ def _run_on_cluster(options: DemoOptions, audience: DemoListener, sample: Sample
         batch=options.batch,
         processors=processors,
     )
-    story = DemoObservations(setting, began_at, paying.seen, moments, summary.rejected, options.flawed)
-    return conclude(story, proof, observed.ledger_check)
+    observations = DemoObservations(setting, began_at, paying.seen, moments, summary.rejected, options.flawed)
+    return conclude(observations, proof, observed.ledger_check)
 
 
 def _open_accounts(options: DemoOptions, cluster: LocalCluster, sample: SamplePaths) -> None:
@@ -230,11 +230,11 @@ def _open_accounts(options: DemoOptions, cluster: LocalCluster, sample: SamplePa
 
 
 def _pay(
-    options: DemoOptions, audience: DemoListener, cluster: LocalCluster, sample: SamplePaths
+    options: DemoOptions, listener: DemoListener, cluster: LocalCluster, sample: SamplePaths
 ) -> tuple[_AckCollector, FailoverMoments, Summary]:
     """Pay the file while the leader is killed and restarted. Return once all is answered and the node has caught up."""
     failover = LeaderKiller(cluster, kill_at=options.payments // 3, start_at=options.payments * 2 // 3)
-    paying = _AckCollector(options.payments, failover, audience)
+    paying = _AckCollector(options.payments, failover, listener)
     orders = PayOptions(
         sample.payments,
         cluster.addresses,
@@ -248,7 +248,7 @@ def _pay(
         try:
             # Submit inside the `try`, because Ctrl-C may arrive after the thread starts but before `submit` returns.
             playing = thread.submit(failover.run)
-            summary = pay_file(orders, on_acknowledged=paying.on_acknowledged, on_notice=audience.say)
+            summary = pay_file(orders, on_acknowledged=paying.on_acknowledged, on_notice=listener.say)
             if summary.ending != "done":
                 if playing.done():
                     # Raise the failover thread's error, if it has one, because that explains the failure better.

@@ -113,7 +113,7 @@ class DashboardLoad(Payers):
         self._count: VerifiedCount | None = None
         self._unchecked = ""
         self._looked_at = 0.0
-        self._judge = threading.Thread()
+        self._verifier_thread = threading.Thread()
 
     @property
     def is_running(self) -> bool:
@@ -124,9 +124,13 @@ class DashboardLoad(Payers):
 
     def progress(self, seconds: float) -> LoadProgress:
         """Return the load's state with the samples of the last `seconds`. The ledger is checked in the background."""
-        if self.answered and not self._judge.is_alive() and time.monotonic() - self._looked_at > _LOOK_EVERY_S:
-            self._judge = threading.Thread(target=self._look, name="raftpay-judge", daemon=True)
-            self._judge.start()
+        if (
+            self.answered
+            and not self._verifier_thread.is_alive()
+            and time.monotonic() - self._looked_at > _LOOK_EVERY_S
+        ):
+            self._verifier_thread = threading.Thread(target=self._look, name="raftpay-judge", daemon=True)
+            self._verifier_thread.start()
         failure = self._ended.exception() if self._ended.done() else None
         silence_s = time.monotonic() - self.acks[-1].at_s if self.acks and not self._ended.done() else 0.0
         return LoadProgress(

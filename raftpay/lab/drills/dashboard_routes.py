@@ -23,7 +23,7 @@ from raftpay.local.sickness import USUAL
 if TYPE_CHECKING:
     from raftpay.lab.drills.dashboard_load import DashboardLoad
 
-_DEEDS_MAX: Final = 200
+_ACTIONS_MAX: Final = 200
 _STRENGTHS: Final = {"disk": "disk_ms", "cpu": "cpu_percent", "link": "link_ms"}
 _LABELS: Final = {
     "kill": "{} killed",
@@ -79,7 +79,7 @@ class DashboardTester:
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
-        self._deeds: deque[TesterAction] = deque(maxlen=_DEEDS_MAX)
+        self._actions: deque[TesterAction] = deque(maxlen=_ACTIONS_MAX)
         self._load: DashboardLoad | None = None
         self._load_lock = asyncio.Lock()
 
@@ -102,7 +102,7 @@ class DashboardTester:
     async def _get(self, call: ApiCall, query: ActivityParams) -> TesterState:
         cluster = self._cluster
         nodes = [NodeProcessState(name, cluster.state(name), str(cluster.sickness(name))) for name in cluster.names]
-        return TesterState(nodes, list(self._deeds), self._load.progress(query.seconds) if self._load else None)
+        return TesterState(nodes, list(self._actions), self._load.progress(query.seconds) if self._load else None)
 
     async def _order_node(self, call: ApiCall, body: NodeOrder) -> TesterAction:
         asked_s = time.time()
@@ -146,5 +146,5 @@ class DashboardTester:
         return DashboardLoad(self._cluster.addresses).start()
 
     def _note(self, label: str, time_s: float) -> TesterAction:
-        self._deeds.append(deed := TesterAction(time_s, label))
-        return deed
+        self._actions.append(action := TesterAction(time_s, label))
+        return action

@@ -72,7 +72,7 @@ class LocalFaultInjector:
         leader."""
         leader = self._cluster.leader()
         victim = leader if leader is not None and self._rng.random() < 0.5 else self._rng.choice(self._cluster.names)
-        act = {
+        inject = {
             "kill": self._kill,
             "pause": self._pause,
             "blackout": self._blackout,
@@ -82,7 +82,7 @@ class LocalFaultInjector:
             "full": self._fill,
             "all-full": self._fill_all,
         }[kind]
-        act(victim)
+        inject(victim)
         if kind in ("blackout", "all-full"):
             return "all nodes"
         return f"{victim}, the leader" if victim == leader else victim

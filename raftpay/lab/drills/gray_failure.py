@@ -33,7 +33,7 @@ SICKNESSES: Final = {
 ROLES: Final = ("leader", "follower")
 # The drill passes if diagnosis and recovery take at most this long. It waits longer, to measure slower ones too.
 LIMIT_S: Final = 30.0
-_PATIENCE_S: Final = 60.0
+_MEASURE_TIMEOUT_S: Final = 60.0
 # Payments count as healthy once their p50 latency stays within _WELL_TIMES the baseline for _WELL_S seconds.
 _WELL_TIMES: Final = 2
 _WELL_S: Final = 3
@@ -122,7 +122,9 @@ def _case(kind: str, role: str, options: GrayOptions, rounds: _Rounds, shift_s: 
         return first_well_s(acks, sick_at, _WELL_TIMES * (before_ms or 0.0))
 
     rounds.go_on(options.sick_s)
-    rounds.go_on(_PATIENCE_S - options.sick_s, until=lambda: (node, cause) in rounds.said and healed_s() is not None)
+    rounds.go_on(
+        _MEASURE_TIMEOUT_S - options.sick_s, until=lambda: (node, cause) in rounds.said and healed_s() is not None
+    )
     after_at = time.monotonic()
     rounds.go_on(_MEASURED_S)
     after = TimeSpan(after_at, time.monotonic())

@@ -80,8 +80,8 @@ class NetworkPartitions:
             self._rule("del", sender, receiver)
         self._ways.clear()
 
-    def _rule(self, act: str, sender: str, receiver: str) -> None:
-        _run("ip", "rule", act, "pref", "10", "from", self._hosts[sender], "to", self._hosts[receiver], "blackhole")
+    def _rule(self, verb: str, sender: str, receiver: str) -> None:
+        _run("ip", "rule", verb, "pref", "10", "from", self._hosts[sender], "to", self._hosts[receiver], "blackhole")
 
 
 def _run(*command: str) -> None:

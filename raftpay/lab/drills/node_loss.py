@@ -31,7 +31,7 @@ from raftpay.local.ports import free_pairs
 
 _REBUILD_TIMEOUT_S = 150.0
 # A person gets a whole day to replace a real machine.
-_PATIENCE_S = 86_400.0
+_MANUAL_REBUILD_TIMEOUT_S = 86_400.0
 
 
 class Machines(Protocol):
@@ -96,7 +96,7 @@ class RealMachines:
     """Real machines, which the drill asks a person to switch off and replace."""
 
     def __init__(self, addresses: Mapping[str, str], certificate: Path | None, say: Callable[[str], None]) -> None:
-        self.addresses, self.certificate, self.rebuild_timeout_s = addresses, certificate, _PATIENCE_S
+        self.addresses, self.certificate, self.rebuild_timeout_s = addresses, certificate, _MANUAL_REBUILD_TIMEOUT_S
         self._say = say
 
     @contextlib.contextmanager

@@ -74,9 +74,9 @@ def drill_promote(folder: Path, drill_log: DrillLog, say: Callable[[str], None])
         with Client(standby.addresses, deadline_s=RECOVERY_TIMEOUT_S) as client:
             client.take_over(accepts_loss=True)
             drill_log.moments["restored"] = time.monotonic()
-            time_of_books = client.status().epoch.time
+            recovery_point_ns = client.status().epoch.time
         finding = pay_after_recovery(standby, drill_log)
-        verify_and_resend(payers, standby, drill_log, say, until_ns=max(time_of_books, safe_ns))
+        verify_and_resend(payers, standby, drill_log, say, until_ns=max(recovery_point_ns, safe_ns))
         drill_log.findings.append(finding)
 
 

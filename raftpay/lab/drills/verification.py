@@ -121,9 +121,9 @@ class PaymentTally:
         self.debits[payment.debit_account] += payment.amount
         self.credits[payment.credit_account] += payment.amount
 
-    def hear(self, witness: NodeReader, payers: Payers, numbers: range) -> "PaymentTally":
+    def hear(self, reader: NodeReader, payers: Payers, numbers: range) -> "PaymentTally":
         """Look up and tally the payers' transfers with these numbers. An unacknowledged transfer may be absent."""
-        records = witness.transfers(payers.transfer(number).id for number in numbers)
+        records = reader.transfers(payers.transfer(number).id for number in numbers)
         for number, found in zip(numbers, records, strict=True):
             sent = payers.transfer(number)
             line = SentPayment(sent.id, sent.debit_account, sent.credit_account, sent.amount or 0, payers.currency)
@@ -210,9 +210,9 @@ def verify_ledger(
     """
 
     def hear(address: str) -> tuple[PaymentTally, list[str]]:
-        witness = NodeReader(address, certificate)
-        tally = PaymentTally().hear(witness, payers, range(payers.sent))
-        return tally, tally.unequal(payers.accounts, witness.accounts(payers.accounts))
+        reader = NodeReader(address, certificate)
+        tally = PaymentTally().hear(reader, payers, range(payers.sent))
+        return tally, tally.unequal(payers.accounts, reader.accounts(payers.accounts))
 
     # This check waits until all nodes are at the same log entry, so each has applied every acknowledged payment.
     ledger_check = check_ledgers(nodes, deadline_s=_SAME_INDEX_WITHIN_S, certificate=certificate)

@@ -189,7 +189,7 @@ class RestoreTrial:
         if not self.is_done:
             self._schedule.after(self._rng.uniform(*BEGINS_S), self._restore)
 
-    def relent(self) -> None:
+    def end_retries(self) -> None:
         """Let the operator stop retrying and follow the error's advice, because the store's outage is over."""
         self._is_stubborn = False
 

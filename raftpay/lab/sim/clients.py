@@ -111,12 +111,12 @@ class ClientProcess:
     def _come(self, at_s: float) -> None:
         self._moments.pop(at_s).set_result(None)
 
-    def begin(self, errand: Callable[[], Awaitable[None]]) -> None:
-        """Run `errand` as a task in this process, and report any exception from it as a violation."""
+    def begin(self, job: Callable[[], Awaitable[None]]) -> None:
+        """Run `job` as a task in this process, and report any exception from it as a violation."""
 
         async def run() -> None:
             try:
-                await errand()
+                await job()
             except Exception as error:  # noqa: BLE001  a payer's outermost frame
                 self._trace.violated("no exception", f"a payer met {error!r}")
 

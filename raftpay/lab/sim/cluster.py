@@ -28,7 +28,7 @@ from raftpay.lab.sim.spares import check_change
 from raftpay.raft.configurations import Member, Members
 from raftpay.server.admin_operations import unlogged_steps
 
-FOUND_AGAIN_S: Final = 0.005
+BOOTSTRAP_RETRY_S: Final = 0.005
 
 
 class SimCluster:
@@ -98,7 +98,7 @@ class SimCluster:
         """Return whether a node of this cluster is running at this peer address."""
         return any(member.process is not None and address.startswith(f"{member.name}:") for member in self.members)
 
-    def found(self) -> None:
+    def bootstrap(self) -> None:
         """Bootstrap the cluster as its operator would, retrying until the first node accepts the request."""
         founders, process, schedule = self.world.names, self.members[0].process, self.world.schedule
 
@@ -107,10 +107,10 @@ class SimCluster:
             try:
                 process.raft.found(founders)
             except (MembershipError, DiskFullError):
-                schedule.after(FOUND_AGAIN_S, self.found)
+                schedule.after(BOOTSTRAP_RETRY_S, self.bootstrap)
 
         if process is None or not process.is_open:
-            schedule.after(FOUND_AGAIN_S, self.found)
+            schedule.after(BOOTSTRAP_RETRY_S, self.bootstrap)
         else:
             process.loop.deliver(ask)
 
@@ -186,7 +186,7 @@ class SimCluster:
             for member in self.members
         )
 
-    def check_books(self, digest: str) -> None:
+    def check_ledgers(self, digest: str) -> None:
         """Check that every running member's ledger has this digest, which comes from replaying the committed log."""
         for member in self.present():
             if member.process is not None and member.process.replica.ledger.state_digest() != digest:

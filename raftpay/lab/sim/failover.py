@@ -32,7 +32,7 @@ from raftpay.lab.sim.backup_scenario import STANDBY_CONFIG, BackupSite, Scenario
 from raftpay.lab.sim.clients import ClientProcess
 from raftpay.lab.sim.cluster import SimCluster, program_for, restored_cluster
 from raftpay.lab.sim.fault_plan import AT_THE_END_S, Fault, draw_fault_plan
-from raftpay.lab.sim.linearizability import FOUNDED
+from raftpay.lab.sim.linearizability import BOOTSTRAPPED
 from raftpay.lab.sim.object_store import EVERYONE
 from raftpay.lab.sim.settings import client_address
 from raftpay.lab.sim.workload import Workload
@@ -87,7 +87,7 @@ class SimStandby:
         # Whether the successor is a plain restore, which follows no primary and needs `raftpay open`.
         self.is_restored = backup.scenario.ending is ScenarioEnding.RESTORE
         self._programs: list[ClientProcess] = []
-        self._begun, self._has_drift = FOUNDED, False
+        self._begun, self._has_drift = BOOTSTRAPPED, False
         # `_is_wrong` is true while the successor's ledger differs from the primary's and nobody has noticed.
         self._is_wrong, self._is_over, self._is_back = backup.scenario.is_wrong, False, False
         # The bootstrap id that an error told the operator to pass to `raftpay open --replace`.
@@ -126,7 +126,7 @@ class SimStandby:
 
     def begin(self, workload: Workload) -> None:
         if self.is_used:
-            self._client_history, workload.heirs = workload.client_history, self.addresses
+            self._client_history, workload.successor_addresses = workload.client_history, self.addresses
             # Keep the backup store healthy for now, so that there is a backup to fill the standby from.
             self._backup.route.is_sound = True
             if not self.is_restored:
@@ -205,10 +205,10 @@ class SimStandby:
             for process in processes
             if process is not None and process.is_open
         ]
-        self._heed(cluster, " ".join(info.problem for info in followings if info is not None))
+        self._follow_advice(cluster, " ".join(info.problem for info in followings if info is not None))
         self._schedule.after(RETRY_S, self._look, cluster)
 
-    def _heed(self, cluster: SimCluster | None, advice: str) -> None:
+    def _follow_advice(self, cluster: SimCluster | None, advice: str) -> None:
         """If the advice says to restore anew, shut the standby down permanently and fill a new one from the backup."""
         if cluster is None or cluster is not self.cluster or not (ANEW in advice or RESTORE in advice):
             return
@@ -270,9 +270,9 @@ class SimStandby:
                 self._first.switch_off()
             elif scenario.suspend is not None:
                 self._first.suspend(scenario.suspend)
-        self._schedule.after(scenario.noticed_s if scenario.accepts_loss else 0.0, self._act)
+        self._schedule.after(scenario.noticed_s if scenario.accepts_loss else 0.0, self._start_takeover)
 
-    def _act(self) -> None:
+    def _start_takeover(self) -> None:
         if self._scenario.ending is ScenarioEnding.RESTORE:
             self._fill()
         self._programs[0].begin(self._succeed)
@@ -308,7 +308,7 @@ class SimStandby:
                 await asyncio.sleep(RETRY_S)
             except Rejected as error:
                 if RESTORE in str(error) or ANEW in str(error):
-                    self._schedule.after(0.0, self._heed, cluster, str(error))
+                    self._schedule.after(0.0, self._follow_advice, cluster, str(error))
                 elif cluster is self.cluster and not self._note_name(str(error)):
                     raise
                 await asyncio.sleep(RETRY_S)
@@ -361,7 +361,7 @@ class SimStandby:
         world = self.cluster.world
         world.history.inherit(self._first.world.history, self.epoch.time)
         ledger = world.history.audit(world.invariants.committed, world.invariants.restored_digests, self._begun)
-        self.cluster.check_books(ledger.state_digest())
+        self.cluster.check_ledgers(ledger.state_digest())
         for records in pages(first.query_transfers, TransferQuery(limit=QUERY_LIMIT_MAX)):
             kept = ledger.lookup_transfers([record.id for record in records])
             for then, now in zip(records, kept, strict=True):

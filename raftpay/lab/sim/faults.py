@@ -126,8 +126,8 @@ class FaultInjector:
         member = self._victim(fault, rng)
         role, self._has_missed = member.role, False
         self._trace.note("fault", fault, member.name, role)
-        act: Callable[[Fault, SimNode, random.Random], Callable[[], None] | None] = getattr(self, f"_{fault.kind}")
-        ending = act(fault, member, rng)
+        inject: Callable[[Fault, SimNode, random.Random], Callable[[], None] | None] = getattr(self, f"_{fault.kind}")
+        ending = inject(fault, member, rng)
         if not self._has_missed:
             self.coverage[fault.kind, role] += 1
         if ending is not None:
@@ -167,9 +167,9 @@ class FaultInjector:
         """Kill the victim now, or wait until a node starts or finishes fetching a snapshot and kill its leader or all
         peers."""
         if fault.at_s != AT_THE_END_S and rng.random() < 0.25:
-            act, after_s = rng.choice([FETCH, FETCHED]), rng.uniform(0.0, 0.02)
+            activity, after_s = rng.choice([FETCH, FETCHED]), rng.uniform(0.0, 0.02)
             for other in self._members:
-                other.triggers[act] = partial(
+                other.triggers[activity] = partial(
                     self._schedule.after, after_s, self._kill_others, other, rng.random() < 0.5
                 )
             return None
@@ -212,16 +212,16 @@ class FaultInjector:
     def _torn(self, fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
         """Crash a node in the middle of a disk write, either soon or during a rare multi-step activity such as
         compaction."""
-        act, is_power_lost = rng.choice([None, None, *DISK_ACTIVITIES]), rng.random() < 0.6
-        after = rng.randint(0, DISK_ACTIVITIES[act or "start"])
-        if act is None:
+        activity, is_power_lost = rng.choice([None, None, *DISK_ACTIVITIES]), rng.random() < 0.6
+        after = rng.randint(0, DISK_ACTIVITIES[activity or "start"])
+        if activity is None:
             member.crash_soon(after, is_power_lost=is_power_lost)
             return None
-        if act != "start":
+        if activity != "start":
             for other in self._members:
-                other.triggers[act] = partial(other.crash_soon, after, is_power_lost=is_power_lost)
+                other.triggers[activity] = partial(other.crash_soon, after, is_power_lost=is_power_lost)
             return None
-        member.triggers[act] = partial(member.crash_soon, after, is_power_lost=is_power_lost)
+        member.triggers[activity] = partial(member.crash_soon, after, is_power_lost=is_power_lost)
         ending = self._down([member.name])
         self._hold(fault, ending)
         member.end(why="killed, to end again within its next start")

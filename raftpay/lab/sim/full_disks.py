@@ -25,7 +25,7 @@ SHARE: Final = 0.1
 LASTS_S_MAX: Final = 90.0
 # The disks fill only after this delay, so that nodes can rebuild the space reserves that earlier faults used up.
 _CALM_S: Final = 0.3
-_PATIENCE_S: Final = 15.0
+_DEADLINE_S: Final = 15.0
 _NEIGHBOUR_EVERY_S: Final = 0.2
 
 
@@ -41,7 +41,7 @@ class AllDisksFull:
         self._cluster, self._members = cluster, cluster.present()
         self._schedule, self._trace = cluster.world.schedule, cluster.world.invariants.trace
         self._numbers = count()
-        self.is_done = self._has_room = False
+        self.is_done = self._has_space = False
         self.program = program_for(cluster.world, "127.0.0.9:1", [one.name for one in self._members], self._rng)
         self.program.begin(self._run)
         for member in self._members:
@@ -49,7 +49,7 @@ class AllDisksFull:
 
     def _fill(self, member: SimNode) -> None:
         member.disk.capacity_bytes = PLENTY_BYTES
-        if not self._has_room:
+        if not self._has_space:
             member.disk.capacity_bytes -= member.disk.free_bytes()
             self._schedule.after(_NEIGHBOUR_EVERY_S, self._fill, member)
 
@@ -72,8 +72,8 @@ class AllDisksFull:
         self._schedule.after(0.1, self._cluster.switch_on)
         await self._read("after a restart")
         await self._write_until_refused()
-        self._has_room = True
-        await self._write(_PATIENCE_S)
+        self._has_space = True
+        await self._write(_DEADLINE_S)
         self.is_done = True
 
     async def _write(self, deadline_s: float) -> None:
@@ -92,6 +92,6 @@ class AllDisksFull:
     async def _read(self, when: str) -> None:
         await asyncio.sleep(0.2)
         try:
-            await self.program.client.lookup_accounts([f"ballast-{0:050}"], deadline_s=_PATIENCE_S)
+            await self.program.client.lookup_accounts([f"ballast-{0:050}"], deadline_s=_DEADLINE_S)
         except ClientError as error:
             self._trace.violated("full disks leave the ledger readable", f"{when}: {error}; {self._cluster.states()}")

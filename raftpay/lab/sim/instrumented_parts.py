@@ -158,7 +158,7 @@ class WatchedJournal(Journal):
     # The synced index before a repair lowered it, which `held_index` keeps reporting.
     _held_before = 0
     # Is called with "cut", "reset" or "compact" when the journal starts that activity.
-    on_activity: Callable[[str], None] = staticmethod(lambda act: None)
+    on_activity: Callable[[str], None] = staticmethod(lambda activity: None)
     # Returns the node's commit index.
     commit_index: Callable[[], int] = staticmethod(lambda: 0)
     # Returns the term that is saved on the node's disk.
@@ -228,7 +228,7 @@ class WatchedJournal(Journal):
         self.check_synced(job.segments[0].first_index)
         return synced_index
 
-    def found(self, index: int, size: int) -> bytes:
+    def payload_on_disk(self, index: int, size: int) -> bytes:
         """Read an entry's payload straight from the disk, bypassing the journal's cache and checksums."""
         segment = self._segment_of(index)
         return segment.file.pread(size, segment.offset_of(index) + RECORD_HEADER_BYTES)

@@ -259,7 +259,11 @@ class RaftInvariants:
         if attempted is not None and attempted[:2] == (index, term):
             self.appended(journal, *attempted)
         known = self.entries.get((index, term))
-        if known is None or known[1] != journal.term_at(index - 1) or known[0] != journal.found(index, len(known[0])):
+        if (
+            known is None
+            or known[1] != journal.term_at(index - 1)
+            or known[0] != journal.payload_on_disk(index, len(known[0]))
+        ):
             raise self.trace.violated(
                 "durability", f"{name} finds an entry {index} of term {term} that nobody has written"
             )

@@ -90,7 +90,7 @@ CLOCK_RATE_ERROR_MAX = 0.05
 # This is the number of the result CREATED in both CreateAccountResult and CreateTransferResult.
 CREATED = 0
 
-FOUNDED = 0, Epoch()
+BOOTSTRAPPED = 0, Epoch()
 
 _decode_command = msgspec.msgpack.Decoder(Command).decode
 
@@ -146,7 +146,7 @@ class RequestHistory:
         # The ledger time as of which another cluster has taken over, or None if none has.
         self._end: int | None = None
         self.attempts: list[Attempt] = []
-        self.questions: list[RecordedQuery] = []
+        self.queries: list[RecordedQuery] = []
 
     def attempt(self, *key: str) -> Attempt:
         made = Attempt(key, self.floor)
@@ -154,9 +154,9 @@ class RequestHistory:
         return made
 
     # Any: each operation has its own request and reply types.
-    def question(self, operation: Operation[Any, Any], request: Any) -> RecordedQuery:
+    def query(self, operation: Operation[Any, Any], request: Any) -> RecordedQuery:
         made = RecordedQuery(operation, request, request.read != "linearizable", self._floor_for(request.read))
-        self.questions.append(made)
+        self.queries.append(made)
         return made
 
     def _floor_for(self, read: Read) -> int:
@@ -179,11 +179,11 @@ class RequestHistory:
             )
         self._note_answer(attempt, is_late_enough=attempt.time > attempt.floor)
 
-    def seen(self, question: RecordedQuery, response: bytes, *, time: int, index: int) -> None:
+    def seen(self, query: RecordedQuery, response: bytes, *, time: int, index: int) -> None:
         """Record and check the answer to a query. `time` and `index` identify the ledger state that it was answered
         from."""
-        question.response, question.time, question.index = response, time, index
-        self._note_answer(question, is_late_enough=time >= question.floor)
+        query.response, query.time, query.index = response, time, index
+        self._note_answer(query, is_late_enough=time >= query.floor)
 
     def _note_answer(self, request: Attempt | RecordedQuery, *, is_late_enough: bool) -> None:
         assert request.outcome == OPEN, "a request has one outcome"
@@ -212,14 +212,14 @@ class RequestHistory:
         self.attempts += [attempt for attempt in before.attempts if attempt.outcome != ANSWERED or attempt.time <= time]
 
     def audit(
-        self, committed: dict[int, CommittedEntry], restored: dict[int, str], begun: tuple[int, Epoch] = FOUNDED
+        self, committed: dict[int, CommittedEntry], restored: dict[int, str], begun: tuple[int, Epoch] = BOOTSTRAPPED
     ) -> Ledger:
         """Replay the committed log on a fresh ledger, check every answer and restored snapshot, and return that ledger.
 
         `begun` holds the index of the last entry inherited from another cluster, and the epoch that this cluster began
         with.
         """
-        audit, epoch = _Audit(self._trace, self.attempts, self.questions, self._sizes), Epoch()
+        audit, epoch = _Audit(self._trace, self.attempts, self.queries, self._sizes), Epoch()
         for index in sorted(committed):
             if index == begun[0] + 1:
                 epoch = audit.epoch = begun[1]
@@ -267,35 +267,35 @@ class _Write(RpcCall):
         super().refuse(code, message, leader=leader)
 
 
-class _Ask(RpcCall):
+class _Query(RpcCall):
     """Wraps the RPC call of a query, to record its answer or refusal in the history."""
 
-    __slots__ = ("_arrived", "_history", "_is_altered", "_question", "_state")
+    __slots__ = ("_arrived", "_history", "_is_altered", "_query", "_state")
 
     def __init__(
         self,
         call: RpcCall,
         history: RequestHistory,
-        question: RecordedQuery,
+        query: RecordedQuery,
         state: State,
         is_altered: Callable[[], bool],
     ) -> None:
         super().__init__(call.connection, call.message_id, call.size_bytes)
-        self._history, self._question, self._state = history, question, state
+        self._history, self._query, self._state = history, query, state
         self._arrived, self._is_altered = state(), is_altered
 
     def send(self, response: bytes) -> None:
         # A trial balance is meant to reveal a corrupted balance, so its answer need not match the log then.
-        is_excused = self._question.operation is Operations.trial_balance and self._is_altered()
-        if self._question.outcome == OPEN and not is_excused:
+        is_excused = self._query.operation is Operations.trial_balance and self._is_altered()
+        if self._query.outcome == OPEN and not is_excused:
             time, index, jobs = self._state()
             if jobs > self._arrived[2]:
-                self._question.since = max(self._arrived[0], self._question.floor)
-            self._history.seen(self._question, response, time=time, index=index)
+                self._query.since = max(self._arrived[0], self._query.floor)
+            self._history.seen(self._query, response, time=time, index=index)
         super().send(response)
 
     def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
-        self._history.refused(self._question, is_unknown=False)
+        self._history.refused(self._query, is_unknown=False)
         super().refuse(code, message, leader=leader)
 
 
@@ -315,7 +315,7 @@ def record_requests(
             call = _Write(call, history, history.attempt(*(event.id for event in events)))
         # Balance sums arrive in parts that depend on concurrent payments, so observers.py checks the total instead.
         elif operation.is_about_books and operation not in (Operations.balances, Operations.clock):
-            call = _Ask(call, history, history.question(operation, request), state, is_altered)
+            call = _Query(call, history, history.query(operation, request), state, is_altered)
         begin(call, operation, lambda: request)
 
     return watch
@@ -324,33 +324,33 @@ def record_requests(
 _decode_response = msgspec.msgpack.Decoder(RpcResponse).decode
 
 
-def _ask_again(ledger: Ledger, question: RecordedQuery, epoch: Epoch) -> bytes:
+def _ask_again(ledger: Ledger, query: RecordedQuery, epoch: Epoch) -> bytes:
     """Run a recorded query against `ledger`, and return the encoded answer with the cursors of this epoch."""
-    setting, lineage = QueryContext(question.index), epoch.lineage
-    if question.operation in (Operations.changes, Operations.packed_changes):
-        page = Operations.changes.reply_decoder.decode(_decode_response(question.response).result)
-        setting = QueryContext(question.index, epoch, epoch.lineage or int(lineage_of(page.cursor), 16))
-    ask = HANDLERS[question.operation].answer
+    setting, lineage = QueryContext(query.index), epoch.lineage
+    if query.operation in (Operations.changes, Operations.packed_changes):
+        page = Operations.changes.reply_decoder.decode(_decode_response(query.response).result)
+        setting = QueryContext(query.index, epoch, epoch.lineage or int(lineage_of(page.cursor), 16))
+    ask = HANDLERS[query.operation].answer
     assert ask is not None
-    answer = ask(ledger, setting, strip_lineage(question.request, lineage))
+    answer = ask(ledger, setting, strip_lineage(query.request, lineage))
     reply = with_lineage(run_slices(answer) if isinstance(answer, Generator) else answer, lineage)
-    return _meaning(question, msgspec.msgpack.encode(reply))
+    return _meaning(query, msgspec.msgpack.encode(reply))
 
 
-def _sent(question: RecordedQuery) -> bytes:
-    return _meaning(question, bytes(_decode_response(question.response).result))
+def _sent(query: RecordedQuery) -> bytes:
+    return _meaning(query, bytes(_decode_response(query.response).result))
 
 
-def _meaning(question: RecordedQuery, answer: bytes) -> bytes:
+def _meaning(query: RecordedQuery, answer: bytes) -> bytes:
     """Normalise an answer for comparison, because the packing of change events depends on when they arrived."""
-    if question.operation is not Operations.packed_changes:
+    if query.operation is not Operations.packed_changes:
         return answer
     return msgspec.msgpack.encode(Operations.packed_changes.reply_decoder.decode(answer).unpacked())
 
 
 class _Audit:
     def __init__(
-        self, trace: SimTrace, attempts: list[Attempt], questions: list[RecordedQuery], sizes: WindowSizes
+        self, trace: SimTrace, attempts: list[Attempt], queries: list[RecordedQuery], sizes: WindowSizes
     ) -> None:
         self._trace = trace
         # `epoch` follows the replay, and is the epoch of the ledger at the current entry.
@@ -362,16 +362,16 @@ class _Audit:
         self._seen: dict[Key, int] = {}
         self._answers: dict[tuple[Key, int], bytes] = {}
         self._created: set[str] = set()
-        answered = [question for question in questions if question.outcome == ANSWERED]
-        self._questions = sorted(answered, key=lambda question: question.time, reverse=True)
+        answered = [query for query in queries if query.outcome == ANSWERED]
+        self._queries = sorted(answered, key=lambda query: query.time, reverse=True)
         self._spanning = {
-            question: SpanningAnswer(_sent(question))
-            for question in answered
-            if question.since is not None and question.since < question.time
+            query: SpanningAnswer(_sent(query))
+            for query in answered
+            if query.since is not None and query.since < query.time
         }
 
     def replay(self, command: Command) -> None:
-        self._ask(lambda question: question.time < command.time)
+        self._ask(lambda query: query.time < command.time)
         for request, results in zip(command.requests, self.ledger.apply(command), strict=True):
             if not isinstance(request, CreateAccounts | CreateTransfers | CreateTransactions):
                 continue  # Other requests have no ids, so only queries and digests check their effect.
@@ -385,26 +385,26 @@ class _Audit:
                     self._created.add(name)
 
     def _ask(self, is_due: Callable[[RecordedQuery], bool]) -> None:
-        for question, spanning in self._spanning.items():
-            if (question.since or 0) <= self.ledger.time and not spanning.is_explained:
+        for query, spanning in self._spanning.items():
+            if (query.since or 0) <= self.ledger.time and not spanning.is_explained:
                 # A waiting reader's cursor may belong to a later state, and then this state rejects it.
                 with suppress(ValueError, ClientError):
-                    spanning.compare(self.ledger, _ask_again(self.ledger, question, self.epoch))
-        while self._questions and is_due(self._questions[-1]):
-            question = self._questions.pop()
-            if question in self._spanning and self._spanning.pop(question).is_explained:
+                    spanning.compare(self.ledger, _ask_again(self.ledger, query, self.epoch))
+        while self._queries and is_due(self._queries[-1]):
+            query = self._queries.pop()
+            if query in self._spanning and self._spanning.pop(query).is_explained:
                 continue
-            sent, found = _sent(question), _ask_again(self.ledger, question, self.epoch)
-            if found != sent or question.time != self.ledger.time:
+            sent, found = _sent(query), _ask_again(self.ledger, query, self.epoch)
+            if found != sent or query.time != self.ledger.time:
                 raise self._trace.violated(
                     "linearizability",
-                    f"{question.operation.name} {question.request} was answered "
-                    f"{msgspec.msgpack.decode(sent)} at time {question.time}; the log gives "
+                    f"{query.operation.name} {query.request} was answered "
+                    f"{msgspec.msgpack.decode(sent)} at time {query.time}; the log gives "
                     f"{msgspec.msgpack.decode(found)} at time {self.ledger.time}",
                 )
 
     def conclude(self) -> None:
-        self._ask(lambda _question: True)
+        self._ask(lambda _query: True)
         for key, attempts in self._by_key.items():
             self._check(key, attempts)
         for line in self.ledger.recount():

@@ -28,14 +28,14 @@ RETIRES_S = (0.2, 3.0)
 
 
 class MembershipChanger:
-    """Adds and removes nodes as an operator would. The cluster never shrinks below `founders`, its initial
+    """Adds and removes nodes as an operator would. The cluster never shrinks below `voters_min`, its initial
     voter count."""
 
     def __init__(
-        self, schedule: SimScheduler, members: Sequence[SimNode], invariants: RaftInvariants, founders: int
+        self, schedule: SimScheduler, members: Sequence[SimNode], invariants: RaftInvariants, voters_min: int
     ) -> None:
         self._schedule, self._members, self.invariants = schedule, members, invariants
-        self._founders = founders
+        self._voters_min = voters_min
         # The pending requests to add a node, each with the leader that was asked. A stalled leader has not even logged
         # it.
         self._adding: list[tuple[str, SimNode, SimProcess]] = []
@@ -94,7 +94,7 @@ class MembershipChanger:
             if member.name not in present and member.release == NEXT_COMMAND_VERSION and member.is_sound
         ]
         staying = {*voters(present)} & {*intended_voters(present)}
-        leavers = [name for name in present if self.may_lose(name)] if len(staying) > self._founders else []
+        leavers = [name for name in present if self.may_lose(name)] if len(staying) > self._voters_min else []
         if leavers and (not absent or rng.random() < 0.6):
             name = rng.choice(leavers)
             process.loop.deliver(lambda: process.loop.create_task(self._remove(process, name, rng.uniform(*RETIRES_S))))

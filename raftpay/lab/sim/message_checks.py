@@ -99,8 +99,8 @@ class TimingChecker:
         latest_s = self._majority_s
         if latest_s is None:
             latest_s = self._majority_s = self._latest_majority_s()
-        patience = BUSY_TIMEOUT_FACTOR if now_s < self._busy_until_s else 1
-        if now_s - latest_s <= patience * 2 * raft.timeouts.election_timeout_max_s:
+        factor = BUSY_TIMEOUT_FACTOR if now_s < self._busy_until_s else 1
+        if now_s - latest_s <= factor * 2 * raft.timeouts.election_timeout_max_s:
             self._lonely_since_s = None
         elif self._lonely_since_s is None:
             self._lonely_since_s = now_s
@@ -144,13 +144,13 @@ class MessageChecker:
         """Check a read-index request or a file chunk that a node is about to send."""
         match message:
             case ReadIndex():
-                self._check_question(process.name, message.number)
+                self._check_read_number(process.name, message.number)
             case FileChunk() if message.data and message.offset + len(message.data) == message.total_bytes:
                 self._check_given(process, receiver, message.name)
             case _:
                 return
 
-    def _check_question(self, name: str, number: int) -> None:
+    def _check_read_number(self, name: str, number: int) -> None:
         if (name, number) in self._asked:
             raise self._trace.violated("query numbers are unique", f"{name} uses query number {number} again")
         self._asked.add((name, number))

@@ -154,9 +154,9 @@ class SimNode:
         except StorageError as error:  # The disk is too full to start, and the cluster will try again later.
             self.end(why=str(error))
 
-    def begins(self, act: str) -> None:
+    def begins(self, activity: str) -> None:
         """Fire the fault, if any, that is waiting for this node to start the named activity."""
-        trigger = self.triggers.pop(act, None)
+        trigger = self.triggers.pop(activity, None)
         if trigger is not None:
             trigger()
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 NEXT_COMMAND_VERSION: Final = COMMAND_VERSION + 1
 
 
-class _NumberedImage(ReplicaSnapshot):
+class _NumberedSnapshot(ReplicaSnapshot):
     """A snapshot that starts with the index of the last applied entry, so that the audit can compare it with
     the log."""
 
@@ -49,7 +49,7 @@ class WatchedMachine(LedgerStateMachine):
         self._process, self._invariants, self._observed_ledger = process, invariants, ledger
 
     def snapshot(self) -> ReplicaSnapshot:
-        return _NumberedImage(super().snapshot(), self._process.applied_index)
+        return _NumberedSnapshot(super().snapshot(), self._process.applied_index)
 
     def load(self, chunks: Iterable[bytes]) -> Callable[[], object]:
         stream = iter(chunks)

@@ -29,7 +29,7 @@ FLAKY_SHARE: Final = 0.2
 # A page of a listing has far fewer keys than S3's thousand, so that listings span several pages.
 PAGE_KEYS: Final = 16
 # A full store still accepts objects up to this size. The records of a promotion fit, but a block of payments does not.
-ROOM_BYTES: Final = 300
+FULL_OBJECT_BYTES_MAX: Final = 300
 EVERYONE: Final = "all nodes"
 
 # Maps each bucket's URL to its objects, which are keyed by name.
@@ -131,7 +131,7 @@ class SimRequests:
         _check(condition)
         if condition is StoreCondition.CONFLICTS:
             raise S3ReplyError(HTTPStatus.CONFLICT, "ConditionalRequestConflict")
-        if condition is StoreCondition.FULL and len(data) > ROOM_BYTES:
+        if condition is StoreCondition.FULL and len(data) > FULL_OBJECT_BYTES_MAX:
             raise S3ReplyError(HTTPStatus.INSUFFICIENT_STORAGE, "StorageFull")
         is_new = name not in self._objects
         self._objects.setdefault(name, data)

@@ -115,7 +115,7 @@ class ApplicationGenerator:
             return ClientOperation(
                 accounts=[Account(self._opened[-1], "EUR", reference=self._value(), metadata=self._pairs())]
             )
-        return ClientOperation(ask=self.question())
+        return ClientOperation(ask=self._draw_action())
 
     def _value(self) -> str:
         return f"v{self.rng.randrange(_VALUES)}"
@@ -130,7 +130,7 @@ class ApplicationGenerator:
         conditions = [Condition(legs[0].debit_account, -100, with_holds=rng.random() < 0.5)] * (rng.random() < 0.3)
         return Transaction(single().id, legs, conditions, rng.choice([None, self._pairs()]))
 
-    def question(self) -> ClientAction:
+    def _draw_action(self) -> ClientAction:
         """Return a random query, account update or retry of an earlier request."""
         rng, pairs, value = self.rng, self._pairs(), self._value()
         account, limit = rng.choice(self._opened), rng.choice([1, 20])
@@ -207,7 +207,7 @@ class CardGenerator:
             return ClientOperation(
                 [replace(new, flags=flags, amount=amount, value_date=date_of(_TODAY - rng.randrange(5)))]
             )
-        return ClientOperation(ask=self._question(new.debit_account))
+        return ClientOperation(ask=self._draw_action(new.debit_account))
 
     def _step(self, id_: str) -> Transfer:
         rng = self.rng
@@ -218,7 +218,7 @@ class CardGenerator:
         self._payments.append(id_)
         return replace(step, amount=rng.randrange(20) if flags & KEEP_REST else 150 if flags & FORCED else None)
 
-    def _question(self, account: str) -> ClientAction:
+    def _draw_action(self, account: str) -> ClientAction:
         rng = self.rng
         ids = rng.choices(self._holds, k=2) + rng.choices(self._payments, k=2)
         query, limit = HoldsQuery(rng.choice(["", account]), rng.choice([2, 100])), rng.choice([0, 400])

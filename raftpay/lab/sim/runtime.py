@@ -53,14 +53,14 @@ class SimScheduler:
         """Return the time as the running code sees it, which includes any stall earlier in its loop iteration."""
         return self.now_s if self.running is None else self.now_s + self.running.spent_s
 
-    def at(self, when_s: float, act: Callback, *args: object) -> None:
+    def at(self, when_s: float, callback: Callback, *args: object) -> None:
         self._count += 1
         now_s = self.now_s
-        heappush(self._heap, (when_s if when_s > now_s else now_s, self._count, act, args))
+        heappush(self._heap, (when_s if when_s > now_s else now_s, self._count, callback, args))
 
-    def after(self, delay_s: float, act: Callback, *args: object) -> None:
+    def after(self, delay_s: float, callback: Callback, *args: object) -> None:
         self._count += 1
-        heappush(self._heap, (self.now_s + delay_s if delay_s > 0.0 else self.now_s, self._count, act, args))
+        heappush(self._heap, (self.now_s + delay_s if delay_s > 0.0 else self.now_s, self._count, callback, args))
 
     def run_until(self, end_s: float, is_over: Callable[[], bool]) -> None:
         """Run events until the time `end_s`, or until `is_over` is true. It is checked first, then every CHECK_EVERY
@@ -72,8 +72,8 @@ class SimScheduler:
                     return
                 left = CHECK_EVERY
             left -= 1
-            self.now_s, _, act, args = heappop(heap)
-            act(*args)
+            self.now_s, _, callback, args = heappop(heap)
+            callback(*args)
         if not is_over():
             self.now_s = max(self.now_s, end_s)
 
@@ -150,21 +150,21 @@ class NodeLoop(asyncio.AbstractEventLoop):
 
     # ---- methods that the simulator calls
 
-    def deliver(self, act: Callback, *args: object) -> None:
+    def deliver(self, callback: Callback, *args: object) -> None:
         """Run a callback on this loop now, or queue it if the loop is busy or paused."""
         schedule = self._schedule
         assert schedule.running is not self, "code on a loop uses call_soon"
         if self.is_dead:
             return
         if self.is_paused or self._inbox or schedule.now_s < self._busy_until_s:
-            self._inbox.append((act, args))
+            self._inbox.append((callback, args))
             self._arm()
             return
         ready, schedule.running = self._ready, self
         if schedule.entered is not self:
             schedule.enter(self)
         try:
-            act(*args)
+            callback(*args)
             while ready and not self.has_crashed:
                 handle = ready.popleft()
                 if handle.callback is not None:
@@ -248,9 +248,9 @@ class NodeLoop(asyncio.AbstractEventLoop):
         if self._schedule.now_s < self._busy_until_s:
             self._arm()
             return
-        acts = list(self._inbox)
+        callbacks = list(self._inbox)
         self._inbox.clear()
-        self.deliver(_do_all, acts)
+        self.deliver(_do_all, callbacks)
 
     # ---- methods that asyncio and the node's code call
 
@@ -321,9 +321,9 @@ class NodeLoop(asyncio.AbstractEventLoop):
             raise AssertionError(f"unhandled on a simulated loop: {context}")
 
 
-def _do_all(acts: Iterable[tuple[Callback, tuple[object, ...]]]) -> None:
-    for act, args in acts:
-        act(*args)
+def _do_all(callbacks: Iterable[tuple[Callback, tuple[object, ...]]]) -> None:
+    for callback, args in callbacks:
+        callback(*args)
 
 
 # One step of writing or checking a snapshot takes a time in this range.

@@ -148,7 +148,7 @@ class WatchedScrubbing(Scrubber):
             raise self._violated("repairs are right", f"gives {name} the header {header}")
         for index in range(reading.header.first_index, reading.header.first_index + len(reading.terms)):
             payload = self._invariants.entries[index, self._journal.term_at(index)][0]
-            if self._journal.found(index, len(payload)) != payload:
+            if self._journal.payload_on_disk(index, len(payload)) != payload:
                 raise self._violated("repairs are right", f"reports entry {index} as repaired, and it differs")
 
     def _check_same(self, name: str, right: bytes) -> None:

@@ -117,5 +117,5 @@ class SpareLayout:
 
 def first_number(seed: int) -> int:
     """Draw the number of a run's first ledger row, from a separate random stream so that other draws stay the same."""
-    dice = random.Random(f"first number {seed}")
-    return dice.choice((0, dice.choice(OLD_LIMITS) - dice.randrange(400)))
+    rng = random.Random(f"first number {seed}")
+    return rng.choice((0, rng.choice(OLD_LIMITS) - rng.randrange(400)))

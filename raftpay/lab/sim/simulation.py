@@ -17,8 +17,7 @@ from typing import Final
 from raftpay.backup.stores.threads import sequential_mode
 from raftpay.lab.sim import clocks, full_disks, network, scrub_checks, spares
 from raftpay.lab.sim.backup_checks import BackupHealthChecker, RestoreTrial
-from raftpay.lab.sim.backup_scenario import BackupScenario, SimBackup
-from raftpay.lab.sim.backup_scenario import draw_scenario as draw_story
+from raftpay.lab.sim.backup_scenario import BackupScenario, SimBackup, draw_scenario
 from raftpay.lab.sim.cluster import SimCluster
 from raftpay.lab.sim.failover import SimStandby
 from raftpay.lab.sim.fault_plan import Fault, draw_fault_plan
@@ -132,7 +131,7 @@ class Simulation:
         self.sockets = sockets = Sockets(self.schedule, random.Random(run.seed))
         self.history = RequestHistory(self.trace, settings.replica.sizes)
         self.backup = SimBackup(
-            run.seed, run.scenario or draw_story(run.seed), self.schedule, self.invariants, settings.replica.sizes
+            run.seed, run.scenario or draw_scenario(run.seed), self.schedule, self.invariants, settings.replica.sizes
         )
         if self.backup.scenario.has_standby:
             settings = settings.with_long_log()
@@ -159,7 +158,7 @@ class Simulation:
             random.Random(rng.getrandbits(64)),
             sockets,
             self.trace,
-            acts=AdminGenerator(run.seed, has_spare=bool(layout.spares)),
+            admin=AdminGenerator(run.seed, has_spare=bool(layout.spares)),
             requests=run.requests,
             # In a run with a failover, spread the requests further, so that enough of them come after the takeover.
             spread_s=FAULTS_MAX_S if self.standby.is_used else FAULTS_MIN_S,
@@ -204,7 +203,7 @@ class Simulation:
         """Start the nodes, the clients and the fault plan. With slow links, also run up to the time of the
         first fault."""
         self.cluster.start()
-        self.cluster.found()
+        self.cluster.bootstrap()
         self.workload.start()
         self.faults.start(self.planned)
         self.standby.begin(self.workload)
@@ -295,7 +294,7 @@ class Simulation:
     def _go_on(self) -> None:
         """Check the recovered cluster's backup, and let any test restore finish."""
         self.backup_health.check()
-        self.trials.relent()
+        self.trials.end_retries()
         self._pass_time(self.schedule.now_s + 2 * RECOVERY_S, lambda: self.trials.is_done and self._is_caught_up())
         if not (self.trials.is_done and self._is_caught_up()):
             what = self.cluster.states() if self.trials.is_done else "a test copy does not take payments"
@@ -305,12 +304,14 @@ class Simulation:
         is_well = not self.standby.is_used and all(member.is_sound for member in self.cluster.present())
         if not (is_well and "full" in self.plan.kinds and full_disks.is_drawn(self.plan.seed)):
             return
-        act = full_disks.AllDisksFull(self.plan.seed, self.cluster)
+        phase = full_disks.AllDisksFull(self.plan.seed, self.cluster)
         try:
-            self._pass_time(self.schedule.now_s + full_disks.LASTS_S_MAX, lambda: act.is_done and self._is_caught_up())
+            self._pass_time(
+                self.schedule.now_s + full_disks.LASTS_S_MAX, lambda: phase.is_done and self._is_caught_up()
+            )
         finally:
-            act.program.loop.die()
-        if not (act.is_done and self._is_caught_up()):
+            phase.program.loop.die()
+        if not (phase.is_done and self._is_caught_up()):
             raise self.trace.violated("liveness", f"after all disks were full: {self.cluster.states()}")
 
     def _finish_reading(self) -> None:
@@ -335,7 +336,7 @@ class Simulation:
             if restored is not None:
                 self.backup.check_missing(ledger, restored)
                 self.backup.check_lease(self.history, restored.time)
-        self.cluster.check_books(digest)
+        self.cluster.check_ledgers(digest)
         ledger, lost = self.standby.check(ledger)
         self.workload.client_history.check(ledger, lost)
         if self.workload.cards is not None:

@@ -149,13 +149,13 @@ class Sockets:
         # For each machine that lost power, the far ends of its connections, which are reset when it returns.
         self._orphans: dict[str, list[Socket]] = {}
 
-    def carry(self, sender: Socket, act: Callable[..., None], *args: object) -> None:
+    def carry(self, sender: Socket, callback: Callable[..., None], *args: object) -> None:
         """Run a callback at the far end of a connection after the network delay, in order with all data sent before."""
         arrival_s = self.schedule.moment_s + self._way_s()
         if sender.peer == FAR_ADDRESS:
             arrival_s += FAR_S
         sender.arrival_s = arrival_s = max(arrival_s, sender.arrival_s)
-        self.schedule.at(arrival_s, act, *args)
+        self.schedule.at(arrival_s, callback, *args)
 
     def listen(self, host: SocketHost, listener: MakeProtocol) -> None:
         host.listener = listener

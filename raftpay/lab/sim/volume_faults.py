@@ -69,7 +69,7 @@ class VolumeFaults:
         if self._are_all_out or not self._is_sound(member) or not self._membership_changer.may_lose(member.name):
             return None
         volume = self._take_out(member)
-        self._schedule.after(rng.uniform(0.3, 1.5), self._found_again)
+        self._schedule.after(rng.uniform(0.3, 1.5), self._bootstrap_again)
         stand_in = member.disk
 
         def mount() -> None:
@@ -95,7 +95,7 @@ class VolumeFaults:
 
         return mount
 
-    def _found_again(self) -> None:
+    def _bootstrap_again(self) -> None:
         """Try to bootstrap the cluster again, as an operator who finds an empty directory might. The attempt
         must fail."""
         process = self._members[0].process

@@ -50,7 +50,7 @@ class Workload:
         sockets: Sockets,
         trace: SimTrace,
         *,
-        acts: AdminGenerator,
+        admin: AdminGenerator,
         requests: int,
         spread_s: float,
     ) -> None:
@@ -60,7 +60,7 @@ class Workload:
         self.answered = 0
         self.is_closed = False
         # The addresses of the successor cluster, which a client switches to once it is told that payments were lost.
-        self.heirs: list[str] = []
+        self.successor_addresses: list[str] = []
         # The number of payers that are waiting for an answer.
         self.busy = 0
         self.client_history = ClientHistory(trace)
@@ -69,8 +69,8 @@ class Workload:
         # The ids of the holds that were created, and that no payer has tried to post or void yet.
         self._pendings: list[str] = []
         self._accounts = [f"a{number}" for number in range(ACCOUNTS)]
-        self._questions = QueryGenerator(rng, self._accounts, self.client_history)
-        self._acts = acts
+        self._queries = QueryGenerator(rng, self._accounts, self.client_history)
+        self._admin = admin
         self._applications: ApplicationGenerator | None = None
         self.reader: ChangeReader | None = None
         self.accountant: BalanceSheetReader | None = None
@@ -101,13 +101,13 @@ class Workload:
     def split_lists(self, seed: int, sockets: Sockets, trace: SimTrace) -> None:
         """In some runs, make the clients split their lists into small parts, and add a distant payer that sends only
         lists."""
-        dice = random.Random(f"parts {seed}")
-        if dice.random() >= SPLITTING:
+        rng = random.Random(f"parts {seed}")
+        if rng.random() >= SPLITTING:
             return
         for program in self._programs:
             program.split_lists(PART_EVENTS)
         far = ClientProcess(
-            FAR_ADDRESS, self._programs[0].nodes, dice, sockets=sockets, client_history=self.client_history, trace=trace
+            FAR_ADDRESS, self._programs[0].nodes, rng, sockets=sockets, client_history=self.client_history, trace=trace
         )
         far.split_lists(1)
         self._programs.append(far)
@@ -117,11 +117,11 @@ class Workload:
         """In some runs, add application requests and a client that follows the change events."""
         drawn = ApplicationGenerator(seed, self.client_history)
         if drawn.are_used:
-            dice = random.Random(f"reader {seed}")
+            rng = random.Random(f"reader {seed}")
             program = ClientProcess(
                 "127.0.0.2:9",
                 self._programs[0].nodes,
-                dice,
+                rng,
                 sockets=sockets,
                 client_history=self.client_history,
                 trace=trace,
@@ -137,10 +137,10 @@ class Workload:
     def add_accountant(self, seed: int, sockets: Sockets, trace: SimTrace) -> None:
         """In the runs with card requests, add a client that keeps summing all balances."""
         if self.cards is not None:
-            dice, nodes = random.Random(f"accountant {seed}"), self._programs[0].nodes
+            rng, nodes = random.Random(f"accountant {seed}"), self._programs[0].nodes
             self._programs.append(
                 ClientProcess(
-                    "127.0.0.2:19", nodes, dice, sockets=sockets, client_history=self.client_history, trace=trace
+                    "127.0.0.2:19", nodes, rng, sockets=sockets, client_history=self.client_history, trace=trace
                 )
             )
             self.accountant = BalanceSheetReader(self._programs[-1], trace)
@@ -172,8 +172,8 @@ class Workload:
                 program.begin(payer.live)
 
     def note_loss(self, program: ClientProcess) -> None:
-        if program.nodes is not self.heirs:
-            program.nodes = self.heirs
+        if program.nodes is not self.successor_addresses:
+            program.nodes = self.successor_addresses
             self.schedule.after(0.0, self._restart, program)
 
     def end(self) -> None:
@@ -220,14 +220,14 @@ class Workload:
         return self._draw()
 
     def _draw(self) -> ClientOperation:
-        if (act := self._acts.draw()) is not None:
-            return ClientOperation(ask=act)
+        if (action := self._admin.draw()) is not None:
+            return ClientOperation(ask=action)
         for business in (self.cards, self._applications):
             if business is not None and (operation := business.draw(self._single)) is not None:
                 return operation
         rng, choice = self.rng, self.rng.random()
         if choice < 0.20:
-            return ClientOperation(ask=self._questions.draw())
+            return ClientOperation(ask=self._queries.draw())
         if choice < 0.22:
             return ClientOperation(accounts=[Account(f"x{self._next_number()}", "EUR")])
         if choice < 0.72:

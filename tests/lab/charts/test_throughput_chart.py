@@ -90,8 +90,8 @@ def test_no_label_covers_another_or_the_line_of_one(seed: int) -> None:
         spans[label] = (label.x - width, label.x) if label.is_left else (label.x, label.x + width)
         assert spans[label][1] <= WIDTH - 20
     for one, other in itertools.permutations(labels, 2):
-        if one.lane == other.lane:
+        if one.row == other.row:
             assert spans[one][1] < spans[other][0] or spans[other][1] < spans[one][0]
         # The other's line runs from its own lane down to the plot.
-        if one.lane < other.lane:
+        if one.row < other.row:
             assert not spans[one][0] < other.x < spans[one][1]

@@ -74,7 +74,7 @@ def test_a_finding_about_a_node_that_was_not_made_sick_is_counted(first, wrong, 
     clock = SimpleNamespace(monotonic=itertools.count().__next__, sleep=lambda _: None)
     cluster = SimpleNamespace(names=story.names, addresses=story.names, slow=lambda *_: begin("sick"))
     monkeypatch.setattr(gray_failure, "time", clock)
-    monkeypatch.setattr(gray_failure, "_PATIENCE_S", 2)
+    monkeypatch.setattr(gray_failure, "_MEASURE_TIMEOUT_S", 2)
     monkeypatch.setattr(gray_failure, "diagnose", lambda _: story.diagnosis())
     begin("calm")
 

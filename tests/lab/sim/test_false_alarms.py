@@ -38,7 +38,7 @@ def idle(simulator):
     run = Simulation(SimPlan(1, kinds=()), links={})
     with closing(run), clock_replaced(run.schedule.engine_clock):
         run.cluster.start()
-        run.cluster.found()
+        run.cluster.bootstrap()
         run._wait(2.0)
         yield run
 

@@ -248,7 +248,7 @@ def opened(time: int, name: str) -> CommittedEntry:
 
 
 def asked(told: RequestHistory, read: Read = "linearizable") -> RecordedQuery:
-    return told.question(Operations.lookup_transfers, LookupRequest(["t"], read=read))
+    return told.query(Operations.lookup_transfers, LookupRequest(["t"], read=read))
 
 
 def test_a_history_that_the_log_gives_passes() -> None:

@@ -47,7 +47,7 @@ class Sites:
         self.run, self.wait, self.record = run, run._wait, run.standby.unattended.record
         self.store = run.backup.new_route().open_store(TARGET)
         run.cluster.start()
-        run.cluster.found()
+        run.cluster.bootstrap()
         run.standby._client_history = run.workload.client_history
         self.operator = program_for(run.cluster.world, "127.0.0.3:1", run.cluster.world.names, run._rng)
         run.standby._programs.append(self.operator)
