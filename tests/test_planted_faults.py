@@ -7,11 +7,11 @@ The other checks have their planted faults beside their tests:
 | `check`: digests; `check --deep` | admin/test_check.py, archive/, replica/test_replay.py |
 | `backup verify` | backup/test_repository.py |
 | `statement` | app/test_statement.py, cli/payments/test_account_and_transfer.py |
-| `demo` | drills/demo/ |
-| drills: lost, altered and doubled payments; `gray`; a damaged backup | drills/ |
+| `demo` | lab/demo/ |
+| drills: lost, altered and doubled payments; `gray`; a damaged backup | lab/drills/ |
 | `bench`: wrong results | cli/testing/test_bench.py |
 | `status`, `doctor`, probes, alerts | health/, server/test_monitoring.py, test_prometheus.py |
-| the simulator's invariants | sim/remedies/ |
+| the simulator's invariants | lab/sim/mutations/ |
 """
 
 import asyncio
