@@ -1,6 +1,7 @@
-"""The books: accounts, transfers, their rules and queries. Pure and deterministic; replica/state_machine.py applies commands.
+"""The double-entry ledger: accounts, transfers, the rules that govern them, and the queries that read them.
 
-Other packages may use only the names exported here. `Ledger` is loaded on first use: clients need only the types.
+The package is pure and deterministic, so every node reaches the same state from the same log. replica/state_machine.py
+feeds it the committed commands. `Ledger` is imported on first use, because clients need only the types.
 """
 
 from importlib import import_module

@@ -1,13 +1,19 @@
-"""Cursors of events: `LINEAGE-ROW-ACCOUNT`, the place after an event and the lineage in which that event happened.
+"""The cursors and the wire format of the change feed, which lists the ledger's events in order. Nodes and clients both
+use this module; query/changes.py produces the events.
 
-1. A lineage is named by the bootstrap id of the cluster that began it. A switch keeps it; any other recovery ends it.
-2. A place has the name of the first lineage that reached it. So an event that survives a loss keeps its cursor, and no
-   other event ever gets that cursor.
+A cursor has the form `LINEAGE-ROW-ACCOUNT`. It names the position after an event, and the lineage in which the event
+happened. A lineage is a stretch of the ledger's history without data loss.
+
+1. A lineage is named by the bootstrap id of the cluster that began it. A switchover keeps the lineage, and any other
+   recovery ends it.
+2. A position is named after the first lineage that reached it. So an event that survives a loss keeps its cursor, and
+   no other event ever gets that cursor.
 3. A cursor beyond the end of its lineage is lost, and its reader must rewind to that end.
-4. A cursor does not show whether its reader has handled later events. So 2 and 3 hold only for a reader that says it
-   rewinds. For any other, all places have the newest name, and a loss ends every cursor.
+4. A cursor does not show whether its reader has handled later events. So rules 2 and 3 hold only for a reader that
+   declares that it rewinds. For any other reader, all positions are named after the newest lineage, and a loss
+   invalidates every cursor.
 
-Events of transfers as columns. They cost a node and its reader half as much that way, and the network a quarter.
+Transfer events are sent as columns, which takes half the CPU time and a quarter of the bytes of separate objects.
 """
 
 import re
@@ -25,7 +31,7 @@ _CURSOR: Final = re.compile(r"([0-9a-f]{1,16})-([0-9]{1,19})-([0-9]{1,19})(@[0-9
 
 
 class LedgerPosition(NamedTuple):
-    """A place between two events: the next row, and the next account. Neither ever falls."""
+    """A position between two events: the numbers of the next row and the next account. Both only ever increase."""
 
     row: int
     account: int
@@ -41,21 +47,24 @@ def try_position(cursor: str) -> LedgerPosition | None:
 
 
 def order_of(cursor: str) -> int:
-    """Of two cursors that are valid in one ledger, the later one has the greater number. 0 for "start"."""
+    """Return a number by which the valid cursors of one ledger sort in event order. The cursor "start" gives 0."""
     return sum(try_position(cursor) or ())
 
 
 class Lineages(Struct, frozen=True):
-    """Those that one ledger went through. first: the name of the oldest. losses: each ends one, and begins the next."""
+    """The lineages of one ledger: the stretches of its history that data losses have separated."""
 
+    # The name of the oldest lineage.
     first: str
+    # Each loss ends one lineage and begins the next.
     losses: tuple[Loss, ...] = ()
 
     def cursor_at(self, at: LedgerPosition) -> str:
         return f"{self.after(sum(at) - 1)[0]}-{at.row}-{at.account}"
 
     def after(self, order: int) -> tuple[str, LedgerPosition | None]:
-        """The lineage of the event after so many, and where that lineage ends; None if it has not."""
+        """Return the lineage of the event that follows the first `order` events, and the position at which that lineage
+        ends. The position is None for the current lineage."""
         name = self.first
         for loss in self.losses:
             if order < order_of(loss.rewind_to):
@@ -64,20 +73,20 @@ class Lineages(Struct, frozen=True):
         return name, None
 
     def knows(self, cursor: str) -> bool:
-        """Whether its lineage is one of these."""
+        """Return whether the cursor belongs to one of this ledger's lineages."""
         return lineage_of(cursor) in self._names
 
     @property
     def newest(self) -> "Lineages":
-        """For a reader that does not rewind."""
+        """Return only the newest lineage, for readers that cannot rewind after a data loss."""
         return Lineages(self._names[-1])
 
     def loss_after(self, cursor: str) -> Loss | None:
-        """The loss that ended the lineage of this cursor, if any did."""
+        """Return the data loss that ended the cursor's lineage, or None if no loss has ended it."""
         return dict(zip(self._names, self.losses, strict=False)).get(lineage_of(cursor))
 
     def loss_of(self, cursor: str) -> Loss | None:
-        """The loss that took the event of this cursor, if any did."""
+        """Return the data loss that destroyed the cursor's event, or None if the event survived."""
         loss = self.loss_after(cursor)
         return loss if loss is not None and order_of(cursor) > order_of(loss.rewind_to) else None
 
@@ -87,11 +96,15 @@ class Lineages(Struct, frozen=True):
 
 
 class TransferColumns(Struct, frozen=True, omit_defaults=True):
-    """Events that have a `transfer`. Each list has an item for each of them: a field of Change or of TransferRecord.
+    """A run of transfer events, encoded as columns for the wire.
 
-    metadata: JSON, or "" for none.
-    balances: eight lists: those of a BalanceRecord, from `debits_pending` on, of the debit, then the credit account.
-    value_date: days since 1970-01-01, or 0. It and hold_total are left out if all are 0.
+    Each list holds one field of Change or TransferRecord, with one item for each event.
+
+    metadata: the JSON text of each transfer's metadata, or "" if it has none.
+    balances: eight lists, with the four balances of the debit account and then those of the credit account, in the
+    order of BalanceRecord.
+    value_date: the number of days since 1970-01-01, or 0 for no date. This list and `hold_total` are omitted if all
+    their items are 0.
     """
 
     sequence: list[int]
@@ -135,7 +148,7 @@ _up_to_status: Final = attrgetter(*_FIELDS[: _FIELDS.index("pending_status")])
 
 
 class PackedPage(ChangePage, frozen=True):
-    """A ChangePage that has some of its events in `columns`. Merge them with `items` by their sequence."""
+    """A ChangePage that holds some of its events in `columns`. `unpacked` merges them back into `items`."""
 
     columns: list[TransferColumns] = field(default_factory=list)
 

@@ -1,7 +1,7 @@
-"""Commands as they are in the log: a version byte, then the msgpack of a `Command`.
+"""Encodes and decodes the commands in the Raft log. An entry is a version byte followed by a msgpack `Command`.
 
-Most commands only create transfers and transactions. Where compiled code is available, such a command stays as it is
-(`TransferCommand`): only its rare transfers are ever decoded.
+Most commands only create transfers and transactions. If the compiled extension is available, such a command is not
+decoded into Python objects but wrapped in a `TransferCommand`, which decodes only the unusual transfers.
 """
 
 from collections.abc import Sequence
@@ -20,13 +20,13 @@ _decoder: Final = msgspec.msgpack.Decoder(Command)
 _decode_transfers: Final = msgspec.msgpack.Decoder(list[Transfer]).decode
 _decode_transaction: Final = msgspec.msgpack.Decoder(Transaction).decode
 _encode: Final = msgspec.msgpack.Encoder().encode
-# No flags of a transfer: `scan_transfers` adds them if one has that field.
+# These two bits are not transfer flags. `scan_transfers` adds them to its result if any transfer has that field.
 HAS_METADATA: Final = 1 << 24
 HAS_VALUE_DATE: Final = 1 << 25
 
 
 def read_command(payload: bytes) -> "Command | TransferCommand":
-    """The command of a log entry. Raises ValueError or RecursionError if it cannot be decoded."""
+    """Decode the command in a log entry. Raises ValueError or RecursionError if the entry is malformed."""
     return (_try_read(payload) if native.IS_COMPILED else None) or _decoder.decode(memoryview(payload)[1:])
 
 
@@ -35,7 +35,10 @@ def _try_read(payload: bytes) -> "TransferCommand | None":
 
 
 def try_compile(request: CreateTransfers | CreateTransactions, time: int) -> "TransferCommand | None":
-    """A decoded request as a command of its own for compiled code, if there is any and a log could hold the request."""
+    """Re-encode a decoded request as a command that the compiled code can apply.
+
+    Returns None if there is no compiled code, or if the request has values that a log entry cannot hold.
+    """
     if not native.IS_COMPILED:
         return None
     try:
@@ -46,7 +49,8 @@ def try_compile(request: CreateTransfers | CreateTransactions, time: int) -> "Tr
 
 
 def encode_events(events: Sequence[Account | Transfer]) -> bytes:
-    """Events of one kind as a msgpack array, without empty later fields, which an older leader rejects."""
+    """Encode accounts or transfers as a msgpack array. Empty trailing fields are omitted, because a leader of an older
+    release rejects fields that it does not know."""
     return _encode(list(map(_trimmed, events)))
 
 
@@ -57,29 +61,33 @@ def _trimmed(event: object) -> object:
 
 
 def encode_transactions(events: Sequence[Transaction]) -> bytes:
-    """The same for transactions and their legs. Raises as msgspec."""
+    """Encode transactions as a msgpack array, omitting their legs' empty trailing fields. Raises msgspec's errors."""
     if native.IS_COMPILED and (packed := native.applying.pack_transactions(_encode(events))):
         return packed
     return _encode([(id_, [*map(_trimmed, legs)], *rest) for id_, legs, *rest in map(astuple, events)])
 
 
 def pack_transfers(transfers: Sequence[Transfer]) -> tuple[bytes, int, int] | None:
-    """`encode_events` without the head of the array, all flags together, and those of the last one. Raises as msgspec.
+    """Encode transfers with compiled code, like `encode_events` but without the array header.
 
-    None where `scan_transfers` would say 0.
+    Returns the bytes, the union of all flags, and the flags of the last transfer. Returns None in the cases where
+    `scan_transfers` counts 0. Raises msgspec's errors.
     """
     return native.applying.pack_transfers(_encode(transfers)) if native.IS_COMPILED else None
 
 
 def scan_transfers(transfers: bytes | memoryview) -> tuple[int, int, int]:
-    """Of a msgpack array: how many it has, all their flags together, and the flags of the last one.
+    """Scan encoded transfers without decoding them. Return their count, the union of their flags, and the last flags.
 
-    A count above 0 means that it can be decoded and that no field exceeds its limit. 0 means nothing: decode it to see.
-    It is always 0 without compiled code.
+    A count above 0 proves that the array can be decoded and that no field exceeds its limit. A count of 0 proves
+    nothing, so the caller must decode the array. The count is always 0 without compiled code.
     """
     return native.applying.scan_transfers(transfers) if native.IS_COMPILED else (0, 0, 0)
 
 
 def scan_transactions(transactions: bytes | memoryview) -> tuple[int, int]:
-    """How many legs they have, and all their flags, as in scan_transfers. The count is also 0 if any has conditions."""
+    """Scan encoded transactions without decoding them. Return the number of legs and the union of the legs' flags.
+
+    The count is 0 in the same cases as in `scan_transfers`, and also if any transaction has conditions.
+    """
     return native.applying.scan_transactions(transactions) if native.IS_COMPILED else (0, 0)

@@ -1,7 +1,7 @@
-"""Calendar days: value dates, and the lock of a period. Since command version 5.
+"""Calendar days, as used for value dates and for closing accounting periods. They exist since command version 5.
 
-A day is stored as its number since 1970-01-01. Where the ledger's days begin, and the last one that is closed, are
-settings that only an act changes (rules/admin_actions.py).
+A day is stored as the number of days since 1970-01-01. The ledger's UTC offset and its last closed day are settings,
+which only an audited admin action can change (rules/admin_actions.py).
 """
 
 import re
@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from raftpay.ledger.results import SettingResult
 from raftpay.ledger.types import SetSetting
 
-# What a row can hold: a day in 2149. The number 0 stands for none.
+# The last day that fits in a row's 16-bit column, in the year 2149. Day 0 means that there is no date.
 DAY_MAX: Final = 65535
 OFFSET_MINUTES_MAX: Final = 14 * 60
 PERIOD_SETTINGS: Final = "period/"
@@ -33,19 +33,21 @@ def date_of(number: int) -> date:
 
 
 def close_period_setting(day: date) -> SetSetting:
-    """The change that closes all days up to this one."""
+    """Return the setting change that closes the accounting period up to and including `day`."""
     return SetSetting(_CLOSED, b"%d" % day_number(day))
 
 
 def day_offset_setting(minutes: int) -> SetSetting:
-    """The change after which the ledger's days are those of a zone so many minutes ahead of UTC."""
+    """Return the setting change that puts the ledger's days in a time zone `minutes` ahead of UTC."""
     return SetSetting(_OFFSET, b"%d" % minutes)
 
 
 class Calendar(NamedTuple):
-    """offset_minutes: ahead of UTC; fixed once a day is closed. closed: the last day that is closed; 0 for none."""
+    """Converts between timestamps and the ledger's days, and knows which days are closed to new bookings."""
 
+    # How far the ledger's days are ahead of UTC. The offset cannot change once a day is closed.
     offset_minutes: int = 0
+    # The number of the last closed day, or 0 if no day is closed.
     closed: int = 0
 
     @classmethod
@@ -53,15 +55,18 @@ class Calendar(NamedTuple):
         return cls(int(settings.get(_OFFSET, 0)), int(settings.get(_CLOSED, 0)))
 
     def day_of(self, time: int) -> int:
-        """time: nanoseconds since the epoch."""
+        """Return the number of the day that contains `time`, which is in nanoseconds since the epoch."""
         return (time + self.offset_minutes * _MINUTE) // _DAY
 
     def end_of(self, day: int) -> int:
-        """Its last nanosecond."""
+        """Return the last nanosecond of the day, counted from the epoch."""
         return (day + 1) * _DAY - self.offset_minutes * _MINUTE - 1
 
     def value_day(self, value_date: int, timestamp: int) -> int:
-        """The day on which a row counts. Never after that of its timestamp, even if the offset has changed since."""
+        """Return the day on which a transfer counts: its value date, or else the day of its timestamp.
+
+        The result is never after the day of the timestamp, even if the UTC offset has changed since the booking.
+        """
         booked = self.day_of(timestamp)
         return min(value_date or booked, booked)
 
@@ -69,7 +74,7 @@ class Calendar(NamedTuple):
         return bool(self.closed) and self.day_of(time) <= self.closed
 
     def judge(self, change: SetSetting, time: int) -> SettingResult:
-        """DONE if one of its settings may get this new value at that time."""
+        """Validate a change of the UTC offset or of the last closed day. Return DONE if it is allowed at `time`."""
         if change.key not in (_CLOSED, _OFFSET) or not _NUMBER.fullmatch(change.value):
             return SettingResult.INVALID
         number = int(change.value)

@@ -1,10 +1,9 @@
-"""Whether single values are well-formed. The callers decide which result follows.
+"""Validates single fields of accounts and transfers, and encodes their metadata. The rules decide which result an
+invalid field gets.
 
-Metadata: a small map of strings, and the one text in which it is stored.
-
-The text is a JSON object without whitespace, with its keys sorted, or "" for no pairs. Equal maps have equal texts, so
-rows are compared and hashed by it, and SQL reads it as JSON. It must never change. native/applying_metadata.pxi writes
-the same.
+Metadata is a small map of strings. It is stored as a JSON object with sorted keys and no whitespace, or as "" if it is
+empty. Equal maps have equal texts, so rows can be compared and hashed by that text, and SQL can read it as JSON. This
+encoding must never change. native/applying_metadata.pxi writes the same text.
 """
 
 import re
@@ -29,8 +28,8 @@ _CURRENCY: Final = re.compile(rf"[A-Z0-9._-]{{1,{CURRENCY_LENGTH_MAX}}}")
 
 
 def is_id(text: str) -> bool:
-    """Whether text may name an account or a transfer: 1-64 characters, each of 0x21-0x7e."""
-    # Printable ASCII is 0x20-0x7e. These checks run in C and take half the time of a regular expression.
+    """Return whether `text` is a valid account or transfer id: 1-64 characters in the range 0x21-0x7e."""
+    # Printable ASCII is 0x20-0x7e. These string methods run in C and take half the time of a regular expression.
     return 0 < len(text) <= ID_LENGTH_MAX and text.isascii() and text.isprintable() and " " not in text
 
 
@@ -63,7 +62,7 @@ def decode_metadata(text: str) -> dict[str, str]:
 
 
 def is_valid_metadata(pairs: Mapping[str, str] | None) -> bool:
-    """Whether the pairs are within the limits."""
+    """Return whether the metadata is within the limits on the number of pairs, their lengths and the total size."""
     return not pairs or (
         len(pairs) <= METADATA_PAIRS_MAX
         and "" not in pairs

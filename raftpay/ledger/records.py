@@ -1,7 +1,7 @@
-"""What comes out of the ledger: the results of a command, the queries, and the records that answer them.
+"""The types that come out of the ledger: the results of a command, the queries, and the records that answer them.
 
-Records and queries are encoded as msgpack maps, so that readers need no table of positions. Only Results, on the hot
-path, is an array. Records are made on demand and are copies: changing them does not change the ledger.
+Records and queries are encoded as msgpack maps, so that readers need no table of field positions. Only Results is an
+array, because it is on the hot path. Records are copies made on demand, so changing one does not change the ledger.
 """
 
 from datetime import date
@@ -26,10 +26,10 @@ _ENDING: Final = int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
 
 
 class Results(Struct, frozen=True, array_like=True):
-    """The results of one request.
+    """The results of one request, with one result for each of its events.
 
-    timestamp: of the request's first event; event i of the request has timestamp + i.
-    results: one number per event, of CreateAccountResult, CreateTransferResult or OperatorResult.
+    timestamp: the timestamp of the request's first event. Event i has timestamp + i.
+    results: the number of a CreateAccountResult, CreateTransferResult or OperatorResult for each event.
     """
 
     timestamp: int
@@ -37,16 +37,19 @@ class Results(Struct, frozen=True, array_like=True):
 
 
 class TransactionResults(Results, frozen=True, array_like=True):
-    """receipts: the encoded Receipt of each transaction; empty for a retry."""
+    """The results of a request that creates transactions.
+
+    receipts: the encoded Receipt of each transaction, or empty bytes if the transaction was a retry.
+    """
 
     receipts: list[bytes]
 
 
 class AccountRecord(Struct, frozen=True):
-    """The current state of an account. Amounts are in minor units, created_at in nanoseconds since the epoch.
+    """The current state of an account. Amounts are in minor units, and created_at is in nanoseconds since the epoch.
 
-    overdraft_limit: the current one, which an operator may have changed since the account was opened.
-    by: who opened it, as in TransferRecord.
+    overdraft_limit: the current limit, which an operator may have changed since the account was opened.
+    by: the caller who opened the account, named as in TransferRecord.
     """
 
     id: str
@@ -69,16 +72,17 @@ class AccountRecord(Struct, frozen=True):
 
     @property
     def balance(self) -> int:
-        """Posted credits less posted debits, whatever the account's flags. Pending transfers do not count."""
+        """Return posted credits minus posted debits, whatever the account's flags. Pending transfers do not count."""
         return self.credits_posted - self.debits_posted
 
     @property
     def available(self) -> int | None:
-        """The largest transfer that the account's limit allows now. None if it has no limit; 0 if frozen or closed.
+        """Return the largest transfer that the account's limit allows now.
 
-        With DEBITS_MUST_NOT_EXCEED_CREDITS, what can be debited: balance - debits_pending + overdraft_limit.
-        With CREDITS_MUST_NOT_EXCEED_DEBITS, what can be credited: -balance - credits_pending.
-        It is 0 beyond the limit, where a forced transfer or limit can put an account.
+        The result is None if the account has no limit, and 0 if it is frozen or closed. With
+        DEBITS_MUST_NOT_EXCEED_CREDITS it is what can be debited, balance - debits_pending + overdraft_limit. With
+        CREDITS_MUST_NOT_EXCEED_DEBITS it is what can be credited, -balance - credits_pending. It is 0 if a forced
+        transfer or a forced limit has put the account beyond its limit.
         """
         if self.status != "open":
             return 0
@@ -92,17 +96,21 @@ class AccountRecord(Struct, frozen=True):
 class TransferRecord(Struct, frozen=True, gc=False):
     """A transfer in the ledger. A post, void or reversal has the accounts and the currency of its target.
 
-    amount: what it moved; for a balancing transfer, what the limit allowed; for a void, what it released.
-    pending_status: the current state of a PENDING transfer; empty for every other kind.
-    by: the name in its maker's token or certificate; "(local)" without TLS; "" if an older release made it.
-    transaction_id: of the transaction that it is a leg of, or "".
-    value_date: as it was sent. None means the day of its timestamp.
-    hold_total: of an ADJUST and a successor: what the hold had captured and reserved after it, together. Otherwise 0.
+    amount: the amount that moved. For a balancing transfer it is what the limit allowed, and for a void what was
+    released.
+    pending_status: the current state of a PENDING transfer, or "" for every other kind.
+    by: the name in the sender's token or certificate. It is "(local)" without TLS, and "" if an older release made the
+    transfer.
+    transaction_id: the id of the transaction that the transfer is a leg of, or "".
+    value_date: the value date as it was sent. None means the day of the timestamp.
+    hold_total: for an ADJUST and for the row that continues a hold, the hold's new total of captured and reserved
+    money. Otherwise it is 0.
 
-    Only lookups by id and `open_holds` tell the following. Elsewhere they are None, and `==` ignores them.
-    captured, remaining: of a hold: what its posts have moved, and what it still reserves. `amount` stays as placed.
-    expires_at: of a hold, nanoseconds since the epoch; 0 means never.
-    refunded: of a transfer that moved money: what its reversals have sent back, less what was reversed of those.
+    Only lookups by id and `open_holds` fill in the following fields. Elsewhere they are None, and `==` ignores them.
+    captured, remaining: what a hold's posts have moved, and what the hold still reserves. `amount` keeps its original
+    value.
+    expires_at: when a hold expires, in nanoseconds since the epoch. 0 means never.
+    refunded: what the transfer's reversals have sent back, minus any of those refunds that were reversed in turn.
     """
 
     id: str
@@ -140,12 +148,12 @@ class TransferRecord(Struct, frozen=True, gc=False):
 
     @property
     def hold_id(self) -> str:
-        """The id of the hold that it places, continues, posts, adjusts or voids; "" for other transfers."""
+        """Return the id of the hold that this transfer places, continues, posts, adjusts or voids, or else ""."""
         return (self.id if self.flags & _PENDING else self.target_id if self.flags & _ENDING else "").partition(" ")[0]
 
     @property
     def is_successor(self) -> bool:
-        """Whether the ledger made it, to reserve the rest of a hold after an ADJUST or a post with KEEP_REST."""
+        """Return whether the ledger made this transfer to reserve the rest of a hold after ADJUST or KEEP_REST."""
         return bool(self.flags & _PENDING) and " " in self.id
 
 
@@ -153,7 +161,7 @@ _COMPARED: Final = TransferRecord.__struct_fields__.index("captured")
 
 
 class SentRecord(TransferRecord, frozen=True, gc=False, omit_defaults=True):
-    """As a node encodes it: the fields after these are left out while they are empty."""
+    """A TransferRecord as a node encodes it. The fields after `transaction_id` are omitted while they are empty."""
 
     metadata: dict[str, str]
     by: str
@@ -163,8 +171,8 @@ class SentRecord(TransferRecord, frozen=True, gc=False, omit_defaults=True):
 class BalanceRecord(Struct, frozen=True, gc=False):
     """The balances of an account right after a change.
 
-    timestamp: of that change: a transfer, the sweep that released an expiry, or the opening.
-    transfer_id: the transfer that changed them; empty for an expiry and for the opening.
+    timestamp: the time of the change, which is a transfer, the expiry of a hold, or the opening of the account.
+    transfer_id: the transfer that changed the balances, or "" for an expiry and for the opening.
     """
 
     timestamp: int
@@ -176,14 +184,16 @@ class BalanceRecord(Struct, frozen=True, gc=False):
 
     @property
     def balance(self) -> int:
-        """Posted credits less posted debits."""
+        """Return posted credits minus posted debits."""
         return self.credits_posted - self.debits_posted
 
 
 class TransactionRecord(Struct, frozen=True):
-    """A transaction in the ledger. A token for some accounts sees only the legs, conditions and balances of those.
+    """A transaction in the ledger. A token that is limited to some accounts sees only the legs, conditions and balances
+    of those accounts.
 
-    balances: of the accounts of its legs right after it, by id. reverses: the transaction that it undid, or "".
+    balances: the balances of the legs' accounts right after the transaction, by account id.
+    reverses: the id of the transaction that this one undid, or "".
     """
 
     id: str
@@ -208,11 +218,11 @@ class CurrencyTotals(Struct, frozen=True):
 
     @property
     def is_balanced(self) -> bool:
-        """Whether debits equal credits, posted and pending, as double entry requires."""
+        """Return whether debits equal credits, both posted and pending, as double-entry bookkeeping requires."""
         return self.debits_posted == self.credits_posted and self.debits_pending == self.credits_pending
 
     def in_decimal(self) -> dict[str, str | int]:
-        """The line as sent over the wire: sums as decimal text, because a msgpack integer ends at 2^64-1."""
+        """Return the totals as they are sent: with sums as decimal text, because msgpack integers end at 2^64-1."""
         return {
             "currency": self.currency,
             "accounts": self.accounts,
@@ -224,11 +234,13 @@ class CurrencyTotals(Struct, frozen=True):
 
 
 class Page(Struct, Generic[Item], frozen=True):
-    """Part of an answer. cursor: pass it in the next query to continue; empty at the end.
+    """One page of a query's result.
 
-    A page may hold fewer items than the limit, even none, and still have a cursor. The work per page is bounded: at
-    most 256 items for one account, 2,048 transfers otherwise, and a limited number of rows scanned. The clients'
-    `iter_` methods follow the cursors for you.
+    cursor: pass it in the next query to continue. It is empty on the last page.
+
+    A page may hold fewer items than the limit, even none, and still have a cursor, because the work per page is
+    bounded. A page has at most 256 items for one account and 2,048 transfers otherwise, and scans a limited number of
+    rows. The clients' `iter_` methods follow the cursors for you.
     """
 
     items: list[Item]
@@ -236,23 +248,23 @@ class Page(Struct, Generic[Item], frozen=True):
 
 
 class Change(Struct, frozen=True, omit_defaults=True, gc=False):
-    """One event of the ledger. It is the same on every node, and never changes.
+    """One event of the ledger's change feed. It is the same on every node, and never changes.
 
-    sequence: 1 for the ledger's first event, then without a gap. After a `Loss`, those of lost events are reused.
-    cursor: pass it as `after` to continue with the next event. No other event ever has it.
-    kind: one of the following. Skip those that you do not know: later releases may add some.
+    sequence: numbers the events from 1 without a gap. After a `Loss`, the numbers of lost events are reused.
+    cursor: pass it as `after` to continue with the next event. No other event ever has the same cursor.
+    kind: one of the following. Skip kinds that you do not know, because later releases may add some.
         `account.opened`: `account` as it was opened.
         `account.frozen`, `account.unfrozen`: `account_id` and its `currency`.
         `account.limit_set`, `account.metadata_set`: also the new `overdraft_limit`, or all of its new `metadata`.
         `transfer.made`, `transfer.reversed`, `hold.placed`, `hold.posted`, `hold.voided`: the new `transfer`.
         `hold.expired`: `transfer` is the hold.
-        A hold that goes on after a post or an ADJUST (`hold.voided`) is placed again by the next event.
+        A hold that continues after a post or an ADJUST (`hold.voided`) is placed again by the next event.
         `transaction.made`: the `transaction`. It moves nothing itself: its legs are the events just before it.
         `admin.acted`: `act` is the sentence that `raftpay audit` shows.
     time: nanoseconds since the epoch. Imported events have their own times, so order events by `sequence`.
-    by: who did it, as in TransferRecord; "" for an expiry.
-    balances: by account id, right after the event, for each account that it opened or moved.
-    is_linked: the next event belongs to the same chain or transaction.
+    by: the caller who caused the event, named as in TransferRecord, or "" for an expiry.
+    balances: the balances right after the event, by account id, of each account that it opened or moved.
+    is_linked: whether the next event belongs to the same chain or transaction.
     """
 
     sequence: int
@@ -273,7 +285,7 @@ class Change(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def is_internal(self) -> bool:
-        """Whether raftpay made it for itself: an admin's act, the register of `raftpay pay`, or `raftpay bench`."""
+        """Return whether this event is raftpay's own: an audit event, or a record of `raftpay pay` or `bench`."""
         if (one := self.transfer) is not None:
             return are_internal(one.currency, one.debit_account, one.credit_account)
         if self.transaction is not None:
@@ -283,11 +295,12 @@ class Change(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Loss(Struct, frozen=True):
-    """A restore, promotion or recovery. Events that came after `rewind_to` are gone, and new ones get their numbers.
+    """A data loss caused by a restore, promotion or recovery. The events after `rewind_to` are gone, and new events
+    reuse their sequence numbers.
 
-    rewind_to, sequence: the cursor and the number of the last event that survived.
-    time: payments after it may have been lost; nanoseconds since the epoch.
-    lineage: what the cursors of later events begin with. No other loss has the same.
+    rewind_to, sequence: the cursor and the sequence number of the last event that survived.
+    time: payments after this time may have been lost. It is in nanoseconds since the epoch.
+    lineage: the prefix of the cursors of later events. Each loss has a different one.
     """
 
     rewind_to: str
@@ -297,11 +310,12 @@ class Loss(Struct, frozen=True):
 
 
 class ChangePage(Struct, frozen=True, omit_defaults=True):
-    """Consecutive events. A page never ends inside a chain or transaction, so it may hold more than the limit.
+    """A page of consecutive events. It never ends inside a chain or transaction, so it may exceed the limit.
 
-    cursor: where to continue. It is never empty, and may move although there are no items.
-    is_end: there were no further events.
-    losses: all that the ledger has had, the oldest first. is_copy: it is a test copy, and its events are not real.
+    cursor: where to continue. It is never empty, and may advance even if there are no items.
+    is_end: whether there were no further events.
+    losses: all data losses that the ledger has had, oldest first.
+    is_copy: whether the ledger is a test copy, whose events are not real.
     """
 
     items: list[Change]
@@ -328,12 +342,12 @@ class AccountQuery(Struct, frozen=True, forbid_unknown_fields=True):
     cursor: str = ""
 
 
-# Defaults are left out, because older nodes refuse a field that they do not know.
+# Default values are not encoded, because older nodes refuse a field that they do not know.
 class TransferQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Asks for the transfers that match every given field; None matches everything.
+    """Asks for the transfers that match every given field. A field that is None matches everything.
 
-    metadata: pairs that they must all have. A search by reference or metadata uses an index: that of the reference, or
-        else of the first pair, so put the rarest pair first.
+    metadata: key-value pairs that each transfer must have. A search uses the index of the reference if one is given, or
+    else the index of the first pair, so put the rarest pair first.
     """
 
     reference: str | None = None
@@ -350,7 +364,7 @@ class TransferQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
 class HoldsQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """Asks for the open holds, in the order in which they were placed or last changed.
 
-    account_id: only those that debit or credit it; "" for all.
+    account_id: selects the holds that debit or credit this account. An empty id selects all holds.
     """
 
     account_id: str = ""
@@ -359,9 +373,8 @@ class HoldsQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
 
 
 class AccountsQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Asks for the accounts whose id starts with prefix and that match every other given field, in order of
-    creation. reference, metadata: as in TransferQuery.
-    """
+    """Asks for the accounts whose id starts with `prefix` and that match every other given field, in order of creation.
+    `reference` and `metadata` work as in TransferQuery."""
 
     prefix: str = ""
     currency: str | None = None

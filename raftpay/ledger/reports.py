@@ -1,4 +1,7 @@
-"""The queries and answers of sums and of statements by value date. query/report_queries.py and query/report_queries.py answer."""
+"""The query and result types for sums of balances and for statements by value date.
+
+query/report_queries.py answers these queries.
+"""
 
 from datetime import date
 from typing import Annotated, Final
@@ -7,9 +10,9 @@ from msgspec import Meta, Struct
 
 from raftpay.ledger.types import ID_LENGTH_MAX, TIME_MAX, Unsigned
 
-# The work for one part of a sum, in accounts and rows.
+# One part of a sum may read this many accounts and rows.
 PART_WORK_MAX: Final = 1 << 18
-# Transfers in the answer about one payment.
+# A query for the related transfers of one payment returns at most this many.
 RELATED_MAX: Final = 256
 
 Name = Annotated[str, Meta(max_length=ID_LENGTH_MAX)]
@@ -17,14 +20,14 @@ _Mark = Annotated[str, Meta(max_length=256)]
 
 
 class BalancesQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Asks for the sums over the accounts whose id starts with prefix, all at one instant.
+    """Asks for the summed balances of the accounts whose id starts with `prefix`, all at one instant.
 
-    depth: a line for each group of the first so many parts of the ids, which are split at colons. 0 gives one total.
-    at: a past time, in nanoseconds since the epoch, inclusive.
-    value_date: instead of `at`, the end of this day, with what was booked later but has a value date up to it.
-    account_id: instead of a prefix, only this account.
-    position: of an earlier answer. Nothing counts that has entered the ledger since.
-    limit: groups per page; None for all.
+    depth: groups the accounts by the first `depth` colon-separated parts of their ids. 0 gives a single total.
+    at: a past time to report on, in nanoseconds since the epoch, inclusive.
+    value_date: instead of `at`, reports on the end of this day, including later bookings with a value date up to it.
+    account_id: instead of a prefix, selects this one account.
+    position: the position from an earlier answer. Anything that has entered the ledger since then is ignored.
+    limit: the number of groups per page, or None for all.
     """
 
     prefix: Name = ""
@@ -38,9 +41,10 @@ class BalancesQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
 
 
 class GroupTotals(Struct, frozen=True, gc=False):
-    """The sums over the accounts of one group and currency. They have no upper bound.
+    """The summed balances of the accounts in one group and currency. The sums have no upper bound.
 
-    group: what their ids begin with, such as "customers:"; or the whole id of an account that has no further parts.
+    group: the common start of the accounts' ids, such as "customers:", or the whole id of an account that has no
+    further parts.
     """
 
     group: str
@@ -53,14 +57,17 @@ class GroupTotals(Struct, frozen=True, gc=False):
 
     @property
     def balance(self) -> int:
-        """Posted credits less posted debits."""
+        """Return posted credits minus posted debits."""
         return self.credits_posted - self.debits_posted
 
 
 class BalanceSheet(Struct, frozen=True):
-    """items: by group, then by currency; none if no account matches. cursor: of the next page; empty at the end.
+    """A page of summed balances, which answers a BalancesQuery.
 
-    position: names the state of the ledger that was read. time: the ledger's in that state, nanoseconds.
+    items: the totals, sorted by group and then by currency. The list is empty if no account matches.
+    cursor: the cursor of the next page, or "" on the last page.
+    position: identifies the state of the ledger that was read.
+    time: the ledger's time in that state, in nanoseconds since the epoch.
     """
 
     items: list[GroupTotals]
@@ -70,9 +77,10 @@ class BalanceSheet(Struct, frozen=True):
 
 
 class ValueQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Asks for the transfers that moved money on one account, by value date and then in order of booking.
+    """Asks for the transfers that moved money on one account, ordered by value date and then by booking.
 
-    date_from, date_to: value dates, inclusive. position: as in BalancesQuery; by default that of the first page.
+    date_from, date_to: the first and last value date, inclusive.
+    position: works as in BalancesQuery. By default, all pages use the position of the first page.
     """
 
     account_id: str
@@ -84,17 +92,23 @@ class ValueQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
 
 
 class PeriodLock(Struct, frozen=True):
-    """closed_through: the last closed day, if any. offset_minutes: how far the ledger's days are ahead of UTC."""
+    """The state of the ledger's accounting periods.
+
+    closed_through: the last closed day, or None if no day is closed.
+    offset_minutes: how far the ledger's days are ahead of UTC.
+    """
 
     closed_through: date | None
     offset_minutes: int
 
 
 class SumProgress(Struct, array_like=True):
-    """How far a sum has come. It still lacks the balances before `row` of the accounts from `account` on.
+    """Records how far a sum that is computed in several parts has come.
 
-    time: up to which bookings count.
-    looks_up: those are looked up one by one. late: the value day and row from which back-dated rows are yet to count.
+    time: bookings up to this time count.
+    account, row: the accounts from number `account` on have yet to be added, with their balances before `row`.
+    looks_up: whether those balances are looked up one by one.
+    late: the value day and row from which back-dated rows have yet to be added.
     """
 
     time: Unsigned
@@ -105,9 +119,10 @@ class SumProgress(Struct, array_like=True):
 
 
 class SumPart(Struct, frozen=True):
-    """Add up the lines of all parts; those of one part alone mean nothing, and may be negative.
+    """One part of a sum of balances. Add up the lines of all parts: one part alone means nothing and may be negative.
 
-    lines: as the fields of GroupTotals. progress: send it with `position` for the next part; null after the last.
+    lines: tuples with the fields of GroupTotals.
+    progress: send it with `position` to get the next part. It is null after the last part.
     """
 
     lines: list[tuple[str, str, int, int, int, int, int]]

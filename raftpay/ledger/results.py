@@ -1,12 +1,11 @@
-"""The ledger's answers: one number per event, with a name, a class and a sentence that says what the caller should do.
+"""The results that the ledger gives for each event, and the receipts of transactions. Each result has a number, a name,
+a class, and a sentence that tells the caller what to do.
 
 Results are data, never exceptions. An event gets the result of the first check that fails. The numbers are the wire
-format: a released number never changes its meaning. New results get new numbers wherever they are checked, so the order
-of an enum is only roughly that of the checks. No rule lives here: the ledger decides, clients show the sentences.
+format, so a released number never changes its meaning. New results get new numbers wherever they are checked, so the
+order of an enum is only roughly that of the checks. The checks themselves are in rules/.
 
-What the ledger tells about a transaction, and what it remembers of a refusal.
-
-Receipts are on the hot path, so they are encoded as msgpack arrays. native/applying_receipts.pxi writes the same.
+Receipts are on the hot path, so they are encoded as msgpack arrays. native/applying_receipts.pxi writes the same bytes.
 """
 
 from enum import Enum, IntEnum
@@ -16,7 +15,7 @@ from msgspec import Struct
 
 
 class ResultClass(Enum):
-    """What a result means for sending the event again."""
+    """Says whether an event succeeded and, if not, whether trying again could help."""
 
     OK = "ok"
     """The event is in effect, from this request or an earlier one."""
@@ -27,7 +26,8 @@ class ResultClass(Enum):
 
 
 OK, DEFINITE, STATE = ResultClass.OK, ResultClass.DEFINITE, ResultClass.STATE
-# NOOR and ARDT are return and cancellation reasons. The status reason RF01 means a reference that is not unique.
+# These ISO 20022 codes must not appear in a status report. NOOR and ARDT are return and cancellation reasons, and the
+# status reason RF01 means something else: a reference that is not unique.
 _NO_STATUS_REASONS = ("NOOR", "ARDT", "RF01")
 _METADATA_LIMITS = (
     "Give at most 16 pairs of metadata, with keys of 1 to 40 characters and values of up to 255, and 8 KiB in all."
@@ -35,10 +35,10 @@ _METADATA_LIMITS = (
 
 
 class Result(IntEnum):
-    """A result. Rows of the subclasses: number, class, ISO 20022 reason, sentence.
+    """The base class of the result enums. Each member lists its number, class, ISO 20022 reason and sentence.
 
-    iso_reason: the nearest ISO 20022 reason code. Programs match on it, so it never changes, although not all are
-        status reasons: for a status report use `iso_status_reason`.
+    iso_reason: the nearest ISO 20022 reason code. Programs match on it, so it never changes. Not all of these codes are
+    status reasons, so use `iso_status_reason` in a status report.
     """
 
     _value_: int
@@ -46,7 +46,7 @@ class Result(IntEnum):
     iso_reason: str | None
     sentence: str
 
-    # The defaults are for the type checker: as in any enum, Result(number) looks up a member.
+    # The default arguments exist for the type checker, because Result(number) looks up a member, as in any enum.
     def __new__(
         cls, number: int, result_class: ResultClass = DEFINITE, iso_reason: str | None = None, sentence: str = ""
     ) -> Self:
@@ -59,25 +59,25 @@ class Result(IntEnum):
 
     @property
     def wire_name(self) -> str:
-        """The name as shown by fronts and the CLI."""
+        """Return the lower-case name that the HTTP API and the CLI show."""
         return self.name.lower()
 
     @property
     def iso_status_reason(self) -> str | None:
-        """The code in ISO 20022's ExternalStatusReason1Code, as in a pain.002; None if none has this meaning."""
+        """Return the ISO 20022 ExternalStatusReason1Code for a pain.002 report, or None if no code fits."""
         return None if self.iso_reason in _NO_STATUS_REASONS else self.iso_reason
 
     @property
     def is_ok(self) -> bool:
-        """Whether the event is in effect: created now, or by an earlier request."""
+        """Return whether the event is in effect, from this request or from an earlier one."""
         return self.result_class is ResultClass.OK
 
 
-# Tables: a row is a result, on as few lines as it needs.
+# The formatter is switched off so that the enums below read as tables, with one result per row.
 # fmt: off
 
 class CreateAccountResult(Result):
-    """What became of a request to open an account."""
+    """The result of a request to open an account."""
 
     CREATED = 0, OK, None, "Done: the account is in the ledger and will stay there."
     LINKED_EVENT_FAILED = 1, DEFINITE, None, (
@@ -129,7 +129,7 @@ def _taken(difference: str) -> str:
 
 
 class CreateTransferResult(Result):
-    """What became of a transfer or a transaction."""
+    """The result of a request to make a transfer or a transaction."""
 
     CREATED = 0, OK, None, "Done: the transfer is in the ledger and will stay there."
     LINKED_EVENT_FAILED = 1, DEFINITE, None, (
@@ -275,7 +275,7 @@ class CreateTransferResult(Result):
     TARGET_NOT_PERMITTED = 72, STATE, "AG01", (
         "The target is MAKER_ONLY, or not for your token to post, void or reverse: let its maker do it, under a new "
         "id.")
-    # Only for transactions.
+    # Only transactions get the following results.
     ID_BELONGS_TO_A_TRANSFER = 73, DEFINITE, "AM05", (
         "A transfer, or a leg of another transaction, has this id: look it up, and use a new id if you mean another "
         "payment.")
@@ -297,7 +297,7 @@ class CreateTransferResult(Result):
         "The account of the condition does not exist: create it or correct it, then use a new id.")
     CONDITION_NOT_MET = 81, STATE, "AM14", (
         "After the legs, a balance would be outside the bounds of its condition: try again later under a new id.")
-    # Only for events with a value date, ADJUST or FORCED: clients of 0.3.0 do not know these.
+    # Only events with a value date, ADJUST or FORCED get the following results, which 0.3.0 clients do not know.
     EXISTS_WITH_DIFFERENT_VALUE_DATE = 82, DEFINITE, "AM05", _taken("a different value_date")
     VALUE_DATE_OUT_OF_RANGE = 83, STATE, "DT01", (
         "Give a value_date from 1970-01-02, or for a reversal from its target's value date, up to the day on which the "
@@ -312,7 +312,7 @@ class CreateTransferResult(Result):
 
 
 class OperatorResult(Result):
-    """What became of a change to an account."""
+    """The result of a request to change an account."""
 
     DONE = 0, OK, None, "Done: the account is as asked."
     ACCOUNT_NOT_FOUND = 1, STATE, "AC01", "The account does not exist: correct the id."
@@ -325,14 +325,14 @@ class OperatorResult(Result):
 
 
 class AccessResult(Result):
-    """What became of a change of the access list."""
+    """The result of a request to change the access list."""
 
     DONE = 0, OK, None, "Done: the list is as asked."
     NAME_TAKEN = 1, DEFINITE, None, "Somebody has or had access under this name: choose another one."
 
 
 class SettingResult(Result):
-    """What became of a change of a setting."""
+    """The result of a request to change a setting."""
 
     DONE = 0, OK, None, "Done: the setting has this value."
     CONFLICT = 1, DEFINITE, None, "The setting does not have the expected value: read it again."
@@ -347,7 +347,7 @@ class SettingResult(Result):
 
 
 class MovedLeg(Struct, frozen=True, array_like=True, gc=False):
-    """What one leg did. amount: what it moved, reserved or released, in minor units."""
+    """The effect of one leg of a transaction. `amount` is what the leg moved, reserved or released, in minor units."""
 
     id: str
     debit_account: str
@@ -356,7 +356,7 @@ class MovedLeg(Struct, frozen=True, array_like=True, gc=False):
 
 
 class AccountBalances(Struct, frozen=True, array_like=True, gc=False):
-    """The totals of an account right after a transaction."""
+    """The balances of an account right after a transaction."""
 
     account_id: str
     debits_pending: int
@@ -366,18 +366,18 @@ class AccountBalances(Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def balance(self) -> int:
-        """Posted credits less posted debits."""
+        """Return posted credits minus posted debits."""
         return self.credits_posted - self.debits_posted
 
 
 class Receipt(Struct, frozen=True, array_like=True, gc=False):
-    """What became of a transaction. A retry gets the same receipt, for ever.
+    """The outcome of a transaction. A retry always gets the same receipt.
 
-    timestamp: when it took effect; 0 if it was refused.
-    balances: of each account of the legs, in order of first appearance, debit before credit.
-    reason: the number of the CreateTransferResult that refused it at first; 0 if it took effect, or if an older release
-        refused its id.
-    leg, condition: the index of the one that the reason is about, if any.
+    timestamp: when the transaction took effect, or 0 if it was refused.
+    balances: the balances of the legs' accounts, in order of first appearance, debit before credit.
+    reason: the number of the CreateTransferResult that first refused the transaction. It is 0 if the transaction took
+    effect, or if an older release refused its id.
+    leg, condition: the index of the leg or condition that caused the refusal, if any.
     """
 
     timestamp: int = 0
@@ -396,14 +396,16 @@ _OF_CONDITIONS: Final = (
 
 
 class Refusal(Struct, frozen=True, array_like=True, gc=False):
-    """Why an id was spent. Ids that failed before command version 4 have the defaults.
+    """The stored reason why a transfer or transaction id was refused and can never be used again.
 
-    result: the number of a CreateTransferResult, as its caller was told. caller: as in a row.
-    place: which leg or condition of a transaction it is about, from 1; otherwise 0.
+    Ids that failed before command version 4 have the default values.
     """
 
+    # The number of the CreateTransferResult that the caller was given.
     result: int = 0
+    # The number, counted from 1, of the transaction's leg or condition that failed, or 0.
     place: int = 0
+    # The name of the caller whose request was refused.
     caller: str = ""
 
     def receipt(self) -> Receipt:

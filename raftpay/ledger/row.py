@@ -1,16 +1,14 @@
-"""The row of a transfer, declared once: each field of `LedgerRow` names its column. Blocks, snapshots, digests,
-segments, Parquet files, lookup files and the SQL view all follow from that table. No rule lives here.
+"""The ledger's rows, and the column-oriented blocks that hold them in memory. A row is a transfer, the expiry of a
+hold, or a note. Rows are numbered over the whole life of the ledger and never change.
+
+Each field of `LedgerRow` declares its column once. Blocks, snapshots, digests, segments, Parquet files, lookup files
+and the SQL view are all derived from that declaration.
 
 1. A new column goes at the end, with a default of 0 or "" and with `since`, the command version that can first fill it.
-   The order, names and types of existing columns never change: stored bytes and digests depend on them.
+   The order, names and types of existing columns never change, because stored bytes and digests depend on them.
 2. The *version* of some rows is the highest `since` among the columns in which they have a value. Rows are hashed and
    stored with the columns of their version, and readers fill in the others. So a new column changes no byte and no
    digest until a command uses it, and nodes of two releases agree during an upgrade.
-
-The kinds of transfers, and the block: a struct of arrays, where column[offset] is a property of one movement.
-
-A row is a change of balances: a transfer, or the expiry of a pending one, which has no id of its own. Rows are numbered
-over the whole life of the ledger and never change. tables/row_store.py holds the blocks. No rule lives here.
 """
 
 from array import array
@@ -25,7 +23,7 @@ from raftpay import native
 from raftpay.ledger.results import Refusal
 from raftpay.ledger.types import TransferFlag
 
-# The types of columns. Those of numbers are typecodes of `array`.
+# These are the column types. The numeric ones are typecodes of the `array` module.
 TEXT: Final = ""
 ACCOUNT: Final = "i"
 UINT16: Final = "H"
@@ -37,66 +35,66 @@ _Cells = TypeVar("_Cells", list[str], "array[int]")
 
 
 class Column(Struct, frozen=True):
-    """plural: its name in Cells and in lookup files. name: that of its field, also in Parquet files and in SQL.
+    """Describes how one field of LedgerRow is stored."""
 
-    is_digested: whether the digest of the state covers it. is_sealed: whether segments store and hash it. Either may be
-        False only for what follows from other rows.
-    """
-
+    # The column's name in RowColumns and in lookup files.
     plural: str
     type: str
+    # The first command version that can fill the column.
     since: int = FIRST_VERSION
+    # `is_digested` says whether the state digest covers the column, and `is_sealed` whether segments on disk store it.
+    # Either may be False only for a column that can be derived from other rows.
     is_digested: bool = True
     is_sealed: bool = True
+    # The field's name in LedgerRow, in Parquet files and in SQL.
     name: str = ""
 
     @property
     def default(self) -> int | str:
-        """Its value in rows of older versions."""
+        """Return the value that this column has in rows from before the column existed."""
         return "" if self.type == TEXT else 0
 
 
 class LedgerRow(Struct, frozen=True, array_like=True, gc=False):
-    """One row of the ledger: a transfer, the expiry of a pending one, or a note (system_rows.py). Never changes.
-
-    row: its number.
-    id: "" for an expiry.
-    debit, credit: account rows.
-    amount: minor units; for a void or an expiry, what was released.
-    timestamp: nanoseconds. Ascends from row to row, except for some imports (see Movements.is_out_of_order).
-    flags: as sent (bits of TransferFlag; row.py has two exceptions), or only EXPIRY, or only NOTE.
-    link: for a PENDING row its slot, the number under which Pendings knows it; for a row with a target the target's
-        row; otherwise NO_LINK.
-    target_id, target_amount: id and amount of the transfer that was posted, voided, reversed or has expired; "" and 0
-        if there is none. A post, void or expiry takes the target's amount off the pending balances.
-    timeout_s: for a PENDING row, 0 means never; a successor's is rounded up. As sent for an ADJUST; else 0.
-    caller: the name of whoever asked for it; "" for an expiry.
-    metadata: as metadata.text_of writes it.
-    transaction_id: of a leg.
-    value_date: the number of a day (days.py); 0 if none was sent.
-    hold_total: of an ADJUST and a successor (system_rows.py): what the hold has captured and reserves, together.
-    expires_at: of a successor, nanoseconds; 0 means never. The flags have no bit left, so a reversal has 1 here if it
-        is marked as partial (rules/transfers.py).
-    """
+    """One immutable row of the ledger: a transfer, the expiry of a hold, or a note (system_rows.py)."""
 
     row: int
+    # An expiry has an empty id.
     id: Annotated[str, Column("ids", TEXT)]
+    # `debit` and `credit` are account numbers, that is, indexes into the Accounts table.
     debit: Annotated[int, Column("debits", ACCOUNT)]
     credit: Annotated[int, Column("credits", ACCOUNT)]
+    # The amount is in minor units. For a void or an expiry, it is the amount that was released.
     amount: Annotated[int, Column("amounts", INT64)]
+    # Timestamps are in nanoseconds and ascend with the rows, except for some imports (RowStore.is_out_of_order).
     timestamp: Annotated[int, Column("timestamps", INT64)]
     code: Annotated[int, Column("codes", UINT16)]
+    # A transfer has the TransferFlag bits that were sent (but see ADJUST and TAKE_REST below). Other rows have only
+    # EXPIRY or only NOTE.
     flags: Annotated[int, Column("flags", UINT16)]
     reference: Annotated[str, Column("references", TEXT)]
+    # A hold stores its slot in PendingTable here, and a row with a target stores the target's row number. Other
+    # transfers have NO_LINK.
     link: Annotated[int, Column("links", INT64)]
+    # These are the id and amount of the transfer that this row posts, voids, reverses or expires, or "" and 0. A post,
+    # void or expiry subtracts the target's amount from the pending balances.
     target_id: Annotated[str, Column("target_ids", TEXT, is_digested=False, is_sealed=False)]
     target_amount: Annotated[int, Column("target_amounts", INT64, is_digested=False)]
+    # The timeout of a hold, where 0 means never, or the new timeout that an ADJUST sent. A row that continues a hold
+    # has the remaining time, rounded up.
     timeout_s: Annotated[int, Column("timeouts", INT64)]
+    # The name of the caller who sent the request, or "" for an expiry.
     caller: Annotated[str, Column("callers", TEXT, since=4)] = ""
+    # The metadata is stored as the JSON text that `encode_metadata` returns.
     metadata: Annotated[str, Column("metadata", TEXT, since=4)] = ""
+    # The id of the transaction that this row is a leg of, or "".
     transaction_id: Annotated[str, Column("transaction_ids", TEXT, since=4)] = ""
+    # The value date in days since 1970-01-01, or 0 if none was sent.
     value_date: Annotated[int, Column("value_dates", UINT16, since=5)] = 0
+    # For an ADJUST and for a row that continues a hold, this is the hold's captured plus reserved amount.
     hold_total: Annotated[int, Column("hold_totals", INT64, since=5)] = 0
+    # A row that continues a hold has the deadline here, in nanoseconds, or 0 for never. Because no flag bit is left, a
+    # reversal has 1 here if it is marked as a partial refund (rules/transfers.py).
     expires_at: Annotated[int, Column("deadlines", INT64, since=5)] = 0
 
 
@@ -110,17 +108,17 @@ _all_of: Final = attrgetter(*(column.plural for column in COLUMNS))
 
 
 def columns_of(version: int) -> list[Column]:
-    """The columns that rows of this version are stored with: the first ones of the table."""
+    """Return the columns that rows of this command version are stored with, which are a prefix of COLUMNS."""
     return [column for column in COLUMNS if column.since <= version]
 
 
 def new_texts() -> list[str]:
-    """An empty column of texts."""
+    """Return an empty text column, using the compact compiled type if it is available."""
     return native.Texts() if native.IS_COMPILED else []
 
 
 def joined_texts(parts: Iterable[Sequence[str]]) -> list[str]:
-    """One column of several."""
+    """Concatenate several text columns into a new one."""
     whole = new_texts()
     for part in parts:
         whole.extend(part)
@@ -128,11 +126,11 @@ def joined_texts(parts: Iterable[Sequence[str]]) -> list[str]:
 
 
 class RowColumns:
-    """Some rows as a struct of arrays, one attribute for each column. All have the same length."""
+    """Holds rows as a struct of arrays, with one attribute for each column. All columns have the same length."""
 
     __slots__ = tuple(column.plural for column in COLUMNS)
 
-    # For the type checker. Only columns that other code reads by name need a line.
+    # These annotations are for the type checker. Only columns that other code reads by name need one.
     ids: list[str]
     references: list[str]
     target_ids: list[str]
@@ -153,45 +151,48 @@ class RowColumns:
     deadlines: "array[int]"
 
     def __init__(self, columns: Iterable[Sequence[int] | Sequence[str]] | None = None) -> None:
-        """columns: one for each of the table, which it takes over; None for no rows."""
+        """Take ownership of `columns`, which are in the order of COLUMNS, or create empty columns if it is None."""
         if columns is None:
             columns = (new_texts() if column.type == TEXT else array(column.type) for column in COLUMNS)
         for column, cells in zip(COLUMNS, columns, strict=True):
             setattr(self, column.plural, cells)
 
     @property
-    def all(self) -> tuple[Any, ...]:  # Any: texts or numbers, as the table says
-        """The columns, in the order of the table."""
+    def all(self) -> tuple[Any, ...]:  # Each column holds either texts or numbers.
+        """Return all columns, in the order of COLUMNS."""
         return _all_of(self)
 
     def texts(self, version: int = VERSIONS[-1]) -> list[list[str]]:
-        """The columns of texts that this version has."""
+        """Return the text columns that exist in this command version."""
         return [cells for column, cells in zip(columns_of(version), self.all, strict=False) if column.type == TEXT]
 
     def columns(self, version: int = VERSIONS[-1]) -> list["array[int]"]:
-        """The columns of numbers that this version has."""
+        """Return the numeric columns that exist in this command version."""
         return [cells for column, cells in zip(columns_of(version), self.all, strict=False) if column.type != TEXT]
 
     @property
     def version(self) -> int:
-        """See rule 2. Depends on the values alone, so it is the same on every node."""
+        """Return the lowest command version whose columns can hold these rows.
+
+        The result depends only on the values, so it is the same on every node.
+        """
         used = (column.since for column in reversed(LATER_COLUMNS) if _has_values(getattr(self, column.plural)))
         return next(used, FIRST_VERSION)
 
-    # at(offset, row): the Movement at an offset, with this row number. Generated like the methods of a dataclass,
-    # because a loop over the columns takes twice as long, and every lookup pays for it.
+    # at(offset, row) returns the LedgerRow at an offset, with the given row number. The method is generated, because a
+    # loop over the columns takes twice as long and every lookup would pay for it.
     at: ClassVar[Callable[["RowColumns", int, int], LedgerRow]] = eval(  # noqa: S307  (only names from the table)
         f"lambda self, offset, row: LedgerRow(row, {', '.join(f'self.{column.plural}[offset]' for column in COLUMNS)})"
     )
 
     def extend(self, movements: Sequence[LedgerRow]) -> None:
-        """Ignores the row numbers."""
+        """Append the rows to the columns. Their row numbers are not stored."""
         columns = islice(zip(*map(structs.astuple, movements), strict=True), 1, None)
         for cells, values in zip(self.all, columns, strict=bool(movements)):
             cells.extend(array(cells.typecode, values) if isinstance(cells, array) else values)
 
     def pad(self) -> None:
-        """Completes rows that were added without the columns of later versions."""
+        """Fill the newer columns with default values for rows that were appended without them."""
         if len(getattr(self, COLUMNS[-1].plural)) == len(self.ids):
             return
         for column in LATER_COLUMNS:
@@ -200,12 +201,12 @@ class RowColumns:
             cells.extend(default * (len(self.ids) - len(cells)))
 
     def only(self, is_kept: Sequence[int]) -> "RowColumns":
-        """A copy of the rows whose entry in `is_kept` is 1."""
+        """Return a copy with only the rows whose entry in `is_kept` is 1."""
         return RowColumns(selected(cells, is_kept) for cells in self.all)
 
 
 def selected(cells: _Cells, is_kept: Sequence[int]) -> _Cells:
-    """The same for one column."""
+    """Return a copy of one column with only the values whose entry in `is_kept` is 1."""
     if native.IS_COMPILED and isinstance(cells, array | native.Texts):
         return native.applying.selected(cells, bytes(is_kept))
     kept = cells[:0]
@@ -214,7 +215,7 @@ def selected(cells: _Cells, is_kept: Sequence[int]) -> _Cells:
 
 
 def join_columns(parts: Sequence[RowColumns]) -> RowColumns:
-    """A copy of the rows of all parts, of which there is at least one."""
+    """Concatenate the rows of all parts into a new RowColumns. There must be at least one part."""
     return RowColumns(
         joined_texts(cells) if column.type == TEXT else _joined_numbers(cells)
         for column, cells in zip(COLUMNS, zip(*(part.all for part in parts), strict=True), strict=True)
@@ -222,7 +223,7 @@ def join_columns(parts: Sequence[RowColumns]) -> RowColumns:
 
 
 def _joined_numbers(parts: Sequence["array[int]"]) -> "array[int]":
-    # Allocated at once: a growing array is copied again and again.
+    # Allocate the whole column at once, because a growing array is copied again and again.
     column, end = array(parts[0].typecode, [0]) * sum(map(len, parts)), 0
     for part in parts:
         column[end : end + len(part)] = part
@@ -242,17 +243,17 @@ VOID: Final = int(TransferFlag.VOID_PENDING)
 REVERSAL: Final = int(TransferFlag.REVERSAL)
 FORCED: Final = int(TransferFlag.FORCED)
 KEEP_REST: Final = int(TransferFlag.KEEP_REST)
-# Its row has VOID too (system_rows.py).
+# The stored row of an adjustment also has the VOID flag, because it ends the hold's previous row.
 ADJUST: Final = int(TransferFlag.ADJUST)
-# An event with one of these may enter two rows.
+# A transfer with one of these flags may add two rows: its own, and one that continues its hold.
 CONTINUING: Final = ADJUST | KEEP_REST
-# No row has it: the amount says all.
+# TAKE_REST is never stored in a row, which has the computed amount instead.
 TAKE_REST: Final = int(TransferFlag.TAKE_REST)
-# Those of CARDS_VERSION.
+# These flags for card payments exist since CARDS_VERSION.
 CARD_FLAGS: Final = FORCED | KEEP_REST | ADJUST | TAKE_REST
-# Not a flag that clients may send: it marks a row as the expiry of a pending transfer.
+# EXPIRY marks a row as the expiry of a hold. Clients may not send this flag.
 EXPIRY: Final = 1 << 15
-# Nor this one: it marks a row that moves nothing (system_rows.py).
+# NOTE marks a row that moves no money (system_rows.py). Clients may not send this flag.
 NOTE: Final = 1 << 14
 KINDS: Final = PENDING | POST | VOID | REVERSAL | EXPIRY
 TARGETED: Final = POST | VOID | REVERSAL | EXPIRY
@@ -262,11 +263,10 @@ NO_LINK: Final = -1
 
 
 def balance_change(flags: int, amount: int, reserved: int) -> tuple[int, int]:
-    """What a row adds to (pending, posted), both in the debits of its debit account and in the credits of its credit
-    account.
+    """Return the (pending, posted) amounts that a row adds to one account's debits and to the other's credits.
 
-    Both sides changing by the same amounts is what keeps the trial balance even.
-    reserved: the amount of the pending transfer that a post, void or expiry ends.
+    Both sides change by the same amounts, which keeps the ledger balanced. `reserved` is the amount of the hold that a
+    post, void or expiry ends.
     """
     if flags & PENDING:
         return amount, 0
@@ -278,14 +278,9 @@ def balance_change(flags: int, amount: int, reserved: int) -> tuple[int, int]:
 
 
 class RowBlock(RowColumns):
-    """A few thousand consecutive rows, and the ids that failed while they were entered.
+    """A few thousand consecutive rows, and the transfer ids that were refused while those rows were added.
 
-    first, first_slot, first_failed: how many rows, pending transfers and failed ids came before it, ever.
-    pending_rows: the rows of its pending transfers, by slot.
-    failed: ids refused because of the state at that moment, in order. refusals: why, for each of them.
-    endings_known: how many of its rows `endings` has looked at. reversals_known: the same for `reversals`.
-
-    Once the next block is open, this one no longer changes: images and segments keep it for as long as they need it.
+    A block never changes once the next block is open, so snapshots and segments can refer to it without a copy.
     """
 
     __slots__ = (
@@ -306,31 +301,35 @@ class RowBlock(RowColumns):
 
     def __init__(self, first: int, first_slot: int, first_failed: int) -> None:
         super().__init__()
+        # The next three fields count the rows, holds and failed ids that came before this block.
         self.first = first
         self.first_slot = first_slot
         self.first_failed = first_failed
+        # The row numbers of the block's holds, in slot order.
         self.pending_rows = array("q")
+        # The ids that refusals have used up, in order. `refusals` has the reason for each.
         self.failed: list[str] = []
         self._metadata_bytes: int | None = None
         self.refusals: list[Refusal] = []
         self._endings: dict[int, int] = {}
         self._reversals: dict[int, list[int]] = {}
+        # These count the rows that `endings`, `reversals` and `dated` have indexed so far.
         self.endings_known = self.reversals_known = self._dated_known = 0
         self._dated: dict[int, array[int]] = {}
 
     @property
     def end(self) -> int:
-        """The row after its last one."""
+        """Return the row number after the block's last row."""
         return self.first + len(self.ids)
 
     @property
     def is_plain(self) -> bool:
-        """Whether no row has a flag."""
+        """Return whether all rows are ordinary transfers, without any flag."""
         return self.flags.tobytes() == bytes(2 * len(self.flags))
 
     @property
     def metadata_bytes(self) -> int:
-        """Of all its rows, in UTF-8. Only for a closed block: it is counted once."""
+        """Return the UTF-8 size of all metadata in the block. The result is cached, so the block must be closed."""
         if self._metadata_bytes is None:
             self._metadata_bytes = self.count_metadata_bytes()
         return self._metadata_bytes
@@ -342,11 +341,14 @@ class RowBlock(RowColumns):
         return len("".join(texts).encode())
 
     def offsets_with(self, flags: int) -> Iterable[int]:
-        """Of the rows that have one of these flags."""
+        """Return the offsets of the rows that have any of these flags."""
         return () if self.is_plain else compress(count(), map(flags.__and__, self.flags))
 
     def endings(self) -> dict[int, int]:
-        """The row of each hold that it ends -> the offset of the post, void or expiry. Only between commands."""
+        """Map the row number of each hold that this block ends to the offset of its post, void or expiry.
+
+        Call this only between commands, because rows that it has indexed must not be rolled back.
+        """
         first, self.endings_known = self.endings_known, len(self.flags)
         if first < self.endings_known and not self.is_plain:
             offsets = compress(count(first), map((POST | VOID | EXPIRY).__and__, self.flags[first:]))
@@ -354,7 +356,7 @@ class RowBlock(RowColumns):
         return self._endings
 
     def reversals(self) -> dict[int, list[int]]:
-        """Return the offsets of the block's reversals, by the row of their target. Call it only between commands."""
+        """Map the row number of each reversed transfer to the offsets of its reversals. Call only between commands."""
         first, self.reversals_known = self.reversals_known, len(self.flags)
         if first < self.reversals_known and not self.is_plain:
             for offset in compress(count(first), map(REVERSAL.__and__, self.flags[first:])):
@@ -362,7 +364,7 @@ class RowBlock(RowColumns):
         return self._reversals
 
     def dated(self) -> dict[int, "array[int]"]:
-        """A value date -> the offsets of the rows that have it and move money. Only between commands."""
+        """Map each value date to the offsets of the rows that move money on that date. Call only between commands."""
         first, self._dated_known = self._dated_known, len(self.flags)
         if (days := self.value_dates[first:]).tobytes() != bytes(days.itemsize * len(days)):
             for offset in compress(count(first), days):
@@ -371,11 +373,11 @@ class RowBlock(RowColumns):
         return self._dated
 
     def next_block(self) -> "RowBlock":
-        """An empty block that continues where this one ends."""
+        """Return an empty block that continues where this one ends."""
         return RowBlock(self.end, self.first_slot + len(self.pending_rows), self.first_failed + len(self.failed))
 
     def change(self, offset: int) -> tuple[int, int]:
-        """What the row added to (pending, posted) of its two accounts."""
+        """Return the (pending, posted) amounts that the row at `offset` added to the balances of its two accounts."""
         return balance_change(self.flags[offset], self.amounts[offset], self.target_amounts[offset])
 
     def movement(self, offset: int) -> LedgerRow:

@@ -1,18 +1,18 @@
-"""Where rows go when they leave memory, and how the ledger reads them.
+"""The interface through which the ledger reads old rows from disk, and the types in which it hands them over. The
+history package implements it.
 
-The history is cut into *segments*. A segment is a range [first, last) of rows, numbered over the whole life of the
-ledger, with the accounts opened and the ids that failed in that time. The ledger makes the cuts itself, between two
-commands and by counting entries, so all nodes cut in the same places. A segment never changes again; it may have failed
-ids but no rows. `SegmentRows` is its content, ready to be written. It leaves out what can still change and therefore
-stays in the ledger for ever: how a pending transfer ended, and how much of a transfer was sent back.
+The history is divided into *segments*. A segment is a range [first, last) of rows, with the accounts that were opened
+and the ids that failed in that time. The ledger chooses the boundaries itself, between two commands and by counting
+entries, so all nodes choose the same ones. A segment never changes again, and may have failed ids but no rows.
+`SegmentRows` is its content, ready to be written. It leaves out what can still change: how a hold ended, and how much
+of a transfer was refunded.
 
-Once a segment is safe on disk, its rows may be dropped from memory, and the ledger reads them from a `SealedHistory`.
-That may have sealed more than the ledger has dropped, and even more than it has applied: a node that restarts from a
-snapshot applies entries whose rows it sealed before. So the ledger asks only about rows below a limit of its own, and
-ignores answers about an id at or above it.
+A segment is *sealed* once it is safely on disk. Its rows may then be dropped from memory, and the ledger reads them
+from a `SealedHistory`. That may hold more than the ledger has dropped, and even more than it has applied, because a
+node that restarts from a snapshot applies entries whose rows it sealed before. So the ledger asks only about rows below
+a limit of its own, and ignores any row at or above that limit.
 
-Accounts are named by their rows, which never change. archive/ implements the protocol; the ledger's tests have the
-simplest possible implementation.
+Accounts are identified by their row numbers in the Accounts table, which never change.
 """
 
 from array import array
@@ -28,10 +28,10 @@ from raftpay.ledger.row import EXPIRY, MOVES_NOTHING, NOTE, TARGETED, LedgerRow,
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import TIME_MAX
 
-# The four balances of an account in their fixed order: debits pending and posted, credits pending and posted.
+# An account's balances are always in this order: debits pending, debits posted, credits pending, credits posted.
 Balances = tuple[int, int, int, int]
 BalanceColumns = tuple["array[int]", "array[int]", "array[int]", "array[int]"]
-# What some rows did to balances: their columns of these names, with the types of row.py.
+# The five columns that determine how some rows changed balances. MOVES lists their names in order.
 Moves = Sequence["array[int]"]
 MOVES: Final = ("debit", "credit", "flags", "amount", "target_amount")
 
@@ -40,13 +40,12 @@ DAY_SPANS: Final = (1024, 32)
 
 
 class ValueKey(NamedTuple):
-    """The rows that moved money on an account, and have a value date within so many days from the first.
-
-    days: 1; for ANY_ACCOUNT also one of DAY_SPANS, of which the first day is then a multiple.
-    """
+    """An index key for the rows that moved money on an account and have a value date in a range of days."""
 
     account: int
     first_day: int
+    # The length of the range is 1. With ANY_ACCOUNT it may also be one of DAY_SPANS, if `first_day` is a multiple of
+    # that span.
     days: int
 
     def is_of(self, row: LedgerRow) -> bool:
@@ -58,14 +57,14 @@ class ValueKey(NamedTuple):
 
 
 class FailedId(Struct, frozen=True, gc=False):
-    """The id of a transfer refused because of the state at that moment. number: how many failed before it, ever."""
+    """The stored refusal of a transfer id. `number` counts the ids that failed before this one."""
 
     number: int
     refusal: Refusal = NO_REFUSAL
 
 
 class TargetTotals(Struct, frozen=True, gc=False):
-    """The rows that target one row. flags: of all of them together. amount: their sum."""
+    """Summarises the rows that post, void, expire or reverse one row: the union of their flags, and their total."""
 
     flags: int = 0
     amount: int = 0
@@ -75,54 +74,51 @@ class TargetTotals(Struct, frozen=True, gc=False):
 
 
 class RowQuery(Struct, frozen=True):
-    """Selects from the rows [first, last), in ascending or descending order.
-
-    limit: stop after this many matches; may be 0.
-    code, reference, currency: None matches everything. A row's currency is that of its debit account. Not set in
-        queries about one account: currency.
-    direction: in queries about one account, whether the row debits or credits it; "" for both. Otherwise without
-        meaning.
-    time_from, time_to: nanoseconds, inclusive.
-    with_balances: whether AccountRow.balances are needed; if not, they may be anything.
-
-    metadata: a key and its value, which the row must have. Not set in queries about one account.
-    value_key, target: likewise, and each alone. target: the row that it must post, void or reverse.
-    names: the ids and currencies of all accounts, if the rows of one account go into a reply unseen. Any of them may
-        then come as a `Raw`: its TransferRecord, or with_balances its BalanceRecord, in MessagePack. Of consecutive
-        ones, the first has the bytes of all, and the others have none.
+    """Selects transfers from the rows [first, last). A filter that is None matches everything.
 
     Expiries and notes never match.
     """
 
     first: int
     last: int
+    # The query stops after this many matches. The limit may be 0.
     limit: int
     newest_first: bool = False
     code: int | None = None
     reference: str | None = None
+    # A row's currency is that of its debit account. Queries about one account do not set this filter.
     currency: str | None = None
+    # In a query about one account, this selects its debits or its credits, or both if it is empty.
     direction: Direction = ""
+    # The time range is in nanoseconds and includes both ends.
     time_from: int = 0
     time_to: int = TIME_MAX
+    # Unless this is True, the balances of the returned AccountRows are undefined.
     with_balances: bool = False
+    # A metadata key and value that the row must have. Queries about one account do not set this filter.
     metadata: tuple[str, str] | None = None
+    # `value_key` and `target` are each used as the only filter, and never in queries about one account.
     value_key: ValueKey | None = None
+    # Selects the rows that post, void or reverse the row with this number.
     target: int | None = None
+    # The ids and currencies of all accounts, given if one account's rows go straight into a reply. Any row may then be
+    # returned as a `Raw` with the msgpack of its TransferRecord, or of its BalanceRecord if `with_balances` is set. The
+    # first of consecutive `Raw`s has the bytes of them all, and the others are empty.
     names: tuple[list[str], list[str]] | None = None
 
     @property
     def is_keyed(self) -> bool:
-        """Whether an index leads to its rows, so that its range may be all of history."""
+        """Return whether an index finds the query's rows, so that its range may cover the whole history."""
         return bool(self.reference or self.metadata or self.value_key) or self.target is not None
 
     @property
     def pair_text(self) -> str:
-        """`metadata` as it stands in a cell."""
+        """Return the `metadata` pair as it appears inside a row's JSON text."""
         assert self.metadata is not None
         return encode_metadata(dict((self.metadata,)))[1:-1]
 
     def is_met_by(self, row: LedgerRow, currencies: Sequence[str]) -> bool:
-        """Whether the row matches, wherever it is. currencies: by account."""
+        """Return whether the row passes the filters, ignoring the row range. `currencies` is indexed by account."""
         return (
             not row.flags & (EXPIRY | NOTE)
             and self.reference in (None, row.reference)
@@ -136,14 +132,15 @@ class RowQuery(Struct, frozen=True):
 
 
 class AccountRow(Struct, frozen=True, gc=False):
-    """A row that touched an account, and the account's balances right after it."""
+    """A row that touched an account, and the account's balances right after that row."""
 
     movement: LedgerRow
     balances: Balances
 
 
 class BalancedRow(Struct, frozen=True, gc=False):
-    """A row, and the balances of its debit and its credit account right after it. Those of a note mean nothing."""
+    """A row, and the balances of its debit and credit account right after it. For a note, the balances are
+    undefined."""
 
     movement: LedgerRow
     debit: Balances
@@ -151,9 +148,9 @@ class BalancedRow(Struct, frozen=True, gc=False):
 
 
 class BalancedColumns:
-    """The same for many rows. all: a list for each field of Movement, then for each of the eight balances."""
+    """Many BalancedRows as columns. `all` has one list for each field of LedgerRow, then one for each of 8 balances."""
 
-    def __init__(self, columns: Iterable[list[Any]] | None = None) -> None:  # Any: numbers or texts
+    def __init__(self, columns: Iterable[list[Any]] | None = None) -> None:  # Each column holds numbers or texts.
         self.all = [[] for _ in range(len(_FIELDS) + 8)] if columns is None else list(columns)
 
     def __len__(self) -> int:
@@ -178,78 +175,76 @@ _FIELDS: Final = {name: place for place, name in enumerate(LedgerRow.__struct_fi
 
 
 class AccountRows(Struct, frozen=True):
-    """An answer about one account.
+    """The result of a query on the rows of one account."""
 
-    rows: the matches, in the order asked for.
-    looked_at: how many of the account's rows were scanned, matching or not, expiries included: up to the match that
-        reached the limit, otherwise all there are or as many as allowed.
-    next_row: the account's next row after those scanned, in the order asked for; None if there is none.
-    """
-
+    # The matching rows, in the requested order.
     rows: Sequence[AccountRow]
+    # How many of the account's rows were scanned, including expiries and rows that did not match. The scan stops at the
+    # match that reaches the limit.
     looked_at: int
+    # The number of the account's next row that was not scanned, or None if there is none.
     next_row: int | None
 
 
 class SealedHistory(Protocol):
-    """What the ledger needs from the rows it has dropped. All answers are exact, and the same on every node."""
+    """Reads the rows that the ledger has dropped from memory. All results are exact, and the same on every node."""
 
     @property
     def segments(self) -> int:
-        """How many segments are sealed, from number 0 without a gap. The ledger drops no others."""
+        """Return how many segments are on disk, counted from 0 without a gap. The ledger drops only those segments."""
 
     def may_contain(self, ids: Sequence[str], *, segments: int) -> Slices[list[str]]:
-        """Those ids that may be in the first `segments` segments, as transfers or failed ids. Never omits one that is
-        there. No id is empty.
+        """Return the ids that may be in the first `segments` segments, as transfers or failed ids.
 
-        Called once per command with all its ids, and nearly always finds nothing. So in batches it must take about a
-        microsecond per id. That also holds when a ledger restarted from a snapshot applies
-        entries that are in later segments: all their ids are sealed, and none may be searched for.
+        False positives are allowed, but false negatives are not. No id is empty.
+
+        The ledger calls this once per command with all its ids, and nearly always finds nothing, so it must take about
+        a microsecond per id. That also holds when a restarted node applies entries that are in later segments: all
+        their ids are on disk, but must not be searched for.
         """
 
     def find(self, ids: Sequence[str]) -> Slices[Mapping[str, LedgerRow | FailedId]]:
-        """What is sealed under these ids; unknown ids are absent. Reads a few files per slice."""
+        """Return the row or refusal stored under each id, omitting unknown ids. Yields after every few file reads."""
 
     def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, TargetTotals]]:
-        """For each of the rows, those before row `end` that post, void, expire or reverse it. Rows that have none are
-        absent. Asking again for a row with many reversals must read only the new ones.
+        """Return for each row the totals of the rows before `end` that post, void, expire or reverse it.
+
+        Rows that nothing targets are omitted. A repeated call for a row with many reversals must read only new ones.
         """
 
     def end_before(self, time: int) -> Slices[int]:
-        """The row after the last sealed one with a timestamp before `time`; the first row if there is none. Called only
-        while timestamps ascend with the rows.
+        """Return the row number after the last stored row with a timestamp before `time`, or else the first row's.
+
+        The ledger calls this only while timestamps ascend with the row numbers.
         """
 
     def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[Sequence[LedgerRow]]:
-        """The matching rows. Unless the query is keyed, the ledger never asks for a range of more than some ten
-        thousand rows. currencies: of all accounts, by row.
+        """Return the rows that match the query. `currencies` holds the currency of each account.
 
-        A keyed query with a limit of 0 finds nothing, but reads ahead for the same query with a limit.
+        Unless the query uses an index, its range is at most some ten thousand rows. An indexed query with a limit of 0
+        returns nothing, but warms the caches for the same query with a limit.
         """
 
     def moves(self, first: int, last: int) -> Slices[list[Moves]]:
-        """Of all rows [first, last), in order. The ledger asks for a few thousand at most."""
+        """Return the columns that change balances for the rows [first, last), of which there are a few thousand."""
 
     def balanced_columns(self, first: int, last: int) -> Slices[BalancedColumns]:
-        """All rows [first, last), expiries included. The ledger asks for a few hundred at most."""
+        """Return all rows in [first, last), with expiries and balances. The ledger asks for a few hundred at most."""
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
-        """The matching rows of one account, scanning at most looked_at_max of its rows in [first, last). If
-        looked_at_max or the limit is 0, only next_row is needed.
+        """Return the account's rows that match the query, scanning at most `looked_at_max` of them.
+
+        If `looked_at_max` or the query's limit is 0, the caller needs only `next_row`.
         """
 
     def last_account_row(self, account: int, *, last: int, time: int) -> Slices[AccountRow | None]:
-        """The account's last row before row `last` and at or before `time`, expiries included."""
+        """Return the account's last row before row `last` and at or before `time`. The row may be an expiry."""
 
 
 class SegmentAccounts(Struct, frozen=True):
-    """The accounts opened in a segment, as they were at the opening.
+    """The accounts that were opened in a segment, as columns of the values that they were opened with."""
 
-    first: the row of the first one.
-    first_limits: the overdraft limits given at the opening.
-    callers, metadata, first_rows: as in Accounts; "", "" and 0 before command version 4.
-    """
-
+    # The account number of the first account.
     first: int
     ids: list[str]
     currencies: list[str]
@@ -257,36 +252,37 @@ class SegmentAccounts(Struct, frozen=True):
     codes: "array[int]"
     flags: "array[int]"
     created_at: "array[int]"
+    # The overdraft limit that each account was opened with.
     first_limits: "array[int]"
+    # The last three columns mean the same as in Accounts. Before command version 4 they hold "", "" and 0.
     callers: list[str]
     metadata: list[str]
     first_rows: "array[int]"
 
 
 class SegmentRows(Struct, frozen=True):
-    """The content of a segment.
+    """The content of one segment of history, ready to be written to disk."""
 
-    number: how many segments come before it.
-    time: the ledger's at the cut after the segment. Every later row has a later command time.
-    cells: the rows [first, last).
-    failed: the ids that failed, in order. first_failed: how many failed before them. refusals: one for each.
-    accounts: those opened in this segment, whether or not its rows touch them.
-    opening, closing: the balances of all accounts before the first and after the last row, column[account row]. An
-        account past the end of the opening columns did not exist yet and starts with 0.
-    account_ids, account_currencies: of all accounts that the rows name, by account row. They belong to the ledger and
-        may grow at the end; nobody else may change them.
-    """
-
+    # Segments are numbered from 0.
     number: int
     first: int
     last: int
+    # The ledger's time at the end of the segment. Every later row comes from a command with a later time.
     time: int
+    # The columns of the rows [first, last).
     cells: RowColumns
+    # `failed` lists the ids refused in this segment, with one reason each in `refusals`. `first_failed` counts the ids
+    # that failed in earlier segments.
     first_failed: int
     failed: list[str]
     refusals: list[Refusal]
+    # The accounts opened in this segment, whether or not its rows touch them.
     accounts: SegmentAccounts
+    # `opening` and `closing` are the balances of all accounts before and after the segment. An account beyond the end
+    # of the opening columns did not exist yet and starts at 0.
     opening: BalanceColumns
     closing: BalanceColumns
+    # These two lists are indexed by account number. The ledger owns them and may append to them, so nobody else may
+    # change them.
     account_ids: list[str]
     account_currencies: list[str]

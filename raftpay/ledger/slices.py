@@ -1,7 +1,8 @@
-"""Answers in slices: long work is a generator, and its caller can do other work at each yield.
+"""Cooperative multitasking for long queries. Such work is written as a generator, and a *slice* is the work between two
+yields. The caller can do other work between slices.
 
-A slice that would wait for a disk yields a `DiskJob`. An event loop runs that in a thread, and asks for the next slice when
-it is done. Other callers need not look at what is yielded: the next slice runs the job if nobody has.
+A slice that would wait for the disk yields a `DiskJob`. An event loop runs the job in a thread, and resumes the
+generator when it is done. Other callers can ignore what is yielded, because the next slice runs the job if nobody has.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -11,7 +12,7 @@ Answer = TypeVar("Answer")
 
 
 class DiskJob:
-    """Work that may wait for a disk. steps: do it, once. error: what they raised, set by whoever ran them."""
+    """Work that may block on the disk. Iterating over `steps` does the work, and whoever does so sets `error`."""
 
     __slots__ = ("error", "steps")
 
@@ -20,13 +21,14 @@ class DiskJob:
         self.error: Exception | None = None
 
 
-Slices = Generator[Any, None, Answer]  # Any: a Job or None, with which mypy would refuse a bare `yield`
-# Runs a job off the event loop, then calls the function on the loop.
+# The generator yields a DiskJob or None. The type is Any because mypy would otherwise refuse a bare `yield`.
+Slices = Generator[Any, None, Answer]
+# A RunJob runs the job off the event loop, and then calls the callback on the loop.
 RunJob = Callable[[DiskJob, Callable[[], None]], None]
 
 
 def as_disk_job(work: Callable[[], Answer]) -> Slices[Answer]:
-    """What `work` returns or raises, as a job."""
+    """Yield `work` as a DiskJob, then return its result or raise its exception."""
     answers: list[Answer] = []
 
     def steps() -> Iterator[None]:
@@ -42,7 +44,7 @@ def as_disk_job(work: Callable[[], Answer]) -> Slices[Answer]:
 
 
 def run_slices(slices: Slices[Answer]) -> Answer:
-    """Runs all slices without a pause and returns the answer."""
+    """Run the generator to its end without pausing, and return its result."""
     while True:
         try:
             next(slices)

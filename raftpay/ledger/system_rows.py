@@ -1,20 +1,22 @@
-"""Notes: rows that move no money. They give every change a place among the transfers, and so in one total order.
+"""The two kinds of row that the ledger adds by itself: notes and successors.
 
-A note has the flags NOTE, the amount 0, and the account that it concerns as both debit and credit. It is in no
-account's history and matches no query for transfers. Its code is its kind, its reference has its details as JSON.
+A *note* moves no money. It gives a change to an account, or a transaction, a position in the total order of rows. A
+note has the flag NOTE, the amount 0, and the account that it concerns as both debit and credit. It is in no account's
+history and matches no query for transfers. Its code is its kind, and its reference has its details as JSON.
 
-1. The note of a transaction follows its legs and has its id, timestamp and metadata. Its link is the row of the first
-   leg. Its account is that leg's debit account.
-2. Any other note has no id, and is dated like the row before it: with a later date, the older transfers of another
-   ledger could not be imported after a freeze. Its real time is in the details.
+1. The note of a transaction follows the legs and has the transaction's id, timestamp and metadata. Its link is the row
+   of the first leg, and its account is that leg's debit account.
+2. Any other note has no id and takes the timestamp of the previous row, with its real time in the details. With a later
+   timestamp, the older transfers of another ledger could not be imported after a freeze.
 
-How a hold keeps its id although a row never changes and ends only once. Since command version 5.
+A *successor* lets a hold be changed although a row is immutable and ends only once. Successors exist since command
+version 5.
 
 1. An ADJUST, and a post with KEEP_REST that leaves something, end the hold's row as a void or a post does. The next row
-   is its *successor*: a hold of the rest, with the same maker, code, reference and metadata. So a reader that knows
-   only holds, posts and voids still gets every balance right.
-2. The successors of the hold `ID` are `ID 1`, `ID 2`, and so on. No request can take or name an id with a space.
-3. A request names `ID`, and acts on the newest of these rows. That has all that the rules need of the earlier ones.
+   is its successor: a hold of the rest, with the same caller, code, reference and metadata. So a reader that knows only
+   holds, posts and voids still gets every balance right.
+2. The successors of the hold `ID` are `ID 1`, `ID 2`, and so on. No request can use an id with a space.
+3. A request names `ID`, and affects the newest of these rows, which has all that the rules need of the earlier ones.
 """
 
 from collections.abc import Iterable
@@ -29,7 +31,10 @@ from raftpay.ledger.types import Condition, Transfer
 
 
 class NoteKind(IntEnum):
-    """The first three have the numbers of their OperatorAction. A note of METADATA has the account's whole new map."""
+    """Says which change a note row records. The first three kinds have the same numbers as their OperatorAction.
+
+    A METADATA note holds the account's complete new metadata.
+    """
 
     FREEZE = 1
     UNFREEZE = 2
@@ -39,13 +44,13 @@ class NoteKind(IntEnum):
 
 
 class NoteDetails(Struct, frozen=True, omit_defaults=True):
-    """time: of a change to an account, nanoseconds. overdraft_limit: the new one.
+    """The details of a note row, which are stored as JSON in the row's reference."""
 
-    conditions, reverses: those of a transaction.
-    """
-
+    # When an account was changed, in nanoseconds since the epoch.
     time: int = 0
+    # The account's new limit, in an OVERDRAFT_LIMIT note.
     overdraft_limit: int = 0
+    # Only the note of a transaction has `conditions` and `reverses`.
     conditions: tuple[Condition, ...] = ()
     reverses: str = ""
 
@@ -59,7 +64,7 @@ def note_details(note: LedgerRow) -> NoteDetails:
 
 
 def encode_note_details(found: NoteDetails) -> str:
-    """The inverse of `note_details`. Digests depend on it, so it must never change."""
+    """Encode a note's details for the row's reference. Digests depend on this encoding, so it must never change."""
     return "" if found == _NO_DETAILS else msgspec.json.encode(found).decode()
 
 
@@ -71,17 +76,17 @@ def is_successor(flags: int) -> bool:
 
 
 def has_successor(flags: int, amount: int, reserved: int) -> bool:
-    """Whether the row after this one is a successor. reserved: its target_amount."""
+    """Return whether the next row continues the hold that this row ends. `reserved` is what the hold reserved."""
     return bool(flags & ADJUST or (flags & KEEP_REST and flags & POST and amount < reserved))
 
 
 def successors_max(events: Iterable[Transfer]) -> int:
-    """How many they may enter. Each counts as one more event towards the limit of a request."""
+    """Return how many extra rows these transfers may add to continue holds. Each counts towards the request limit."""
     return len([event for event in events if event.flags & CONTINUING])
 
 
 def hold_id(row_id: str) -> str:
-    """The id by which requests name the hold that has this row."""
+    """Return the id by which requests name a hold, given the id of any of its rows: "ID 2" gives "ID"."""
     return row_id.partition(" ")[0]
 
 
@@ -90,11 +95,11 @@ def successor_id(hold: str, number: int) -> str:
 
 
 def next_successor_id(row_id: str) -> str:
-    """That of the successor of this row."""
+    """Return the id of the row that will continue this row of a hold: "ID" gives "ID 1", and "ID 1" gives "ID 2"."""
     hold, _, number = row_id.partition(" ")
     return successor_id(hold, int(number or 0) + 1)
 
 
 def captured_before(hold: LedgerRow) -> int:
-    """How much had been posted of the hold when this row of it was entered."""
+    """Return how much of the hold had already been captured when this row of the hold was added."""
     return hold.hold_total - hold.amount if hold.flags & KEEP_REST else 0

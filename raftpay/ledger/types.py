@@ -1,8 +1,8 @@
-"""What goes into the ledger: the events of a command, as typed structs with a fixed msgpack layout.
+"""The types that go into the ledger: commands, their requests, and the accounts and transfers in those requests.
 
 The structs are encoded as msgpack arrays, with the fields in the order written here. New fields are only ever added at
-the end with a default, so that entries of older releases stay readable. No rule lives here: a struct says that an
-amount is an integer, the ledger says whether it is valid.
+the end with a default, so that log entries of older releases stay readable. The structs check only types; rules/
+decides whether the values are valid.
 """
 
 import warnings
@@ -12,19 +12,19 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct, StructMeta
 
-# The newest version of commands, and the oldest that this release can still write while other nodes know no newer one.
-# A version fixes what its commands do for ever: changing a rule takes a new version (see rules/transfers.py).
+# These are the newest command version, and the oldest that this release can write for nodes that know no newer one. A
+# version's behaviour is fixed permanently, so changing a rule takes a new version (see rules/transfers.py).
 COMMAND_VERSION: Final = 6
 COMMAND_VERSION_MIN: Final = 1
-# The first version with callers, metadata, transactions, notes and the reasons of refusals.
+# This command version added callers, metadata, transactions, notes and the recorded reasons of refusals.
 CALLERS_VERSION: Final = 4
-# The first version with settings.
+# This command version added replicated settings.
 SETTINGS_VERSION: Final = 5
-# The first version with value dates and the flags from FORCED on.
+# This command version added value dates and the flags FORCED, KEEP_REST, ADJUST and TAKE_REST.
 CARDS_VERSION: Final = 5
-# The first version in which a refund that was reversed can be made again. rules/transfers.py lists its other rules.
+# From this command version on, a refund that was reversed can be made again. rules/transfers.py has the details.
 NET_REFUNDS_VERSION: Final = 6
-# The first version whose leaders all refuse to back-date for a token that lacks the right.
+# From this command version on, every leader refuses back-dated transfers from a token that lacks that right.
 BACKDATE_RIGHT_VERSION: Final = 6
 
 AMOUNT_MAX: Final = 2**63 - 1
@@ -37,29 +37,31 @@ BATCH_EVENTS_MAX: Final = 8190
 METADATA_PAIRS_MAX: Final = 16
 METADATA_KEY_LENGTH_MAX: Final = 40
 METADATA_VALUE_LENGTH_MAX: Final = 255
-# As JSON in UTF-8.
+# This limit applies to the metadata encoded as JSON in UTF-8.
 METADATA_BYTES_MAX: Final = 8192
 LEGS_MAX: Final = 256
 CONDITIONS_MAX: Final = 16
-# Of key and value together.
+# This limit applies to a setting's key and value together.
 SETTING_BYTES_MAX: Final = 4096
 SETTINGS_OF_KIND_MAX: Final = 4096
-# Who makes every call on a cluster without TLS. No token can have this name.
+# On a cluster without TLS, every call is recorded under this caller name. No token can have this name.
 LOCAL_CALLER: Final = "(local)"
-# The account whose transfers are the record of acts (acts.py).
+# The audit log is stored as transfers of this account (rules/admin_actions.py).
 AUDIT_ACCOUNT: Final = "raftpay acts"
 
-# Checked on decoding rather than by a result: a negative number has no meaning in these fields.
+# The decoder rejects a negative value in fields of this type, so the rules need no result for that case.
 Unsigned = Annotated[int, Meta(ge=0)]
-# What can be withheld from a limited payer: to end holds in its favour, and to change the metadata of its accounts.
-# From any payer: to send value dates and imports, which change the figures of past days.
+# These rights can be withheld from a payer's token. "capture" is ending holds in its favour, and "metadata" is changing
+# its accounts' metadata; both apply to a payer that is limited to a prefix. "backdate" applies to any payer, and is
+# sending value dates and imports, which change the figures of past days.
 Right = Literal["capture", "metadata", "backdate"]
-# What no role includes: FORCED transfers, for a payer for all accounts; storing a relay's positions, for a reader.
+# No role includes these rights, so they must be granted explicitly. "force" lets a payer without a prefix send FORCED
+# transfers, and "relay" lets a reader store a relay's position.
 ExtraRight = Literal["force", "relay"]
 
 
 class AccountFlag(IntFlag):
-    """The rules for an account. Combine with `|`."""
+    """Flags that set the rules for an account. Combine them with `|`."""
 
     LINKED = 1
     """Opened together with the next account of the batch, or not at all."""
@@ -74,7 +76,7 @@ class AccountFlag(IntFlag):
 
 
 class TransferFlag(IntFlag):
-    """The kind of a transfer. Combine with `|`; docs/guides/ledger.md and cards.md have an example of each."""
+    """Flags that set the kind of a transfer. Combine them with `|`. The guides have an example of each."""
 
     LINKED = 1
     """Takes effect together with the next transfer of the batch, or not at all."""
@@ -113,12 +115,13 @@ _LIMIT_POSITION: Final = 5
 
 
 class _AccountMeta(StructMeta):
-    """Warns of an explicit overdraft_limit of 0 that has no effect. Only the call can tell it from the default.
+    """Warns when an Account is created with an explicit overdraft_limit of 0 that has no effect.
 
-    A positional 0 that further positional arguments follow is a placeholder. Decoding does not come through here.
+    Only the constructor call can tell an explicit 0 from the default, hence the metaclass. A positional 0 followed by
+    further arguments is taken as a placeholder. Decoding bypasses this check.
     """
 
-    def __call__(cls, *args: object, **fields: object) -> Any:  # Any: an instance of cls
+    def __call__(cls, *args: object, **fields: object) -> Any:  # The result is an instance of cls.
         account = super().__call__(*args, **fields)
         is_given = "overdraft_limit" in fields or len(args) == _LIMIT_POSITION + 1
         if (
@@ -138,15 +141,15 @@ class _AccountMeta(StructMeta):
 class Account(Struct, metaclass=_AccountMeta, frozen=True, array_like=True, gc=False):
     """A request to open an account.
 
-    id: 1-64 printable ASCII characters without space.
-    currency: 1-12 of A-Z 0-9 . _ -
-    code: the user's category, 0-65535.
-    flags: bits of AccountFlag.
-    reference: up to 140 characters.
-    overdraft_limit: minor units, how far below zero a DEBITS_MUST_NOT_EXCEED_CREDITS account may go. Without that flag
-        there is no limit, and passing 0 gives a UserWarning.
-    timestamp: 0, or with IMPORTED the account's own time in nanoseconds since the epoch.
-    metadata: up to 16 pairs of strings, with keys of 1-40 characters and values of up to 255; 8 KiB in all.
+    id: 1-64 printable ASCII characters without spaces.
+    currency: 1-12 characters from A-Z, 0-9, period, underscore and hyphen.
+    code: a category of your choice, from 0 to 65535.
+    flags: a combination of AccountFlag bits.
+    reference: free text of up to 140 characters.
+    overdraft_limit: how far below zero a DEBITS_MUST_NOT_EXCEED_CREDITS account may go, in minor units. Without that
+    flag there is no limit, and passing 0 gives a UserWarning.
+    timestamp: 0, or with IMPORTED the account's original time in nanoseconds since the epoch.
+    metadata: up to 16 pairs of strings, with keys of 1-40 characters and values of up to 255, and 8 KiB in all.
     """
 
     id: str
@@ -162,15 +165,17 @@ class Account(Struct, metaclass=_AccountMeta, frozen=True, array_like=True, gc=F
 class Transfer(Struct, frozen=True, array_like=True, gc=False):
     """A request to move money from one account to another.
 
-    debit_account, credit_account: may be empty for a post or void (the target has them), must be empty for a reversal.
-    amount: minor units; None means the target's (post, void, reversal, ADJUST), or TAKE_REST.
-    currency: empty means that of the accounts.
-    target_id: the transfer to post, void, adjust or reverse.
-    timeout_s: with PENDING, seconds until it expires; 0 means never. With ADJUST, 0 keeps the deadline.
-    timestamp: 0, or with IMPORTED the transfer's own time in nanoseconds since the epoch.
-    metadata: as of an account. A post, void or reversal without any gets its target's.
-    value_date: the day on which it counts, if not the day on which it is booked. Not in the future or a closed period.
-        That of a reversal may not be before the day on which its target counts.
+    debit_account, credit_account: may be empty for a post or void, which take them from the target. They must be empty
+    for a reversal.
+    amount: the amount in minor units. For a post, void, reversal or ADJUST, None means the target's amount. TAKE_REST
+    requires None.
+    currency: if empty, the currency of the accounts is used.
+    target_id: the id of the transfer to post, void, adjust or reverse.
+    timeout_s: with PENDING, the seconds until the hold expires, where 0 means never. With ADJUST, 0 keeps the deadline.
+    timestamp: 0, or with IMPORTED the transfer's original time in nanoseconds since the epoch.
+    metadata: has the same limits as an account's. A post, void or reversal without metadata inherits its target's.
+    value_date: the day on which the transfer counts, if that is not the day of booking. It may not be in the future or
+    in a closed period. For a reversal, it may not be before the day on which the target counts.
     """
 
     id: str
@@ -189,9 +194,9 @@ class Transfer(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Condition(Struct, frozen=True, array_like=True, gc=False):
-    """Bounds on an account's balance after the legs of a transaction, in minor units. Give at least one.
+    """Bounds that an account's balance must meet after the legs of a transaction, in minor units. Give at least one.
 
-    with_holds: the bounds must also hold however the account's open holds end.
+    with_holds: if True, the bounds must also be met whether the account's open holds are posted or released.
     """
 
     account_id: str
@@ -201,13 +206,13 @@ class Condition(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Transaction(Struct, frozen=True, array_like=True):
-    """A request to make several transfers, in any currencies, all or none.
+    """A request to make several transfers atomically, in any currencies.
 
-    id: as of a transfer. Transfers, legs and transactions share one space of ids.
-    legs: 1-256, applied in order; not LINKED or IMPORTED. Those with the id "" are named `ID/0`, `ID/1`, ... by their
-        index, which must fit into 64 characters. All have the same value_date.
-    conditions: up to 16.
-    metadata: every leg gets these pairs too, unless it has the key itself.
+    id: has the same form as a transfer id. Transfers, legs and transactions share one namespace of ids.
+    legs: 1-256 transfers, which are applied in order. They may not be LINKED or IMPORTED, and must all have the same
+    value_date. Legs with an empty id are named `ID/0`, `ID/1`, ... by their index, which must fit into 64 characters.
+    conditions: up to 16 bounds on balances.
+    metadata: every leg gets these pairs too, unless the leg has the same key itself.
     reverses: instead of legs, the id of a transaction to undo, from its last leg to its first.
     """
 
@@ -219,12 +224,12 @@ class Transaction(Struct, frozen=True, array_like=True):
 
     @property
     def weight(self) -> int:
-        """What it counts towards the 8,190 events of a request. A reversal may have any number of legs."""
+        """Return how many events this counts towards a request's limit of 8,190. A reversal counts as 256 legs."""
         return len(self.legs) or LEGS_MAX
 
 
 class OperatorAction(IntEnum):
-    """What an operator may do to an account."""
+    """An action that an operator can take on an account."""
 
     FREEZE = 1
     """Stop both sides. Pending transfers can still be voided and still expire."""
@@ -237,7 +242,8 @@ class OperatorAction(IntEnum):
 
 
 class CreateAccounts(Struct, frozen=True, array_like=True, tag=1):
-    """by: here and in the other requests, the name of the caller. The leader appends it, since version 4."""
+    """A request to open accounts. In every request, `by` is the caller's name, which the leader adds since
+    version 4."""
 
     events: list[Account]
     by: str = ""
@@ -249,14 +255,14 @@ class CreateTransfers(Struct, frozen=True, array_like=True, tag=2):
 
 
 class CreateTransactions(Struct, frozen=True, array_like=True, tag=6):
-    """Since version 4."""
+    """A request to make atomic multi-leg transactions. It exists since command version 4."""
 
     events: list[Transaction]
     by: str = ""
 
 
 class UpdateAccount(Struct, frozen=True, array_like=True, tag=7):
-    """Sets keys of an account's metadata, and removes those with the value None. Since version 4."""
+    """A request to set keys of an account's metadata, where None removes a key. It exists since command version 4."""
 
     account_id: str
     metadata: dict[str, str | None]
@@ -264,7 +270,7 @@ class UpdateAccount(Struct, frozen=True, array_like=True, tag=7):
 
 
 class Operate(Struct, frozen=True, array_like=True, tag=3):
-    """An operator's action on one account. overdraft_limit is used only by those that set it."""
+    """A request to freeze or unfreeze an account or set its limit. Only the last uses `overdraft_limit`."""
 
     action: OperatorAction
     account_id: str
@@ -273,14 +279,13 @@ class Operate(Struct, frozen=True, array_like=True, tag=3):
 
 
 class Access(Struct, frozen=True, array_like=True, tag=5):
-    """What the bearer of a name may do. The ledger only keeps it, so that all nodes go by the same list.
+    """An entry of the access list, which says what a named caller may do. It is replicated so that all nodes agree.
 
-    role: the value of an operations.Role; "" once access was taken back. A name is never used again after that.
-        Since version 5, each right that is withheld follows it after " -", as in "payer -capture", and then each
-        extra right after " +".
-    token: the SHA-256 of the token by which its bearer is known; empty once access was taken back.
-    accounts: the prefix of the only account ids that the role is good for; "" for all. Since version 4 it is kept
-        when access is taken back, because it tells whose that name's holds are.
+    role: the value of a protocol.Role, or "" once access is revoked. A revoked name is never used again. Since version
+    5, each withheld right follows after " -", as in "payer -capture", and then each extra right after " +".
+    token: the SHA-256 of the caller's token, or empty once access is revoked.
+    accounts: the prefix of the account ids that the caller is limited to, or "" for all accounts. Since version 4 it is
+    kept after a revocation, because it decides who may end that caller's holds.
     """
 
     name: str
@@ -308,10 +313,10 @@ class Access(Struct, frozen=True, array_like=True, tag=5):
 
 
 class SetSetting(Struct, frozen=True, array_like=True, tag=8):
-    """Changes a setting (settings.py). Since version 5.
+    """A request to change a replicated setting (tables/settings.py). It exists since command version 5.
 
-    value: empty removes it.
-    expected: the value that it must have now, empty if it must not exist; None for any.
+    value: the new value. An empty value removes the setting.
+    expected: the value that the setting must have now. Empty means that it must not exist, and None accepts any value.
     """
 
     key: str
@@ -321,10 +326,10 @@ class SetSetting(Struct, frozen=True, array_like=True, tag=8):
 
 
 class AuditEvent(Struct, frozen=True, array_like=True, tag=4):
-    """Something other than a payment, done by somebody known by name. It is recorded if it succeeds. Since version 3.
+    """An admin action by a named caller, which is written to the audit log if it succeeds. It exists since version 3.
 
-    what: the act in words, for the record.
-    change: None if it changes something outside the ledger.
+    what: the description of the action for the audit log.
+    change: the change to make in the ledger, or None if the action changes only something outside the ledger.
     """
 
     by: str
@@ -333,7 +338,7 @@ class AuditEvent(Struct, frozen=True, array_like=True, tag=4):
 
 
 class SpendId(Struct, frozen=True, array_like=True, tag=10):
-    """Only in a replay: the ledger had refused this id. result, place: as in receipts.Refusal."""
+    """A replay step that restores the refusal of a transfer id. `result` and `place` are as in Refusal."""
 
     id: str
     result: Unsigned
@@ -342,12 +347,13 @@ class SpendId(Struct, frozen=True, array_like=True, tag=10):
 
 
 class Step(Struct, frozen=True, array_like=True):
-    """What a replay makes again, whole or not at all.
+    """One lost operation that a replay applies again, atomically.
 
-    request: one chain, transaction or change, by its first maker. An UpdateAccount has the account's whole metadata.
-    time: when a change to an account or an act was first made.
-    expired: the ids of its holds whose time has run out, or of their last changes. These holds expire at once.
-    day: the number of the day on which its transfers were first booked, or 0.
+    request: one chain, transaction or change, in the name of its original caller. An UpdateAccount holds the account's
+    complete metadata.
+    time: when an account change or an admin action originally happened.
+    expired: the ids of the step's holds whose time has run out, or of their last changes. These holds expire at once.
+    day: the number of the day on which the step's transfers were originally booked, or 0.
     """
 
     request: CreateAccounts | CreateTransfers | CreateTransactions | Operate | UpdateAccount | AuditEvent | SpendId
@@ -363,12 +369,15 @@ class Step(Struct, frozen=True, array_like=True):
 
     @property
     def weight(self) -> int:
-        """How many timestamps it uses."""
+        """Return how many timestamps the step uses: one for each account or transfer, and at least one."""
         return len(self.request.events if isinstance(self.request, CreateAccounts) else self.transfers) or 1
 
 
 class ReplaySteps(Struct, frozen=True, array_like=True, tag=9):
-    """Brings back what a recovery has lost (replays.py). planned_at: ledger time. Since version 5."""
+    """A request to apply again the operations that a recovery has lost (rules/replays.py). It exists since version 5.
+
+    planned_at: the ledger's time when the steps were planned.
+    """
 
     steps: list[Step]
     planned_at: Unsigned
@@ -392,12 +401,12 @@ Request = (
 
 
 class Command(Struct, frozen=True, array_like=True):
-    """What one log entry asks of the ledger.
+    """The content of one log entry: the requests that the ledger is to execute, and their time.
 
-    time: nanoseconds since the epoch, given by the leader, later than every time in the log before it.
-    requests: executed in order. Event i, counted over all requests of the command (an action or a transaction is one),
-        gets time + i. Chains and the all-or-none rule of IMPORTED end with their request. A command without requests is
-        a sweep.
+    time: the leader's time in nanoseconds since the epoch. It is later than every earlier time in the log.
+    requests: these are executed in order. Event i, counted over all requests, gets time + i; an admin action or a
+    transaction counts as one event. Linked chains and the all-or-none rule of IMPORTED end with their request. A
+    command without requests only expires the holds that are due.
     """
 
     time: Unsigned

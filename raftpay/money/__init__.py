@@ -1,8 +1,8 @@
-"""Amounts as people write them: decimal text to minor units and back, by the exponent of the currency. Never a float.
+"""Converts between decimal text and the integer minor units that the ledger stores, without ever using a float.
 
-The exponents are those of ISO 4217 (list one of 2026, and codes withdrawn since 2019 that ledgers still have). A code
-without an exponent (a token, a fund, gold) is counted in whole units. Payment files and all commands use this module,
-so "12.34" means the same everywhere; the ledger knows only minor units.
+The number of decimals (the exponent) of each currency comes from ISO 4217: list one of 2026, and the codes withdrawn
+since 2019 that ledgers still have. A code without an exponent, such as a token or gold, is counted in whole units.
+Payment files and all commands use this module, so "12.34" means the same everywhere.
 """
 
 import re
@@ -12,9 +12,9 @@ from typing import Final
 from raftpay.errors import ConfigError
 from raftpay.ledger.types import AMOUNT_MAX
 
-# Longer text is refused unread: the largest amount has 19 digits.
+# Longer text is refused without parsing it, because the largest amount has only 19 digits.
 TEXT_LENGTH_MAX: Final = 40
-# With more decimals one whole unit would not fit into an amount.
+# With more decimals than this, one whole unit would not fit into a 64-bit amount.
 EXPONENT_MAX: Final = 18
 
 _CODES_BY_EXPONENT: Final = {
@@ -24,7 +24,7 @@ _CODES_BY_EXPONENT: Final = {
     "ILS INR IRR JMD KES KGS KHR KPW KYD KZT LAK LBP LKR LRD LSL MAD MDL MGA MKD MMK MNT MOP MRU MUR MVR MWK MXN MXV "
     "MYR MZN NAD NGN NIO NOK NPR NZD PAB PEN PGK PHP PKR PLN QAR RON RSD RUB SAR SBD SCR SDG SEK SGD SHP SLE SOS SRD "
     "SSP STN SVC SYP SZL THB TJS TMT TOP TRY TTD TWD TZS UAH USD USN UYU UZS VED VES WST XAD XCD XCG YER ZAR ZMW ZWG "
-    # Withdrawn.
+    # The following codes have been withdrawn from ISO 4217.
     "ANG BGN CUC HRK SLL ZWL",
     3: "BHD IQD JOD KWD LYD OMR TND",
     4: "CLF UYW",
@@ -39,29 +39,29 @@ def _pairs() -> Iterator[tuple[str, int]]:
 
 EXPONENTS: Final[dict[str, int]] = dict(_pairs())
 
-# In list one of ISO 4217, which gives them no minor unit: metals, bond market units, drawing rights, testing, none.
+# ISO 4217 lists these codes without a minor unit: metals, bond market units, drawing rights, and special codes.
 _WITHOUT_EXPONENT: Final = frozenset(
     ("XAG", "XAU", "XBA", "XBB", "XBC", "XBD", "XDR", "XPD", "XPT", "XSU", "XTS", "XUA", "XXX")
 )
 
 _PLAIN: Final = re.compile(r"([0-9]+)(?:\.([0-9]+))?", re.ASCII)
-# The most frequent form, and too short to overflow.
+# This fast path matches the most common form of an amount, at a length that cannot overflow.
 _CENTS: Final = re.compile(r"[0-9]{1,16}\.[0-9][0-9]").fullmatch
 
 
 class AmountError(ConfigError):
-    """Text that is not an amount in its currency. The message says what was found and what is expected."""
+    """Raised for a value that is not a valid amount in its currency. The message says what was expected."""
 
 
 def exponent_of(currency: str) -> int:
-    """The number of decimals of an amount in this currency; 0 for a code to which ISO 4217 gives none."""
+    """Return the number of decimals of the currency, or 0 if ISO 4217 defines none."""
     return EXPONENTS.get(currency, 0)
 
 
 def check_listed(currency: str, *, otherwise: str) -> None:
-    """Raise AmountError for a code to which ISO 4217 gives no exponent: a typo would be counted in whole units.
+    """Raise AmountError if ISO 4217 gives the code no decimals, so that a typo is not counted in whole units.
 
-    otherwise: what to do if the code is intended, as the end of the message.
+    `otherwise` ends the message, and tells the user what to do if the code is intended.
     """
     if currency in EXPONENTS:
         return
@@ -75,9 +75,9 @@ def check_listed(currency: str, *, otherwise: str) -> None:
 def parse(text: str, currency: str, *, exponent: int | None = None) -> int:
     """Return the minor units of an amount: parse("12.34", "EUR") and parse("1234", "JPY") are both 1234.
 
-    text: digits, and after a point at most as many decimals as the currency has ("12", "12.3", "12.34").
-    exponent: the number of decimals of a unit of one's own.
-    Raises AmountError for anything else: signs, separators, rounding, spaces, or more than 2^63-1 minor units.
+    `text` consists of digits, and optionally a point and at most as many decimals as the currency has. `exponent` gives
+    the number of decimals of a custom unit. Raises AmountError for signs, separators, spaces, too many decimals, or
+    more than 2^63-1 minor units.
     """
     places = EXPONENTS.get(currency, 0) if exponent is None else exponent
     if places == 2 and _CENTS(text):
@@ -97,7 +97,7 @@ def parse(text: str, currency: str, *, exponent: int | None = None) -> int:
 
 
 def format(amount: int, currency: str, *, exponent: int | None = None) -> str:
-    """Return minor units as text with all decimals of the currency, "12.34"; differences may be negative, "-0.05"."""
+    """Return minor units as text with all decimals of the currency, such as "12.34" or "-0.05"."""
     places = exponent_of(currency) if exponent is None else exponent
     digits = str(abs(amount)).rjust(places + 1, "0")
     sign = "-" if amount < 0 else ""
@@ -113,7 +113,7 @@ def _expected(places: int) -> str:
 
 
 def _hint(text: str) -> str:
-    """The most likely mistake, as the start of a sentence; empty if there is no obvious one."""
+    """Describe the most likely mistake in an invalid amount, for the error message. Return "" if none is obvious."""
     if len(text) > TEXT_LENGTH_MAX:
         return f"it is longer than {TEXT_LENGTH_MAX} characters; "
     if not text.strip():

@@ -1,4 +1,4 @@
-"""Amounts as Decimal, for programs: converted exactly or not at all, whatever the decimal context says."""
+"""Converts between Decimal and minor units. A conversion is exact or raises, whatever the decimal context says."""
 
 from decimal import Decimal
 from typing import Final
@@ -12,9 +12,10 @@ DECIMALS_MAX: Final = 18
 def to_minor(amount: Decimal | int, currency: str, *, decimals: int | None = None) -> int:
     """Return an amount in minor units: `to_minor(Decimal("12.34"), "EUR")` is 1234. It never rounds.
 
-    decimals: of the currency, 0 to 18. Required if ISO 4217 gives it none, as for a token or gold.
+    decimals: the number of decimals of the currency, from 0 to 18. It is required if ISO 4217 defines none, as for a
+    token or gold.
 
-    Raises AmountError for a float, a fraction of a minor unit, or more than 2^63-1 minor units either way.
+    Raises AmountError for a float, a fraction of a minor unit, or more than 2^63-1 minor units of either sign.
     """
     places = _places(currency, decimals)
     if type(amount) is bool or not isinstance(amount, Decimal | int) or not Decimal(amount).is_finite():
@@ -22,7 +23,7 @@ def to_minor(amount: Decimal | int, currency: str, *, decimals: int | None = Non
     exact = Decimal(amount)
     if not exact:
         return 0
-    # Compared first, because an exponent can be too large to compute with.
+    # Check the range first, because a Decimal's exponent can be too large to compute with.
     if exact.copy_abs() > to_decimal(AMOUNT_MAX, currency, decimals=places):
         raise AmountError(f"{exact} {currency} is more than an amount can hold: at most 2^63-1 minor units")
     if exact.adjusted() >= -places:
@@ -36,7 +37,7 @@ def to_minor(amount: Decimal | int, currency: str, *, decimals: int | None = Non
 def to_decimal(amount_minor: int, currency: str, *, decimals: int | None = None) -> Decimal:
     """Return minor units as a Decimal: `to_decimal(1234, "EUR")` is Decimal("12.34").
 
-    decimals: as for `to_minor`. Raises AmountError.
+    `decimals` works as in `to_minor`. Raises AmountError if the amount is not an integer or the decimals are unknown.
     """
     places = _places(currency, decimals)
     if type(amount_minor) is not int:

@@ -1,7 +1,8 @@
-"""Amounts and currencies as they are written in a region: 1,234.50 or 1.234,50 € or CHF 1'234.50. Pure.
+"""Parses amounts and currencies in regional notations, such as 1,234.50 or 1.234,50 € or CHF 1'234.50.
 
-Only a lone point or comma before three digits can be read in two ways. Nothing here chooses between them: a file does
-by its other amounts (payments/formats/amounts.py), and the command line refuses. money.parse then judges the plain form.
+Only a single point or comma before three digits is ambiguous, and this module returns both readings. A payment file
+decides by its other amounts (payments/formats/amounts.py), and the command line refuses such an amount. money.parse
+then validates the plain form.
 """
 
 import re
@@ -11,7 +12,7 @@ from raftpay import money
 
 MARKS: Final = {".": "point", ",": "comma"}
 
-# The currencies that a sign may stand for.
+# Maps each currency symbol to the ISO 4217 codes that it may stand for.
 _SIGNS: Final = {
     sign: tuple(codes.split())
     for signs, codes in {
@@ -50,7 +51,7 @@ _SIGNS: Final = {
     }.items()
     for sign in signs.split()
 }
-# Other spaces, apostrophes, dashes, and the full-width forms of East Asian keyboards.
+# Maps Unicode spaces, apostrophes, dashes and East Asian full-width characters to their ASCII equivalents.
 _ALIKE: Final = str.maketrans(
     "\u00a0\u202f\u2009\u3000\u2019\u02bc\u2212\u2013\u2014\uff0c\uff0e" + "".join(map(chr, range(0xFF10, 0xFF1A))),
     "    ''---,.0123456789",
@@ -60,7 +61,7 @@ _AMOUNT: Final = re.compile(
     rf"(?P<sign>[+-])? *(?P<before>{_UNIT})? *(?P<inner>[+-])?(?P<number>[.,]?[0-9](?:[0-9.,' ]*[0-9])?)"
     rf"(?P<dash>[.,]--?)? *(?P<after>{_UNIT})?(?P<last>-)?"
 )
-# Groups of three, or as in India: 12,34,567.
+# There is one pattern for each decimal mark. Digits may be grouped in threes, or the Indian way, as in 12,34,567.
 _NUMBERS: Final = {
     mark: re.compile(
         rf"(?P<whole>[0-9]*|[1-9][0-9]{{0,2}}(?P<group>[{other}' ])[0-9]{{3}}(?:(?P=group)[0-9]{{3}})*{indian})"
@@ -71,9 +72,11 @@ _NUMBERS: Final = {
 
 
 class WrittenAmount(NamedTuple):
-    """readings: decimal mark -> the number in plain form, if it can be read with that mark. unit: as written, or ""."""
+    """An amount in a regional notation, split into its number, currency symbol and sign."""
 
+    # Maps each decimal mark with which the number can be read to the plain form of that reading.
     readings: dict[str, str]
+    # The currency symbol or code as it was written, or "" if there is none.
     unit: str
     is_negative: bool
 
@@ -83,7 +86,7 @@ class WrittenAmount(NamedTuple):
 
 
 def split_amount(text: str) -> WrittenAmount | None:
-    """None if the text is no amount."""
+    """Split text into number, currency symbol and sign. Return None if the text is not an amount."""
     if len(text) > 2 * money.TEXT_LENGTH_MAX:
         return None
     text = text.translate(_ALIKE).strip()
@@ -92,7 +95,7 @@ def split_amount(text: str) -> WrittenAmount | None:
     if found is None or (found["before"] and found["after"]):
         return None
     number, unit = found["number"], found["before"] or found["after"] or ""
-    # In "Fr.50" the point belongs to the sign; in "EUR.50" nobody knows.
+    # Refuse an unknown symbol. In "Fr.50" the point belongs to the symbol, but in "EUR.50" its meaning is unclear.
     if unit and not currencies_of(unit):
         return None
     if found["dash"]:
@@ -107,25 +110,25 @@ def split_amount(text: str) -> WrittenAmount | None:
 
 
 def currencies_of(unit: str) -> tuple[str, ...]:
-    """The ISO 4217 currencies that a sign or a code in any letter case may stand for."""
+    """Return the ISO 4217 codes that a currency symbol, or a code in any letter case, may stand for."""
     unit = unit.strip().upper()
     return (unit,) if unit in money.EXPONENTS else _SIGNS.get(unit, ())
 
 
 def currency_code(text: str) -> str:
-    """The code that is meant by eur or €. Anything else is returned in capitals, for its reader to judge."""
+    """Return the currency code for text such as "eur" or "€". Other text is returned in upper case, unvalidated."""
     meant = currencies_of(text)
     if text.strip() == "£":
         return "GBP"
-    # A unit of one's own may be called FT or EURO.
+    # Text that is already a valid code is kept, because a custom unit may be called FT or EURO.
     is_own = re.fullmatch(r"[A-Z0-9._-]+", text.strip())
     return meant[0] if len(meant) == 1 and not is_own else text.strip().upper()
 
 
 def plain_number(written: WrittenAmount, mark: str, currency: str, places: int) -> str:
-    """The number as money.parse takes it, without zeros beyond the currency's decimals.
+    """Return the number, read with the decimal mark `mark`, in the plain form that money.parse accepts.
 
-    Raises AmountError if it has the sign of another currency.
+    Trailing zeros beyond `places` decimals are removed. Raises AmountError if the symbol is another currency's.
     """
     if written.unit and currency not in currencies_of(written.unit):
         raise money.AmountError(f"it is marked {written.unit}, but the currency is {currency}")
@@ -135,11 +138,11 @@ def plain_number(written: WrittenAmount, mark: str, currency: str, places: int) 
 
 
 def is_grouped(text: str, currency: str) -> bool:
-    """Whether an ambiguous amount is one like 1,234 JPY: a currency without decimals, written the English way."""
+    """Return whether the comma in an amount such as 1,234 JPY must group thousands, as the currency has no decimals."""
     return "," in text and money.EXPONENTS.get(currency) == 0
 
 
 def describe_ambiguity(text: str, written: WrittenAmount) -> str:
-    """The start of the message about an ambiguous amount."""
+    """Return the start of an error message that shows both readings of an ambiguous amount."""
     small, large = sorted(written.readings.values(), key=lambda reading: "." not in reading)
     return f"{text.strip()!r} could mean {large} or {small.rstrip('0').rstrip('.')}"

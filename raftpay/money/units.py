@@ -1,4 +1,7 @@
-"""Units to which ISO 4217 gives no decimals, such as USDC or XAU. The ledger records theirs once, as a setting."""
+"""Custom currency units, such as USDC or XAU, for which ISO 4217 defines no decimals.
+
+The ledger records the decimals of each such unit once, as a replicated setting.
+"""
 
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
@@ -8,28 +11,31 @@ from raftpay.ledger.fields import is_currency
 from raftpay.ledger.types import SetSetting
 from raftpay.money import EXPONENTS, AmountError
 
-# Recorded decimals, by code.
+# Maps the code of each custom unit to its recorded number of decimals.
 Units = Mapping[str, int]
 
 NO_UNITS: Final[Units] = MappingProxyType({})
-# XXX is "no currency", which raftpay's own records have.
+# The decimals of these codes cannot be set. XXX means "no currency", and raftpay's internal records use it.
 FIXED: Final = frozenset({*EXPONENTS, "XXX"})
 _KIND: Final = "unit/"
 
 
 def decimals_of(currency: str, units: Units) -> int:
-    """A unit that has none recorded is counted in whole numbers."""
+    """Return the currency's decimals: as recorded in `units`, or else from ISO 4217, or else 0."""
     return units[currency] if currency in units else EXPONENTS.get(currency, 0)
 
 
 def units_in(settings: Mapping[str, bytes], codes: Iterable[str] | None = None) -> dict[str, int]:
-    """codes: only these."""
+    """Return the decimals of the custom units in the ledger's settings, limited to `codes` if that is given."""
     keys = settings if codes is None else settings.keys() & {_KIND + code for code in codes}
     return {key.removeprefix(_KIND): int(settings[key]) for key in sorted(keys) if key.startswith(_KIND)}
 
 
 def setting_of(code: str, decimals: int) -> SetSetting:
-    """The change that records them, unless the unit has others. Raises AmountError."""
+    """Return the setting change that records a unit's decimals, which the ledger refuses if it has different ones.
+
+    Raises AmountError if the code is invalid or ISO 4217 fixes its decimals.
+    """
     if not is_currency(code):
         raise AmountError(f"found {code!r}, expected 1 to 12 of A-Z 0-9 . _ -")
     if code in FIXED:
@@ -38,7 +44,7 @@ def setting_of(code: str, decimals: int) -> SetSetting:
 
 
 def check_agree(given: Units, recorded: Units) -> None:
-    """Raises AmountError if decimals that were given with a command contradict the ledger's."""
+    """Raise AmountError if the decimals given on the command line contradict those that the ledger has recorded."""
     for code, decimals in given.items():
         if recorded.get(code, decimals) != decimals:
             raise AmountError(

@@ -1,9 +1,9 @@
-"""The compiled part of raftpay, if it has been built. The ledger and the archive use it.
+"""The optional Cython extensions that speed up the ledger and its history on disk.
 
-applying.pyx: the path of transfers, from the log to the columns of the ledger. sealing.pyx: from there to files.
-paging.pyx: from files to the pages of an account.
+applying.pyx applies transfers from the log to the ledger's columns. sealing.pyx writes those columns to files.
+paging.pyx reads an account's rows from those files into replies.
 
-Without them the Python code does the same, several times slower. RAFTPAY_PURE=1 in the environment switches them off.
+Without them, Python code does the same work several times more slowly. Set RAFTPAY_PURE=1 to switch them off.
 """
 
 import os
@@ -12,9 +12,9 @@ from zlib import crc32
 
 
 def is_current(name: str, crc: int) -> bool:
-    """Whether the module of that name was compiled from the sources beside it, if they are there.
+    """Return whether the extension was compiled from the sources next to it, or True if the sources are absent.
 
-    After an update of a checkout, an old module would not fit the new Python code.
+    After a checkout is updated, a stale extension would not match the new Python code.
     """
     source = Path(__file__).with_name(f"{name}.pyx")
     sources = [source, *sorted(source.parent.glob(f"{name}_*.pxi"))]
@@ -27,7 +27,7 @@ if not os.environ.get("RAFTPAY_PURE"):
         from raftpay.native import applying, paging, sealing
         from raftpay.native.applying import IdRows, Names, Texts
     except ImportError:
-        pass  # not built, because no compiler was there, or not for this machine
+        pass  # The extensions were not built, or not for this machine, so the Python code is used.
     else:
         _CRCS = {"applying": applying.SOURCE_CRC, "paging": paging.SOURCE_CRC, "sealing": sealing.SOURCE_CRC}
         IS_COMPILED = all(map(is_current, _CRCS, _CRCS.values()))

@@ -1,4 +1,4 @@
-"""The types of applying.pyx, whose docstrings say what each name does."""
+"""Type stubs for applying.pyx, whose docstrings say what each name does."""
 
 from array import array
 from collections.abc import Callable
@@ -6,7 +6,7 @@ from typing import Any, Self, TypeVar
 
 SOURCE_CRC: int
 
-# Has only the methods of a list that the ledger uses.
+# At run time, Texts has only those methods of a list that the ledger uses.
 class Texts(list[str]):
     def utf8(self) -> bytes: ...
     def ends(self) -> array[int]: ...
@@ -51,7 +51,7 @@ def scan_transactions(events: bytes | memoryview) -> tuple[int, int]: ...
 def pack_transactions(transactions: bytes) -> bytes | None: ...
 def pack_transfers(transfers: bytes) -> tuple[bytes, int, int] | None: ...
 
-# Any, from here on: books, blocks and transfers, whose classes are above this module.
+# From here on, Any stands for the ledger's tables, blocks and transfers, which this lower layer may not import.
 def open_among(cells: Any, statuses: array[int], slots: array[int]) -> bytearray: ...
 def replay(tables: Any, block: Any) -> None: ...
 

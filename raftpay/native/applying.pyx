@@ -1,24 +1,25 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True
-"""The ledger's one compiled path: transfers and transactions, from the bytes of the log to the open block's columns.
+"""The ledger's compiled fast path. It applies transfers and transactions straight from the bytes of a log entry to the
+columns of the open block.
 
-The Python code in ledger/ is the specification, and both work on the same tables. So whatever is rare (a malformed
-transfer, an import, an overflow, a target that is only on disk) is handed to Python with its chain, and the batch goes
-on here. A command that reverses a transaction is left to Python. tests/ledger/both_ways.py compares the two.
+The Python code in ledger/ is the specification, and both work on the same tables. So any rare case (a malformed
+transfer, an import, an overflow, a target that is only on disk) is handed to Python with its linked chain, and the
+batch then continues here. A command that reverses a transaction is left to Python. tests/ledger/both_ways.py compares
+the two implementations.
 
-applying_columns.pxi   Texts, in place of a list of str
-applying_tables.pxi    IdRows, Names and Deadlines, in place of dicts and a heap
-applying_events.pxi    reading a transfer
-applying_metadata.pxi  metadata as it is stored
-applying_commands.pxi  TransferCommand: reading a log entry
-applying_rows.pxi     entering rows and taking them back, as books.py
-applying_sums.pxi      sums over accounts, as totals.py
-applying_receipts.pxi  the receipt of a transaction
-applying_checks.pxi    the results, and the checks that need only a row and the balances
-applying_rules.pxi     Engine: the checks, chains and transactions, as ledger/rules/transfers.py, batches.py and
-                       ledger/rules/transactions.py
+    applying_columns.pxi   Texts, a compact replacement for a list of str
+    applying_tables.pxi    IdRows, Names and Deadlines, which replace dicts and a heap
+    applying_events.pxi    parses a transfer
+    applying_metadata.pxi  encodes metadata as it is stored
+    applying_commands.pxi  TransferCommand, which parses a log entry
+    applying_rows.pxi      adds rows and rolls them back, like ledger/tables/ledger_tables.py
+    applying_sums.pxi      sums account balances, like ledger/tables/totals.py
+    applying_receipts.pxi  encodes the receipt of a transaction
+    applying_checks.pxi    the result numbers, and the checks that need only a row and the balances
+    applying_rules.pxi     Engine, which applies transfers, chains and transactions, like ledger/rules/
 
-All memory belongs to Python objects (bytearray, array), which check every allocation and free themselves. Rows and
-times have 64 bits.
+All memory belongs to Python objects (bytearray, array), which check every allocation and free themselves. Row numbers
+and times have 64 bits.
 """
 
 cimport cython
@@ -50,9 +51,9 @@ cdef extern from *:
     """
     const uint32_t RAFTPAY_SOURCE
     const uint64 RAFTPAY_HASH_MASK
-    # Starts loading memory that is needed a few steps later. Waiting for it is most of the cost of a large ledger.
+    # Starts loading memory into the CPU cache. Waiting for memory is most of the cost of a large ledger.
     void prefetch "raftpay_prefetch" (const void *place) noexcept
-    # How many cells an array has memory for, and how many of them are in use.
+    # room_of returns an array's capacity in items, and set_size sets how many of them are in use.
     Py_ssize_t room_of "raftpay_room_of" (array column) noexcept
     void set_size "raftpay_set_size" (array column, Py_ssize_t size) noexcept
     # Sums of balances can exceed 64 bits.
@@ -62,7 +63,7 @@ cdef extern from *:
 
 cdef extern from "Python.h":
     ctypedef struct PyObject
-    # Where an array of 64 bits ends. Takes no reference, which would be a write to memory.
+    # Returns the end address of a 64-bit array. It takes no reference, because that would write to memory.
     const void *end_of "raftpay_end_of" (PyObject *column) noexcept
     PyObject **PySequence_Fast_ITEMS(object items)
     Py_ssize_t Py_SIZE(object thing)
@@ -80,33 +81,33 @@ cdef enum:
     LEGS_MAX = 256
     CONDITIONS_MAX = 16
     DETAILS_BYTES_MAX = 32 + CONDITIONS_MAX * (64 + 2 * ID_LENGTH_MAX)
-    # The tags of requests, and NoteKind.TRANSACTION.
+    # These are the msgpack tags of two request types, and NoteKind.TRANSACTION.
     CREATE_TRANSFERS = 2
     CREATE_TRANSACTIONS = 6
     TRANSACTION = 5
     CHECKPOINT_ROWS = 32
     NANOSECONDS = 1000000000
-    # How many transfers ahead memory is loaded.
+    # Memory is prefetched this many transfers ahead.
     AHEAD = 12
     STEP = 6
-    # In each column of the open block (View.reserve).
+    # Each column of the open block gets this much extra capacity, to avoid cache conflicts (see View.reserve).
     SPARE_CELLS = 40
-    # How far from a guess a search begins.
+    # A binary search first tries the items within this distance of an interpolated guess.
     NEAR = 8
     NO_AMOUNT = -1
     NO_LINK = -1
-    # In place of the row of an account.
+    # These stand in for an account number when the account does not exist, or when its id is empty.
     UNKNOWN = -1
     UNNAMED = -2
 
-# The guards of an account (ledger/accounts.py).
+# These are the bits of Accounts.guards (ledger/tables/accounts.py).
 cdef enum:
     LIMITS_DEBITS = 2
     LIMITS_CREDITS = 4
     FROZEN = 32
     CLOSED = 64
 
-# The flags of a row (ledger/types.py, ledger/row.py).
+# These are the flags of a row (ledger/types.py, ledger/row.py).
 cdef enum:
     LINKED = 1
     PENDING = 2
@@ -124,7 +125,7 @@ cdef enum:
     ADJUST = 8192
     NOTE = 16384
     EXPIRY = 32768
-    HAS_METADATA = 1 << 24  # ledger/command_codec.py
+    HAS_METADATA = 1 << 24  # These two bits are defined in ledger/command_codec.py.
     HAS_VALUE_DATE = 1 << 25
     CARD_FLAGS = FORCED | KEEP_REST | ADJUST  # TAKE_REST is left to Python.
     SUCCESSOR = PENDING | KEEP_REST
@@ -132,7 +133,7 @@ cdef enum:
     CLOSING = CLOSING_DEBIT | CLOSING_CREDIT
     ENDING = POST | VOID | EXPIRY
 
-# The status of a pending transfer (ledger/pendings.py).
+# These are the statuses of a hold (ledger/tables/holds.py).
 cdef enum:
     PENDING_OPEN = 0
     POSTED = 1
@@ -141,7 +142,7 @@ cdef enum:
 
 cdef int64 AMOUNT_MAX = 0x7FFFFFFFFFFFFFFF, PAYLOAD_BYTES_MAX = 0xFFFFFFFF
 
-# The crc32 of the sources as they were compiled (hatch_build.py).
+# hatch_build.py passes in the CRC-32 of the sources, so that a stale build can be detected.
 SOURCE_CRC = RAFTPAY_SOURCE
 
 include "applying_columns.pxi"

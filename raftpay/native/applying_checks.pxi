@@ -1,6 +1,6 @@
 # The checks of ledger/rules/transfers.py that need only rows and balances. Part of applying.pyx.
 
-# The results that are given here, of CreateTransferResult. Where another one may be due, Python is asked.
+# These are the CreateTransferResult numbers that compiled code can give. ASK means that Python must decide.
 cdef enum:
     ASK = 255
     CREATED = 0
@@ -82,7 +82,7 @@ cdef int _check_post(Balances *of, Row *row, Row *hold) noexcept:
 
 
 cdef int _check_adjustment(Balances *of, Row *row, Row *hold, int64 total) noexcept:
-    """Makes the row a void of the hold. total: as sent."""
+    """Check an adjustment of a hold to the new `total`, and fill in `row` as a void of the hold's current row."""
     cdef int64 captured = _captured_before(hold), rest = hold.amount if total == NO_AMOUNT else total - captured
     if rest < 0 or hold.flags & CLOSING or <wide>row.timeout_s * NANOSECONDS + row.timestamp > AMOUNT_MAX:
         return ASK

@@ -1,4 +1,4 @@
-# Columns of numbers (array) and of texts (Texts). Part of applying.pyx.
+# Low-level operations on numeric columns (array) and text columns (Texts). Part of applying.pyx.
 
 cdef array _INT32 = array("i"), _INT64 = array("q")
 
@@ -9,7 +9,7 @@ cdef struct Span:
 
 
 cdef inline Span _span_of(str text) noexcept:
-    """Of a text in ASCII."""
+    """Return the bytes of a string, which must be ASCII, without copying them."""
     return Span(PyUnicode_1BYTE_DATA(text), PyUnicode_GET_LENGTH(text))
 
 
@@ -20,7 +20,7 @@ cdef inline uint64 _word(const char *text) noexcept:
 
 
 cdef inline uint64 _short_word(const char *text, Py_ssize_t size) noexcept:
-    """A number that tells apart the texts of one size, below eight bytes."""
+    """Pack a text of fewer than eight bytes into a number. Different texts of one size give different numbers."""
     cdef uint32_t first, last
     if size >= 4:
         memcpy(&first, text, 4)
@@ -29,8 +29,8 @@ cdef inline uint64 _short_word(const char *text, Py_ssize_t size) noexcept:
     return <uint8_t>text[0] << 16 | <uint8_t>text[size >> 1] << 8 | <uint8_t>text[size - 1] if size else 0
 
 
-# Ids are short: for them, calling the C library takes longer than the work. These go by words, and the last word may
-# overlap the one before.
+# Ids are so short that calling the C library would take longer than the work. So the next functions handle eight bytes
+# at a time, and the last word may overlap the one before it.
 
 cdef inline bint _is_same(Span one, Span other) noexcept:
     cdef Py_ssize_t at = 0, size = one.size
@@ -57,7 +57,7 @@ cdef inline bint _is_less(Span one, Span other) noexcept:
 
 
 cdef inline void _copy(char *to, Span text) noexcept:
-    """text: not empty."""
+    """Copy a text, which must not be empty, with fixed-size moves that may overlap."""
     cdef Py_ssize_t size = text.size
     if size > 64:
         memcpy(to, text.at, size)
@@ -77,7 +77,7 @@ cdef inline void _copy(char *to, Span text) noexcept:
         to[0], to[size >> 1], to[size - 1] = text.at[0], text.at[size >> 1], text.at[size - 1]
 
 
-# From Python's own secret, so that nobody can choose texts whose fingerprints collide.
+# The hash keys derive from Python's random hash secret, so that nobody can choose ids that collide.
 cdef uint64 _SEED = <uint64><int64>hash(b"seed"), _FACTOR = <uint64><int64>hash(b"factor") | 1
 
 
@@ -87,7 +87,7 @@ cdef inline uint64 _folded(uint64 number) noexcept:
 
 
 cdef inline uint64 hash_of(const char *text, Py_ssize_t size) noexcept:
-    """Mixes like archive.keys.fingerprints."""
+    """Return a 64-bit hash of the text, mixed like `fingerprints` in history/index/keys.py."""
     cdef uint64 state = _SEED
     cdef Py_ssize_t at = 0
     while at + 8 < size:
@@ -106,8 +106,8 @@ cdef inline bint _is_ascii(Span text) noexcept:
 
 
 cdef enum:
-    # Sealing works on columns of 100 MB. With the interpreter's lock that would silence a leader until an election.
-    # So a thread other than the event loop's may copy or measure only a column that no longer changes.
+    # Work on a column of this size releases the GIL, because holding it for 100 MB would silence a leader until an
+    # election. So a thread other than the event loop's may copy or measure only a column that no longer changes.
     LONG_BYTES = 1 << 20
 
 
@@ -116,7 +116,7 @@ cdef int _copy_column(char *to, bytearray data, Py_ssize_t size) except -1:
     if size < LONG_BYTES:
         memcpy(to, start, size)
         return 0
-    # The view keeps it from being resized.
+    # The memoryview keeps the bytearray from being resized while the GIL is released.
     with memoryview(data):
         with nogil:
             memcpy(to, start, size)
@@ -129,13 +129,13 @@ cdef void _count_characters(const char *data, const int64 *ends, int *lengths, P
     for place in range(count):
         length = 0
         for byte in range(ends[place - 1] if place else 0, ends[place]):
-            # All bytes of a character but the first are 0b10xxxxxx.
+            # In UTF-8, all bytes of a character except the first have the form 0b10xxxxxx.
             length += data[byte] & 0xC0 != 0x80
         lengths[place] = length
 
 
 cdef int _reserve(array column, Py_ssize_t more) except -1:
-    """Makes room for so many more cells. A full batch is a whole block, which gets no half on top."""
+    """Ensure capacity for `more` items. Only the existing size grows by half, so a full batch fits exactly."""
     cdef Py_ssize_t size = Py_SIZE(column)
     if size + more > room_of(column):
         resize(column, size + size // 2 + more)
@@ -144,7 +144,7 @@ cdef int _reserve(array column, Py_ssize_t more) except -1:
 
 
 cdef inline void *_grow(array column, Py_ssize_t more) except NULL:
-    """Adds at least one cell to a column. Returns where they are."""
+    """Append `more` uninitialised items (at least one) to a column, and return their address."""
     cdef Py_ssize_t size = Py_SIZE(column)
     _reserve(column, more)
     set_size(column, size + more)
@@ -159,13 +159,13 @@ ctypedef fused Cell:
 
 
 cdef inline int _append(array column, Cell cell) except -1:
-    """The cell must have the column's type."""
+    """Append one value, which must have the column's item type."""
     cdef Py_ssize_t size = Py_SIZE(column)
     if size == room_of(column):
         _reserve(column, 1)
     set_size(column, size + 1)
     (<Cell *>column.data.as_voidptr)[size] = cell
-    # A row is written to more columns than the processor follows by itself.
+    # Prefetch explicitly, because a row is written to more columns than the hardware prefetcher can follow.
     prefetch(<char *>column.data.as_voidptr + size * sizeof(Cell) + 256)
     return 0
 
@@ -182,11 +182,10 @@ cdef extern from "<string.h>":
 
 @cython.final
 cdef class Texts:
-    """A column of texts. Behaves like a list of str, as far as the ledger uses one.
+    """A compact column of texts, which behaves like a list of str as far as the ledger needs.
 
-    Ids and references in a list would take 60 bytes more each, and as many allocations.
-
-    _data: the texts as UTF-8, one after the other, in its first _size bytes. _ends: where each ends.
+    In a list, each id or reference would take 60 more bytes and an allocation of its own. Here the first `_size` bytes
+    of `_data` hold all texts as UTF-8, and `_ends` has the offset at which each text ends.
     """
 
     cdef bytearray _data
@@ -198,19 +197,19 @@ cdef class Texts:
         self._ends = clone(_INT64, 0, zero=False)
 
     cdef inline int reserve(self, Py_ssize_t size) except -1:
-        """Makes room for so many more bytes."""
+        """Ensure capacity for `size` more bytes."""
         if self._size + size > PyByteArray_GET_SIZE(self._data):
             PyByteArray_Resize(self._data, self._size + self._size // 4 + size)
         return 0
 
     cdef inline int add(self, Span text) except -1:
-        """Adds a text, which may be one of this column."""
+        """Append a text, which may point into this same column."""
         if text.size:
             self._add_bytes(text)
         return _append[int64](self._ends, self._size)
 
     cdef int _add_bytes(self, Span text) except -1:
-        """A function of its own, so that an empty text, as most are, costs no call."""
+        """Append a text's bytes. This is separate from `add`, so that the many empty texts cost no call."""
         cdef size_t offset
         if self._size + text.size > Py_SIZE(self._data):
             offset = <size_t>text.at - <size_t>PyByteArray_AS_STRING(self._data)
@@ -240,7 +239,7 @@ cdef class Texts:
 
     cdef str text(self, Py_ssize_t place):
         if self.end(place) == self.start(place):
-            return ""  # most references and nearly all target ids
+            return ""  # Most references and nearly all target ids are empty.
         return self.at(place)[: self.end(place) - self.start(place)].decode("utf-8", "surrogatepass")
 
     cpdef append(self, str text):
@@ -294,7 +293,7 @@ cdef class Texts:
         return self.text(place)
 
     def extend_utf8(self, bytes data not None, array ends not None):
-        """The inverse of `utf8` and `ends`. Raises ValueError if these do not fit together."""
+        """Append texts in the form that `utf8` and `ends` return. Raises ValueError if the two do not match."""
         assert ends.ob_descr.itemsize == 8
         cdef Py_ssize_t place, size = 0, count = len(ends)
         for place in range(count):
@@ -314,17 +313,17 @@ cdef class Texts:
         return self[:] == list(other)
 
     def utf8(self):
-        """All texts, one after the other."""
+        """Return all texts concatenated, as UTF-8."""
         cdef bytes whole = PyBytes_FromStringAndSize(NULL, self._size)
         _copy_column(PyBytes_AS_STRING(whole), self._data, self._size)
         return whole
 
     def ends(self):
-        """Where each text ends in `utf8`."""
+        """Return the offset at which each text ends in the result of `utf8`."""
         return self._ends[:]
 
     def places_with(self, bytes part not None, bint is_whole):
-        """The places of the texts that contain this one, which is not empty; or that equal it."""
+        """Return the indexes of the texts that contain the non-empty `part`, or that equal it if `is_whole`."""
         cdef const char *data = PyByteArray_AS_STRING(self._data)
         cdef const char *hit
         cdef Py_ssize_t size = len(part), at = 0, place = 0, high, middle
@@ -347,7 +346,7 @@ cdef class Texts:
         return found
 
     def lengths(self):
-        """How many characters each text has."""
+        """Return the number of characters in each text."""
         cdef array lengths = clone(_INT32, len(self), zero=False)
         cdef const char *data = PyByteArray_AS_STRING(self._data)
         cdef const int64 *ends = self._ends.data.as_longlongs
@@ -368,7 +367,7 @@ cdef class Texts:
         return lengths
 
     cdef bint _are_equal(self, Py_ssize_t first, Py_ssize_t last) noexcept:
-        """Whether the texts [first, last), at least one, are all the same, as callers and unused columns are."""
+        """Return whether the texts in the non-empty range [first, last) are all equal, which is common."""
         cdef const int64 *ends = self._ends.data.as_longlongs
         cdef int64 size = self.span(first).size, rest = ends[last - 1] - ends[first], difference = 0
         cdef Py_ssize_t place
@@ -383,7 +382,7 @@ cdef class Texts:
         return not difference
 
     def extremes(self, Py_ssize_t first, Py_ssize_t last):
-        """The least and the greatest of the texts [first, last), at least one, as UTF-8."""
+        """Return the smallest and the largest text in the non-empty range [first, last), as UTF-8."""
         assert 0 <= first < last <= len(self)
         cdef Span text, least = self.span(first), greatest = least
         cdef Py_ssize_t place
@@ -396,7 +395,7 @@ cdef class Texts:
         return least.at[: least.size], greatest.at[: greatest.size]
 
     def runs(self, Py_ssize_t first, Py_ssize_t last):
-        """As digest.runs_of."""
+        """Run-length encode the texts [first, last), like `runs_of` in ledger/snapshot/digest.py."""
         assert 0 <= first <= last <= len(self)
         cdef array counts = clone(_INT32, 0, zero=False)
         cdef Texts texts = Texts()
@@ -409,11 +408,11 @@ cdef class Texts:
         return counts, texts
 
     def packed(self):
-        """The same bytes as digest.packed_texts gives for a list: the lengths in characters, then the texts."""
+        """Encode the texts for hashing, in the same bytes as `packed_texts` in ledger/snapshot/digest.py."""
         return b"".join((array("i", [len(self)]), self.lengths(), memoryview(self._data)[: self._size]))
 
     def as_msgpack(self, Py_ssize_t first, Py_ssize_t last):
-        """The same bytes as msgspec gives for a list of the texts [first, last)."""
+        """Encode the texts [first, last) as a msgpack array, in the same bytes as msgspec."""
         assert 0 <= first <= last <= len(self)
         cdef bytearray made = bytearray(self.start(last) - self.start(first) + 3 * (last - first + 1))
         cdef char *to = _put_head(PyByteArray_AS_STRING(made), last - first, 0x90 if last - first < 16 else 0xDC)
@@ -429,7 +428,7 @@ cdef class Texts:
 
 
 cdef inline char *_put_head(char *to, Py_ssize_t size, uint8_t kind) except NULL:
-    """Writes how a text or an array of msgpack begins. Returns the place after that."""
+    """Write the msgpack header of a string or an array, and return the address after it."""
     assert size <= 0xFFFF
     if kind <= 0xA0:
         to[0] = <char>(kind | size)
@@ -442,7 +441,7 @@ cdef inline char *_put_head(char *to, Py_ssize_t size, uint8_t kind) except NULL
 
 
 def selected(column, const uint8_t[::1] is_kept not None):
-    """As itertools.compress, from one column to a new one of its type."""
+    """Return a new column of the same type, with the values whose entry in `is_kept` is nonzero."""
     assert len(column) == len(is_kept)
     cdef Py_ssize_t place, size, count = 0
     cdef Texts texts

@@ -1,8 +1,8 @@
-# A log entry of transfers and transactions, read without an object for each. Part of applying.pyx.
+# Parses a log entry of transfers and transactions without creating Python objects for them. Part of applying.pyx.
 
 cdef struct Transaction:
-    # A Transaction of ledger/types.py. Its legs are the events [first, end). Unless it is_usual, Python decides.
-    # conditions: a msgpack array, empty for none. reference: of its note.
+    # A parsed Transaction of ledger/types.py, whose legs are the events [first, end). Python handles it unless
+    # `is_usual` is set. `conditions` is a msgpack array, or empty. `reference` is the text for its note row.
     Text id, metadata, conditions, reference, encoded
     Py_ssize_t first, end
     uint64 fingerprint
@@ -27,7 +27,7 @@ cdef inline void _read_condition(Log *log, Condition *condition) noexcept:
         log.at += head == 0xC0
         condition.has_bound[side] = fields > side + 1 and head != 0xC0
         condition.bounds[side] = _read_number(log) if condition.has_bound[side] else 0
-        # From 2^63 on.
+        # A bound of 2^63 or more does not fit in an int64, so it is left to Python.
         _expect(log, head != 0xCF or condition.bounds[side] >= 0)
     head = _read_big_endian(log, 1) if fields > 3 else 0xC2
     _expect(log, head == 0xC2 or head == 0xC3)
@@ -49,7 +49,7 @@ cdef Text _read_conditions(Log *log, bint *are_valid) noexcept:
 
 
 cdef Py_ssize_t _put_conditions(char *start, const uint8_t *payload, Text conditions) noexcept:
-    """Writes notes.reference_for valid conditions, at most DETAILS_BYTES_MAX. Returns its size."""
+    """Write valid conditions as JSON, like `encode_note_details`. Return the size, at most DETAILS_BYTES_MAX."""
     cdef Log log = Log(payload, conditions.start, conditions.start + conditions.size, False)
     cdef Condition condition
     cdef int side
@@ -66,7 +66,7 @@ cdef Py_ssize_t _put_conditions(char *start, const uint8_t *payload, Text condit
 
 
 cdef inline Text _read_leg_head(Log *log, uint32_t *fields, uint32_t *legs) noexcept:
-    """Reads a transaction up to its first leg. Returns its id."""
+    """Read a transaction up to its first leg, and return its id."""
     fields[0] = _read_array(log)
     _expect(log, 2 <= fields[0] <= 5)
     cdef Text id_ = _read_text(log)
@@ -76,7 +76,7 @@ cdef inline Text _read_leg_head(Log *log, uint32_t *fields, uint32_t *legs) noex
 
 
 def scan_transactions(events):
-    """As logged.scan_transactions."""
+    """Return the number of legs and the union of their flags, for `scan_transactions` in ledger/command_codec.py."""
     cdef Py_buffer view
     PyObject_GetBuffer(events, &view, PyBUF_SIMPLE)
     try:
@@ -107,7 +107,7 @@ cdef tuple _count_legs(Log log):
 
 
 def pack_transactions(bytes transactions not None):
-    """For logged.encode_transactions; None if that must do it. transactions: as msgspec encodes them."""
+    """Strip the legs' empty trailing fields from msgspec's encoding of transactions. None leaves that to Python."""
     cdef Log log = Log(transactions, 0, <uint32_t>len(transactions), len(transactions) > PAYLOAD_BYTES_MAX)
     cdef bytes made = PyBytes_FromStringAndSize(NULL, len(transactions))
     cdef char *to = PyBytes_AS_STRING(made)
@@ -132,16 +132,16 @@ def pack_transactions(bytes transactions not None):
 
 @cython.final
 cdef class TransferCommand:
-    """A command that only creates transfers, of any kind and form, and transactions that have legs.
+    """A parsed log entry that holds only transfers, and transactions that have explicit legs.
 
-    time: the command's. sizes: how many transfers or transactions each request has. are_whole: which of the two.
-    _callers: who made each request.
-    _payload: the log entry, and after it the texts that were made from it: ids of legs, metadata, references of notes.
-        While the entry is read, those are in the first _made_size bytes of _made.
-    _events: the transfers and legs. _wholes: the transactions.
-    _decode, _decode_whole: make Transfers of a msgpack array, and a Transaction.
-    _id_bytes, _reference_bytes, _target_bytes: how long those texts are together.
-    _successors: how many its events may enter.
+    For each request, `sizes` has its number of events, `are_transactions` its kind, and `_callers` its sender.
+    `_events` holds all transfers and legs.
+
+    `_payload` is the log entry, followed by the texts generated from it: leg ids, metadata and the references of notes.
+    While the entry is being parsed, those texts are in the first `_made_size` bytes of `_made`.
+
+    `_id_bytes`, `_reference_bytes` and `_target_bytes` are the total sizes of those fields, and `_successors` is how
+    many extra rows the events may add. They are used to reserve memory.
     """
 
     cdef readonly int64 time
@@ -153,14 +153,18 @@ cdef class TransferCommand:
     cdef bytearray _memory, _transaction_memory, _made
     cdef Event *_events
     cdef Transaction *_transactions
-    cdef Py_ssize_t _size, _count, _transaction_count, _made_size, _id_bytes, _reference_bytes, _target_bytes, _successors
+    cdef Py_ssize_t _size, _count, _transaction_count, _made_size
+    cdef Py_ssize_t _id_bytes, _reference_bytes, _target_bytes, _successors
 
     def __len__(self):
         return self._size
 
     @classmethod
     def read(cls, bytes payload not None, decode, decode_transaction):
-        """The command in a log entry (a version byte, then a Command); None if it is anything else, or corrupt."""
+        """Parse a log entry. Return None if it is corrupt or holds any other kind of request.
+
+        `decode` and `decode_transaction` turn msgpack into Python objects, for the events that Python must handle.
+        """
         cdef TransferCommand command = TransferCommand.__new__(TransferCommand)
         command._payload, command._decode, command._decode_transaction = payload, decode, decode_transaction
         command.sizes, command.are_transactions, command._callers, command._memory = [], [], [], bytearray()
@@ -177,13 +181,13 @@ cdef class TransferCommand:
         if log.is_unsupported or _read_array(&log) != 2:
             return False
         self.time = _read_number(&log)
-        # No transfer's time overflows: there are fewer of them than bytes.
+        # This bound keeps every transfer's time from overflowing, because there are fewer transfers than bytes.
         _expect(&log, 0 <= self.time <= AMOUNT_MAX - log.end)
         for _ in range(_read_array(&log)):
             fields = _read_array(&log)
             tag = _read_number(&log)
             size = _read_array(&log)
-            # A transfer has at least 5 bytes, so a false size cannot ask for much memory.
+            # A transfer takes at least 5 bytes, so a corrupt count cannot cause a large allocation.
             if log.is_unsupported or not 2 <= fields <= 3 or size > (log.end - log.at) // 5:
                 return False
             if tag == CREATE_TRANSFERS:
@@ -206,7 +210,7 @@ cdef class TransferCommand:
 
     cdef int _read_caller(self, Log *log, bint is_named) except -1:
         cdef Text caller = _read_text(log) if is_named else Text(0, 0)
-        # Requests in a row often have the same.
+        # Consecutive requests often have the same caller, so the string object is reused.
         if not self._callers or not _is_same(self.span(caller), self.span(self._last_caller)):
             self._last_caller = caller
             self._callers.append(self.text(caller))
@@ -223,7 +227,8 @@ cdef class TransferCommand:
             if log.is_unsupported:
                 return 0
             if not self._events[place].is_clean:
-                self.decoded(place, place + 1)  # raises now, not when half of the command is applied
+                # Decode the unusual transfer now, so that any error is raised before half of the command is applied.
+                self.decoded(place, place + 1)
         self._count += size
         return 0
 
@@ -252,14 +257,14 @@ cdef class TransferCommand:
             is_clean, txn.reference = True, Text(0, 0)
             txn.conditions = _read_conditions(log, &is_clean) if fields > 2 else Text(0, 0)
             txn.metadata = _read_metadata(log) if fields > 3 else Text(0, 0)
-            # A reversal needs rows that only Python can load.
+            # Reversing a transaction is left to Python, because it needs rows that only Python can load.
             _expect(log, fields < 5 or not _read_text(log).size)
             if log.is_unsupported:
                 return 0
             txn.end, txn.encoded.size = self._count, log.at - txn.encoded.start
             is_clean = is_clean and (not txn.metadata.size or _is_metadata(log.payload, txn.metadata))
             if not is_clean:
-                self.decoded_transaction(txn)  # raises now
+                self.decoded_transaction(txn)  # Raise any decoding error before the command is applied.
             txn.is_usual = is_clean and txn.id.size != 0
             if txn.is_usual and txn.conditions.size:
                 made = _put_conditions(self._room(DETAILS_BYTES_MAX), log.payload, txn.conditions)
@@ -269,7 +274,7 @@ cdef class TransferCommand:
         return 0
 
     cdef int _complete_legs(self, Log *log, Transaction *txn) except -1:
-        """As create_transactions.completed."""
+        """Give the legs their default ids, links and shared metadata, like `complete_legs` in Python."""
         cdef Event *leg
         cdef Py_ssize_t place
         cdef Text shared = txn.metadata
@@ -290,7 +295,7 @@ cdef class TransferCommand:
             leg.flags |= LINKED if place + 1 < txn.end else 0
         return 0
 
-    # Texts that are made while the entry is read.
+    # Generating texts while the entry is parsed.
 
     cdef inline char *_room(self, Py_ssize_t size) except NULL:
         if self._made is None:
@@ -299,13 +304,13 @@ cdef class TransferCommand:
         return PyByteArray_AS_STRING(self._made) + self._made_size
 
     cdef inline Text _keep(self, Log *log, Py_ssize_t size) noexcept:
-        """The text that was just written into the room."""
+        """Keep the `size` bytes just written at the address from `_room`, and return their place in the payload."""
         self._made_size += size
         _expect(log, log.end + self._made_size <= PAYLOAD_BYTES_MAX)
         return Text(<uint32_t>(log.end + self._made_size - size), <uint32_t>size)
 
     cdef Text _made_id(self, Log *log, Text of, int index) except *:
-        """As create_transactions.leg_id."""
+        """Generate the default id of a leg: the transaction's id, a slash and the leg's index."""
         cdef int place, digits = 1 if index < 10 else 2 if index < 100 else 3
         cdef char *to = self._room(of.size + 1 + digits)
         memcpy(to, log.payload + of.start, of.size)
@@ -316,7 +321,7 @@ cdef class TransferCommand:
         return self._keep(log, of.size + 1 + digits)
 
     cdef Text _made_metadata(self, Log *log, Text shared, Text own) except *:
-        """Empty if Python must decide."""
+        """Generate the stored text of the merged metadata. An empty result means that Python must handle it."""
         return self._keep(log, _put_metadata(self._room(3 * (shared.size + own.size)), log.payload, shared, own))
 
     cdef int _store_metadata(self, Log *log, Event *event, Text shared) except -1:
@@ -326,7 +331,7 @@ cdef class TransferCommand:
         return 0
 
     cdef int _examine(self) except -1:
-        """Adds the fingerprints and the checks of form, once all texts are in the payload."""
+        """Hash the ids of all events and validate their form. All generated texts must be in the payload by now."""
         cdef Event *event
         cdef Py_ssize_t place
         for place in range(self._count):
@@ -352,7 +357,7 @@ cdef class TransferCommand:
         return self.span(text).at[: text.size].decode()
 
     cdef list decoded(self, Py_ssize_t first, Py_ssize_t end):
-        """The transfers [first, end) of one request."""
+        """Decode the events [first, end), which belong to one request, into Python Transfer objects."""
         cdef Text last = self._events[end - 1].encoded
         head = b"\xdd" + int(end - first).to_bytes(4, "big")
         return self._decode(head + self._payload[self._events[first].encoded.start : last.start + last.size])

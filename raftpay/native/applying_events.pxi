@@ -1,28 +1,28 @@
-# Reading transfers from msgpack, without an object for each. Part of applying.pyx.
+# Parses transfers from msgpack without creating a Python object for each. Part of applying.pyx.
 
 cdef struct Text:
-    uint32_t start, size  # in the payload
+    uint32_t start, size  # These locate the text in the log entry's payload.
 
 
 cdef struct Event:
-    # A Transfer of ledger/types.py. Unless it is_clean, only `whole` and the flags mean anything.
+    # A parsed Transfer of ledger/types.py. Unless `is_clean` is set, only `encoded` and the flags are valid.
     Text id, debit_account, credit_account, reference, currency, target_id
-    Text metadata  # a msgpack map of texts, until TransferCommand puts the stored text here; empty for no pairs
-    int64 amount, timeout_s  # amount: NO_AMOUNT for None
-    uint16_t code, flags, value_date  # value_date: as in a row
-    # is_clean: every field is within its limits, so the full decoder accepts it, too.
-    # is_usual: moreover, it passes all checks of form and is no import.
+    Text metadata  # This is a msgpack map until TransferCommand replaces it by the stored JSON text. It may be empty.
+    int64 amount, timeout_s  # An amount of None is stored as NO_AMOUNT.
+    uint16_t code, flags, value_date  # The value date is in days since 1970-01-01, or 0.
+    # `is_clean` means that every field is within its limits, so that msgspec would decode the transfer too. `is_usual`
+    # means that the transfer also passes all checks of form and is not an import.
     uint8_t is_clean, is_usual
     Text encoded
     uint64 fingerprint, debit_fingerprint, credit_fingerprint, target_fingerprint
-    int32_t debit, credit  # account rows, UNKNOWN or UNNAMED
-    int32_t likely_debit, likely_credit  # the same, or those of its target; only for loading memory ahead
+    int32_t debit, credit  # These are account numbers, or UNKNOWN or UNNAMED.
+    int32_t likely_debit, likely_credit  # These guesses, which may come from the target, are only for prefetching.
 
 
 cdef struct Log:
     const uint8_t *payload
     uint32_t at, end
-    bint is_unsupported  # Something was found that only the full decoder understands.
+    bint is_unsupported  # This is set when the parser meets something that only msgspec can decode.
 
 
 cdef inline Span _span(const uint8_t *payload, Text text) noexcept:
@@ -46,7 +46,7 @@ cdef inline uint64 _read_big_endian(Log *log, uint32_t size) noexcept:
 
 
 cdef inline int64 _read_number(Log *log) noexcept:
-    """Numbers from 2^63 on come out negative, with the same bits."""
+    """Read a msgpack integer. Numbers of 2^63 and above come out negative, with the same bits."""
     cdef uint64 head = _read_big_endian(log, 1), sign
     if head < 0x80 or head >= 0xE0:
         return <int8_t>head
@@ -60,7 +60,7 @@ cdef inline int64 _read_number(Log *log) noexcept:
 
 
 cdef inline uint32_t _read_array(Log *log) noexcept:
-    """The number of its elements."""
+    """Read a msgpack array header, and return the number of elements."""
     cdef uint64 head = _read_big_endian(log, 1)
     if head & 0xF0 == 0x90:
         return head & 0x0F
@@ -86,14 +86,14 @@ cdef inline Text _read_text(Log *log) noexcept:
 
 
 cdef inline bint _is_printable(const char *text, Py_ssize_t size) noexcept:
-    """Whether each byte is one of 0x21-0x7e."""
+    """Return whether every byte is in the range 0x21-0x7e, which is printable ASCII without the space."""
     cdef uint64 word, wrong = 0, ones = 0x0101010101010101ULL
     cdef Py_ssize_t place
     if size < 8:
         for place in range(size):
             wrong |= not 0x21 <= text[place] <= 0x7E
         return not wrong
-    # Eight at a time. The highest bit of a byte is set if it is above 0x7f, or is 0x7f, or below 0x21.
+    # Check eight bytes at a time. A byte's top bit ends up set if the byte is 0x7f or above, or below 0x21.
     for place in range(0, size, 8):
         memcpy(&word, text + min(place, size - 8), 8)
         wrong |= word | (word + ones) | (word - 0x21 * ones)
@@ -101,12 +101,12 @@ cdef inline bint _is_printable(const char *text, Py_ssize_t size) noexcept:
 
 
 cdef inline bint _is_id_or_empty(Log *log, Text text) noexcept:
-    """As forms.is_id."""
+    """Return whether the text is empty or a valid id, as `is_id` in ledger/fields.py defines it."""
     return text.size <= ID_LENGTH_MAX and _is_printable(<const char *>log.payload + text.start, text.size)
 
 
 cdef bint _is_text(Span text, Py_ssize_t length_max) except -1:
-    """Whether it is UTF-8 of at most so many characters."""
+    """Return whether the text is valid UTF-8 with at most `length_max` characters."""
     if _is_ascii(text):
         return text.size <= length_max
     try:
@@ -116,7 +116,7 @@ cdef bint _is_text(Span text, Py_ssize_t length_max) except -1:
 
 
 cdef inline uint32_t _read_map(Log *log) noexcept:
-    """The number of its pairs; 0 for None."""
+    """Read a msgpack map header, and return the number of pairs. A nil counts as an empty map."""
     cdef uint64 head = _read_big_endian(log, 1)
     if head & 0xF0 == 0x80:
         return head & 0x0F
@@ -137,7 +137,7 @@ cdef inline Text _read_metadata(Log *log) noexcept:
 
 
 cdef bint _is_metadata(const uint8_t *payload, Text metadata) except -1:
-    """Whether the number of pairs, keys and values are within their limits. It has been read before."""
+    """Return whether an already parsed metadata map is within the limits on its pairs, keys and values."""
     cdef Log log = Log(payload, metadata.start, metadata.start + metadata.size, False)
     cdef uint32_t pairs = _read_map(&log)
     cdef Span key
@@ -151,7 +151,7 @@ cdef bint _is_metadata(const uint8_t *payload, Text metadata) except -1:
 
 
 cdef int _read_date(Log *log) noexcept:
-    """As days.day_number; -1 unless it is a date from 1971 to 2099, in which every fourth year is a leap year."""
+    """Read an ISO date as days since 1970-01-01. Return -1 outside 1971-2099, where leap years are regular."""
     cdef Span text = _span(log.payload, _read_text(log))
     cdef int place, number = 0
     if text.size != 10 or text.at[4] != c'-' or text.at[7] != c'-':
@@ -170,7 +170,7 @@ cdef int _read_date(Log *log) noexcept:
 
 
 cdef inline int _days_before(int year, int month) noexcept:
-    """In that year. month: 1 to 13."""
+    """Return the number of days in the year before `month`, which is from 1 to 13."""
     return (367 * month - 362) // 12 - (0 if month < 3 else 2 if year % 4 else 1)
 
 
@@ -181,7 +181,7 @@ cdef inline bint _skip_none(Log *log) noexcept:
 
 
 cdef inline int _read_event(Log *log, Event *event) except -1:
-    """The fields are those of ledger/types.py, in their order; the last ones may be missing."""
+    """Parse one transfer. Its fields are in the order of ledger/types.py, and the last ones may be missing."""
     event.encoded.start = log.at
     cdef uint32_t fields = _read_array(log)
     _expect(log, 4 <= fields <= 13)
@@ -221,7 +221,10 @@ cdef inline int _read_event(Log *log, Event *event) except -1:
 
 
 cdef inline bint _has_valid_form(Event *event) noexcept:
-    """As transfer_form.check_form, for a clean event. It compares fingerprints, so it may refuse a valid one."""
+    """Return whether a parsed transfer is well-formed, like `check_form` in ledger/rules/transfer_validation.py.
+
+    It compares ids by their hashes, so it may reject a valid transfer, which Python then handles.
+    """
     cdef int flags = event.flags & ~LINKED
     if not event.id.size or (event.debit_account.size and event.debit_fingerprint == event.credit_fingerprint):
         return False
@@ -251,7 +254,7 @@ cdef inline int _scanned_flags(Event *event) noexcept:
 
 
 def scan_transfers(events):
-    """As logged.scan_transfers."""
+    """Return the count and the flags of encoded transfers, for `scan_transfers` in ledger/command_codec.py."""
     cdef Py_buffer view
     PyObject_GetBuffer(events, &view, PyBUF_SIMPLE)
     try:
@@ -273,12 +276,12 @@ cdef tuple _scan(Log log):
 
 
 cdef inline uint32_t _pack_event(Log *log, Event *event, char *to) except? 0:
-    """Copies the next one as logged.encode_events does. Returns its size."""
+    """Copy the next transfer without its empty trailing fields, like `encode_events`. Return the bytes written."""
     _read_event(log, event)
     _expect(log, not log.is_unsupported and event.is_clean and log.payload[event.encoded.start] == 0x9D)
     if log.is_unsupported:
         return 0
-    # None and {} take one byte.
+    # An empty field is None or {}, and each takes one byte in msgpack.
     cdef uint32_t empty = 0 if event.value_date else 1 if event.metadata.size else 2
     memcpy(to, log.payload + event.encoded.start, event.encoded.size - empty)
     to[0] = <char>(0x9D - empty)
@@ -286,7 +289,7 @@ cdef inline uint32_t _pack_event(Log *log, Event *event, char *to) except? 0:
 
 
 def pack_transfers(bytes transfers not None):
-    """For logged.pack_transfers. transfers: as msgspec encodes them."""
+    """Strip empty trailing fields from msgspec's encoding of transfers, for ledger/command_codec.py."""
     cdef Log log = Log(transfers, 0, <uint32_t>len(transfers), len(transfers) > PAYLOAD_BYTES_MAX)
     cdef bytes made = PyBytes_FromStringAndSize(NULL, len(transfers))
     cdef char *to = PyBytes_AS_STRING(made)

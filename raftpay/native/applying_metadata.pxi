@@ -1,16 +1,16 @@
-# Metadata, from msgpack to the text of ledger/fields.py. Part of applying.pyx.
+# Converts metadata from msgpack to the stored JSON text that ledger/fields.py defines. Part of applying.pyx.
 
 cdef struct Pair:
     Span key, value
 
 
 cdef inline int _compare(Span one, Span other) noexcept:
-    """UTF-8 sorts like the characters that it encodes."""
+    """Compare two texts bytewise, which for UTF-8 gives the same order as comparing their characters."""
     return memcmp(one.at, other.at, min(one.size, other.size)) or (one.size > other.size) - (one.size < other.size)
 
 
 cdef int _add_pairs(Pair *pairs, int count, const uint8_t *payload, Text metadata) noexcept:
-    """Merges metadata that is within its limits into sorted pairs; a later value wins. Returns their new number."""
+    """Merge valid metadata into the sorted `pairs`, where a later value wins. Return the new number of pairs."""
     cdef Log log = Log(payload, metadata.start, metadata.start + metadata.size, False)
     cdef Pair pair
     cdef int place
@@ -28,7 +28,7 @@ cdef int _add_pairs(Pair *pairs, int count, const uint8_t *payload, Text metadat
 
 
 cdef inline char *_put_quoted(char *to, Span text, char following) noexcept:
-    """Writes a string of JSON. Returns the place after it, or NULL for a control character."""
+    """Write a JSON string and the character `following`. Return the end address, or NULL for a control character."""
     cdef Py_ssize_t place
     cdef char byte
     to[0] = c'"'
@@ -47,9 +47,9 @@ cdef inline char *_put_quoted(char *to, Span text, char following) noexcept:
 
 
 cdef Py_ssize_t _put_metadata(char *start, const uint8_t *payload, Text shared, Text own) noexcept:
-    """Writes the text of both together, which needs at most three times their bytes. Each is within its limits.
+    """Write the merged `shared` and `own` metadata as JSON, and return its size, or 0 to leave it to Python.
 
-    Returns its size, or 0 to leave it to Python.
+    Each map must be within its limits. The output needs at most three times their size.
     """
     cdef Pair pairs[2 * METADATA_PAIRS_MAX]
     cdef int place, count = _add_pairs(pairs, _add_pairs(pairs, 0, payload, shared), payload, own)

@@ -1,7 +1,7 @@
-# The Receipt of ledger/results.py as msgspec encodes it. Part of applying.pyx.
+# Encodes the Receipt of ledger/results.py in the same bytes as msgspec. Part of applying.pyx.
 
 cdef enum:
-    # For each leg: its own part, and the balances of two accounts.
+    # Each leg adds its own entry to a receipt, and the balances of up to two accounts.
     RECEIPT_LEG_BYTES_MAX = 1 + 3 * (2 + ID_LENGTH_MAX) + 9 + 2 * (1 + 2 + ID_LENGTH_MAX + 4 * 9)
     RECEIPT_BYTES_MAX = 32 + LEGS_MAX * RECEIPT_LEG_BYTES_MAX
 
@@ -30,7 +30,7 @@ cdef inline char *_put_array(char *to, Py_ssize_t size) except NULL:
 
 
 cdef bytes _refusal(char *start, int result, Py_ssize_t index, bint is_of_condition):
-    """The receipt of a transaction that was refused for one of its legs or conditions."""
+    """Encode the receipt of a transaction that was refused because of the leg or condition at `index`."""
     cdef char *to = _put_number(_put_array(_put_array(_put_number(_put_array(start, 6), 0), 0), 0), result)
     to[0] = <char>0xC0
     to = _put_number(to + is_of_condition, index)
@@ -39,7 +39,10 @@ cdef bytes _refusal(char *start, int result, Py_ssize_t index, bint is_of_condit
 
 
 cdef bytes _receipt(char *start, View block, Py_ssize_t first, list names, Balances *of):
-    """start: has room for it. The legs are the rows of the block from this place on. names: of all accounts."""
+    """Encode the receipt of a transaction whose legs are the block's rows from offset `first` on.
+
+    `start` is a buffer of RECEIPT_BYTES_MAX bytes, and `names` holds the ids of all accounts.
+    """
     cdef int32_t touched[2 * LEGS_MAX]
     cdef int32_t account
     cdef Py_ssize_t place, side, known, count = 0, legs = 0
@@ -66,6 +69,6 @@ cdef bytes _receipt(char *start, View block, Py_ssize_t first, list names, Balan
         to = _put_id(_put_array(to, 5), _span_of(<str>names[account]))
         to = _put_number(_put_number(to, of.debits_pending[account]), of.debits_posted[account])
         to = _put_number(_put_number(to, of.credits_pending[account]), of.credits_posted[account])
-    # No reason, leg or condition.
+    # A successful transaction has the reason 0, and nil for the failed leg and condition.
     to[0], to[1], to[2] = 0, <char>0xC0, <char>0xC0
     return start[: to + 3 - start]

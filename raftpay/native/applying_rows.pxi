@@ -1,7 +1,7 @@
-# Entering rows and taking them back, as ledger/books.py. Nothing here refuses anything. Part of applying.pyx.
+# Adds rows and rolls them back, like ledger/tables/ledger_tables.py. Nothing here refuses. Part of applying.pyx.
 
 cdef struct Row:
-    # A Movement of ledger/row.py. Its texts are valid until their column grows.
+    # A LedgerRow of ledger/row.py. Its texts point into their columns, and are valid only until a column grows.
     int64 row, amount, timestamp, link, target_amount, timeout_s, hold_total, expires_at
     int32_t debit, credit
     uint16_t code, flags, value_date
@@ -21,7 +21,7 @@ cdef inline int64 _captured_before(Row *hold) noexcept:
 
 
 cdef Span _next_id(char *to, Span row_id) noexcept:
-    """As successors.next_id. to: has room for two bytes more."""
+    """Write the id of a hold's next row, like `next_successor_id`. `to` needs two bytes more than `row_id`."""
     cdef Py_ssize_t size = row_id.size, place = size - 1
     memcpy(to, row_id.at, size)
     if _hold_id(row_id).size == size:
@@ -38,7 +38,7 @@ cdef Span _next_id(char *to, Span row_id) noexcept:
 
 
 cdef inline int64 _pending_change(int flags, int64 amount, int64 reserved) noexcept:
-    """This and the next are transfers.balance_change."""
+    """Return what a row adds to the pending balances, like `balance_change` in ledger/row.py."""
     return amount if flags & PENDING else -reserved if flags & ENDING else 0
 
 
@@ -48,11 +48,11 @@ cdef inline int64 _posted_change(int flags, int64 amount) noexcept:
 
 @cython.final
 cdef class View:
-    """The columns of a block, or of a part of the remains.
+    """Gives compiled code typed access to the columns of a block, or of a part of the retained holds.
 
-    last: the newest column, which this module may not know.
-    first: the row of a block's first cell. rows: the row of each cell of a part; None for a block.
-    ended: how many holds of the part have ended that Remains has not been told of.
+    `last` is the newest column, which this module may not know. For a block, `first` is its first row number and `rows`
+    is None. For a part, `rows` has the number of each row, and `ended` counts the holds whose end has not been reported
+    to RetainedHolds yet.
     """
 
     cdef object cells, last
@@ -86,7 +86,7 @@ cdef class View:
         return place
 
     cdef void prefetch(self, Py_ssize_t place) noexcept:
-        """Loads what `read` will read."""
+        """Prefetch the memory that `read` will need for the row at `place`."""
         cdef Py_ssize_t number
         cdef array column
         for number in range(len(self.numbers)):
@@ -115,7 +115,7 @@ cdef class View:
         return 0
 
     cdef int reserve(self, TransferCommand command) except -1:
-        # Without the spare cells, the columns of a full batch lie 64 KiB apart, and evict each other from the cache.
+        # Without spare capacity, the columns of a full batch lie 64 KiB apart and evict each other from the cache.
         cdef Py_ssize_t count = command._count + command._transaction_count + command._successors + SPARE_CELLS
         for column in self.numbers:
             _reserve(<array>column, count)
@@ -127,7 +127,7 @@ cdef class View:
         return 0
 
     cdef inline int append(self, Row *row) except -1:
-        # The target's id may lie in `ids`, which moves when it grows.
+        # Append the target's id first, because it may point into `ids`, which moves when it grows.
         self.target_ids.add(row.target_id)
         self.ids.add(row.id)
         self.references.add(row.reference)
@@ -160,7 +160,7 @@ cdef class View:
 
 
 cdef inline Py_ssize_t _last_not_above(list numbers, int64 wanted) except -2:
-    """bisect_right(numbers, wanted) - 1."""
+    """Return the index of the last number that is at most `wanted`, or -1. The numbers must ascend."""
     cdef Py_ssize_t low = 0, high = len(numbers), middle
     while low < high:
         middle = (low + high) // 2
@@ -181,7 +181,7 @@ cdef struct Balances:
 
 
 cdef Balances _balances_of(accounts):
-    """The columns of ledger/accounts.py. Valid until an account is opened."""
+    """Return raw pointers to the balance columns of Accounts. They are valid until an account is opened."""
     cdef array debits_pending = accounts.debits_pending, debits_posted = accounts.debits_posted
     cdef array credits_pending = accounts.credits_pending, credits_posted = accounts.credits_posted
     cdef array limits = accounts.limits, guards = accounts.guards
@@ -196,13 +196,13 @@ cdef Balances _balances_of(accounts):
 
 
 cdef inline int _add_to_history(dict checkpoints, array rows, Balances *of, int32_t account, int64 row, int64 base) except -1:
-    """Histories.add for one of the two accounts. rows: its history. base: Movements.base."""
+    """Add a row to one account's history, `rows`, like AccountHistories.add. `base` is RowStore.base."""
     _append[int64](rows, row)
     return 0 if Py_SIZE(rows) % CHECKPOINT_ROWS else _checkpoint(checkpoints, rows, of, account, base)
 
 
 cdef int _checkpoint(dict checkpoints, array rows, Balances *of, int32_t account, int64 base) except -1:
-    """As Histories.checkpoint. The last row is never below the base."""
+    """Trim a history and store a balance checkpoint, like AccountHistories.checkpoint. Its last row is live."""
     cdef Py_ssize_t dead = 0
     while dead < Py_SIZE(rows) - 1 and rows.data.as_longlongs[dead] < base:
         dead += 1
@@ -219,7 +219,7 @@ cdef int _checkpoint(dict checkpoints, array rows, Balances *of, int32_t account
 
 
 cdef inline int _drop_first(array column, Py_ssize_t count) except -1:
-    """Removes cells of 64 bits, not all."""
+    """Remove the first `count` items of a 64-bit column. At least one item must remain."""
     assert count < Py_SIZE(column)
     if count:
         memmove(column.data.as_longlongs, column.data.as_longlongs + count, 8 * (Py_SIZE(column) - count))
@@ -228,14 +228,14 @@ cdef inline int _drop_first(array column, Py_ssize_t count) except -1:
 
 
 cdef inline void _prefetch_history(list histories, int32_t account, int step) noexcept:
-    """Loads the end of an account's history, in three steps: each says where the next one is."""
+    """Prefetch the end of an account's history. That takes three steps, because each follows a pointer."""
     if account < 0:
         return
     cdef PyObject **rows = PySequence_Fast_ITEMS(histories) + account
     if step == 0:
         prefetch(rows)
     elif step == 1:
-        # Its reference count, size and room may lie in two cache lines.
+        # The array object's reference count, size and capacity may lie in two cache lines.
         prefetch(rows[0])
         prefetch(<char *>rows[0] + 32)
     else:
@@ -243,7 +243,7 @@ cdef inline void _prefetch_history(list histories, int32_t account, int step) no
 
 
 def replay(tables, block):
-    """As Histories.replay. Raises IndexError or OverflowError if the block is corrupt."""
+    """Apply a block's rows to balances and histories. Raises IndexError or OverflowError if the block is corrupt."""
     cdef Balances of = _balances_of(tables.accounts)
     cdef View view = View(block, block.first, None)
     cdef int64 base = tables.transfers.base, pending, posted
@@ -273,12 +273,12 @@ def replay(tables, block):
 
 
 cdef class Tables:
-    """The tables of one Books, which changes them in place and never replaces them.
+    """The compiled code's handle on one LedgerTables object, whose tables it changes in place.
 
-    Between `_begin` and `_end`, the numbers below belong to this class and Python must not use the books.
-    _views: those in use, by the number of their block, or -1 - the number of their part.
-    _first_row: of the first block. _volume, _opened, _noted: what is still to be added to Books.volume,
-        Pendings.open_count and Movements.notes.
+    Between `_begin` and `_end`, this class caches the counters below, and Python must not use the tables. `_volume`,
+    `_opened` and `_noted` are still to be added to LedgerTables.volume, PendingTable.open_count and RowStore.notes.
+    `_first_row` is the first row of the oldest block. `_views` is keyed by a block's index, or by -1 minus the index of
+    a part of the retained holds.
     """
 
     cdef object _tables, _transfers, _pendings, _retained, _reversed
@@ -348,12 +348,12 @@ cdef class Tables:
         return self._view(-1 - _last_not_above(self._part_rows, row))
 
     cdef int _read(self, int64 number, Row *row) except -1:
-        """Movements.movement."""
+        """Read the row with this number, which must be in memory, into `row`."""
         cdef View view = self._view_of(number)
         return view.read(view.place_of(number), row)
 
     cdef inline bint _find(self, uint64 fingerprint, Span id_, Row *row) except -1:
-        """Whether a row in memory has the id."""
+        """Read the row with this id into `row`. Return False if no row in memory has the id."""
         cdef uint64 place = fingerprint
         while self._rows.slot(place).number:
             if self._rows.slot(place).fingerprint == fingerprint:
@@ -364,7 +364,7 @@ cdef class Tables:
         return False
 
     cdef inline bint _find_target(self, uint64 fingerprint, Span id_, Row *row) except -1:
-        """Movements.target, among the rows in memory."""
+        """Read the row that a target id refers to, like RowStore.target. Return False if it is not in memory."""
         cdef uint64 place = fingerprint
         while self._newest.slot(place).number:
             if self._newest.slot(place).fingerprint == fingerprint:
@@ -375,7 +375,7 @@ cdef class Tables:
         return self._find(fingerprint, id_, row)
 
     cdef int _prefetch_row(self, uint64 fingerprint, int step, Event *event) except -1:
-        """Loads what `_find_target` will read, in two steps. The second notes in the event which accounts it has."""
+        """Prefetch what `_find_target` will read, in two steps. Step 1 also notes the target's accounts."""
         cdef int64 row = self._newest.likely_row(fingerprint)
         if row < 0:
             row = self._rows.likely_row(fingerprint)
@@ -391,17 +391,20 @@ cdef class Tables:
         return 0
 
     cdef int _read_pending(self, int64 slot, Row *row) except -1:
-        """Movements.open_pending."""
+        """Read the row of the open hold with this slot number, like RowStore.open_pending."""
         cdef Py_ssize_t number = _last_not_above(self._first_slots, slot)
         cdef View view = self._view(number if number >= 0 else -1 - _last_not_above(self._part_slots, slot))
         if number < 0:
             return view.read(_place_of(view.links, slot), row)
         return view.read(view.cells.pending_rows[slot - <int64>self._first_slots[number]] - view.first, row)
 
-    # Changing them.
+    # Adding rows and rolling them back.
 
     cdef inline int _enter(self, Row *row, Row *target, uint64 fingerprint) except -1:
-        """Books.enter. Sets row.row, its link and what it says of its target. target: NULL if it has none."""
+        """Add a row and move the balances, like LedgerTables.enter. `target` is NULL if the row has no target.
+
+        This fills in the row's number, its link, and its target's id and amount.
+        """
         row.row = self._open.first + self._open.count()
         row.link, row.target_amount, row.target_id = NO_LINK, 0, Span(NULL, 0)
         if row.flags & PENDING:
@@ -434,7 +437,7 @@ cdef class Tables:
         return 0
 
     cdef int _continue_hold(self, Row *ending, uint64 fingerprint) except -1:
-        """Books.continue_hold. ending: the last row. fingerprint: of the hold's id."""
+        """Add the row that reserves the rest of the hold that `ending` ended. `fingerprint` hashes the hold's id."""
         cdef char id_[ID_LENGTH_MAX + 32]
         cdef Row row
         self._read(ending.link, &row)
@@ -456,7 +459,7 @@ cdef class Tables:
         return self._enter(&row, NULL, _fingerprint(row.id))
 
     cdef int _note_transaction(self, TransferCommand command, Transaction *txn, Span caller, int64 first) except -1:
-        """Books.note for a transaction. first: the place of its first leg in the open block."""
+        """Add the note row of a transaction, whose first leg is at offset `first` of the open block."""
         cdef Row row
         row.id, row.metadata, row.caller = command.span(txn.id), command.span(txn.metadata), caller
         row.reference = command.span(txn.reference)
@@ -469,7 +472,7 @@ cdef class Tables:
         return self._open.append(&row)
 
     cdef int _roll_back(self, Event *event) except -1:
-        """Undoes the last event, which has entered one row or two."""
+        """Undo the last transfer, including the second row that it added if it continued a hold."""
         cdef Py_ssize_t last = self._open.count() - 1
         cdef Row ending
         if _is_successor(self._open.flags.data.as_ushorts[last]):
@@ -481,7 +484,7 @@ cdef class Tables:
         return self._roll_back_row(event.fingerprint)
 
     cdef int _roll_back_row(self, uint64 fingerprint) except -1:
-        """Books._take_back. fingerprint: of the last row's id."""
+        """Undo the last row, like LedgerTables._roll_back. `fingerprint` is the hash of the row's id."""
         cdef Row row, target
         self._open.read(self._open.count() - 1, &row)
         self._take_from_history(row.credit)
@@ -506,7 +509,7 @@ cdef class Tables:
         return self._open.roll_back()
 
     cdef inline int _count_empty_hold(self, Row *row, int sign) except -1:
-        """Keeps Pendings.empty_holds up to date when the row is entered (1) or rolled back (-1)."""
+        """Update PendingTable.empty_holds for a row that is added (`sign` is 1) or rolled back (-1)."""
         if row.flags & PENDING:
             if not row.amount:
                 self._pendings.count_empty_hold(row.debit, row.credit, sign)
@@ -524,7 +527,7 @@ cdef class Tables:
         self._volume += sign * row.amount
 
     cdef inline int _set_status(self, Row *pending, uint8_t status) except -1:
-        """Ends an open pending transfer, or opens an ended one again."""
+        """End an open hold with this status, or reopen an ended hold if the status is PENDING_OPEN."""
         cdef uint8_t *cell = self._deadlines.status(pending.link)
         cdef int ended = -1 if status == PENDING_OPEN else 1
         assert (cell[0] == PENDING_OPEN) != (status == PENDING_OPEN)
@@ -544,7 +547,7 @@ cdef class Tables:
             guards[pending.credit] = guards[pending.credit] & ~CLOSED | CLOSED * is_closed
 
     cdef int _take_from_history(self, int32_t account) except -1:
-        """Histories.take_back."""
+        """Remove the last row from an account's history, like AccountHistories.roll_back."""
         cdef array kept, rows = self._histories[account]
         if not Py_SIZE(rows) % CHECKPOINT_ROWS:
             kept = self._checkpoints[account]

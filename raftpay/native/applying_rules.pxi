@@ -1,17 +1,15 @@
-# The checks of transfers and their chains, as ledger/create_transfers.py and ledger/batches.py. Part of applying.pyx.
+# Applies transfers, linked chains and transactions by the rules of ledger/rules/. Part of applying.pyx.
 
 @cython.final
 cdef class Engine(Tables):
-    """Applies TransferCommands to one Books, and expires its pending transfers.
+    """Applies TransferCommands to the ledger's tables and expires holds, calling Python for the rare cases.
 
-    ask: batches.create_events with the books' TransferCreator. ask_whole: TransactionCreator.create.
-    is_recorded: create_transfers.RECORDED.
-    answered: how many transfers and legs got their result here, without Python.
-    _command, _version, _results, _receipts: of the command that is being applied. _shift: in a request of transfers,
-        what to add to the place of an event for that of its result, and for its time.
-    _name, _caller: who makes the current request; the same in UTF-8. _is_limited: to some accounts. Such a caller's
-        refusals and targets are left to Python.
-    _offset_minutes, _closed: the Calendar, once an event of the command _uses_cards.
+    `ask` is the Python fallback for a chain of transfers, and `ask_transaction` for a transaction. `spends_id` is
+    SPENDS_ID of ledger/rules/transfers.py. `answered` counts the transfers and legs decided without Python.
+
+    Adding `_shift` to an event's index gives the index of its result, and the offset of its time. `_name` and `_caller`
+    are the current caller as str and as UTF-8. If that caller `_is_limited` to a prefix, its refusals and targets are
+    left to Python. `_offset_minutes` and `_closed` cache the Calendar once `_uses_cards` is set.
     """
 
     cdef object _ask, _ask_transaction, _accounts
@@ -37,9 +35,9 @@ cdef class Engine(Tables):
         self._prefetched_newest = tables.transfers.prefetched_newest
 
     def ids_to_prefetch(self, TransferCommand command not None):
-        """The ids of its transfers and transactions, and those of targets that are not in memory. None is empty.
+        """Return the arguments for RowHistory.prefetch: the ids to look up on disk, and the `refunded_ids`.
 
-        Also returns the `refunded_ids` of History.recall.
+        The first are the non-empty ids of the command's transfers and transactions, and of targets not in memory.
         """
         cdef Texts ids = Texts()
         cdef list refunded_ids = []
@@ -72,7 +70,7 @@ cdef class Engine(Tables):
             if not event.target_id.size:
                 continue
             is_found = self._find_target(event.target_fingerprint, command.span(event.target_id), &row)
-            # An ended hold in the remains may have successors that have left memory.
+            # A retained hold that has ended may have been continued in rows that are only on disk.
             if not is_found or (row.row < self._first_row and self._deadlines.status(row.link)[0] != PENDING_OPEN):
                 ids.add(command.span(event.target_id))
             if event.flags & REVERSAL and (not is_found or row.flags & REVERSAL):
@@ -81,7 +79,7 @@ cdef class Engine(Tables):
         return ids, refunded_ids
 
     def release_due(self, int64 time, Py_ssize_t count_max):
-        """Books.release_due."""
+        """Expire up to `count_max` holds that are due at `time`, like LedgerTables.release_due."""
         cdef Deadline *due = self._deadlines.earliest()
         cdef Row row, pending
         cdef Py_ssize_t count = 0
@@ -102,7 +100,7 @@ cdef class Engine(Tables):
         self._end()
 
     def create(self, TransferCommand command not None, int version):
-        """Tries all events of the command. Returns a result number for each, and a receipt for each transaction."""
+        """Try all events of the command. Return a result number for each, and a receipt for each transaction."""
         cdef Py_ssize_t first = 0, done = 0, number, place, size
         cdef Transaction *txn = command._transactions
         cdef list results = [CREATED] * command._size, receipts = []
@@ -144,7 +142,7 @@ cdef class Engine(Tables):
         cdef Py_ssize_t place
         if names._count != len(self._currencies):
             names.update(self._accounts.ids)
-        # Each step loads what the next one needs, some transfers later.
+        # The lookups are pipelined: each stage prefetches what the next stage needs a few transfers later.
         for place in range(-3 * STEP, command._count):
             if 0 <= place + 3 * STEP < command._count:
                 event = &command._events[place + 3 * STEP]
@@ -164,8 +162,10 @@ cdef class Engine(Tables):
         return 0
 
     cdef int _prefetch(self, Py_ssize_t place) except -1:
-        """Loads what the transfers from this one on need. Each step says where the next one is, so each works on a
-        group of its own, the first step furthest ahead. Many loads in a row overlap; single ones would not.
+        """Prefetch the memory that the transfers after `place` will need.
+
+        Each step finds the addresses for the next, so each works on its own group of transfers, the first step furthest
+        ahead. Many loads in a row overlap, which single loads would not.
         """
         cdef Py_ssize_t first, ahead
         cdef Event *event
@@ -192,7 +192,7 @@ cdef class Engine(Tables):
         self._next_prefetch = place + AHEAD
         return 0
 
-    # Chains. A transfer that is not linked is a chain of one.
+    # Linked chains. A transfer that is not linked counts as a chain of one.
 
     cdef int _create_request(self, Py_ssize_t first, Py_ssize_t end) except -1:
         cdef Event *events = self._command._events
@@ -219,7 +219,7 @@ cdef class Engine(Tables):
         return self._begin()
 
     cdef inline bint _try_chain(self, Py_ssize_t first, Py_ssize_t end) except -1:
-        """Applies the whole chain or nothing. Returns False, with nothing done, if Python must decide."""
+        """Apply or refuse the whole linked chain. Return False, with nothing changed, if Python must decide."""
         cdef Event *events = self._command._events
         cdef int64 last_timestamp = self._last_timestamp
         cdef Py_ssize_t place, failed
@@ -246,7 +246,7 @@ cdef class Engine(Tables):
         return True
 
     cdef bint _try_repeated(self, Py_ssize_t first, Py_ssize_t end) except -1:
-        """Answers a chain whose first transfer exists, if all others do."""
+        """Give EXISTS to a chain whose first transfer is a retry, if all its others are too. Else return False."""
         cdef Event *event
         cdef Py_ssize_t place
         cdef Row found
@@ -263,19 +263,20 @@ cdef class Engine(Tables):
     # Transactions.
 
     cdef int _create_transaction(self, Transaction *txn, Py_ssize_t place) except -1:
-        """place: that of its result."""
+        """Apply a transaction, falling back to Python if necessary. `place` is the index of its result."""
         cdef int result = self._try_transaction(txn, self._command.time + place) if txn.is_usual else ASK
         if result != ASK:
             self._results[place] = result
             self.answered += txn.end - txn.first
             return 0
         self._end()
-        self._results[place], receipt = self._ask_transaction(self._command.decoded_transaction(txn), self._command.time + place)
+        decoded = self._command.decoded_transaction(txn)
+        self._results[place], receipt = self._ask_transaction(decoded, self._command.time + place)
         self._receipts.append(receipt)
         return self._begin()
 
     cdef int _try_transaction(self, Transaction *txn, int64 time) except -1:
-        """Adds its receipt and returns its result, or returns ASK with nothing done."""
+        """Apply or refuse the transaction and add its receipt. Return its result, or ASK with nothing changed."""
         cdef Event *events = self._command._events
         cdef Span id_ = self._command.span(txn.id)
         cdef int64 last_timestamp = self._last_timestamp
@@ -308,7 +309,7 @@ cdef class Engine(Tables):
         return result
 
     cdef int _check_transaction(self, Transaction *txn) except -1:
-        """CREATED if its id is new and its legs may be tried."""
+        """Return CREATED if the transaction's id is new and its legs may be tried, or else its result or ASK."""
         cdef Event *leg
         cdef Py_ssize_t place
         cdef Row note
@@ -324,7 +325,7 @@ cdef class Engine(Tables):
         return CREATED
 
     cdef bint _repeats_transaction(self, Transaction *txn, Row *note) except -1:
-        """Whether TransactionCreator._compare is known to say EXISTS."""
+        """Return True if the transaction is certainly a retry of the stored one whose note row is `note`."""
         cdef Event *leg
         cdef Py_ssize_t index
         cdef Row found
@@ -342,7 +343,7 @@ cdef class Engine(Tables):
         )
 
     cdef int _check_conditions(self, Text conditions, Py_ssize_t *index) except -1:
-        """index: set to that of the one that fails."""
+        """Check a transaction's balance conditions. On a failure, `index` is set to the condition that failed."""
         cdef Log log = Log(self._command._payload, conditions.start, conditions.start + conditions.size, False)
         cdef Names names = self._accounts.names
         cdef Condition condition
@@ -368,10 +369,13 @@ cdef class Engine(Tables):
     cdef inline Span _caller_span(self) noexcept:
         return Span(PyBytes_AS_STRING(self._caller), Py_SIZE(self._caller))
 
-    # One transfer. The checks are in the order of the results.
+    # Single transfers. The checks run in the order of CreateTransferResult.
 
     cdef inline bint _is_supported(self, Event *event) noexcept:
-        """Version 1 has other rules for targets, and for overflows, which Python handles anyway."""
+        """Return whether compiled code can handle this transfer for the current command version and caller.
+
+        Version 1 has other rules for targets, and for overflows, which Python handles anyway.
+        """
         if self._version < 5 and (event.flags & CARD_FLAGS or event.value_date):
             return False
         if event.target_id.size:
@@ -379,7 +383,7 @@ cdef class Engine(Tables):
         return event.is_usual and (self._version >= 4 or not event.flags & MAKER_ONLY)
 
     cdef inline int _create(self, Event *event, int64 time, Span transaction_id) except -1:
-        """Enters the transfer or leg, or returns why not, or ASK."""
+        """Apply a transfer or leg and return CREATED, or return the refusal, or ASK if Python must decide."""
         cdef Row row, target
         cdef int result
         if not self._is_supported(event):
@@ -417,7 +421,7 @@ cdef class Engine(Tables):
         return result
 
     cdef bint _may_use_cards(self, int day, int64 time) except -1:
-        """Books.use_cards. Returns whether the value date, if any, is right."""
+        """Record that card features are in use, and return whether the value date `day` is absent or allowed."""
         if not self._uses_cards:
             self._tables.use_cards()
             self._offset_minutes, self._closed = self._tables.calendar
@@ -425,18 +429,18 @@ cdef class Engine(Tables):
         return not day or self._closed < day <= self._day_of(time)
 
     cdef inline int64 _day_of(self, int64 time) noexcept:
-        """Calendar.day_of. `_may_use_cards` must have read the calendar."""
+        """Return the day number of `time`. `_may_use_cards` must already have read the calendar."""
         return (time // NANOSECONDS // 60 + self._offset_minutes) // (24 * 60)
 
     cdef inline bint _has_currency(self, Event *event, int32_t account) except -1:
-        """Whether the event names the account's currency, or none."""
+        """Return whether the transfer's currency is empty or equals that of the account."""
         if not event.currency.size:
             return True
         cdef str currency = self._currencies[account]
         return PyUnicode_IS_ASCII(currency) and _is_same(_span_of(currency), self._command.span(event.currency))
 
     cdef bint _repeats(self, Event *event, Row *found) except -1:
-        """Whether TransferCreator.find_existing is known to say EXISTS."""
+        """Return True if the transfer is certainly a retry of the stored row `found`."""
         cdef Span reference = self._command.span(event.reference), target_id = self._command.span(event.target_id)
         cdef Row target
         if event.flags | (VOID if event.flags & ADJUST else 0) != found.flags or event.timeout_s != found.timeout_s:
@@ -469,7 +473,7 @@ cdef class Engine(Tables):
     cdef inline int _check_transfer(self, Event *event, Row *row) except -1:
         if row.debit == UNKNOWN or row.credit == UNKNOWN:
             return DEBIT_ACCOUNT_NOT_FOUND if row.debit == UNKNOWN else CREDIT_ACCOUNT_NOT_FOUND
-        # There is one object for each currency.
+        # Comparing identities is enough, because all accounts in a currency share one string object.
         if not self._has_one_currency and self._currencies[row.debit] is not self._currencies[row.credit]:
             return ASK
         if not self._has_currency(event, row.debit):
@@ -479,7 +483,7 @@ cdef class Engine(Tables):
         return _check_open(&self._of, row) or _check_limits(&self._of, row, row.amount)
 
     cdef int _check_targeted(self, Event *event, Row *row, Row *target) except -1:
-        """A post, void, adjustment or reversal. Fills in the row what the event leaves to its target."""
+        """Check a post, void, adjustment or reversal, and fill in the row's fields that it inherits."""
         if target.flags == NOTE or not self._has_currency(event, target.debit):
             return ASK
         if target.flags & MAKER_ONLY and not _is_same(target.caller, row.caller):
@@ -494,7 +498,7 @@ cdef class Engine(Tables):
         if not row.flags & REVERSAL:
             return self._check_settlement(event, row, target)
         row.debit, row.credit = target.credit, target.debit
-        # Python keeps the net refunds, which differ from the plain sums once a reversal has been reversed.
+        # Only Python tracks net refunds, which differ from the plain sums once a reversal has been reversed.
         if target.flags & (PENDING | VOID | REVERSAL) or self._reversed.reversed_refunds.get(target.row):
             return ASK
         if row.value_date and row.value_date < (target.value_date or self._day_of(target.timestamp)):

@@ -4,7 +4,7 @@ cdef class _Line:
 
 
 cdef inline bint _begins_with(str text, str start) noexcept:
-    """text: an id, which is ASCII."""
+    """Return whether `text`, which must be ASCII, starts with `start`."""
     cdef Py_ssize_t length = PyUnicode_GET_LENGTH(start)
     return (
         PyUnicode_IS_ASCII(start)
@@ -15,10 +15,10 @@ cdef inline bint _begins_with(str text, str start) noexcept:
 
 @cython.final
 cdef class GroupSums:
-    """As in ledger/tables/totals.py.
+    """Accumulates balances by group and currency, like GroupSums in ledger/tables/totals.py.
 
-    _lines: by name, then by currency. _name, _named, _currency, _line: the last ones, which the next account is likely
-        to have too.
+    `_lines` is keyed by group name and then by currency. `_name`, `_named`, `_currency` and `_line` cache the last
+    lookup, because the next account is likely to be in the same group.
     """
 
     cdef object _accounts, _currency
@@ -88,7 +88,7 @@ cdef class GroupSums:
                     self._line.of[column + 1] -= posted
 
     cdef bint _find(self, Py_ssize_t account) except -1:
-        """Whether the account counts. If so, `_line` is its line."""
+        """Return whether the account is part of the sum, and if so set `_line` to its totals."""
         if (self._reads_ids or self._name is None) and not self._find_group(self._ids[account]):
             return False
         if self._currencies[account] is not self._currency:
@@ -100,7 +100,7 @@ cdef class GroupSums:
         return True
 
     cdef bint _find_group(self, str id_) except -1:
-        """As Groups.name_of."""
+        """Select the account's group, like AccountGroups.name_of. Return False if it is not part of the sum."""
         cdef const char *letters = PyUnicode_1BYTE_DATA(id_)
         cdef Py_ssize_t length = 0, colons = 0
         if not _begins_with(id_, self._prefix) or (len(self._hidden) and _begins_with(id_, self._hidden)):

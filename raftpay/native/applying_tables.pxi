@@ -1,23 +1,22 @@
-# Tables in place of dicts and a heap. Part of applying.pyx.
+# Hash tables and a heap that replace Python's dicts and heapq. Part of applying.pyx.
 #
-# The fingerprint of a text is its `hash_of`; equal ones are told apart by the texts.
+# The fingerprint of a text is its `hash_of`. Texts with equal fingerprints are told apart by comparing the texts.
 
 cdef struct Slot:
     uint64 fingerprint
-    int64 number  # the row + 1; 0 marks a free slot
+    int64 number  # This is the row number plus 1, so that 0 marks a free slot.
 
 
 cdef inline Span _hold_id(Span row_id) noexcept:
-    """As successors.hold_id."""
+    """Return the id of a hold given the id of any of its rows, like `hold_id` in ledger/system_rows.py."""
     cdef const char *space = <const char *>memchr(row_id.at, c' ', row_id.size) if row_id.size else NULL
     return row_id if space == NULL else Span(row_id.at, space - row_id.at)
 
 
 cdef class RowTable:
-    """fingerprint -> rows. Several texts may have the same fingerprint; each has its own slot.
+    """A hash table with linear probing that maps fingerprints to row numbers. A fingerprint may have several rows.
 
-    _slots: a power of two of them, at most 5/8 in use. The fingerprint says where the search for a row begins; it goes on
-        to the following slots, and ends at the first free one.
+    The number of slots is a power of two, and at most 5/8 of them are in use.
     """
 
     cdef bytearray _slots
@@ -35,7 +34,7 @@ cdef class RowTable:
         return <Slot *>PyByteArray_AS_STRING(self._slots) + (place & self._mask)
 
     cdef int reserve(self, Py_ssize_t more) except -1:
-        """Makes room for so many more rows."""
+        """Grow the table if necessary, so that `more` rows can be added."""
         cdef uint64 place, old_mask = self._mask
         cdef bytearray old = self._slots
         cdef Slot *slots = <Slot *>PyByteArray_AS_STRING(old)
@@ -53,7 +52,7 @@ cdef class RowTable:
         return 0
 
     cdef inline void put(self, uint64 fingerprint, int64 row) noexcept:
-        """Adds a row. There must be room."""
+        """Add a row. The caller must have reserved capacity for it."""
         cdef uint64 place = fingerprint
         while self.slot(place).number:
             place += 1
@@ -62,7 +61,7 @@ cdef class RowTable:
         self._count += 1
 
     cdef inline bint has(self, uint64 fingerprint) noexcept:
-        """Whether any row has the fingerprint."""
+        """Return whether any row has this fingerprint."""
         cdef uint64 place = fingerprint
         while self.slot(place).number:
             if self.slot(place).fingerprint == fingerprint:
@@ -71,7 +70,7 @@ cdef class RowTable:
         return False
 
     cdef inline int64 likely_row(self, uint64 fingerprint) noexcept:
-        """The first that has the fingerprint; -1 for none."""
+        """Return the first row with this fingerprint, without comparing ids, or -1 if there is none."""
         cdef uint64 place = fingerprint
         while self.slot(place).number and self.slot(place).fingerprint != fingerprint:
             place += 1
@@ -86,7 +85,7 @@ cdef class RowTable:
         return self.slot(place)
 
     cdef int remove(self, uint64 fingerprint, int64 row) except -1:
-        """Frees the row's slot, and moves later rows back so that no search ends there."""
+        """Free the row's slot, and shift later entries back so that no probe sequence ends at the gap."""
         cdef Slot *slots = self.slot(0)
         cdef uint64 free = self.slot_of(fingerprint, row) - slots
         cdef uint64 place = free
@@ -103,9 +102,9 @@ cdef class RowTable:
 
 
 cdef class IdRows(RowTable):
-    """transfer id -> row. ledger/id_rows.py adds the other methods of a mapping.
+    """Maps transfer ids to row numbers. ledger/tables/row_store.py adds the other methods of a mapping.
 
-    id_of: returns the id of a row.
+    The table stores only hashes, so it calls `id_of` to get the id of a row.
     """
 
     cdef readonly object id_of
@@ -114,7 +113,7 @@ cdef class IdRows(RowTable):
         self.id_of = id_of
 
     cdef Slot *find(self, str id_) except? NULL:
-        """The slot of the id, or NULL."""
+        """Return the slot that holds this id, or NULL if there is none."""
         if not PyUnicode_IS_ASCII(id_):
             return NULL
         cdef uint64 fingerprint = hash_of(PyUnicode_1BYTE_DATA(id_), PyUnicode_GET_LENGTH(id_))
@@ -155,12 +154,12 @@ cdef class IdRows(RowTable):
         self.remove(slot.fingerprint, slot.number - 1)
 
     def rows(self):
-        """All rows, in no order."""
+        """Return all row numbers in the table, in no particular order."""
         cdef uint64 place
         return [self.slot(place).number - 1 for place in range(self._mask + 1) if self.slot(place).number]
 
     def remember(self, Texts ids not None, int64 first):
-        """Adds the ids of consecutive rows. first: the first row. Returns how many of the rows have one."""
+        """Add the ids of consecutive rows, starting with row number `first`. Return how many rows have an id."""
         cdef Py_ssize_t place, count = 0
         cdef uint64 fingerprint
         self.reserve(len(ids))
@@ -176,7 +175,7 @@ cdef class IdRows(RowTable):
         return count
 
     def forget(self, Texts ids not None, const int64[::1] rows not None):
-        """Removes these ids, which have these rows. Skips empty ones."""
+        """Remove the ids, whose row numbers are in `rows`. Empty ids are skipped."""
         cdef uint64 fingerprints[AHEAD]
         cdef Py_ssize_t count = len(ids), place
         assert count == len(rows)
@@ -188,7 +187,7 @@ cdef class IdRows(RowTable):
                 prefetch(self.slot(fingerprints[place % AHEAD]))
 
     def forget_successors(self, Texts ids not None, const int64[::1] rows not None):
-        """As id_rows.forget_successors."""
+        """Remove each hold whose newest row is one of these, given the rows' ids and numbers."""
         cdef Py_ssize_t place
         cdef uint64 fingerprint, slot
         cdef Span hold
@@ -205,7 +204,7 @@ cdef class IdRows(RowTable):
 
 @cython.final
 cdef class Names(RowTable):
-    """account id -> row, for the accounts that `update` was told of."""
+    """Maps account ids to account numbers, for the accounts that have been passed to `update`."""
 
     cdef Texts _texts
 
@@ -213,7 +212,7 @@ cdef class Names(RowTable):
         self._texts = Texts()
 
     def update(self, list ids not None):
-        """Takes in accounts that were opened since the last call. ids: of all accounts, by row."""
+        """Add the accounts opened since the last call. `ids` holds the ids of all accounts, in order."""
         cdef Py_ssize_t row
         self.reserve(len(ids) - len(self._texts))
         for row in range(len(self._texts), len(ids)):
@@ -221,7 +220,7 @@ cdef class Names(RowTable):
             self.put(hash_of(self._texts.at(row), self._texts.end(row) - self._texts.start(row)), row)
 
     cdef inline int32_t guess(self, uint64 fingerprint) noexcept:
-        """The first row with this fingerprint, or UNKNOWN. Begins to load where its name is."""
+        """Return the first account with this fingerprint, or UNKNOWN, and prefetch the location of its id."""
         cdef uint64 place = fingerprint
         while self.slot(place).number and self.slot(place).fingerprint != fingerprint:
             place += 1
@@ -237,13 +236,13 @@ cdef class Names(RowTable):
             prefetch(self._texts.at(row + 1))
 
     cdef inline int32_t confirmed(self, int32_t guess, uint64 fingerprint, Span name) noexcept:
-        """As `row_of`, after a guess. UNNAMED for an empty name."""
+        """Return the number of the account `name`, trying `guess` first. An empty name gives UNNAMED."""
         if not name.size:
             return UNNAMED
         return guess if guess >= 0 and _is_same(self._texts.span(guess), name) else self.row_of(fingerprint, name)
 
     cdef inline int32_t row_of(self, uint64 fingerprint, Span name) noexcept:
-        """UNKNOWN for an unknown account."""
+        """Return the number of the account `name`, or UNKNOWN if there is no such account."""
         cdef uint64 place = fingerprint
         cdef int64 row
         while self.slot(place).number:
@@ -255,7 +254,7 @@ cdef class Names(RowTable):
 
 
 def row_numbers(int64 first, int64 end):
-    """As array("q", range(first, end))."""
+    """Return array("q", range(first, end)), built without a Python object for each number."""
     cdef array rows = clone(_INT64, max(0, end - first), zero=False)
     cdef Py_ssize_t place
     for place in range(Py_SIZE(rows)):
@@ -264,11 +263,11 @@ def row_numbers(int64 first, int64 end):
 
 
 cdef inline Py_ssize_t _search(array ascending, int64 wanted) noexcept:
-    """Where the number is; -1 if it is not there."""
+    """Return the index of `wanted` in the ascending array, or -1 if it is not there."""
     cdef const int64 *numbers = ascending.data.as_longlongs
     cdef Py_ssize_t low = 0, half, count = Py_SIZE(ascending), guess
     if count > 2 * NEAR and numbers[0] <= wanted < numbers[count - 1]:
-        # The numbers are often spread evenly, and each step of the search below waits for memory.
+        # Interpolate first, because the numbers are often evenly spread and each bisection step waits for memory.
         guess = <Py_ssize_t>(<double>(wanted - numbers[0]) / (numbers[count - 1] - numbers[0]) * (count - 1))
         guess = min(max(guess - NEAR, 0), count - 1 - 2 * NEAR)
         if numbers[guess] <= wanted < numbers[guess + 2 * NEAR]:
@@ -281,14 +280,14 @@ cdef inline Py_ssize_t _search(array ascending, int64 wanted) noexcept:
 
 
 cdef inline Py_ssize_t _place_of(array ascending, int64 wanted) except -1:
-    """Where the number is. It must be there."""
+    """Return the index of `wanted` in the ascending array, which must contain it."""
     cdef Py_ssize_t place = _search(ascending, wanted)
     assert place >= 0
     return place
 
 
 cdef inline Py_ssize_t _place_of_slot(array slots, int64 slot) noexcept:
-    """As pendings.place_of."""
+    """Return the index of a hold's status, or -1 if it has left memory, like `place_of` in ledger/tables/holds.py."""
     cdef Py_ssize_t listed = Py_SIZE(slots) - 1
     cdef int64 first = slots.data.as_longlongs[listed]
     return listed + slot - first if slot >= first else _search(slots, slot)
@@ -304,7 +303,7 @@ cdef inline bint _is_earlier(Deadline one, Deadline other) noexcept:
 
 @cython.final
 cdef class Deadlines:
-    """As ledger.pendings.Deadlines. _cells: the heap, two cells to a Deadline."""
+    """A heap of hold deadlines, like Deadlines in ledger/tables/holds.py. Each entry is two items of `_cells`."""
 
     cdef array _cells, _statuses, _slots
 
@@ -318,7 +317,7 @@ cdef class Deadlines:
         return <Deadline *>self._cells.data.as_voidptr
 
     cdef inline uint8_t *status(self, int64 slot) except NULL:
-        """Of a pending transfer that is in memory."""
+        """Return the address of the status of a hold that is in memory."""
         cdef Py_ssize_t place = _place_of_slot(self._slots, slot)
         assert 0 <= place < Py_SIZE(self._statuses)
         return self._statuses.data.as_uchars + place
@@ -357,7 +356,7 @@ cdef class Deadlines:
         return 0
 
     cdef Deadline *earliest(self) except? NULL:
-        """That of an open slot, or NULL."""
+        """Return the earliest deadline of an open hold, or NULL. Ended holds at the top of the heap are removed."""
         cdef Deadline *heap = self._heap()
         cdef Py_ssize_t place, below, count = Py_SIZE(self._cells) // 2
         while count and not self.is_open(heap[0].slot):
@@ -397,7 +396,7 @@ cdef class Deadlines:
 
 
 def open_among(cells, const uint8_t[::1] statuses not None, array slots not None):
-    """As Pendings.open_among."""
+    """Return one byte for each row: 1 if the row is an open hold, and otherwise 0."""
     cdef const uint16_t[::1] flags = cells.flags
     cdef const int64[::1] links = cells.links
     cdef bytearray found = bytearray(len(flags))

@@ -1,8 +1,10 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, auto_pickle=False
-"""The rows of an account, from lookup files into a reply. history/account_history.py is the specification.
+"""Reads an account's rows from the lookup files on disk, and encodes them straight into a reply.
+history/account_history.py is the specification.
 
-A row becomes an object only if the query asks for objects, or if Python must make its record: a hold whose end is not
-among the rows read before it; metadata with an escaped character; a value in a column that this module does not know.
+A row becomes a Python object only if the query asks for objects, or if Python must build its record. That is the case
+for a hold whose end is not among the rows read before it, for metadata with an escaped character, and for a value in a
+column that this module does not know.
 """
 
 cimport cython
@@ -20,12 +22,12 @@ cdef extern from *:
     const uint32_t RAFTPAY_SOURCE
     void prefetch "__builtin_prefetch" (const void *place) noexcept
 
-# The columns of ledger/row.py, whose order never changes.
+# These are the indexes of the columns of ledger/row.py, whose order never changes.
 cdef enum:
     ID, DEBIT, CREDIT, AMOUNT, TIMESTAMP, CODE, FLAGS, REFERENCE, LINK, TARGET_ID, TARGET_AMOUNT, TIMEOUT_S
     CALLER, METADATA, TRANSACTION_ID, VALUE_DATE, LATER
 
-# Flags of a row (ledger/row.py).
+# These are flags of a row (ledger/row.py).
 cdef enum:
     PENDING = 2
     NOTE = 1 << 14
@@ -36,7 +38,7 @@ cdef enum:
 cdef enum:
     ENDINGS_MAX = 64
 
-# The crc32 of this file as it was compiled (hatch_build.py).
+# hatch_build.py passes in the CRC-32 of the sources, so that a stale build can be detected.
 SOURCE_CRC = RAFTPAY_SOURCE
 
 cdef const char *DIGITS = b"0123456789abcdef"
@@ -47,11 +49,11 @@ include "paging_output.pxi"
 
 @cython.final
 cdef class Pager:
-    """As archive.paging.Pager. One piece of work uses it at a time.
+    """The compiled version of AccountPager in history/account_history.py. It serves one query at a time.
 
-    _file, _place, _cells: of the current row. _text: the one that was read last.
-    _reply: the rows that are in no list yet. _encoded: their number.
-    _ended, _ended_by: the holds that the rows so far have ended, and the flags of those rows. _endings: their number.
+    `_file`, `_place` and `_cells` describe the current row, and `_text` is the text that was read last. `_reply` holds
+    `_encoded` rows that are not in a result list yet. `_ended` lists the `_endings` holds that the rows so far have
+    ended, and `_ended_by` has the flags of the rows that ended them.
     """
 
     cdef object _lookup, _segment_of_row, _LedgerRow, _AccountRow, _AccountRows, _Raw, _encoded_date, _encoded_status
@@ -65,13 +67,14 @@ cdef class Pager:
 
     def __cinit__(self, lookup, segment_of_row, makers, forms):
         self._lookup, self._segment_of_row = lookup, segment_of_row
-        self._LedgerRow, self._AccountRow, self._AccountRows, self._Raw, self._encoded_date, self._encoded_status = makers
+        self._LedgerRow, self._AccountRow, self._AccountRows, self._Raw = makers[:4]
+        self._encoded_date, self._encoded_status = makers[4:]
         self._transfer_form, self._dated_form, self._balance_form = forms
         self._cache, self._text, self._reply = Cache(), Output(), Output()
 
     def rows(self, int64 account, query, int64 looked_at_max, numbers):
         cdef int64 first = query.first, last = query.last, limit = query.limit, looked_at = 0, at, entry
-        # A caller may send any numbers for these.
+        # A client may send any integers as times and code, so they are range-checked before C uses them.
         cdef bint is_timed = query.time_from > 0 or query.time_to < INT64_MAX
         cdef int64 code = -1 if query.code is None else query.code if 0 <= query.code <= 0xFFFF else -2
         cdef bint newest_first = query.newest_first, with_balances = query.with_balances
@@ -109,7 +112,7 @@ cdef class Pager:
         for number in numbers:
             self._file = self._open(number)
             entries, found = self._cache.entries(self._file, account, 0, last), -1
-            # The last one comes first, because in all segments but one it is the answer.
+            # Try the account's last row first, because it is the answer in all segments but one.
             entry = entries.end - 1
             while entries.first < entries.end:
                 self._go_to(account, entry)
@@ -127,7 +130,7 @@ cdef class Pager:
         return <File?>self._lookup(number).compiled
 
     cdef int _go_to(self, int64 account, int64 entry) except -1:
-        """The account's own balances come right after the columns."""
+        """Load one of the account's rows into `_cells`, with the account's own balances right after the columns."""
         cdef int64 *balances = self._cells + self._file.columns
         self._place = self._cache.place(self._file, entry)
         self._cache.cells(self._file, self._place, self._cells)
@@ -148,7 +151,7 @@ cdef class Pager:
                 fields.append(self._cells[column])
         return self._AccountRow(self._LedgerRow(*fields), (after[0], after[1], after[2], after[3]))
 
-    # ---- texts
+    # Reading texts.
 
     cdef int _read_text(self, int column) except -1:
         cdef File file = self._file
@@ -196,10 +199,10 @@ cdef class Pager:
             file.callers[number] = name
         return self._text.put(name, len(name))
 
-    # ---- the reply
+    # Encoding the reply.
 
     cdef list _flushed(self, list rows):
-        """With the encoded rows, as RowQuery.names says."""
+        """Append the rows encoded so far to `rows`, as the `Raw` objects that RowQuery.names describes."""
         if self._encoded:
             rows.append(self._Raw(self._reply.start()[: self._reply.size]))
             rows += [self._Raw(b"")] * (self._encoded - 1)
@@ -216,7 +219,7 @@ cdef class Pager:
         return True
 
     cdef bytes _status(self):
-        """Encoded; None if only the ledger knows it."""
+        """Return the current row's pending_status as msgpack, or None if only the ledger knows the status."""
         cdef int64 at
         if not self._cells[FLAGS] & PENDING:
             return b"\xa0"
@@ -226,13 +229,16 @@ cdef class Pager:
         return None
 
     cdef bint _try_encode(self, int64 account, tuple names, bint with_balances) except -1:
-        """The cells of a form are numbered as in archive.paging._CELLS."""
+        """Append the current row to the reply as msgpack. Return False if Python must build its record.
+
+        A form is a template of literal bytes and cell numbers, as in `_CELLS` of history/account_history.py.
+        """
         cdef Py_ssize_t start = self._reply.size
         cdef int cell
         cdef bytes status = self._status()
         if not with_balances and (status is None or not self._is_ordinary()):
             return False
-        # The other account's id is seldom in the processor's cache. It arrives while the row's id is read.
+        # The other account's id is seldom in the CPU cache, so prefetch it while the row's id is being read.
         cdef int64 other = self._cells[DEBIT] ^ self._cells[CREDIT] ^ account
         cdef list ids = names[0]
         if 0 <= other < len(ids):

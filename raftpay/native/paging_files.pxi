@@ -29,10 +29,10 @@ cdef enum:
     CONTENT_BYTES = 4092
     HEAD_STRIDE = 512
     CACHED_PAGES = 16
-    # The columns of ledger/row.py, and eight balances.
+    # A row's cells are the columns of ledger/row.py and eight balances.
     CELLS_MAX = 40
     ROW_BYTES_MAX = 8 * CELLS_MAX
-    # Far more than any text, or the heads of any directory.
+    # This sanity limit is far above the size of any valid text or directory index.
     PIECE_BYTES_MAX = 1 << 20
 
 cdef struct Section:
@@ -51,10 +51,10 @@ cdef int64 _opened = 0
 
 @cython.final
 cdef class File:
-    """Where the parts of an open lookup file are; Lookup.compiled says what it is made from.
+    """The layout of an open lookup file. LookupFile.compiled builds it.
 
-    descriptor: -1 if only `pages` can read it. serial: no other has the same.
-    first, count: of its rows. columns: how many ledger/row.py has.
+    `descriptor` is -1 if only `pages` can read the file. `serial` identifies the file in the page cache. The file has
+    `count` rows from number `first` on, each with the `columns` columns of ledger/row.py.
     """
 
     cdef public int descriptor
@@ -64,7 +64,7 @@ cdef class File:
     cdef bint is_ascending, has_uuids
     cdef Column[CELLS_MAX] column
     cdef Section rows, accounts, account_heads, entry_starts, entries, caller_numbers
-    # What has been read of these.
+    # These two fields cache the directory index and the caller names, once they have been read.
     cdef bytes heads
     cdef dict callers
 
@@ -109,7 +109,7 @@ cdef class File:
 
 @cython.final
 cdef class Cache:
-    """The pages that were read last. All are verified."""
+    """A small cache of recently read file pages, all with verified checksums."""
 
     cdef bytearray _memory
     cdef list _contents
@@ -133,7 +133,7 @@ cdef class Cache:
         cdef bint is_read = file.descriptor >= 0 and read_page(file.descriptor, page, number)
         memcpy(&crc, page + CONTENT_BYTES, 4)
         if not is_read or <uint32_t>crc32c(self._contents[slot], <uint32_t>(file.first_crc + number)) != crc:
-            # Python knows whether this work may wait, and what to raise.
+            # Fall back to Python, which knows whether this read may block, and which error to raise.
             self._contents[slot][:] = file.pages.pages(number)
         self._serials[slot], self._numbers[slot] = file.serial, number
         return page
@@ -166,7 +166,7 @@ cdef class Cache:
         return found
 
     cdef int cells(self, File file, int64 place, int64 *to) except -1:
-        """The numbers of a row, with 0 for each text."""
+        """Read the numeric columns and balances of a row into `to`, with 0 for each text column."""
         cdef char[ROW_BYTES_MAX + 8] row
         cdef uint64 word
         cdef int at
@@ -179,14 +179,14 @@ cdef class Cache:
         return 0
 
     cdef Span text(self, File file, int column, int64 place) except *:
-        """Where it is among the texts of its column."""
+        """Return the byte range of a row's text within the texts of its column."""
         cdef Section ends = file.column[column].ends
         if not ends.size:
             return Span(0, 0)
         return Span(self.number(file, ends, place - 1, 4) if place else 0, self.number(file, ends, place, 4))
 
     cdef Span entries(self, File file, int64 account, int64 first, int64 last) except *:
-        """The account's entries whose rows are in [first, last)."""
+        """Return the range of the account's index entries whose rows are in [first, last)."""
         cdef int64 at = self._place_of_account(file, account)
         if at == 0:
             return Span(0, 0)
@@ -209,7 +209,7 @@ cdef class Cache:
         return span.first
 
     cdef int64 _place_of_account(self, File file, int64 account) except -1:
-        """In the directory, counted from 1; 0 if it is not there."""
+        """Return the account's position in the file's directory, counted from 1, or 0 if it is not there."""
         if file.heads is None:
             file.heads = self.piece(file, file.account_heads, Span(0, file.account_heads.size))
         cdef int64 low = 0, high = len(file.heads) // 4, middle, found

@@ -10,7 +10,7 @@ cdef class Output:
         self._data = bytearray(PAGE_BYTES)
 
     cdef char *grow(self, Py_ssize_t more) except NULL:
-        """Adds so many bytes, and returns where they are until the next call."""
+        """Append `more` uninitialised bytes, and return their address, which is valid until the next call."""
         if self.size + more > len(self._data):
             PyByteArray_Resize(self._data, 2 * self.size + more)
         self.size += more
@@ -49,7 +49,7 @@ cdef class Output:
         return self.put(data, size)
 
     cdef bint try_pairs(self, const char *data, Py_ssize_t size) except -1:
-        """The map in a cell of metadata (ledger/fields.py). False if it has an escaped character."""
+        """Write stored metadata JSON as a msgpack map. Return False if the JSON has an escaped character."""
         cdef Py_ssize_t at, quotes = 0, start = 0
         for at in range(size):
             if data[at] == b"\\":

@@ -1,4 +1,4 @@
-"""The types of sealing.pyx, whose docstrings say what each name does."""
+"""Type stubs for sealing.pyx, whose docstrings say what each name does."""
 
 from array import array
 from collections.abc import Callable
@@ -7,7 +7,7 @@ from typing import Any
 
 SOURCE_CRC: int
 
-# Any: arrays of numpy, which is not known here.
+# Any stands for numpy arrays, because this package does not import numpy.
 def packed_deltas(cells: Any) -> bytes: ...
 def unpack_deltas(page: bytes, at: int, cells: Any) -> int: ...
 def put_cells(cells: Any, rows: Any, offset: int, width: int) -> None: ...

@@ -1,9 +1,9 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True
-"""The inner loops of sealing, snapshots and the index, compiled. Long ones run without the interpreter's lock, so
-the event loop goes on meanwhile.
+"""The compiled inner loops for writing history segments, snapshots and indexes. Long loops release the GIL, so that the
+event loop keeps running.
 
-Each does the same as the Python code that it names, which is the specification. Columns are buffers of
-numbers, checked by the caller to have the same length.
+Each function does the same as the Python code that its docstring names, which is the specification. Columns are buffers
+of numbers, and the caller checks that they have the same length.
 """
 
 from cpython.array cimport array, clone
@@ -24,18 +24,18 @@ cdef extern from *:
 cdef enum:
     BLOCK = 128
     MINIBLOCK = 32
-    MINIBLOCKS = 4  # of a block
+    MINIBLOCKS = 4  # A Parquet delta block has this many miniblocks.
     BLOCK_BYTES_MAX = 10 + MINIBLOCKS + 8 * BLOCK
-    # A number of 64 bits may begin in the middle of a byte.
+    # A 64-bit number may start in the middle of a byte, so reading it can touch nine bytes.
     CHECKED_BYTES = 9
     COLUMNS_MAX = 64
-    # Bits of a transfer's flags (ledger/row.py).
+    # These are flags of a row (ledger/row.py).
     PENDING = 2
     POST = 4
     VOID = 8
     EXPIRY = 1 << 15
 
-# The crc32 of this file as it was compiled (hatch_build.py).
+# hatch_build.py passes in the CRC-32 of the sources, so that a stale build can be detected.
 SOURCE_CRC = RAFTPAY_SOURCE
 
 
@@ -49,7 +49,7 @@ cdef uint8_t *_put_varint(uint8_t *to, uint64 number) noexcept nogil:
 
 
 cdef uint8_t *_put_bits(uint8_t *to, const uint64 *numbers, int width) noexcept nogil:
-    """Packs a miniblock into `width` bits each, the lowest first."""
+    """Bit-pack the 32 numbers of a miniblock with `width` bits each, least significant bit first."""
     cdef uint64 waiting = 0
     cdef int count = 0, place
     for place in range(MINIBLOCK):
@@ -60,13 +60,13 @@ cdef uint8_t *_put_bits(uint8_t *to, const uint64 *numbers, int width) noexcept 
             to += 8
             count -= 64
             waiting = numbers[place] >> width - count if count else 0
-    # 32 bits are left if the width is odd, else none.
+    # 32 bits are left over if the width is odd, and none if it is even.
     memcpy(to, &waiting, 4)
     return to + count // 8
 
 
 cdef bint _has_bits(const uint8_t *packed, const uint64 *numbers, int width) noexcept nogil:
-    """Whether a reader will find the numbers there."""
+    """Return whether the packed bits decode to `numbers` again, to detect faulty memory or CPUs."""
     cdef unsigned int place, bit
     cdef uint64 low, high, difference = 0, mask = <uint64>-1 >> (64 - width)
     for place in range(MINIBLOCK):
@@ -78,18 +78,18 @@ cdef bint _has_bits(const uint8_t *packed, const uint64 *numbers, int width) noe
 
 
 cdef uint8_t *_put_block(uint8_t *to, const int64 *deltas, Py_ssize_t count) noexcept nogil:
-    """Returns the end of the block, or NULL if it was not written right."""
+    """Write one block of Parquet deltas. Return the address after it, or NULL if reading it back fails."""
     cdef uint64[BLOCK] numbers
     cdef int64 least = deltas[0]
     cdef uint64 bits
     cdef const uint64 *miniblock = numbers
     cdef Py_ssize_t place
     cdef uint8_t *width
-    # As in most columns of ordinary transfers.
+    # All deltas are equal in most columns of ordinary transfers, so that case has a fast path.
     cdef bint are_equal = not memcmp(deltas, deltas + 1, 8 * (count - 1))
     for place in range(0 if are_equal else count):
         least = min(least, deltas[place])
-    # Zigzag: small numbers of either sign are short.
+    # Zigzag encoding keeps small numbers of either sign short.
     width = _put_varint(to, <uint64>least << 1 ^ <uint64>(least >> 63))
     to = width + MINIBLOCKS
     if are_equal:
@@ -117,7 +117,7 @@ ctypedef fused Cell:
 
 
 def packed_deltas(const Cell[::1] cells not None):
-    """As archive.parquet_file.packed_deltas."""
+    """Encode a column as Parquet delta blocks, like `packed_deltas` in history/parquet/codec.py."""
     cdef Py_ssize_t count = max(0, len(cells) - 1), first = 0, place
     cdef int64[BLOCK] deltas
     cdef bytearray packed = bytearray((count + BLOCK - 1) // BLOCK * BLOCK_BYTES_MAX + CHECKED_BYTES)
@@ -138,7 +138,7 @@ def packed_deltas(const Cell[::1] cells not None):
 cdef inline uint64 _sum_up(
     const uint8_t *packed, unsigned int width, uint64 least, uint64 cell, int64 *to, unsigned int count
 ) noexcept nogil:
-    """Writes the cells that follow this one by the differences in a miniblock. Returns the last."""
+    """Decode a miniblock by adding its deltas to `cell` one by one. Write each value, and return the last."""
     cdef uint64 low, high, mask = <uint64>-1 >> (64 - width) if width else 0
     cdef unsigned int place, bit
     for place in range(count):
@@ -153,8 +153,9 @@ cdef inline uint64 _sum_up(
 
 
 def unpack_deltas(bytes page not None, Py_ssize_t at, int64[::1] cells not None):
-    """The inverse of `packed_deltas`: fills the cells after the first from the blocks at this byte of the page. Returns
-    where they end. Raises ValueError if the page ends before.
+    """Decode the delta blocks at offset `at` of the page into `cells`, whose first value is already set.
+
+    Returns the offset after the blocks. Raises ValueError if the page is too short or corrupt.
     """
     cdef bytes padded = page + bytes(BLOCK_BYTES_MAX + CHECKED_BYTES)
     cdef const uint8_t *data = <const uint8_t *>PyBytes_AS_STRING(padded)
@@ -187,7 +188,7 @@ def unpack_deltas(bytes page not None, Py_ssize_t at, int64[::1] cells not None)
 
 
 def put_cells(const int64[::1] cells not None, uint8_t[:, ::1] rows not None, Py_ssize_t offset, int width):
-    """As archive.lookup.put_cells."""
+    """Write a column into fixed-width rows, like `put_cells` in history/index/lookup_format.py."""
     assert rows.shape[0] == len(cells) and 0 < width <= 8 and 0 <= offset <= rows.shape[1] - width
     cdef Py_ssize_t row
     cdef uint8_t *to
@@ -195,7 +196,7 @@ def put_cells(const int64[::1] cells not None, uint8_t[:, ::1] rows not None, Py
     with nogil:
         for row in range(cells.shape[0]):
             to, cell = &rows[row, offset], <const uint8_t *>&cells[row]
-            # Copies of a fixed size are single instructions. They may overlap.
+            # Two fixed-size copies, which may overlap, compile to single instructions.
             if width >= 4:
                 memcpy(to, cell, 4)
                 memcpy(to + width - 4, cell + width - 4, 4)
@@ -208,7 +209,7 @@ cdef uint8_t[16] _PAIRS = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32
 
 
 def unhex_uuids(bytes data not None, const uint8_t[::1] is_named not None):
-    """As archive.lookup.unhex_uuids."""
+    """Pack UUID strings into 16 bytes each, like `unhex_uuids` in history/index/lookup_format.py."""
     cdef bytes packed = PyBytes_FromStringAndSize(NULL, 16 * len(is_named))
     cdef uint8_t *to = <uint8_t *>PyBytes_AS_STRING(packed)
     cdef const uint8_t *text = <const uint8_t *>PyBytes_AS_STRING(data)
@@ -240,14 +241,14 @@ def replay(
     int64[:, ::1] balances not None,
     int64[:, ::1] after not None,
 ):
-    """As archive.columns.replay; `after` gets the eight columns."""
+    """Compute the eight balances after each row into `after`, like `replay` in history/columns.py."""
     cdef Py_ssize_t rows = len(flags), accounts = len(starts) - 1, account, place, row, side
     assert len(amounts) == len(target_amounts) == after.shape[1] == rows and len(entries) == 2 * rows
     assert balances.shape[1] == accounts and starts[accounts] == 2 * rows
-    # The account of each entry. Row by row, the columns are written in order, which is several times as fast.
+    # Find the account of each entry first. The output can then be written row by row, which is several times faster.
     cdef bytearray memory = bytearray(2 * rows * sizeof(uint32_t))
     cdef uint32_t *owners = <uint32_t *>PyByteArray_AS_STRING(memory)
-    # Unsigned, because sums of damaged rows may overflow.
+    # These are unsigned, because the sums of corrupt rows may overflow.
     cdef uint64 pending, posted
     with nogil:
         for account in range(accounts):
@@ -267,7 +268,7 @@ def replay(
 
 
 cdef inline uint8_t *_put_tagged(uint8_t *to, uint8_t tag, uint64 number, int width) noexcept nogil:
-    """Writes the tag, then the lowest `width` bytes of the number, big-endian. Needs room for 9 bytes."""
+    """Write the tag, then the lowest `width` bytes of the number, big-endian. `to` needs space for 9 bytes."""
     number = swapped(number << 64 - 8 * width)
     to[0] = tag
     memcpy(to + 1, &number, 8)
@@ -275,7 +276,7 @@ cdef inline uint8_t *_put_tagged(uint8_t *to, uint8_t tag, uint64 number, int wi
 
 
 cdef inline uint8_t *_put_number(uint8_t *to, int64 number) noexcept nogil:
-    """Writes the shortest form that msgpack has for the number."""
+    """Write the number in its shortest msgpack form, and return the address after it."""
     if -32 <= number < 128:
         to[0] = <uint8_t>number
         return to + 1
@@ -293,11 +294,11 @@ cdef inline uint8_t *_put_text(uint8_t *to, const char *text, int64 size) noexce
 
 
 def packed_rows(tuple columns not None, array places not None):
-    """As ledger.image._packed_rows. columns: arrays of numbers, or Texts. places: ascending."""
+    """Encode the rows at the ascending offsets `places` as msgpack arrays, for ledger/snapshot/writer.py."""
     cdef Py_ssize_t count = len(columns), size = 3 * len(places) + 9, at, place, last = -1, start, column
     cdef const char *data[COLUMNS_MAX]
     cdef const int64 *ends[COLUMNS_MAX]
-    cdef int[COLUMNS_MAX] widths  # 0 for texts
+    cdef int[COLUMNS_MAX] widths  # A text column has the width 0.
     cdef list held = []
     assert count <= COLUMNS_MAX and places.typecode == "q"
     for at in range(len(places)):

@@ -1,5 +1,5 @@
-# The inner loops of the index (archive/keys.py, history/index/bloom_filter.py, reading.py). Part of sealing.pyx.
-# Texts come as their UTF-8, one after the other, and an array of where each ends.
+# The inner loops of the history index (keys.py, bloom_filter.py and read_cache.py in history/index/). Part of
+# sealing.pyx. Texts are passed as their concatenated UTF-8 and an array of the offsets at which they end.
 
 cdef extern from *:
     """
@@ -36,18 +36,18 @@ cdef extern from *:
     bint read_waiting(int descriptor, char *to, size_t size, int64 offset) noexcept nogil
 
 cdef enum:
-    ID_LENGTH_MAX = 64 + 20  # with the number of a successor (ledger/system_rows.py)
+    ID_LENGTH_MAX = 64 + 20  # The id of a row that continues a hold also has a number at its end.
     UUID_LENGTH = 36
     UUID_VERSION_PLACE = 14
     PAGE_BYTES = 4096
-    # A block of a filter: 15 words of bits, and their checksum.
+    # A Bloom filter block has 15 words of bits, followed by their checksum.
     FILTER_BYTES = 64
     FILTER_WORDS = 15
     FILTER_BLOCKS_PER_PAGE = 63
     FILTER_BITS_PER_KEY = 8
-    # How many fingerprints ahead the filter is loaded.
+    # Filter blocks are prefetched this many fingerprints ahead.
     AHEAD = 16
-    # Copying this much takes less time than another system call.
+    # Reads this close together are merged, because copying the gap takes less time than another system call.
     GAP_BYTES_MAX = 6144
     SPAN_BYTES_MAX = 32768
 
@@ -67,7 +67,7 @@ cdef inline const int64 *_ends_in(bytes data, array ends) except NULL:
 
 
 def fingerprints(bytes data not None, array starts, array ends not None, tuple key not None):
-    """As archive.keys.fingerprints."""
+    """Return a keyed 64-bit hash of each text, like `fingerprints` in history/index/keys.py."""
     cdef uint64 seed = key[0], factor = key[1], mark = key[2], state, word
     cdef const int64 *end = _ends_in(data, ends)
     cdef const int64 *start = NULL
@@ -97,14 +97,14 @@ def fingerprints(bytes data not None, array starts, array ends not None, tuple k
 
 
 def pairs(bytes data not None, array ends not None):
-    """As archive.keys.pairs."""
+    """Return the start, end and row of each metadata pair in the texts, like `pairs` in history/index/keys.py."""
     cdef const int64 *end = _ends_in(data, ends)
     cdef const char *text = data
     cdef Py_ssize_t room = 0, count = 0, place, at = 0, start = 0, quotes, size = len(data), rows = len(ends)
     with nogil:
         for place in range(size):
             room += text[place] == b'"'
-    # Each pair has four quotes.
+    # Each key-value pair has four quotes in JSON.
     room //= 4
     cdef array starts = clone(_PLACES, room, zero=False), stops = clone(_PLACES, room, zero=False)
     cdef array owners = clone(_PLACES, room, zero=False)
@@ -128,12 +128,12 @@ def pairs(bytes data not None, array ends not None):
 
 
 cdef inline Py_ssize_t _family(const char *text, Py_ssize_t size) noexcept nogil:
-    """As archive.keys._family, for an id of 1 to ID_LENGTH_MAX bytes."""
+    """Return the id's family, which is 0 for a UUIDv7 and otherwise its length, as in history/index/keys.py."""
     return 0 if size == UUID_LENGTH and text[UUID_VERSION_PLACE] == b"7" else size
 
 
 cdef inline int _order(const char *one, const char *other, Py_ssize_t size) noexcept nogil:
-    """As memcmp, which random ids seldom need."""
+    """Compare like memcmp. The first eight bytes usually decide for random ids, which saves the call."""
     cdef uint64 first, second
     if size >= 8:
         memcpy(&first, one, 8)
@@ -144,7 +144,7 @@ cdef inline int _order(const char *one, const char *other, Py_ssize_t size) noex
 
 
 def bounds_of(bytes data not None, array ends not None):
-    """As archive.keys.bounds_of."""
+    """Return the smallest and largest id of each family, like `bounds_of` in history/index/keys.py."""
     cdef const int64 *end = _ends_in(data, ends)
     cdef const char *least[ID_LENGTH_MAX + 1]
     cdef const char *greatest[ID_LENGTH_MAX + 1]
@@ -172,7 +172,7 @@ def bounds_of(bytes data not None, array ends not None):
 
 
 def within(bytes data not None, array ends not None, array places, dict bounds not None):
-    """As archive.keys.within."""
+    """Return the indexes of the ids that lie within `bounds`, like `within` in history/index/keys.py."""
     cdef const int64 *end = _ends_in(data, ends)
     cdef const int64 *wanted = NULL
     cdef const char *least[ID_LENGTH_MAX + 1]
@@ -226,7 +226,7 @@ cdef inline bint _has(const uint32_t *block, uint64 fingerprint) noexcept nogil:
     cdef uint32_t bit, found = 1
     cdef int count
     for count in range(FILTER_BITS_PER_KEY):
-        # By now nearly all keys are ruled out, so the processor foresees the branch.
+        # Exit halfway, when nearly all keys are already ruled out, so that the CPU predicts the branch well.
         if count == FILTER_BITS_PER_KEY // 2 and not found:
             return False
         bit = _next_bit(&fingerprint)
@@ -244,7 +244,7 @@ cdef inline uint32_t _checksum(const uint32_t *block, uint64 number) noexcept no
 
 
 def fill(uint32_t[:, ::1] blocks not None, uint64 first, const uint64[::1] prints not None, tuple described not None):
-    """As archive.filters.fill."""
+    """Set the Bloom filter bits of each fingerprint, like `fill` in history/index/bloom_filter.py."""
     cdef Shape shape = Shape(described[0], described[1], described[2], described[3])
     cdef Py_ssize_t place
     cdef uint64 state
@@ -262,7 +262,7 @@ def fill(uint32_t[:, ::1] blocks not None, uint64 first, const uint64[::1] print
 
 
 def sift(array prints not None, array places not None, tuple described not None, uint8_t[::1] memory, read):
-    """As archive.filters.sift."""
+    """Return the places whose fingerprints pass the Bloom filter, like `sift` in history/index/bloom_filter.py."""
     cdef Shape shape = Shape(described[0], described[1], described[2], described[3])
     cdef const uint64 *known = <const uint64 *>_cells(prints)
     cdef const int64 *wanted = _cells(places)
@@ -305,7 +305,7 @@ def sift(array prints not None, array places not None, tuple described not None,
 cdef bint _gather_cached(
     int descriptor, const int64 *offset, Py_ssize_t count, Py_ssize_t size, char *to, char *is_read, bint is_all_tried
 ) noexcept nogil:
-    """Returns whether all were in the kernel's cache. Pieces that lie close together share a read."""
+    """Read the pieces that are in the kernel's page cache, and return whether all were. Near ones share a read."""
     cdef char[SPAN_BYTES_MAX] span
     cdef Py_ssize_t place, first = 0, end
     cdef bint is_whole = True, is_cached
@@ -327,7 +327,7 @@ cdef bint _gather_cached(
 
 
 def gather(int descriptor, array offsets not None, Py_ssize_t size, bint may_wait):
-    """So many bytes of the file from each offset; None if one of them cannot be read, or not without waiting."""
+    """Read `size` bytes at each offset. Return None if a read fails, or would block and `may_wait` is false."""
     cdef const int64 *offset = _cells(offsets)
     cdef Py_ssize_t place, count = len(offsets)
     cdef bytes data = PyBytes_FromStringAndSize(NULL, count * size)
@@ -338,7 +338,7 @@ def gather(int descriptor, array offsets not None, Py_ssize_t size, bint may_wai
     if not may_wait:
         return data if _gather_cached(descriptor, offset, count, size, to, is_read, False) else None
     with nogil:
-        # An attempt that fails makes the kernel begin to read, so the disk works on all of them at once.
+        # A failed non-blocking read starts the kernel's readahead, so the disk works on all pieces at once.
         _gather_cached(descriptor, offset, count, size, to, is_read, True)
         for place in range(count):
             if is_whole and not is_read[place]:

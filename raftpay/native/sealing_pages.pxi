@@ -1,5 +1,5 @@
-# Checked pages (archive/pages.py, runs.py). Part of sealing.pyx.
-# Reads return None if a page is corrupt, or cannot be had without waiting. The Python code then finds out which.
+# Reads and writes checksummed pages (pages.py and runs.py in history/index/). Part of sealing.pyx. A read returns None
+# if a page is corrupt or would block, and the Python code then finds out which.
 
 from cpython.buffer cimport PyBUF_READ
 from cpython.memoryview cimport PyMemoryView_FromMemory
@@ -28,7 +28,7 @@ cdef bint _read(const Source *source, void *to, size_t size, int64 offset) noexc
 
 
 cdef uint32_t _crc_of(const char *page, int64 number, uint32_t first_crc) except? 0:
-    """As archive.pages._crc_of."""
+    """Return the checksum of a page, like `_crc_of` in history/index/pages.py."""
     cdef uint32_t seed = <uint32_t>(first_crc + number) if number else 0
     return crc32c(PyMemoryView_FromMemory(<char *>page, CONTENT_BYTES, PyBUF_READ), seed)
 
@@ -40,7 +40,7 @@ cdef bint _is_intact(const char *page, int64 number, uint32_t first_crc) except 
 
 
 def paged(const uint8_t[::1] content not None, int64 first, uint32_t first_crc):
-    """As archive.pages._paged."""
+    """Split the content into pages with checksums, like `_paged` in history/index/pages.py."""
     cdef Py_ssize_t place, size, count = (len(content) + CONTENT_BYTES - 1) // CONTENT_BYTES
     cdef bytes pages = PyBytes_FromStringAndSize(NULL, count * PAGE_BYTES)
     cdef char *page = PyBytes_AS_STRING(pages)
@@ -56,7 +56,7 @@ def paged(const uint8_t[::1] content not None, int64 first, uint32_t first_crc):
 
 
 def content_of(bytes pages not None, int64 first, uint32_t first_crc):
-    """The inverse of `paged`, with the padding."""
+    """Return the content of the pages, including its padding, or None if a checksum is wrong."""
     cdef Py_ssize_t place, count = len(pages) // PAGE_BYTES
     cdef bytes content = PyBytes_FromStringAndSize(NULL, count * CONTENT_BYTES)
     cdef const char *page = pages
@@ -69,7 +69,7 @@ def content_of(bytes pages not None, int64 first, uint32_t first_crc):
 
 
 def pieces(int descriptor, uint32_t first_crc, list spans not None, bint may_wait):
-    """As archive.pages.PagedFile.pieces."""
+    """Read each (size, offset) span of a paged file's content, like PagedFile.pieces in history/index/pages.py."""
     cdef int64 size, offset, number, done, part
     cdef list numbers = [], found = []
     for size, offset in spans:
@@ -95,7 +95,7 @@ def pieces(int descriptor, uint32_t first_crc, list spans not None, bint may_wai
 cdef bint _probe(
     const Source *source, uint64 fingerprint, const Shape *shape, list levels, list found, Py_ssize_t count_max
 ) except -1:
-    """Appends the offsets that the fingerprint leads to. Returns whether all could be read."""
+    """Append the offsets that the index stores for a fingerprint to `found`. Return False if a read fails."""
     cdef uint64[PAGE_WORDS] page
     cdef const char *offsets = <const char *>page + 8 * PAGE_ENTRIES
     cdef uint32_t[FILTER_WORDS + 1] block
@@ -146,7 +146,10 @@ def probe(
     Py_ssize_t count_max,
     bint may_wait,
 ):
-    """As archive.runs.Run.few, less the run's base. described: the shape of its filter, or None to pass that by."""
+    """Look up a few fingerprints in an index file, like IndexRun.few, but without adding the run's base offset.
+
+    `described` is the shape of the file's Bloom filter, or None to skip the filter.
+    """
     cdef Source source = Source(descriptor, first_crc, False)
     cdef Shape shape
     cdef const Shape *asked = NULL
@@ -157,7 +160,7 @@ def probe(
         shape, asked = Shape(described[0], described[1], described[2], described[3]), &shape
     while True:
         found, is_whole = [], True
-        # An attempt that fails makes the kernel begin to read, so the disk works on all keys at once.
+        # A failed non-blocking read starts the kernel's readahead, so the disk works on all keys at once.
         for at in range(len(prints)):
             is_whole &= _probe(&source, known[at], asked, levels, found, count_max)
         if is_whole or source.may_wait == may_wait:

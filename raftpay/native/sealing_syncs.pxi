@@ -1,4 +1,4 @@
-# The loop of the thread that syncs the journal (storage/fsync.py). Part of sealing.pyx.
+# The main loop of the thread that syncs the journal to disk (storage/fsync.py). Part of sealing.pyx.
 
 cdef extern from *:
     """
@@ -36,8 +36,10 @@ cdef extern from *:
 
 
 def serve_syncs(int orders, int outcomes):
-    """Reads descriptors from one pipe, until one is negative. Calls fdatasync on each, and writes its errno or 0 and
-    the nanoseconds that it took into the other pipe. All numbers have 64 bits. Raises OSError if a pipe fails.
+    """Read file descriptors from the pipe `orders`, and call fdatasync on each, until one is negative.
+
+    After each call, write its errno (or 0) and its duration in nanoseconds to the pipe `outcomes`. All numbers have 64
+    bits. Raises OSError if a pipe fails.
     """
     cdef int error
     with nogil:

@@ -1,1 +1,1 @@
-"""Answers from the tables and from sealed history."""
+"""The ledger's read-only queries. They combine the tables in memory with the sealed history on disk."""

@@ -1,6 +1,6 @@
-"""Finds accounts by reference or by a pair of metadata.
+"""An index that finds accounts by their reference or by a key-value pair of their metadata.
 
-The index is no part of the state. A node builds it at the first search, and each search adds what has happened since,
+The index is not part of the replicated state. A node builds it at the first search and updates it at each later search,
 so a ledger that nobody searches pays nothing for it.
 """
 
@@ -12,22 +12,27 @@ from raftpay.ledger.fields import decode_metadata
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.tables.accounts import Accounts
 
-# A pair of metadata; or the key "", which metadata cannot have, and a reference.
+# An index key is a metadata pair, or ("", reference) for a reference. Metadata cannot have an empty key.
 Key = tuple[str, str]
 
 _ACCOUNTS_PER_SLICE: Final = 256
 
 
 class AccountIndex:
-    """_rows: ascending; a single one is not in a list, to save memory. _metadata: as indexed, by row."""
+    """Maps references and metadata pairs to the numbers of the accounts that have them."""
 
     def __init__(self, accounts: Accounts) -> None:
         self._accounts = accounts
+        # The account numbers for each key, ascending. A single number is stored without a list, to save memory.
         self._rows: dict[Key, int | list[int]] = {}
+        # The metadata of each account as it was when the account was last indexed.
         self._metadata: list[str] = []
 
     def rows(self, keys: Sequence[Key]) -> Slices[Sequence[int]]:
-        """The accounts that have the rarest of these keys, ascending. Valid until the next slice."""
+        """Update the index, then return the numbers of the accounts that have the rarest of these keys, ascending.
+
+        The result is valid only until the calling generator yields again.
+        """
         done = 0
         while self._try_add():
             done += 1
@@ -40,7 +45,7 @@ class AccountIndex:
         return [rows] if isinstance(rows, int) else rows
 
     def _try_add(self) -> bool:
-        """Indexes one new or changed account. False if there is none."""
+        """Index one new or changed account. Return False if the index is already up to date."""
         accounts, row = self._accounts, len(self._metadata)
         if row < len(accounts):
             self._metadata.append("")

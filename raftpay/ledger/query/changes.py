@@ -1,11 +1,12 @@
-"""The ledger's events in their one order: its rows, with each account at the place where it was opened.
+"""Produces the change feed: all events of the ledger in one total order. The events are its rows, with each account's
+opening inserted at the position where it happened.
 
-Events are made on demand, from the same rows that queries read, so they cost a payment nothing. Those of
-transfers are made column by column (ledger/change_feed.py); notes, acts and expiries are then put in one by one.
+Events are built on demand from the same rows that queries read, so they add no cost to a payment. Transfer events are
+built column by column; notes, audit events and expiries are then filled in one by one.
 
-Accounts from before command version 4 have no recorded place. Such an account comes before the first row that proves it
-was there: one that names it or a later account, or one that is younger if the account was not imported. No later
-command can change that. Those that no row proves come at the switch to version 4.
+Accounts from before command version 4 have no recorded position. Such an account comes before the first row that proves
+that it existed: a row that names it or a later account, or a row with a later timestamp if the account was not
+imported. No later command can change that position. Accounts that no row proves come where version 4 begins.
 """
 
 from bisect import bisect_left, bisect_right
@@ -28,7 +29,7 @@ from raftpay.ledger.system_rows import NoteKind, has_successor, note_details
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.types import AUDIT_ACCOUNT, LOCAL_CALLER, TIME_MAX, AccountFlag, TransferFlag
 
-# The work of a slice, and of a page of which its reader may see little.
+# These limits bound the work between two yields and for one page, even if the reader may see few of the events.
 EVENTS_PER_SLICE: Final = 500
 EVENTS_PER_PAGE_MAX: Final = 16_384
 ITEMS_PER_PAGE_MAX: Final = 2048
@@ -37,7 +38,8 @@ _PACKED_ROWS_MIN: Final = 4
 
 _AS_STORED: Final = [name for name in TransferColumns.__struct_fields__ if name in LedgerRow.__struct_fields__]
 _OPTIONAL: Final = ("value_date", "hold_total")
-# In characters. Posts and reversals inherit metadata, so a chain may have eight times as much as a request.
+# A chain of linked transfers with more characters of metadata than this is read by one page at a time. Posts and
+# reversals inherit metadata, so a chain can have eight times as much as a request.
 _LONG_CHAIN_METADATA: Final = 4 << 20
 
 _LINKED: Final = int(TransferFlag.LINKED)
@@ -68,12 +70,12 @@ _VERBS: Final = {
     "unfreeze": NoteKind.UNFREEZE,
     "set_overdraft_limit": NoteKind.OVERDRAFT_LIMIT,
 }
-# The one name with spaces.
+# Audit records begin with the caller's name. This is the only name that contains spaces.
 _NAMELESS: Final = "a program on this machine "
 
 
 class AuditRecord(NamedTuple):
-    """An entry of the record of acts (acts.py)."""
+    """An entry of the audit log: when an admin action happened, who did it, and its description."""
 
     time: int
     by: str
@@ -86,42 +88,41 @@ class AuditRecord(NamedTuple):
 
     @property
     def account_id(self) -> str:
-        """That it froze, unfroze or limited; "" for other acts."""
+        """Return the id of the account that this action froze, unfroze or set a limit on, or "" for other actions."""
         words = self.what.split(" ")
         return words[1] if words[0] in _VERBS else ""
 
 
 class _Chains(NamedTuple):
-    """Consecutive rows from `first` on. ends: the row after each whole chain in them. Most chains are a single row.
-
-    are_shown: only for a reader of some accounts: whether each row may give it an event.
-    """
+    """Consecutive rows, grouped into chains of linked transfers. Most chains consist of a single row."""
 
     first: int
     columns: BalancedColumns
+    # The row number after each complete chain.
     ends: list[int]
+    # Whether the reader may see each row. This is filled only for a reader that is limited to an account prefix.
     are_shown: list[bool]
 
     def between(self, first: int, last: int) -> BalancedColumns:
         return self.columns.part(first - self.first, last - self.first)
 
     def end_of(self, row: int) -> int:
-        """Of the chain that has this row, or else of the last."""
+        """Return the row number after the chain that contains `row`, or after the last chain if `row` is beyond it."""
         return self.ends[min(bisect_right(self.ends, row), len(self.ends) - 1)]
 
 
 class ChangeFeed:
-    """Holds no state of the ledger."""
+    """Builds pages of change events from the ledger's rows and accounts. It holds no replicated state."""
 
     def __init__(self, tables: LedgerTables, history: RowHistory, queries: Queries) -> None:
         self._tables, self._history, self._queries = tables, history, queries
         self.start = LedgerPosition(tables.transfers.first_number, 0)
-        # The pages that have met a long chain. Only the first goes on, because each may take 200 MB.
+        # The pages that are reading a very long chain. Only the first may proceed, because each can take 200 MB.
         self._long: dict[_Page, None] = {}
 
     @property
     def extent(self) -> LedgerPosition:
-        """After all rows and accounts."""
+        """Return the position after all rows and all accounts."""
         return LedgerPosition(len(self._tables.transfers), len(self._tables.accounts))
 
     @property
@@ -130,14 +131,17 @@ class ChangeFeed:
 
     @property
     def end(self) -> LedgerPosition | None:
-        """After the last event. None if that is not known, because old accounts may lack a place yet."""
+        """Return the position after the last event.
+
+        Returns None before command version 4, when accounts may not have a position among the events yet.
+        """
         return self.extent if self._v4_start is not None or not self._tables.accounts else None
 
     def before(self, time: int) -> Slices[LedgerPosition]:
-        """A position shortly before the events of this time; the start if that is in the old history."""
+        """Return a position shortly before the events at `time`, or the start if that is before command version 4."""
         row, _ = yield from self._history.rows_between(time, TIME_MAX)
         if row > self.start.row:
-            # Notes and acts are dated like the row before them, and may be younger.
+            # Notes and audit events take the timestamp of the previous row, so their real time may be later.
             (last,) = yield from self._history.balanced_rows(row - 1, row)
             row, _ = yield from self._history.rows_between(last.movement.timestamp, TIME_MAX)
         if self._v4_start is None or row <= self._v4_start.row:
@@ -153,16 +157,17 @@ class ChangeFeed:
     def page(
         self, at: LedgerPosition, *, limit: int, lineages: Lineages, prefix: str = "", since: int = 0
     ) -> Slices[ChangePage]:
-        """The events from this position on, all of one lineage. prefix: of the accounts to show.
+        """Return a page of events from position `at` on. A page never crosses a data loss.
 
-        since: skip those before the first one of this time. While there is none, the page's cursor ends with it.
+        `prefix` limits the events to accounts whose ids start with it. `since` skips events until the first one at or
+        after that time; until that event is found, the page's cursor carries `since` as a suffix.
         """
         return (yield from self.packed_page(at, limit=limit, lineages=lineages, prefix=prefix, since=since)).unpacked()
 
     def packed_page(
         self, at: LedgerPosition, *, limit: int, lineages: Lineages, prefix: str, since: int
     ) -> Slices[PackedPage]:
-        """The same, only to be sent: its `items` are not all its events."""
+        """Return the same events as `page` in the wire format, which holds most transfers in `columns`, not `items`."""
         lineage, end = lineages.after(sum(at))
         page = _Page(self, at, lineage=lineage, prefix=prefix)
         try:
@@ -175,7 +180,7 @@ class ChangeFeed:
         )
 
     def _fill(self, page: "_Page", end: LedgerPosition | None, *, limit: int, prefix: str, since: int) -> Slices[int]:
-        """Returns `since`, or 0 once an event of that time has come."""
+        """Add events to the page until it is full. Return 0 if an event at or after `since` was found, else `since`."""
         at = page.at
         chains: _Chains | None = None
         limit, last = min(limit, ITEMS_PER_PAGE_MAX), sum(at) + EVENTS_PER_PAGE_MAX
@@ -184,7 +189,7 @@ class ChangeFeed:
                 break
             capacity = min(limit - page.count, last - sum(page.at))
             if chains is None and page.at.row < self.extent.row:
-                # Rows with much metadata fill a page soon, and the rest would be read in vain.
+                # Rows with a lot of metadata fill a page quickly, so read few rows at first to avoid wasted work.
                 count = _HEAVY_ROWS if page.at == at or page.size > METADATA_PER_PAGE_MAX // 4 else EVENTS_PER_SLICE
                 chains = yield from self._chains(page, count if prefix or since else min(count, capacity), prefix)
             elif chains is None or self._is_account_next(page.at, chains):
@@ -201,7 +206,8 @@ class ChangeFeed:
         return since
 
     def _chains(self, page: "_Page", count: int, prefix: str) -> Slices[_Chains]:
-        """About so many rows from the page's position on, with at least one whole chain."""
+        """Read about `count` rows from the page's position, and more if needed to complete at least one linked
+        chain."""
         first, size = page.at.row, 0
         chains = _Chains(first, BalancedColumns(), [], [])
         while not chains.ends:
@@ -228,14 +234,17 @@ class ChangeFeed:
         return [debit in shown or credit in shown or flags == NOTE for debit, credit, flags in sides]
 
     def _next_account_row(self, at: LedgerPosition) -> int:
-        """No account comes before this row."""
+        """Return a row number up to which the feed has no further account opening."""
         accounts, v4_start = self._tables.accounts, self._v4_start
         if at.account == len(accounts):
             return self.extent.row
         return accounts.first_rows[at.account] if v4_start is not None and at.account >= v4_start.account else at.row
 
     def _is_account_next(self, at: LedgerPosition, chains: _Chains | None) -> bool:
-        """chains: the next rows; None at the end."""
+        """Return whether the next event is the opening of an account rather than a row.
+
+        `chains` holds the next rows, or is None if there are no more rows.
+        """
         accounts, account = self._tables.accounts, at.account
         if account == len(accounts):
             return False
@@ -259,7 +268,7 @@ class ChangeFeed:
 
 
 def _links(rows: BalancedColumns) -> list[bool]:
-    """For each, whether the next row belongs with it. The note of a transaction follows its last leg."""
+    """Return for each row whether the next row belongs to the same atomic group, such as a chain or a transaction."""
     flags, transactions = rows["flags"], rows["transaction_id"]
     if not any(flags) and not any(transactions):
         return [False] * len(rows)
@@ -271,12 +280,13 @@ def _links(rows: BalancedColumns) -> list[bool]:
 
 
 class _Page:
-    """A page being filled. at: after the last event, shown or not. size: the characters of metadata in it."""
+    """A page of change events that is being filled."""
 
     def __init__(self, changes: ChangeFeed, at: LedgerPosition, *, lineage: str, prefix: str) -> None:
         self._accounts, self._history, self._queries = changes._tables.accounts, changes._history, changes._queries
         self._first_row, self._lineage, self._prefix = changes.start.row, lineage, prefix
         self._changes = changes
+        # `at` is the position after the last event, visible or not. `size` counts the characters of metadata.
         self.at, self.size = at, 0
         self.items: list[Change] = []
         self.columns: list[TransferColumns] = []
@@ -295,7 +305,7 @@ class _Page:
         return self.at.row - self._first_row + self.at.account
 
     def add_accounts(self) -> Slices[None]:
-        """Adds the next account, and the rest of its chain."""
+        """Add the opening of the next account, and of the accounts that are linked to it."""
         accounts, is_linked = self._accounts, True
         while is_linked:
             account = self.at.account
@@ -308,10 +318,11 @@ class _Page:
         self._end_chain()
 
     def reach(self, chains: _Chains, capacity: int, since: int) -> int:
-        """The row before which to stop, with room for so many more events."""
+        """Return the row number before which to stop adding rows, given that `capacity` more events fit in the page."""
         start, columns = self.at.row - chains.first, chains.columns
         if since:
-            # Whole chains that are too early, or else one. Notes and acts may be younger than their rows say.
+            # Skip the complete chains that are before `since`, or else advance by one chain. Stop at notes and audit
+            # events, because their real time may be later than their row's timestamp.
             audit_row, early = self._accounts.rows.get(AUDIT_ACCOUNT), start
             times, flags, debits = columns["timestamp"], columns["flags"], columns["debit"]
             while early < len(times) and times[early] < since and flags[early] != NOTE and debits[early] != audit_row:
@@ -319,16 +330,17 @@ class _Page:
             whole = bisect_right(chains.ends, chains.first + early)
             return chains.ends[whole - 1] if whole else self.at.row
         if self._prefix:
-            # Only the rows that it may see take room.
+            # Only rows that the reader may see count towards the capacity.
             shown = compress(range(1, len(columns) + 1), chains.are_shown[start:])
             capacity = next(islice(shown, capacity - 1, None), len(columns))
         sizes = [*accumulate(map(len, columns["metadata"][start : start + capacity]))]
         if EXPIRY in columns["flags"][start : start + capacity]:
-            capacity = min(capacity, _HEAVY_ROWS)  # They bring the metadata of their holds.
+            # Take fewer rows, because the event of an expiry also carries the metadata of its hold.
+            capacity = min(capacity, _HEAVY_ROWS)
         return self.at.row + min(capacity, bisect_left(sizes, METADATA_PER_PAGE_MAX - self.size) + 1)
 
     def add_rows(self, chains: _Chains, last: int, *, packs: bool) -> Slices[None]:
-        """Adds those before this row, which ends a chain. packs: they may go into `columns`."""
+        """Add the events of the rows before `last`, which must end a chain. `packs` allows encoding them as columns."""
         count, before = len(self.items), self._sequence - self.at.row + 1
         while self.at.row < last:
             stop = min(last, self.at.row + EVENTS_PER_SLICE)
@@ -374,7 +386,8 @@ class _Page:
                 events.append(self._audit_change(row, move) if row.debit == audit_row else move)
             elif not row.id:
                 events.append(self._account_change(row, move))
-            elif row.link < self.at.row:  # It began in another slice, or the reader has resumed between two legs.
+            # The transaction's first legs are not among these rows, so they must be read again.
+            elif row.link < self.at.row:
                 legs = yield from self._history.balanced_rows(row.link, row.row)
                 records = [self._queries.record_of(leg.movement, _KINDS[leg.movement.flags & KINDS][1]) for leg in legs]
                 events.append(self._transaction(row, move, legs, records))
@@ -385,7 +398,7 @@ class _Page:
         return [event for event in events if event is not None]
 
     def _end_chain(self) -> None:
-        """A reader that is not shown the last event of a chain must not wait for it."""
+        """Mark the page's last event as unlinked, so that a reader does not wait for a linked event it may not see."""
         if self.items and self.items[-1].is_linked:
             self.items[-1] = replace(self.items[-1], is_linked=False)
 
@@ -415,7 +428,7 @@ class _Page:
         )
 
     def _moves(self, rows: BalancedColumns) -> TransferColumns:
-        """The event of each row, if it is a transfer. For other rows it has the sequence and the cursor."""
+        """Build a transfer event for each row. For rows that are not transfers, only sequence and cursor are valid."""
         names, currencies = self._accounts.ids, self._accounts.currencies
         before, head, tail = self._sequence - self.at.row + 1, f"{self._lineage}-", f"-{self.at.account}"
         return TransferColumns(
@@ -466,7 +479,7 @@ class _Page:
     def _audit_change(self, row: LedgerRow, move: Change) -> Change | None:
         audit = AuditRecord.of(row.id, row.reference)
         change = Change(move.sequence, move.cursor, "admin.acted", audit.time, audit.by, act=audit.what)
-        # Since the switch, a note has said the same.
+        # Since command version 4, a separate note row reports the change to the account, so it is not repeated here.
         v4_start = self._changes._v4_start
         if not audit.account_id or (v4_start is not None and row.row >= v4_start.row):
             return None if self._prefix else change

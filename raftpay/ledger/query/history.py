@@ -1,12 +1,8 @@
-"""Works out from the rows how much of an old transfer's refunds was taken back.
+"""Reads any row of the ledger, whether it is in memory or in the sealed history on disk.
 
-tables/reversed_amounts.py defines that amount, and knows it for every row in memory. This module reads it for a row
-that has left memory. The work grows with the number of reversals of that one transfer, and the callers keep the result.
-
-All rows there ever were: recent ones in memory, those below the base in the sealed history.
-
-A query that spans both asks one part first, then the other for what is still missing, so no answer, page or cursor
-depends on where the base is. queries.py calls this; ledger.py calls `recall` before it applies a command.
+The *base* is the row number below which rows are read from disk. A query that spans the base reads one side first and
+then the other, so no result, page or cursor depends on where the base is. queries.py builds on this module, and
+ledger.py calls `prefetch` before it applies a command.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -44,14 +40,19 @@ _ROWS_PER_SLICE: Final = 256
 
 
 class RefundReader:
-    """Reads the ledger as it was when the reader was made, whatever is applied or dropped between two slices."""
+    """Computes how much of an old transfer's refunds has been reversed, by reading the transfer's reversals.
+
+    tables/reversed_amounts.py knows that amount for rows in memory; this class is for rows that have left memory. It
+    reads the ledger as it was when the reader was created. The work grows with the number of reversals of the one
+    transfer, so callers cache the result.
+    """
 
     def __init__(self, tables: LedgerTables, sealed: SealedHistory) -> None:
         self._sealed, self._currencies = sealed, tables.accounts.currencies
         self._blocks, self._end = tables.transfers.blocks[:], len(tables.transfers)
 
     def reversed_refunds(self, row: int) -> Slices[int]:
-        """Return how much of what the row's reversals sent back has been reversed in turn."""
+        """Return how much of the refunds of the transfer in `row` has been reversed in turn."""
         level, total, sign = (yield from self._reversals_of([row])), 0, 1
         for _ in range(LEVELS_MAX - 1):
             targets, level = list(level), {}
@@ -62,7 +63,7 @@ class RefundReader:
         return total
 
     def _reversals_of(self, targets: Sequence[int]) -> Slices[dict[int, int]]:
-        """Return the row and the amount of each reversal of these rows."""
+        """Return the amount of each reversal of the target rows, keyed by the reversal's row number."""
         found, sealed_end = dict[int, int](), self._blocks[0].first
         old = [row for row in targets if row < sealed_end]
         for target in (yield from self._sealed.targeting(old, end=sealed_end)) if old else ():
@@ -82,7 +83,7 @@ class RefundReader:
         return found
 
 
-# How many rows a query has in hand at once. Each may have 8 KiB of metadata.
+# A query holds at most this many rows at once, because each row may have 8 KiB of metadata.
 ROWS_PER_SLICE: Final = 256
 
 _id_of: Final = attrgetter("id")
@@ -90,7 +91,7 @@ _target_id_of: Final = attrgetter("target_id")
 
 
 class EmptySealedHistory:
-    """The sealed history of a ledger that keeps all rows in memory."""
+    """A SealedHistory without any rows, for a ledger that keeps everything in memory."""
 
     segments: Final = 0
 
@@ -142,16 +143,16 @@ class RowHistory:
     def sealed(self) -> SealedHistory:
         return self._sealed
 
-    # By id.
+    # Lookups by transfer id.
 
     def prefetch(
         self, ids: Sequence[str], refunded_ids: Sequence[str], reversed_ids: Sequence[str] = ()
     ) -> Slices[None]:
-        """Loads sealed rows for the next command's ids, and forgets those of the command before. No command may be
-        applied between two slices.
+        """Load the rows on disk that the next command refers to, and discard those loaded for the previous command.
 
-        refunded_ids: the transfers that it reverses. One may be left out if it is in memory and is no reversal.
-        reversed_ids: those among the ids of transactions whose legs are needed too.
+        No command may be applied while this generator is suspended. `refunded_ids` are the transfers that the command
+        reverses; one that is in memory and is not itself a reversal may be omitted. `reversed_ids` are the transactions
+        that it reverses, whose legs are loaded too.
         """
         tables, transfers = self._tables, self._tables.transfers
         if self._prefetched or transfers.prefetched or transfers.prefetched_newest:
@@ -187,7 +188,10 @@ class RowHistory:
             transfers.prefetched_newest.update((yield from self.last_successors(named)))
 
     def _prefetch_ancestors(self, refunded_ids: Sequence[str], reversed_ids: Sequence[str]) -> Slices[list[int]]:
-        """Load what Movements.ancestors needs. Return the rows of dropped blocks whose net refund may change."""
+        """Load the chain of targets behind each transfer that is being reversed, as RowStore.ancestors needs it.
+
+        Returns the numbers of the rows on disk whose net refund the command may change.
+        """
         transfers, old = self._tables.transfers, list[int]()
         level = list(filter(None, map(transfers.find, dict.fromkeys(refunded_ids))))
         for named in filter(None, map(transfers.find, dict.fromkeys(reversed_ids))):
@@ -214,7 +218,7 @@ class RowHistory:
         self._prefetched = {}
 
     def _prefetch_outcomes(self, rows: Sequence[LedgerRow]) -> Slices[None]:
-        """How these rows of dropped blocks have ended, or how much of them dropped blocks have sent back."""
+        """Load from disk how each of these holds ended, and how much of each other transfer has been refunded."""
         tables, holds = self._tables, [row for row in rows if row.flags & PENDING]
         tables.pendings.prefetched.update(
             zip((hold.link for hold in holds), (yield from self.statuses(holds)), strict=True)
@@ -224,17 +228,17 @@ class RowHistory:
             tables.transfers.reversed_amounts.prefetched[row] = reversals.amount
 
     def statuses(self, holds: Sequence[LedgerRow]) -> Slices[list[int]]:
-        """Of these pending transfers, as of the first slice."""
+        """Return the status of each hold, as of the generator's first step."""
         known = [(hold.row, self._tables.pendings.try_status(hold.link)) for hold in holds]
         endings = yield from self.endings({row for row, status in known if status is None})
         return [status_after(endings[row].flags) if status is None else status for row, status in known]
 
     def endings(self, rows: set[int]) -> Slices[dict[int, TargetTotals]]:
-        """The post, void or expiry of each of these rows of holds, which have all ended."""
+        """Return the flags and amount of the post, void or expiry that ended each hold. All of them must have ended."""
         blocks = self._tables.transfers.blocks[:]
         old = sorted(row for row in rows if row < blocks[0].first)
         found = dict((yield from self.targeting(old))) if old else {}
-        # A hold can leave memory before the row that ended it.
+        # Search the blocks in memory too, because a hold can leave memory before the row that ended it.
         wanted, first = rows - found.keys(), min(rows, default=0)
         for block in blocks:
             if not wanted:
@@ -249,13 +253,15 @@ class RowHistory:
         return found
 
     def last_successors(self, rows: Iterable[LedgerRow]) -> Slices[dict[str, LedgerRow]]:
-        """By the id of each hold among the rows: its newest successor, without metadata, if that had left memory at
-        the first slice. Such a hold has ended. The numbers of successors have no gaps, so a binary search finds it.
+        """Find the newest row of each adjusted or partly captured hold, if that row is only on disk.
+
+        The result maps the hold's id to that successor row, without metadata. Such a hold has always ended. Successors
+        are numbered without gaps, so a binary search finds the last one.
         """
         tables, transfers, found = self._tables, self._tables.transfers, dict[str, LedgerRow]()
         old = (row for row in rows if row.flags & PENDING and row.row < transfers.firsts[0])
         ended = (row.id for row in old if not is_successor(row.flags) and not tables.pendings.is_open(row.link))
-        # The highest number known to exist, and the lowest known not to, or 0.
+        # For each hold, track the highest successor number known to exist and the lowest known not to (0 at first).
         bounds = {id_: (0, 0) for id_ in ended if id_ not in transfers.newest} if tables.uses_cards else {}
         while bounds:
             some = islice(bounds.items(), ROWS_PER_SLICE)
@@ -274,19 +280,19 @@ class RowHistory:
         return found
 
     def lookup(self, ids: Sequence[str]) -> Slices[list[LedgerRow | None]]:
-        """The transfer of each id, or None. All answers are as of the last slice."""
+        """Return the row with each id, or None for an unknown id, as of the generator's last step."""
         transfers = self._tables.transfers
         older: dict[str, LedgerRow | FailedId] = {}
         losses = 0
         while losses < transfers.dropped_blocks + transfers.retained.shrinks:
-            # Rows that leave memory during a read are searched in the next round.
+            # Rows that leave memory while the disk is being read are searched for in the next round.
             losses = transfers.dropped_blocks + transfers.retained.shrinks
             older |= yield from self._find_dropped([id_ for id_ in ids if id_ and id_ not in older])
         sealed = {id_: movement for id_, movement in older.items() if isinstance(movement, LedgerRow)}
         return [transfers.find(id_) or sealed.get(id_) for id_ in ids]
 
     def visit(self, ids: Sequence[str], take: Callable[[LedgerRow], None]) -> Slices[None]:
-        """Passes on what `lookup` would find, each row once, without having more than a slice of them in hand."""
+        """Call `take` once with the row of each id that exists. Unlike `lookup`, this holds few rows at a time."""
         missing = list(dict.fromkeys(ids))
         if len(missing) > ROWS_PER_SLICE:
             asked, missing = missing, []
@@ -295,16 +301,16 @@ class RowHistory:
                 for id_, row in zip(part, (yield from self.lookup(part)), strict=True):
                     missing.append(id_) if row is None else take(row)
                 yield
-        # A row never changes. So only what is missing must be looked up at one moment.
+        # Rows never change, so only the ids that were not found must be looked up again at a single instant.
         for row in filter(None, (yield from self.lookup(missing))):
             take(row)
 
     def refusals(self, ids: Sequence[str]) -> Slices[list[Refusal | None]]:
-        """Why each id was spent; None if it was not."""
+        """Return the recorded refusal of each transfer id, or None if no refusal has used up the id."""
         tables, found = self._tables, dict[str, Refusal]()
         dropped = -1
         while dropped < tables.transfers.dropped_blocks:
-            # Blocks dropped during a read are searched in the next round.
+            # Blocks that leave memory while the disk is being read are searched in the next round.
             dropped = tables.transfers.dropped_blocks
             found.update((id_, tables.failed_ids[id_]) for id_ in ids if id_ in tables.failed_ids)
             older = yield from self._find_dropped([id_ for id_ in ids if id_ and id_ not in found])
@@ -312,13 +318,13 @@ class RowHistory:
         return list(map(found.get, ids))
 
     def _find_dropped(self, ids: Sequence[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
-        """What the sealed history has for these ids in dropped blocks."""
+        """Look the ids up among the rows and failed ids that have left memory."""
         candidates = yield from self._sealed.may_contain(ids, segments=self._tables.transfers.base_segment)
         return (yield from self._find_candidates(candidates)) if candidates else {}
 
     def _find_candidates(self, candidates: list[str]) -> Slices[dict[str, LedgerRow | FailedId]]:
         tables, transfers = self._tables, self._tables.transfers
-        # Recalled ids do not count as known: the next command may forget them during this read.
+        # Prefetched ids do not count as being in memory, because the next command may discard them during this read.
         known = (transfers.rows, tables.failed_ids)
         unknown = [
             id_
@@ -333,17 +339,17 @@ class RowHistory:
             if (found.row < first.first if isinstance(found, LedgerRow) else found.number < first.first_failed)
         }
 
-    # By row.
+    # Queries by row number.
 
     def targeting(self, rows: Sequence[int], *, end: int = 0) -> Slices[Mapping[int, TargetTotals]]:
-        """For each of the rows, those that post, void, expire or reverse it, in the blocks that are dropped by now.
+        """Return for each row the totals of the rows on disk that post, void, expire or reverse it.
 
-        end: only in those before this row.
+        Only rows that have left memory count or, if `end` is given, only rows before that row number.
         """
         return self._sealed.targeting(rows, end=end or self._tables.transfers.blocks[0].first)
 
     def rows_between(self, time_from: int, time_to: int) -> Slices[tuple[int, int]]:
-        """The rows [first, end) that may lie within these times."""
+        """Return the range [first, end) of row numbers that may have timestamps between the two times."""
         if self._tables.transfers.is_out_of_order:
             return self._tables.transfers.first_number, len(self._tables.transfers)
         return (yield from self._end_before(time_from)), (yield from self._end_before(time_to + 1))
@@ -358,7 +364,7 @@ class RowHistory:
         return first if base == first else min(base, (yield from self._sealed.end_before(time)))
 
     def rows(self, query: RowQuery) -> Slices[list[LedgerRow]]:
-        """The matching rows, sealed and recent."""
+        """Return the rows that match the query, from disk and from memory."""
         found: list[LedgerRow] = []
         for part, is_sealed in self._parts(query):
             rest = structs.replace(part, limit=query.limit - len(found))
@@ -371,12 +377,12 @@ class RowHistory:
         return found
 
     def read_ahead(self, query: RowQuery) -> Slices[None]:
-        """query: keyed, and of sealed rows. An error is left to whoever needs them."""
+        """Warm the caches for an indexed query on disk. Storage errors are ignored, as the real query raises them."""
         with suppress(StorageError):
             yield from self._sealed.rows(query, self._tables.accounts.currencies)
 
     def balanced_rows(self, first: int, last: int) -> Slices[Sequence[BalancedRow]]:
-        """All rows [first, last), expiries included."""
+        """Return all rows in [first, last), including expiries, each with the balances of its two accounts."""
         return (yield from self.balanced_columns(first, last)).rows()
 
     def balanced_columns(self, first: int, last: int) -> Slices[BalancedColumns]:
@@ -389,10 +395,9 @@ class RowHistory:
         return found
 
     def _parts(self, query: RowQuery) -> Iterator[tuple[RowQuery, bool]]:
-        """Splits the query at the base, in the order of the answer. Yields each part, and whether it is for the sealed
-        history.
+        """Split the query into a part on disk and a part in memory, in result order.
 
-        The base may move up before the next part is requested.
+        Yields each part, and whether it is on disk. More rows may move to disk before the next part is requested.
         """
         first, last = query.first, query.last
         while first < last:
@@ -406,10 +411,10 @@ class RowHistory:
                 first = end
             yield structs.replace(query, first=begin, last=end), is_sealed
 
-    # By account and row.
+    # Queries on the rows of one account.
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
-        """The account's matching rows, sealed and recent."""
+        """Return the account's rows that match the query, from disk and from memory."""
         found: list[AccountRow] = []
         looked_at, next_row = 0, None
         for part, is_sealed in self._parts(query):
@@ -426,7 +431,7 @@ class RowHistory:
         return AccountRows(found, looked_at, next_row)
 
     def last_account_row(self, account: int, time: int) -> Slices[AccountRow | None]:
-        """The account's last row at or before `time`, expiries included."""
+        """Return the account's last row at or before `time`, which may be an expiry, or None if there is none."""
         recent = self._recent.last_account_row(account, time=time)
         base = self._tables.transfers.base
         if recent is not None or base == self._tables.transfers.first_number:
@@ -435,7 +440,7 @@ class RowHistory:
 
 
 def ids_named_by(command: Command) -> Sequence[str]:
-    """The ids and targets of its transfers and transactions."""
+    """Return every transfer or transaction id that the command creates or targets."""
     steps = [step for request in command.requests if isinstance(request, ReplaySteps) for step in request.steps]
     requests = [*command.requests, *(step.request for step in steps)]
     others = [request.id for request in requests if isinstance(request, SpendId)]

@@ -1,8 +1,8 @@
-"""The queries on the books. They change nothing. ledger.py passes them on.
+"""The ledger's lookups and paged queries for accounts, transfers, holds and balances. None of them changes the state.
 
-A cursor is a letter for the kind of query, one for its direction, and the number of the row to continue from. A row
-keeps its number for ever, in memory and in the sealed history, so a cursor is valid on every node and stays so while
-new transfers arrive and old ones leave memory.
+A page cursor consists of a letter for the kind of query, a letter for its direction, and the number of the row to
+continue from. A row keeps its number permanently, in memory and on disk. So a cursor is valid on every node, and stays
+valid while new transfers arrive and old ones leave memory.
 """
 
 import re
@@ -49,13 +49,13 @@ from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.totals import trial_balance
 from raftpay.ledger.types import TIME_MAX
 
-# How many rows a page may scan, matching or not, and how many transfers it may return: a few milliseconds each.
+# One page may scan this many rows and return this many transfers. Each limit is a few milliseconds of work.
 ROWS_PER_PAGE_MAX: Final = 16_384
 TRANSFERS_PER_PAGE_MAX: Final = 2048
-# The same for a page of one account. Its rows may be far apart, and then each is read separately.
+# Pages of one account have lower limits, because its rows may be far apart and must then be read one by one.
 ACCOUNT_ROWS_PER_PAGE_MAX: Final = 1024
 ACCOUNT_ITEMS_PER_PAGE_MAX: Final = 256
-# A page ends once it has so many characters of metadata.
+# A page ends once it holds this many characters of metadata.
 METADATA_PER_PAGE_MAX: Final = 512 * 1024
 
 _CURSOR: Final = re.compile(r"([athp])([on])([0-9]{1,19})")
@@ -63,13 +63,13 @@ _ACCOUNTS, _TRANSFERS, _HISTORY, _HOLDS = "a", "t", "h", "p"
 
 
 def check_limit(limit: int) -> None:
-    """Raises ValueError unless the limit is 1 to QUERY_LIMIT_MAX."""
+    """Raise ValueError unless the page limit is between 1 and QUERY_LIMIT_MAX."""
     if not 1 <= limit <= QUERY_LIMIT_MAX:
         raise ValueError(f"limit: found {limit}, expected 1 to {QUERY_LIMIT_MAX}; use the page's cursor to get more")
 
 
 def read_cursor(cursor: str, kind: str, *, newest_first: bool) -> int | None:
-    """The row to continue from; None for a first page. Raises ValueError for a cursor from another query."""
+    """Return the cursor's row number, or None if it is empty. Raises ValueError for a cursor of another query."""
     if not cursor:
         return None
     match = _CURSOR.fullmatch(cursor)
@@ -81,7 +81,7 @@ def read_cursor(cursor: str, kind: str, *, newest_first: bool) -> int | None:
 
 
 def write_cursor(kind: str, row: int | None, *, newest_first: bool) -> str:
-    """The cursor that continues from the row; empty for None."""
+    """Return the cursor that continues from `row`, or "" if `row` is None because there are no more pages."""
     return "" if row is None else f"{kind}{_order(newest_first=newest_first)}{row}"
 
 
@@ -90,7 +90,7 @@ def _order(*, newest_first: bool) -> str:
 
 
 def _resumed(span: tuple[int, int], cursor: int | None, *, newest_first: bool) -> tuple[int, int]:
-    """What the cursor leaves of the rows [first, last)."""
+    """Return the part of the row range `span` that is left to scan when a query resumes at `cursor`."""
     first, last = span
     if cursor is None:
         return span
@@ -98,7 +98,7 @@ def _resumed(span: tuple[int, int], cursor: int | None, *, newest_first: bool) -
 
 
 def _page_of(span: tuple[int, int], size: int, *, newest_first: bool) -> tuple[tuple[int, int], int | None]:
-    """The part of the rows [first, last) that one page scans, and the row to continue from; None at the end."""
+    """Return the part of the row range that one page scans, and the row to continue from (None at the end)."""
     first, last = span
     if last - first <= size:
         return span, None
@@ -106,9 +106,12 @@ def _page_of(span: tuple[int, int], size: int, *, newest_first: bool) -> tuple[t
 
 
 def _row_query(query: TransferQuery, span: tuple[int, int], limit: int) -> tuple[RowQuery, int | None]:
-    """The rows that one page looks at, and the row to continue from if there are fewer than their limit."""
+    """Translate a TransferQuery into the RowQuery for one page.
+
+    Also returns the row at which the next page starts if this one does not reach its limit, or None.
+    """
     if query.reference or query.metadata:
-        # By one key alone, so that the work is bounded however few of its rows match the rest.
+        # Search the index by a single key, so that the work is bounded however few rows match the other filters.
         pair = None if query.reference else next(iter((query.metadata or {}).items()))
         reference = query.reference or None
         return RowQuery(*span, limit, newest_first=query.newest_first, reference=reference, metadata=pair), None
@@ -127,7 +130,7 @@ def _row_query(query: TransferQuery, span: tuple[int, int], limit: int) -> tuple
 
 
 def _has_second_key(query: TransferQuery) -> bool:
-    """Whether it is a search whose index may give rows that do not match."""
+    """Return whether the query uses an index and also has other filters, which the indexed rows may not match."""
     others = (query.reference is not None) + len(query.metadata or ()) - 1
     return bool(query.reference or query.metadata) and bool(
         others or query.code is not None or query.currency is not None
@@ -139,12 +142,15 @@ def _has_pairs(text: str, pairs: Mapping[str, str] | None) -> bool:
 
 
 def is_shown(account_id: str, prefix: str) -> bool:
-    """Whether a caller who is limited to this prefix may see the account. prefix: "" for no limit."""
+    """Return whether a caller who is limited to `prefix` may see the account. An empty prefix means no limit."""
     return not prefix or (account_id.startswith(prefix) and not account_id.startswith(SYSTEM_PREFIX))
 
 
 class Queries:
-    """Holds no state of the ledger. What may take longer than applying a full batch comes in slices."""
+    """Runs the ledger's queries. Slow queries are generators, so that the node can apply commands in between.
+
+    A `prefix` parameter restricts the result to what a caller may see who is limited to that account prefix.
+    """
 
     def __init__(self, tables: LedgerTables, history: RowHistory) -> None:
         self._tables = tables
@@ -158,7 +164,7 @@ class Queries:
         return [None if row is None else accounts.record(row) for row in rows]
 
     def currency_of(self, account_id: str) -> str:
-        """Of an account that exists."""
+        """Return the currency of an account, which must exist."""
         accounts = self._tables.accounts
         return accounts.currencies[accounts.rows[account_id]]
 
@@ -169,12 +175,16 @@ class Queries:
         *,
         with_metadata: bool = True,
     ) -> Slices[list[TransferRecord | None]]:
-        """keep: what to return of a transfer, which has no status yet. Called as each is found, and may raise."""
+        """Return the transfer with each id, or None for an unknown id.
+
+        `keep` is called with each transfer as it is found, before its status is filled in. It returns the record to
+        use, or None to hide the transfer, and may raise.
+        """
         found, rows = dict[str, TransferRecord](), list[LedgerRow]()
 
         def take(row: LedgerRow) -> None:
             bare = replace(row, metadata="") if row.metadata else row
-            # A transaction's id finds its note.
+            # Skip notes, because the id of a transaction finds the note row that describes the transaction.
             if row.flags != NOTE and (record := keep(self._lookup_record(row if with_metadata else bare))):
                 found[row.id] = record
                 rows.append(bare)
@@ -184,7 +194,7 @@ class Queries:
         return list(map(found.get, ids))
 
     def open_holds(self, query: HoldsQuery, prefix: str = "") -> Slices[Page[TransferRecord]]:
-        """prefix: of the accounts that the caller may see. A hold that changes meanwhile may be on a later page too."""
+        """Return a page of open holds. A hold that changes between two pages may appear on both."""
         check_limit(query.limit)
         first, accounts = read_cursor(query.cursor, _HOLDS, newest_first=False) or 0, self._tables.accounts
         account, states, size = accounts.rows.get(query.account_id), dict[str, HoldState](), 0
@@ -204,13 +214,13 @@ class Queries:
         return Page(records, write_cursor(_HOLDS, rest, newest_first=False))
 
     def lookup_transactions(self, ids: Sequence[str], prefix: str = "") -> Slices[list[TransactionRecord | None]]:
-        """prefix: of the accounts that the caller may see."""
+        """Return the transaction with each id, or None if it is unknown or none of its accounts has the prefix."""
         return self.map_transactions(ids, prefix, lambda record: record)
 
     def map_transactions(
         self, ids: Sequence[str], prefix: str, keep: Callable[[TransactionRecord], Answer]
     ) -> Slices[list[Answer | None]]:
-        """The same, with only one of them in hand at a time. keep: what to return of each; it may raise."""
+        """Look up transactions one at a time to bound memory, and return `keep(record)` for each. `keep` may raise."""
         found, spans = dict[str, Answer](), list[tuple[int, int]]()
         yield from self._history.visit(
             ids, lambda row: spans.append((row.link, row.row)) if row.flags == NOTE else None
@@ -226,12 +236,18 @@ class Queries:
         return list(map(found.get, ids))
 
     def lookup_refusals(self, ids: Sequence[str], caller: str | None = None) -> Slices[list[int]]:
-        """The number of the result that spent each id; 0 if there is none. caller: if limited, as in `refusals`."""
+        """Return the result number with which each transfer id was refused, or 0 if no refusal is recorded.
+
+        A `caller` who is limited to an account prefix sees only the refusals of callers with the same prefix.
+        """
         refusals = yield from self.refusals(ids, prefix_of(caller or "", self._tables.access))
         return [0 if refusal is None else refusal.result for refusal in refusals]
 
     def refusals(self, ids: Sequence[str], prefix: str = "") -> Slices[list[Refusal | None]]:
-        """Why each id was spent; None if it was not. prefix: only the refusals of callers with that prefix count."""
+        """Return the recorded refusal of each transfer id, or None if there is none.
+
+        With a `prefix`, only the refusals of callers who are limited to that prefix are returned.
+        """
         found, access = list[Refusal | None](), self._tables.access
         for first in range(0, len(ids), ROWS_PER_SLICE):
             if first:
@@ -240,7 +256,7 @@ class Queries:
         return [one if one and prefix in ("", prefix_of(one.caller, access)) else None for one in found]
 
     def failed_among(self, ids: Sequence[str]) -> Slices[set[str]]:
-        """Those of the ids that a refused transfer has spent."""
+        """Return those transfer ids that a refusal has used up."""
         refusals = yield from self._history.refusals(ids)
         return {id_ for id_, refusal in zip(ids, refusals, strict=True) if refusal is not None}
 
@@ -253,7 +269,10 @@ class Queries:
         return Page([_balance(row) for row in answer.rows], cursor)
 
     def account_reply(self, query: AccountQuery, *, with_balances: bool) -> Slices[Page[object]]:
-        """Either of these pages, good only for being encoded: see RowQuery.names."""
+        """Return a page of an account's transfers or balances for a reply.
+
+        The items may already be encoded as msgpack (see RowQuery.names), so the page can only be sent, not read.
+        """
         answer, cursor = yield from self._account_rows(query, with_balances=with_balances, is_reply=True)
         items = list[object](answer.rows)
         if left := {at: row for at, row in enumerate(items) if type(row) is AccountRow}:
@@ -264,7 +283,7 @@ class Queries:
         return Page(items, cursor)
 
     def balance_at(self, account_id: str, time: int) -> Slices[BalanceRecord | None]:
-        """None if there is no such account, or there was none yet at `time`."""
+        """Return the balances that the account had at `time`, or None if the account did not exist then."""
         account = self._tables.accounts.rows.get(account_id)
         if account is None or time < self._tables.accounts.created_at[account]:
             return None
@@ -272,7 +291,7 @@ class Queries:
         return BalanceRecord(self._tables.accounts.created_at[account], 0, 0, 0, 0) if row is None else _balance(row)
 
     def query_transfers(self, query: TransferQuery, prefix: str = "") -> Slices[Page[TransferRecord]]:
-        """prefix: of the accounts that the caller may see."""
+        """Return a page of the transfers that match the query and touch an account that starts with `prefix`."""
         check_limit(query.limit)
         newest_first, limit = query.newest_first, min(query.limit, TRANSFERS_PER_PAGE_MAX)
         cursor = read_cursor(query.cursor, _TRANSFERS, newest_first=newest_first)
@@ -288,9 +307,9 @@ class Queries:
     def _search(
         self, row_query: RowQuery, query: TransferQuery, prefix: str
     ) -> Slices[tuple[list[LedgerRow], int | None]]:
-        """The matches of a page, and the last row that it has looked at if there may be more.
+        """Return the matching rows for one page, and the last row examined if more may follow.
 
-        Rows that the caller may not see are counted apart, so that a cursor does not betray a few of them.
+        Rows that the caller may not see are counted separately, so that the cursor does not reveal that a few exist.
         """
         found, ids = list[LedgerRow](), self._tables.accounts.ids
         looked_at = hidden = size = last = 0
@@ -315,7 +334,7 @@ class Queries:
             yield
 
     def read_ahead_for(self, query: TransferQuery) -> Slices[None] | None:
-        """Reads what `query_transfers` is about to need of the sealed history, which never changes. None if nothing."""
+        """Return a generator that warms the disk caches for this search, or None if it will not use the disk index."""
         if not (query.reference or query.metadata) or not self._tables.transfers.base_segment:
             return None
         return self._history.read_ahead(_row_query(query, (0, self._tables.transfers.base), 0)[0])
@@ -331,7 +350,11 @@ class Queries:
         )
 
     def list_accounts(self, query: AccountsQuery, *, is_limited: bool = False) -> Slices[Page[AccountRecord]]:
-        """is_limited: to the prefix of the query. The cursor of a search then tells nothing of other accounts."""
+        """Return a page of the accounts that match the query, in order of creation.
+
+        `is_limited` means that the caller may see only the query's prefix. The cursor of a search then reveals nothing
+        about other accounts.
+        """
         check_limit(query.limit)
         if query.status is not None and query.status not in get_args(AccountStatus):
             raise ValueError(f"status: found {query.status!r}, expected one of {', '.join(get_args(AccountStatus))}")
@@ -371,7 +394,10 @@ class Queries:
         return Page([accounts.record(row) for row in found], next_cursor)
 
     def related_transfers(self, transfer_id: str, prefix: str = "") -> Slices[list[TransferRecord]]:
-        """prefix: of the accounts that the caller may see. All steps of a payment have the same two."""
+        """Return all transfers of the same payment as `transfer_id`: its hold, captures, refunds and so on.
+
+        They all involve the same two accounts, so checking one transfer against `prefix` is enough.
+        """
         (row,), ids = (yield from self._history.lookup([transfer_id])), self._tables.accounts.ids
         if row is None or not (is_shown(ids[row.debit], prefix) or is_shown(ids[row.credit], prefix)):
             return []
@@ -379,7 +405,7 @@ class Queries:
         return [one for one in (yield from self.lookup_transfers(related)) if one]
 
     def value_transfers(self, query: ValueQuery, end: int) -> Slices[Page[TransferRecord]]:
-        """end: the row from which nothing counts."""
+        """Return a page of an account's transfers in value date order, ignoring rows from number `end` on."""
         check_limit(query.limit)
         rows, cursor = yield from value_page(self._tables, self._history, query, end)
         return Page([self.record_of(row, "") for row in rows if row.amount], cursor)
@@ -393,7 +419,7 @@ class Queries:
     def _account_rows(
         self, query: AccountQuery, *, with_balances: bool, is_reply: bool = False
     ) -> Slices[tuple[AccountRows, str]]:
-        """The rows that a page shows, and the cursor after them."""
+        """Return the rows for one page of an account's history, and the cursor of the next page."""
         check_limit(query.limit)
         if query.direction not in get_args(Direction):
             raise ValueError(f"direction: found {query.direction!r}, expected 'debit', 'credit' or '' for both")
@@ -424,7 +450,7 @@ class Queries:
         return answer, write_cursor(_HISTORY, answer.next_row, newest_first=newest_first)
 
     def _row_after(self, account: int, time: int) -> Slices[int]:
-        """The row after the account's last one at or before `time`."""
+        """Return the row number after the account's last row at or before `time`."""
         transfers = self._tables.transfers
         if time < 0:
             return transfers.first_number
@@ -434,18 +460,21 @@ class Queries:
         return transfers.first_number if row is None else row.movement.row + 1
 
     def _records(self, rows: Sequence[LedgerRow]) -> Slices[list[TransferRecord]]:
-        """With the present status of holds."""
+        """Convert rows to TransferRecords, with the current status of each hold."""
         holds = [row for row in rows if row.flags & PENDING]
         statuses = iter((yield from self._history.statuses(holds)) if holds else ())
         return [self.record_of(row, STATUS_NAMES[next(statuses)] if row.flags & PENDING else "") for row in rows]
 
     def _lookup_record(self, row: LedgerRow) -> TransferRecord:
-        """For Progress.complete. Most transfers are never refunded, and their records are then final."""
+        """Build the record that TransferStatusReader.complete fills in.
+
+        `refunded` starts at 0, so that the record of a transfer without refunds needs no further change.
+        """
         return self.record_of(row, "", None if row.flags & (PENDING | VOID) else 0)
 
     def record_of(self, movement: LedgerRow, status: PendingStatus, refunded: int | None = None) -> TransferRecord:
         accounts = self._tables.accounts
-        # By position, which is faster.
+        # Positional arguments are faster than keywords here.
         return SentRecord(
             movement.id,
             accounts.ids[movement.debit],
@@ -471,7 +500,10 @@ class Queries:
 def transaction_of(
     note: LedgerRow, legs: Sequence[BalancedRow], records: Sequence[TransferRecord], prefix: str
 ) -> TransactionRecord | None:
-    """As a caller with this prefix sees it; None if he sees no leg. records: those of the legs."""
+    """Build a transaction's record from its note row, its legs and the legs' `records`.
+
+    Only the parts that touch accounts with `prefix` are included. Returns None if no leg touches such an account.
+    """
     balances = {
         account_id: BalanceRecord(note.timestamp, *after, record.id)
         for leg, record in zip(legs, records, strict=True)

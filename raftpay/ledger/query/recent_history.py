@@ -1,9 +1,7 @@
-"""Queries on the rows in memory, with the same interface as the sealed ones. history.py joins the two.
+"""Queries on the rows in memory, with the same interface as the sealed history on disk. history.py combines the two.
 
-Finds the rows in memory that have a key of the index, such as a reference. history.py calls it.
-
-They are at most a few segments, and each block's column is searched as one piece of memory. That takes about as long as
-a lookup in the index of sealed rows, and costs a payment nothing.
+Rows in memory have no index for references or metadata. They fill at most a few segments, and each block's column is
+searched as one piece of memory. That is about as fast as an index lookup on disk, and adds no cost to a payment.
 """
 
 from array import array
@@ -20,24 +18,26 @@ from raftpay.ledger.tables.ledger_tables import LedgerTables
 
 _NOT_ASKED_FOR: Balances = (0, 0, 0, 0)
 _NO_ROWS: Final = AccountRows((), 0, None)
-# Balances in the middle of an account's history are slow to find. So those at the end of a read are kept for the next:
-# for so many readers, of so many accounts, and for a read that begins within so many rows.
+# Balances in the middle of an account's history are slow to compute, so each read caches its final balances for the
+# next read. These limits bound the number of cached reads, the accounts in each, and the distance in rows over which a
+# cached read is reused.
 _WALKS_MAX: Final = 4
 _WALK_ACCOUNTS_MAX: Final = 16_384
 _WALK_ROWS_MAX: Final = 2048
 
 
 class RecentHistory:
-    """Rows from the base on. The answers mean the same as in SealedHistory."""
+    """Answers queries about the rows that are still read from memory. Its methods mirror those of SealedHistory."""
 
     def __init__(self, tables: LedgerTables) -> None:
         self._tables = tables
-        # A row, and the balances of some accounts before it.
+        # Each cached read is a row number, and the balances that some accounts had before that row.
         self._walks: deque[tuple[int, dict[int, Balances]]] = deque(maxlen=_WALKS_MAX)
 
     def end_before(self, time: int) -> int | None:
-        """The row after the last one with a timestamp before `time`; None if there is none. Requires ascending
-        timestamps.
+        """Return the row number after the last row with a timestamp before `time`, or None if none is in memory.
+
+        The timestamps must ascend with the row numbers.
         """
         transfers = self._tables.transfers
         for block in reversed(transfers.blocks):
@@ -79,7 +79,7 @@ class RecentHistory:
         return found
 
     def _known_before(self, row: int, distance_max: int) -> dict[int, Balances]:
-        """Takes the nearest walk, and moves it to this row."""
+        """Return the balances that some accounts had before `row`, by moving the nearest cached read to that row."""
         near = [(abs(at - row), n) for n, (at, _) in enumerate(self._walks) if at >= self._tables.transfers.base]
         if not near or min(near)[0] > distance_max:
             return {}
@@ -119,7 +119,7 @@ class RecentHistory:
         live = self._tables.histories.first_live(account)
         span = range(bisect_left(rows, query.first, live), bisect_left(rows, query.last, live))
         walk = span[::-1] if query.newest_first else span
-        # By position among the account's rows.
+        # The matching rows are keyed by their position in the account's history.
         found: dict[int, LedgerRow] = {}
         looked_at, side = 0, query.direction
         for block, offset in self._tables.transfers.places(map(rows.__getitem__, walk[:looked_at_max])):
@@ -160,7 +160,7 @@ class RecentHistory:
 
 
 def search(tables: LedgerTables, query: RowQuery) -> Iterator[LedgerRow]:
-    """The matches of a keyed query, whatever its limit."""
+    """Yield the rows in memory that match a search by reference, metadata, value date or target. Ignores the limit."""
     order, currencies = -1 if query.newest_first else 1, tables.accounts.currencies
     for block in tables.transfers.blocks[::order]:
         if block.first >= query.last or block.end <= query.first:

@@ -1,13 +1,13 @@
-"""Rows in the order of their value dates. A place in that order is a day and a row.
+"""Answers the two reporting queries of ledger/reports.py: statements by value date, and sums over account prefixes.
 
-Most rows have no value date, and are in that order already. Only the others are indexed (`ValueKey`): by day for each
-account and for all accounts, and by spans of days, so that a search skips the years that have none.
+A position in value date order is a day and a row number. Most rows have no value date and are already in that order, so
+only the others are indexed (`ValueKey`). They are indexed by day, for each account and for all accounts, and by spans
+of days, so that a search skips years without any.
 
-Sums by prefix, in parts of bounded work, which the client adds up (client/reports.py).
-
-A node remembers nothing between two parts, so any node can give the next one. A past time is a sum that has fallen
-behind from the start: the rows since then are subtracted (tables/totals.py). If they are many for the accounts that are
-left, each account's balances are looked up instead, so that the work does not grow with the age of the ledger.
+A sum is computed in parts of bounded work, which the client adds up (client/reports.py). A node remembers nothing
+between parts, so any node can compute the next one. A sum for a past time subtracts the later rows from the current
+balances (tables/totals.py). If there are too many such rows, each account's old balances are looked up instead, so that
+the work does not grow with the age of the ledger.
 """
 
 import re
@@ -31,18 +31,22 @@ from raftpay.ledger.types import TIME_MAX, TransferFlag
 Place = tuple[int, int]
 
 _END: Final[Place] = (1 << 32, 0)
-# Days, or spans of days, that one call searches.
+# One call of `dated_rows` searches the index for at most this many days or spans of days.
 _SEARCHES_MAX: Final = 256
-# The end of the ledger at the first page, the next booked row, and the place of the next back-dated one.
+# A cursor holds four numbers: the ledger's row count at the first page, the next row in booking order, and the day and
+# row of the next back-dated transfer.
 _CURSOR: Final = re.compile("v" + "-".join(["([0-9]{1,18})"] * 4))
 
 
 def dated_rows(
     history: RowHistory, account: int, among: range, start: Place, last_day: int, *, limit: int
 ) -> Slices[tuple[list[LedgerRow], Place | None]]:
-    """Some rows that moved money and have a value date up to `last_day`, and where to go on; None at the end."""
+    """Return up to `limit` rows that moved money and have an explicit value date up to `last_day`.
+
+    Also returns the (day, row) from which to continue, or None if there are no more such rows.
+    """
     found, (day, row) = list[LedgerRow](), start
-    # The spans that are known to have some.
+    # These spans of days are known to contain a row with a value date.
     filled = set[ValueKey]()
     for _ in range(_SEARCHES_MAX):
         if day > min(last_day, DAY_MAX) or not among:
@@ -66,9 +70,10 @@ def dated_rows(
 def value_page(
     tables: LedgerTables, history: RowHistory, query: ValueQuery, end: int
 ) -> Slices[tuple[list[LedgerRow], str]]:
-    """A page and its cursor: the account's rows of those days, merged with the back-dated ones. Raises ValueError.
+    """Return a page of an account's rows in value date order, and the cursor of the next page.
 
-    end: the row from which nothing counts, as `end_of_cursor` gives it for a later page.
+    The rows that were booked on the requested days are merged with those that were back-dated to them. Rows from number
+    `end` on are ignored; for a later page, `end_of_cursor` gives that number. Raises ValueError for an invalid cursor.
     """
     calendar, account = Calendar.of(tables.settings.values), tables.accounts.rows.get(query.account_id)
     first_day = min(max(0, day_number(query.date_from)), DAY_MAX) if query.date_from else -1
@@ -93,7 +98,7 @@ def value_page(
 
     booked = {(calendar.day_of(one.movement.timestamp), one.movement.row): one.movement for one in page.rows}
     late = {(one.value_date, one.row): one for one in dated if is_late(one)}
-    # From here on, one of the two may have rows that are not read yet.
+    # From this position on, either the booked or the back-dated rows may not all have been read yet.
     horizon = min(rest or _END, _END if page.next_row is None else (max(booked, default=(-1, 0))[0], page.next_row))
     booked = {place: one for place, one in booked.items() if not is_late(one) and not one.flags & MOVES_NOTHING}
     taken = sorted(place for place in (*booked, *late) if place < horizon)[:limit]
@@ -105,7 +110,7 @@ def value_page(
 
 
 def end_of_cursor(cursor: str) -> int:
-    """Raises ValueError."""
+    """Return the row count that the ledger had at the first page. Raises ValueError for an invalid cursor."""
     return _numbers(cursor)[0]
 
 
@@ -115,17 +120,21 @@ def _numbers(cursor: str) -> tuple[int, ...]:
     return tuple(map(int, found.groups()))
 
 
-# Accounts or rows in a slice: a few milliseconds without compiled code.
+# This many accounts or rows are summed between two yields, which takes a few milliseconds in pure Python.
 _STEP: Final = 2048
-# Looking up an account's balances, or a back-dated row, takes about as long as subtracting so many rows.
+# Looking up one account's balances, or one back-dated row, takes about as long as subtracting this many rows.
 _LOOKUP_WORK: Final = 128
-# A part ends once it has so many lines.
+# One part of a sum ends once it has this many result lines.
 _LINES_MAX: Final = 2048
 _LINKED: Final = int(TransferFlag.LINKED)
 
 
 class PartialSum:
-    """One part. end: the ledger's when the sum began. names: `after` and `until` of Groups. Raises ValueError."""
+    """Computes one bounded part of a sum of account balances.
+
+    `end` is the ledger's position when the sum began. `names` are the `after` and `until` bounds of AccountGroups.
+    Raises ValueError for an invalid query.
+    """
 
     def __init__(
         self,
@@ -151,7 +160,7 @@ class PartialSum:
         self._work_left = 0
 
     def run(self, progress: SumProgress | None, work_max: int) -> Slices[SumProgress | None]:
-        """Fills `sums`. Returns where the next part begins; None if this is the last."""
+        """Add this part's figures to `sums`. Return where the next part begins, or None if this part is the last."""
         self._work_left = work_max
         at = (yield from self._start()) if progress is None else replace(progress)
         if at.row < self._tables.transfers.first_number or at.account < self._accounts.start:
@@ -161,7 +170,7 @@ class PartialSum:
         at.looks_up = at.looks_up or (yield from self._is_far_behind(at, _LOOKUP_WORK))
         yield from self._look_up(at) if at.looks_up else self._add_present(at)
         if len(self.sums) >= _LINES_MAX:
-            # With so many groups, each subtracted row is lines in a reply, which cost as much as a lookup.
+            # With this many groups, each subtracted row adds lines to the reply, which costs as much as a lookup.
             at.looks_up = at.looks_up or (yield from self._is_far_behind(at, 1))
         yield from self._add_back_dated(at)
         return at if at.account < self._accounts.stop or at.late else None
@@ -174,10 +183,10 @@ class PartialSum:
         transfers, row = self._tables.transfers, self._end.row
         if self._time >= TIME_MAX:
             return SumProgress(self._time, self._accounts.start, row)
-        # If timestamps do not ascend, no row stands for the time, and only lookups can tell.
+        # If timestamps do not ascend, no row number corresponds to the time, so each account must be looked up.
         is_out_of_order = transfers.is_out_of_order
         row = min(row, (yield from self._history.rows_between(0, self._time))[1])
-        # By value date each row has its own day, as on a statement.
+        # A sum by time must not split a linked chain. A sum by value date counts each row on its own day.
         if self._day is None:
             row = yield from self._start_of_chain(row)
         return SumProgress(
@@ -185,7 +194,10 @@ class PartialSum:
         )
 
     def _start_of_chain(self, row: int) -> Slices[int]:
-        """The rows of a chain are nanoseconds apart, but took effect at once. Imported ones keep their own times."""
+        """Move `row` back to the start of its linked chain.
+
+        The rows of a chain are nanoseconds apart but took effect atomically. Imported rows keep their own times.
+        """
         while (first := max(self._tables.transfers.first_number, row - ROWS_PER_SLICE)) < row:
             for bits in reversed([bits for moves in (yield from self._moves(first, row)) for bits in moves[2]]):
                 if bits & (_LINKED | IMPORTED) != _LINKED:
@@ -201,7 +213,7 @@ class PartialSum:
         return [*found, *moves_in_memory(transfers, first, end)]
 
     def _is_far_behind(self, at: SumProgress, rows_per_lookup: int) -> Slices[bool]:
-        """Whether looking up the accounts that are left is less work than subtracting the rows."""
+        """Return whether looking up the remaining accounts' old balances is less work than subtracting later rows."""
         lookups_max = (len(self._tables.transfers) - at.row) // rows_per_lookup
         for first in range(at.account, self._accounts.stop, _STEP):
             if lookups_max <= 0:
@@ -218,7 +230,7 @@ class PartialSum:
     def _add_present(self, at: SumProgress) -> Slices[None]:
         transfers, stop = self._tables.transfers, self._accounts.stop
         while at.account < stop and self._has_room:
-            # Each slice ends nearer to the present than the one before, however fast payments come.
+            # Each step must end closer to the newest row than the step before, however fast payments arrive.
             behind_max = max(0, len(transfers) - at.row - _STEP)
             yield
             while len(transfers) - at.row > behind_max and self._has_room:
@@ -231,7 +243,7 @@ class PartialSum:
                 self.sums.add_present(first, at.account)
 
     def _take(self, first: int, end: int) -> int:
-        """Where a step over these accounts or rows ends."""
+        """Return where the next step over the accounts or rows [first, end) stops, and charge it to the work budget."""
         end = min(end, first + _STEP, first + self._work_left)
         self._work_left -= end - first
         return end

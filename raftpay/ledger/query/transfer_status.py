@@ -1,8 +1,7 @@
-"""What has become of a transfer since it was made, and which holds are open. queries.py calls this.
+"""Works out what has happened to a transfer since it was made: how much was captured or refunded, whether a hold is
+still open, and which transfers belong to the same payment. queries.py calls this module.
 
-Nothing is stored for it, so payments pay nothing: it follows from the rows that target the transfer.
-
-The transfers of one payment: its hold, the changes and captures of that, refunds, and their reversals.
+All of it is derived from the later rows that target the transfer, so it adds no cost to a payment.
 """
 
 from bisect import bisect_left
@@ -26,7 +25,7 @@ from raftpay.ledger.tables.ledger_tables import LedgerTables
 
 
 class HoldState(NamedTuple):
-    """As in TransferRecord."""
+    """The current state of a hold. The fields mean the same as those of TransferRecord."""
 
     pending_status: PendingStatus
     captured: int
@@ -35,7 +34,7 @@ class HoldState(NamedTuple):
 
     @classmethod
     def of(cls, newest: LedgerRow, status: int = PENDING_OPEN, posted: int = 0) -> "HoldState":
-        """posted: by the row that ended it."""
+        """Derive a hold's state from its newest row. `posted` is the amount that its final post moved, if any."""
         remaining = newest.amount if status == PENDING_OPEN else 0
         return cls(STATUS_NAMES[status], captured_before(newest) + posted, remaining, expiry_of(newest))
 
@@ -45,13 +44,16 @@ class HoldState(NamedTuple):
 
 
 class TransferStatusReader:
-    """Holds no state of the ledger."""
+    """Derives the current status of holds and the refunded amount of transfers from the ledger's rows."""
 
     def __init__(self, tables: LedgerTables, history: RowHistory) -> None:
         self._tables, self._history = tables, history
 
     def complete(self, rows: Sequence[LedgerRow], records: dict[str, TransferRecord]) -> Slices[None]:
-        """Adds to the records of these rows, which are by id, what has become of each as of the first slice."""
+        """Fill in the hold state or the refunded amount of each row's record, as of the generator's first step.
+
+        `records` is keyed by transfer id and is updated in place.
+        """
         transfers, holds, old = self._tables.transfers, list[LedgerRow](), dict[int, str]()
         amounts, end = transfers.reversed_amounts, transfers.firsts[0]
         for row in rows:
@@ -62,7 +64,7 @@ class TransferStatusReader:
                     records[row.id] = replace(records[row.id], refunded=refunded)
                 if row.row < end:
                     old[row.row] = row.id
-        # Commands may be applied from the next slice on, so whatever they can change is read now.
+        # Commands may be applied after the next yield, so everything that they could change is read now.
         unknown = [row for row in old if row not in amounts.reversed_refunds]
         reader = RefundReader(self._tables, self._history.sealed) if unknown else None
         changes, evicts_outcomes = amounts.reversed_refund_changes, self._tables.evicts_outcomes
@@ -81,7 +83,7 @@ class TransferStatusReader:
                 records[record.id] = replace(record, refunded=record.refunded - reversed_refunds)
 
     def _states(self, holds: Sequence[LedgerRow]) -> Slices[dict[str, HoldState]]:
-        """Only the first slice looks at open holds. What has ended by then never changes."""
+        """Return the state of each hold by id. Open holds are read before the first yield; ended ones never change."""
         transfers, status_of = self._tables.transfers, self._tables.pendings.try_status
         newest = {hold.id: replace(transfers.newest_successor(hold.id) or hold, metadata="") for hold in holds}
         statuses = {row.row: status_of(row.link) for row in newest.values()}
@@ -101,10 +103,10 @@ class TransferStatusReader:
     def open_holds(
         self, first: int, account: int | None, is_shown: Callable[[int], bool], take: Callable[[LedgerRow], bool]
     ) -> Slices[int | None]:
-        """Passes on the newest row of each open hold, from the row `first` on. They are all in memory.
+        """Call `take` with the newest row of each open hold, from row `first` on. Open holds are always in memory.
 
-        account: only those that debit or credit it. is_shown: whether the caller may see an account.
-        take: returns False if it has no room for the row, whose number is then returned.
+        `account`, if given, selects the holds that debit or credit it. `is_shown` says whether the caller may see an
+        account. If `take` returns False because the page is full, the number of that row is returned.
         """
         while found := self._rows_from(first):
             rows, cells = found
@@ -121,7 +123,7 @@ class TransferStatusReader:
         return None
 
     def _rows_from(self, first: int) -> tuple[Sequence[int], RowColumns] | None:
-        """The next part of the remains, or block with holds, that reaches this row."""
+        """Return the row numbers and columns of the next group of rows in memory that has a hold from `first` on."""
         transfers = self._tables.transfers
         if (part := transfers.retained.part_from(first)) is not None:
             return part.rows, part.cells
@@ -130,9 +132,13 @@ class TransferStatusReader:
 
 
 def related_ids(history: RowHistory, row: LedgerRow, end: int) -> Slices[list[str]]:
-    """The first RELATED_MAX before the row `end`, in order, without the rows that only continue a hold."""
+    """Return the ids of the transfers of one payment: its hold, adjustments, captures, refunds and their reversals.
+
+    The result holds the first RELATED_MAX of them before row `end`, in order. Successor rows, which only continue a
+    hold, are left out.
+    """
     for _ in range(RELATED_MAX):
-        # The id of such a row is that of the hold, a space and a number.
+        # The id of a row that continues a hold is the hold's id, a space and a number.
         earlier = (row.id if row.flags & PENDING else row.target_id).partition(" ")[0]
         if earlier in ("", row.id):
             break

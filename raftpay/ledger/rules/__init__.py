@@ -1,1 +1,1 @@
-"""What each request may do to the tables, and its result."""
+"""The ledger's business rules. They decide whether each request is allowed, what it changes, and its result."""

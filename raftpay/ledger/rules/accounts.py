@@ -1,6 +1,6 @@
-"""Opening accounts: the checks of one event in the order of CreateAccountResult, then the opening.
+"""The rules for opening an account. The checks run in the order of CreateAccountResult.
 
-batches.py calls this for each event, after its own checks of chains and imports.
+batches.py calls this module for each account, after its own checks of linked chains and imports.
 """
 
 from typing import Final
@@ -23,7 +23,7 @@ _LIMIT_FLAGS: Final = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFl
 
 
 class AccountOpener:
-    """The Creator (batches.py) for accounts. Holds nothing but the books."""
+    """Validates and opens accounts. It implements the EventCreator protocol of batches.py."""
 
     imported_flag: Final = int(AccountFlag.IMPORTED)
 
@@ -31,17 +31,17 @@ class AccountOpener:
         self._tables = tables
 
     def mark(self) -> tuple[int, int]:
-        """A point to roll back to."""
+        """Return a savepoint that `roll_back_to` can restore."""
         return len(self._tables.accounts), 0
 
     def roll_back_to(self, mark: tuple[int, int]) -> None:
         self._tables.roll_back_accounts_to(mark[0])
 
     def record(self, event: Account, result: Result) -> None:
-        """Records nothing: a refusal does not spend an account id."""
+        """Do nothing, because the id of a refused account can be used again."""
 
     def find_existing(self, event: Account) -> CreateAccountResult | None:
-        """How the event compares with the account that has its id; None if there is none."""
+        """Return EXISTS or the first difference if an account with this id exists, or None if the id is new."""
         accounts = self._tables.accounts
         row = accounts.rows.get(event.id)
         if row is None:
@@ -61,7 +61,7 @@ class AccountOpener:
         return CreateAccountResult.EXISTS
 
     def create(self, event: Account, time: int) -> CreateAccountResult:
-        """Opens the account, or returns why not. time: the event's, nanoseconds."""
+        """Open the account, or return the reason for refusing it. `time` is the event's time in nanoseconds."""
         self._tables.step()
         refusal = self._refusal(event)
         if refusal is not None:

@@ -1,12 +1,11 @@
-"""Changes to one account: freeze, unfreeze, set the overdraft limit, change its metadata. Called by ledger.py.
+"""The rules for admin actions: freezing an account, setting its limit or metadata, and changing access or settings.
+This module also writes the audit log. ledger.py calls it.
 
-Since command version 4 each of them leaves a note (ledger/system_rows.py).
+Since command version 4, each change to an account adds a note row (system_rows.py).
 
-Acts of people and programs known by name: what they change, and the record of who did what, when.
-
-The record is an account, so it is sealed, kept and queried like any other: each act is a transfer of amount 0, its
-reference says who and what. Its ids contain a space, which no request may use, so nobody else can write there.
-ledger.py calls this.
+The audit log is an account, so it is stored and queried like any other. Each audit event is a transfer of amount 0,
+whose reference says who did what. The log's account and transfer ids contain a space, which no request may use, so
+nobody else can write there.
 """
 
 from typing import Final
@@ -36,7 +35,7 @@ from raftpay.ledger.types import (
 
 
 def operate(tables: LedgerTables, request: Operate, time: int) -> OperatorResult:
-    """Executes the action, or returns why not. Freezing a frozen account succeeds."""
+    """Freeze or unfreeze an account or set its limit, or return why not. Freezing a frozen account succeeds."""
     accounts, limit = tables.accounts, 0
     row = accounts.rows.get(request.account_id)
     if row is None:
@@ -70,7 +69,7 @@ def _set_overdraft_limit(accounts: Accounts, row: int, limit: int, *, is_forced:
 
 
 def update_account(tables: LedgerTables, update: UpdateAccount, time: int) -> OperatorResult:
-    """Changes the metadata, or returns why not. The limits apply to what would result."""
+    """Change an account's metadata, or return why not. The size limits apply to the merged metadata."""
     accounts = tables.accounts
     row = accounts.rows.get(update.account_id)
     if row is None:
@@ -86,7 +85,10 @@ def update_account(tables: LedgerTables, update: UpdateAccount, time: int) -> Op
 
 
 def note_freezes_and_limits(tables: LedgerTables, time: int) -> None:
-    """At the switch to version 4: notes for the freezes and limits that are in force, which may have left no row."""
+    """Add a note row for each freeze and each changed overdraft limit that is in force.
+
+    This runs once, at the first command of version 4, because older versions may have left no row for those changes.
+    """
     accounts = tables.accounts
     for row in [row for row, guards in enumerate(accounts.guards) if guards & FROZEN]:
         tables.note(NoteKind.FREEZE, row, NoteDetails(time))
@@ -99,20 +101,20 @@ _OTHER_SIDE: Final = "raftpay people"
 
 
 def apply_audit_event(tables: LedgerTables, request: AuditEvent, time: int) -> Result:
-    """Makes the change and records the act, or returns why not. time: the act's, nanoseconds."""
+    """Apply an admin action and write it to the audit log, or return why not. `time` is in nanoseconds."""
     if isinstance(request.change, Access):
         known = tables.access.get(request.change.name)
         entry = request.change
         if known is not None and not entry.role and tables.v4_start is not None:
             entry = replace(entry, accounts=known.accounts)
         if known == entry:
-            return AccessResult.DONE  # sent again
+            return AccessResult.DONE  # This is a retry of a change that was already made.
         if known is not None and entry.role:
             return AccessResult.NAME_TAKEN
         _set_access(tables, entry)
     elif isinstance(request.change, SetSetting):
         if tables.settings.values.get(request.change.key, b"") == request.change.value:
-            return SettingResult.DONE  # sent again
+            return SettingResult.DONE  # This is a retry of a change that was already made.
         if request.change.key.startswith(PERIOD_SETTINGS) and (refusal := tables.calendar.judge(request.change, time)):
             return refusal
         if refusal := tables.settings.change(request.change):
@@ -124,7 +126,10 @@ def apply_audit_event(tables: LedgerTables, request: AuditEvent, time: int) -> R
 
 
 def withhold_later_rights(tables: LedgerTables) -> None:
-    """For a ledger that skips version 4, which gave limited payers more rights than they were granted."""
+    """Withhold the "capture" and "metadata" rights from existing payers that are limited to an account prefix.
+
+    Command version 4 gave such payers these rights without a grant. A ledger that skips version 4 avoids that.
+    """
     for entry in list(tables.access.values()):
         if entry.accounts and entry.role == "payer":
             _set_access(tables, entry.without("capture", "metadata"))
@@ -137,15 +142,15 @@ def _set_access(tables: LedgerTables, entry: Access) -> None:
     if "force" in entry.extra:
         tables.use_cards()
     if entry.withheld or "relay" in entry.extra:
-        # With a setting there is no way back to a version whose nodes would misread the role.
+        # Storing a setting prevents a downgrade to a version whose nodes would misread this role.
         tables.settings.put("access/withholds", b"yes")
 
 
 def _record(tables: LedgerTables, request: AuditEvent, time: int) -> None:
-    """Enters the act, with its time in the id.
+    """Append the event to the audit log, with its real time in the transfer's id.
 
-    The entry itself is dated like the last one in the books. With a later date, the older accounts and transfers of
-    another ledger could not be imported after an act.
+    The transfer takes the timestamp of the previous row. With a later timestamp, the older accounts and transfers of
+    another ledger could not be imported after an admin action.
     """
     accounts, transfers = tables.accounts, tables.transfers
     opened_at = accounts.created_at[-1] if accounts else 0

@@ -1,8 +1,9 @@
-"""A batch of events of one kind: chains, the all-or-none rule of imports, and the recording of failed ids.
+"""The rules that batches of accounts and batches of transfers share: linked chains are atomic, a batch is either all
+imported or not at all, and some refusals use up the event's id.
 
-Shared by accounts and transfers. This module decides the order in which events are tried and what is rolled back; a
-Creator (accounts.py, transfers.py) decides what an event does. The results used here have the same
-numbers in both enums, so they are written as those of transfers.
+This module decides the order in which events are tried and what is rolled back. An EventCreator (accounts.py,
+transfers.py) decides what each event does. The results used here have the same numbers in both result enums, so they
+are written as CreateTransferResult.
 """
 
 from collections.abc import Sequence
@@ -33,34 +34,37 @@ EventIn = TypeVar("EventIn", bound=BatchEvent, contravariant=True)
 
 
 class EventCreator(Protocol[EventIn]):
-    """What one kind of event does."""
+    """Validates and applies one kind of event, either accounts or transfers."""
 
     @property
     def imported_flag(self) -> int: ...
 
     def create(self, event: EventIn, time: int) -> Result:
-        """Applies the event, or returns why not and changes nothing."""
+        """Apply the event, or return the reason for refusing it and change nothing."""
 
     def find_existing(self, event: EventIn) -> Result | None:
-        """EXISTS or EXISTS_WITH_DIFFERENT_..., or None for a new id."""
+        """Return EXISTS or an EXISTS_WITH_DIFFERENT_... result if the event's id is taken, or None if it is new."""
 
     def mark(self) -> tuple[int, int]: ...
 
     def roll_back_to(self, mark: tuple[int, int]) -> None:
-        """Undoes every create since the mark."""
+        """Undo everything that `create` has done since `mark` was taken."""
 
     def record(self, event: EventIn, result: Result) -> None:
-        """Records a refusal if its kind must be remembered. A rollback does not undo this."""
+        """Record the refusal if this kind of result uses up the event's id. A rollback does not undo this."""
 
 
 def create_batch(creator: EventCreator[EventT], events: Sequence[EventT], time: int) -> list[int]:
-    """Tries all events in order; event i has time + i. Returns one result number per event."""
+    """Try all events in order, giving event i the timestamp time + i. Return one result number per event."""
     is_import = bool(events) and bool(events[0].flags & creator.imported_flag)
     return create_events(creator, events, time, is_import=is_import)
 
 
 def create_events(creator: EventCreator[EventT], events: Sequence[EventT], time: int, *, is_import: bool) -> list[int]:
-    """The same for a part of a batch that cuts no chain. is_import: whether the batch begins with an imported event."""
+    """Try the events of part of a batch, which must not split a linked chain, and return their result numbers.
+
+    `is_import` says whether the whole batch begins with an imported event.
+    """
     results: list[int] = []
     first, end = 0, len(events)
     while first < end:
@@ -79,7 +83,7 @@ def create_events(creator: EventCreator[EventT], events: Sequence[EventT], time:
 
 
 def _chain_end(events: Sequence[EventT], first: int) -> int:
-    """The end (exclusive) of the chain that starts at `first`; the end of the batch if the chain is never closed."""
+    """Return the index after the linked chain that starts at `first`, or the batch's length if it never ends."""
     for position in range(first, len(events)):
         if not events[position].flags & LINKED:
             return position + 1
@@ -110,7 +114,7 @@ def _import_refusal(creator: EventCreator[EventT], event: EventT, time: int, *, 
 
 
 def _create_chain(creator: EventCreator[EventT], chain: Sequence[EventT], time: int, *, is_import: bool) -> list[int]:
-    """Applies the whole chain or nothing. The chain is open if its last event, the last of the batch, is LINKED."""
+    """Apply a whole linked chain or none of it. A chain whose last event is still flagged LINKED is refused."""
     is_open = bool(chain[-1].flags & LINKED)
     repeated = None if is_open else _repeated(creator, chain, time, is_import=is_import)
     if repeated is not None:
@@ -135,7 +139,7 @@ def _create_chain(creator: EventCreator[EventT], chain: Sequence[EventT], time: 
 
 
 def _repeated(creator: EventCreator[EventT], chain: Sequence[EventT], time: int, *, is_import: bool) -> Result | None:
-    """EXISTS if every event of the chain exists already: a retry of a chain whose reply was lost."""
+    """Return EXISTS if every event of the chain already exists, which means that it is a retry. Else return None."""
     result = None
     for position, event in enumerate(chain):
         if _import_refusal(creator, event, time + position, is_import=is_import) is not None:

@@ -1,17 +1,21 @@
-"""Replays: making again what a recovery has lost, in the names of those who made it. Since command version 5.
+"""The rules for replays, which apply again the operations that a recovery has lost, in the names of their original
+callers. Replays exist since command version 5.
 
-reconcile/replay.py plans the steps, and ledger.py calls this. Every step obeys the rules of its request, except:
+reconcile/replay.py plans the steps, and ledger.py calls this module. Every step obeys the usual rules of its request,
+with these exceptions:
 
-1. A step takes effect whole or not at all. A refusal spends no id, and no later step is tried.
+1. A step takes effect completely or not at all. A refusal does not use up an id, and no later step is tried.
 2. A balancing transfer moves its whole amount, or is refused.
-3. If a hold has expired since, its post becomes a plain transfer with the same id, and its void or ADJUST one of
-   amount 0.
-4. An imported event keeps its timestamp if nothing later is in the ledger, and else is dated now, like all others.
-5. A note or an act keeps its old time, by which a later plan recognises it.
-6. Notes have no ids, so a replay does nothing if another has taken effect since it was planned.
+3. If a hold has expired in the meantime, its post becomes a plain transfer with the same id, and its void or ADJUST
+   becomes a transfer of amount 0.
+4. An imported event keeps its timestamp if nothing later is in the ledger. Otherwise it gets the current time, like all
+   other events.
+5. A note or an audit event keeps its original time, by which a later plan recognises it.
+6. Notes have no ids to make them idempotent, so a replay does nothing if another replay has taken effect since it was
+   planned.
 7. A transfer without a value date gets the day of its first booking, unless it is booked on that day again. A value
-   date in a period that has been closed since is dropped, so the transfer counts today. Since version 6, so is that of
-   a reversal whose target now counts on a later day, and with it those of the other legs of its transaction.
+   date in a period that has since been closed is dropped, so the transfer counts today. Since version 6, a reversal
+   whose target now counts on a later day also loses its value date, as do the other legs of its transaction.
 """
 
 from collections.abc import Sequence
@@ -53,7 +57,8 @@ from raftpay.ledger.types import (
     UpdateAccount,
 )
 
-# Results besides those of the steps' requests: rule 6; a step that no ledger can have made; one dated in the future.
+# A replay has three results of its own. STALE means that another replay took effect after this one was planned,
+# MALFORMED that no ledger can have made the step, and AHEAD that the step is dated in the future.
 STALE: Final = 255
 MALFORMED: Final = 254
 AHEAD: Final = 253
@@ -64,7 +69,10 @@ _AUDIT_TEXT_LENGTH_MAX: Final = 1024
 
 
 def replay(tables: LedgerTables, request: ReplaySteps, time: int, version: int) -> list[int]:
-    """Returns a result for each timestamp that it uses. All are 0 but the first of the step at which it stopped."""
+    """Apply the steps in order until one fails. Return one result for each timestamp that the request uses.
+
+    All results are 0, except the first result of the step that failed. A stale replay gets STALE throughout.
+    """
     results = [0] * request.weight
     if int(tables.settings.values.get(_LAST_REPLAY, b"0")) > request.planned_at:
         return [STALE] * len(results)
@@ -87,7 +95,7 @@ def _record_audit_event(tables: LedgerTables, event: AuditEvent, time: int) -> N
 
 
 def _is_well_formed(step: Step) -> bool:
-    """What the service or a batch checks of other requests, and the rules for one event do not."""
+    """Check the form of a step. For ordinary requests, the server or the batch rules make these checks."""
     request = step.request
     if len(request.by) > ID_LENGTH_MAX or not (request.by.isascii() and request.by.isprintable()):
         return False
@@ -109,7 +117,10 @@ def _is_well_formed(step: Step) -> bool:
 
 
 def _is_replayable(change: SetSetting) -> bool:
-    """Only those of periods and units do. The others describe the old cluster."""
+    """Return whether a replay may restore this setting.
+
+    Only accounting periods and currency units are restored, because the other settings describe the old cluster.
+    """
     if change.key.startswith(PERIOD_SETTINGS):
         return True
     return change.key.startswith("unit/") and change.value.isdigit() and len(change.value) <= 2
@@ -128,7 +139,7 @@ class _Replayer:
         if step.time >= time:
             return AHEAD
         last = time + step.weight - 1
-        # The sweep may be behind, and rule 3 needs the money that these reserve.
+        # Expire overdue target holds first, because a post of an expired hold needs the money that it reserved.
         for target_id in dict.fromkeys(event.target_id for event in step.transfers if event.target_id):
             if (hold := self._timed_hold(target_id)) and expiry_of(hold) <= last:
                 self._tables.expire(hold, time)
@@ -150,7 +161,7 @@ class _Replayer:
                 note_redated(self._tables.settings, row, day_number(event.value_date))
 
     def _timed_hold(self, id_: str) -> LedgerRow | None:
-        """If it is open, and has a timeout."""
+        """Return the hold with this id if it is still open and has a timeout, or else None."""
         hold = self._tables.transfers.target(id_)
         return (
             hold
@@ -182,7 +193,8 @@ class _Replayer:
             case AuditEvent() if tables.transfers.find(f"act {step.time}") is None:
                 if result := apply_audit_event(tables, request, step.time):
                     return result
-                _record_audit_event(tables, request, step.time)  # Also if it changes nothing now.
+                # Record the audit event even if its change no longer has any effect.
+                _record_audit_event(tables, request, step.time)
         return CREATED
 
 
@@ -202,10 +214,13 @@ class _Accounts(AccountOpener):
 
 
 class _Transfers(TransferCreator):
-    """After a refusal the caller takes back what was entered. first_day: of the step."""
+    """Applies the transfers of a replay step. After a refusal, the caller must roll back any rows that were added.
+
+    `first_day` is the day on which the step's transfers were originally booked.
+    """
 
     first_day = 0
-    # A step names the amount even if its sender used TAKE_REST, and may still repeat that.
+    # A step has an explicit amount even if the sender used TAKE_REST, and a retry with that flag must still match.
     marks_partial_refunds = False
 
     def create(self, event: Transfer, time: int) -> CreateTransferResult:
@@ -217,7 +232,7 @@ class _Transfers(TransferCreator):
         if self._check_value_date(event, time):
             event = replace(event, value_date=None)
         result = super().create(event, time)
-        # If its hold expired before a raise came back, a post may exceed it.
+        # If the hold expired before its increase was replayed, the post may exceed it. Report the expiry instead.
         if result is _R.EXCEEDS_PENDING_TRANSFER_AMOUNT or result is _R.PENDING_TRANSFER_HAS_DIFFERENT_AMOUNT:
             hold = self._target(event)
             result = (hold and self._check_still_pending(hold, time)) or result
@@ -228,7 +243,7 @@ class _Transfers(TransferCreator):
         return result
 
     def is_reversal_moved(self, event: Transfer, time: int) -> bool:
-        """Whether it is a reversal that cannot count on its old day."""
+        """Return whether the transfer is a reversal that can no longer have its original value date."""
         if self.version < NET_REFUNDS_VERSION or not event.flags & REVERSAL:
             return False
         day = event.value_date or (date_of(self.first_day) if 0 < self.first_day < DAY_MAX else None)
@@ -240,11 +255,11 @@ class _Transfers(TransferCreator):
         return opened_at < event.timestamp < time and not super()._regresses(event)
 
     def _regresses(self, event: Transfer) -> bool:
-        """One that is dated now may share its time with an expiry."""
+        """Accept any timestamp, because a replayed import that gets the current time may share it with an expiry."""
         return False
 
     def _mask_result(self, event: Transfer, result: CreateTransferResult) -> CreateTransferResult:
-        """It is the operator who is told, not the maker."""
+        """Return the true result, because a replay reports to the operator and not to the original caller."""
         return result
 
     def _without_hold(self, event: Transfer, time: int) -> CreateTransferResult:
@@ -253,14 +268,15 @@ class _Transfers(TransferCreator):
         assert hold is not None, "it has expired"
         if event.flags & POST:
             return super().create(plain, time)
-        # Unchecked, because a void also works on frozen and closed accounts.
+        # Skip the checks, because the original void also works on frozen and closed accounts.
         self._tables.enter(plain, debit=hold.debit, credit=hold.credit, amount=0, timestamp=time, code=event.code)
         return CREATED
 
 
 class _Transactions(TransactionCreator):
     def create_again(self, event: Transaction, time: int) -> int:
-        """event: has its legs even if it reverses another."""
+        """Apply a lost transaction again. `event` lists its legs explicitly, even if it reverses another
+        transaction."""
         tables, transfers = self._tables, self._transfers
         if transfers.find(event.id) is not None:
             return _R.EXISTS

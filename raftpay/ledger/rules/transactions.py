@@ -1,12 +1,14 @@
-"""Transactions: several transfers under one id, all or none. Since command version 4. ledger.py calls this.
+"""The rules for transactions, which make several transfers atomically under one id. They exist since command version 4.
+ledger.py calls this module.
 
-The legs are entered like a chain, by the rules of transfers.py but at one time, and a note with the id of the
-transaction follows them (ledger/system_rows.py). The compiled path (native/applying_rules.pxi) repeats the common case.
+The legs are applied like a linked chain, by the rules of transfers.py but with one timestamp. A note row with the
+transaction's id follows them (system_rows.py). native/applying_rules.pxi repeats the common case in compiled code.
 
-1. Every refusal spends the id, unless the id is invalid or taken. The ids of the legs are not spent.
-2. A leg is always new: one whose id exists refuses the transaction, however alike the two are.
-3. A retry is compared with the rows. Its receipt is made from them too, later and in slices (server/write_replies.py).
-4. The successors of its holds (ledger/system_rows.py) lie among its rows, but are not legs of its request or its receipt.
+1. Every refusal uses up the transaction's id, unless the id is invalid or taken. The ids of the legs stay free.
+2. A leg must always be new. If its id exists, the transaction is refused, even if the two transfers are identical.
+3. A retry is compared with the stored rows. Its receipt is rebuilt from them later (server/write_replies.py).
+4. Rows that continue a hold (system_rows.py) lie among the transaction's rows, but are not legs of its request or its
+   receipt.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -35,19 +37,22 @@ from raftpay.ledger.tables.ledger_tables import IMPORTED, LedgerTables
 from raftpay.ledger.types import CONDITIONS_MAX, LEGS_MAX, SETTINGS_VERSION, Condition, Transaction, Transfer
 
 _R: Final = CreateTransferResult
-# A result, and the number from 1 of the leg or condition that it is about, or 0.
+# A verdict is a result, and the number (from 1) of the leg or condition that caused it, or 0.
 _Verdict = tuple[CreateTransferResult, int]
 _PASSED: Final[_Verdict] = CREATED, 0
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def leg_id(transaction_id: str, index: int) -> str:
-    """The id of a leg that has none of its own."""
+    """Return the default id for a leg that was sent without one."""
     return f"{transaction_id}/{index}"
 
 
 def ids_named_by(transaction: Transaction) -> Iterator[str]:
-    """The ids that it may look up; some may be empty. Only the ledger knows how many legs a reversal has."""
+    """Yield every id that applying the transaction may look up. Some may be empty.
+
+    The number of legs of a reversal is not known yet, so all possible leg ids are included.
+    """
     if not is_id(transaction.id):
         return
     yield from (transaction.id, transaction.reverses)
@@ -58,13 +63,13 @@ def ids_named_by(transaction: Transaction) -> Iterator[str]:
 
 
 class TransactionCreator:
-    """Holds nothing but the books and the rules for a leg."""
+    """Validates and applies transactions, using a TransferCreator for each leg."""
 
     def __init__(self, tables: LedgerTables, legs: TransferCreator) -> None:
         self._tables, self._transfers, self._legs = tables, tables.transfers, legs
 
     def create(self, event: Transaction, time: int) -> tuple[int, bytes]:
-        """Enters the transaction or refuses it. Returns the result and the encoded Receipt; none for a retry."""
+        """Apply or refuse the transaction. Return the result and the encoded Receipt, which is empty for a retry."""
         tables, transfers = self._tables, self._transfers
         if not is_id(event.id):
             return _refused(_R.ID_INVALID)
@@ -85,12 +90,12 @@ class TransactionCreator:
         found_details = NoteDetails(conditions=tuple(event.conditions), reverses=event.reverses)
         metadata, target = encode_metadata(event.metadata), transfers.find(event.reverses) if event.reverses else None
         if target is not None and not metadata and self._legs.version >= SETTINGS_VERSION:
-            metadata = target.metadata  # as each leg has got its target's
+            metadata = target.metadata  # A reversal inherits metadata, as each of its legs does.
         tables.note(NoteKind.TRANSACTION, legs[0].debit, found_details, metadata, (event.id, first))
         return int(CREATED), _encode(self._receipt([leg for leg in legs if not is_successor(leg.flags)]))
 
     def _try(self, event: Transaction, time: int) -> _Verdict:
-        """Enters the legs and checks the conditions. After a refusal the caller takes the legs back."""
+        """Apply the legs and check the conditions. After a refusal, the caller must roll the legs back."""
         if (verdict := _check_form(event))[0]:
             return verdict
         legs = event.legs
@@ -109,7 +114,10 @@ class TransactionCreator:
         return next((verdict for verdict in verdicts if verdict[0]), _PASSED)
 
     def _undoing(self, legs: Sequence[LedgerRow]) -> list[Transfer]:
-        """The legs that undo these. A void leaves nothing to undo, nor does a hold that is released or posted here."""
+        """Return the transfers that undo these legs, last leg first.
+
+        A void needs no undoing, nor does a hold that has been released or that these same legs have posted.
+        """
         status, targets = self._tables.pendings.status, {leg.target_id for leg in legs}
         ended = {
             id_
@@ -123,7 +131,10 @@ class TransactionCreator:
         ]
 
     def _is_partly_captured(self, legs: Sequence[LedgerRow]) -> bool:
-        """Whether a later request has posted a part of one of their holds. Voiding the rest would not undo that."""
+        """Return whether a later request has captured part of a hold that these legs placed.
+
+        Such a transaction cannot be reversed, because voiding the rest of the hold would not undo the capture.
+        """
         then = {hold_id(leg.id): captured_before(leg) for leg in legs if leg.flags & PENDING}
         return any(
             captured_before(newest) > then[id_] and is_visible(self._tables, newest)
@@ -131,12 +142,12 @@ class TransactionCreator:
         )
 
     def _holds_of(self, legs: Sequence[LedgerRow]) -> list[tuple[str, LedgerRow]]:
-        """The id of each hold that they placed, and its newest row."""
+        """Return the id and the newest row of each hold that these legs placed."""
         holds = (leg for leg in legs if leg.flags & PENDING and not is_successor(leg.flags))
         return [(hold.id, self._transfers.target(hold.id) or hold) for hold in holds]
 
     def _legs_of(self, transaction_id: str) -> list[LedgerRow]:
-        """Those of a transaction that the command reverses; none if the caller may see none of them."""
+        """Return the legs of a transaction that is being reversed, or [] if it is unknown or hidden from the caller."""
         transfers, note = self._transfers, self._transfers.find(transaction_id)
         if note is None or note.flags != NOTE:
             return []
@@ -156,7 +167,7 @@ class TransactionCreator:
         return _R.CONDITION_NOT_MET if is_low or is_high else CREATED
 
     def _compare(self, event: Transaction, note: LedgerRow) -> CreateTransferResult:
-        """How the event compares with the row that has its id."""
+        """Return EXISTS if the transaction is a retry of the stored one with the same id, or else how they differ."""
         if note.flags != NOTE:
             return _R.ID_BELONGS_TO_A_TRANSFER
         known = note_details(note)
@@ -167,7 +178,7 @@ class TransactionCreator:
         ):
             return _R.EXISTS_WITH_DIFFERENT_LEGS
         if known.reverses and not self._legs_of(known.reverses):
-            return _R.EXISTS_WITH_DIFFERENT_LEGS  # The caller may not know of it.
+            return _R.EXISTS_WITH_DIFFERENT_LEGS  # The caller may not see the transaction that was reversed.
         shared = decode_metadata(note.metadata)
         has_other_metadata = bool(event.metadata) and event.metadata != shared
         row = note.link
@@ -206,7 +217,7 @@ def _is_misplaced(leg: Transfer) -> bool:
 
 
 def _check_form(event: Transaction) -> _Verdict:
-    """What needs only the event itself. The form of each leg is checked in its turn."""
+    """Run the checks that need only the transaction itself. Each leg's own fields are checked when it is applied."""
     if not is_valid_metadata(event.metadata):
         return _R.METADATA_INVALID, 0
     if bool(event.legs) == bool(event.reverses) or len(event.legs) > LEGS_MAX:
@@ -224,7 +235,7 @@ def _check_form(event: Transaction) -> _Verdict:
 
 
 def complete_legs(transaction_id: str, legs: Sequence[Transfer], shared: dict[str, str] | None) -> Iterable[Transfer]:
-    """The legs as they are entered: named, linked to the next one, and with the transaction's metadata."""
+    """Return the legs as they are stored: with default ids, linked together, and with the transaction's metadata."""
     return (
         replace(
             leg,

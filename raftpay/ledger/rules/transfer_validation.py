@@ -1,4 +1,4 @@
-"""The checks of a transfer that need only the event itself. transfers.py calls them first."""
+"""The checks of a transfer's flags and fields that do not depend on balances. transfers.py runs them first."""
 
 from collections.abc import Container
 from typing import Final
@@ -15,21 +15,21 @@ BALANCING_CREDIT: Final = int(TransferFlag.BALANCING_CREDIT)
 BALANCING: Final = BALANCING_DEBIT | BALANCING_CREDIT
 HAS_TARGET: Final = POST | VOID | ADJUST | REVERSAL
 _KINDS: Final = PENDING | HAS_TARGET
-# Which of the CARD_FLAGS go with each kind.
+# Maps each kind of transfer to the CARD_FLAGS that may be combined with it.
 _ALLOWED: Final = {0: FORCED | TAKE_REST, REVERSAL: FORCED | TAKE_REST, POST: FORCED | KEEP_REST, ADJUST: ADJUST}
 
 
 def check_form(event: Transfer, known: Container[str]) -> CreateTransferResult:
-    """The checks that need only the event itself. Returns CREATED if its form is valid.
+    """Return CREATED if the transfer is well-formed, or else the first fault in its flags and fields.
 
-    known: ids of existing accounts. Looking one up costs a third of validating it again.
+    `known` holds the ids of existing accounts. Finding an id there takes a third of the time of validating it again.
     """
     flags = event.flags
     kind = flags & _KINDS
     if flags and _are_exclusive(flags, kind):
         return CreateTransferResult.FLAGS_ARE_MUTUALLY_EXCLUSIVE
     debit_account, credit_account = event.debit_account, event.credit_account
-    # Every kind but a reversal may name a known account, so most events skip both calls.
+    # Most transfers name two existing accounts, and so skip both id checks. A reversal may not name accounts.
     is_known = not kind & REVERSAL and debit_account in known and credit_account in known
     if not is_known and not _may_name_account(debit_account, kind, known):
         return CreateTransferResult.DEBIT_ACCOUNT_ID_INVALID

@@ -1,22 +1,22 @@
-"""Moving money: the checks of one transfer in the order of CreateTransferResult, then the entry in the books.
+"""The rules for transfers. The checks run in the order of CreateTransferResult, and then the transfer is stored.
 
-There are four kinds of transfer, each with its own sequence of checks: a movement between two named accounts
-(ordinary, pending, balancing), the settlement of a pending transfer (post, void), its adjustment, and a reversal.
-batches.py calls `create` for each event after its own checks of chains and imports. These are the rules: the compiled
-path (native/applying_rules.pxi) repeats the common ones, and asks here about all others.
+There are four kinds of transfer, each with its own sequence of checks: a transfer between two named accounts (ordinary,
+pending or balancing), the settlement of a hold (post or void), the adjustment of a hold, and a reversal. batches.py
+calls `create` for each event after its own checks of chains and imports. This module is the specification:
+native/applying_rules.pxi repeats the common cases in compiled code, and calls this module for all others.
 
-A logged command keeps its meaning for ever, so version 1 commands follow the version 1 rules:
+A logged command keeps its meaning permanently, so version 1 commands follow the version 1 rules:
 1. a post, void or reversal does not inherit its target's reference, and a reversal does not inherit its code;
-2. an imported transfer may be dated before an expiry that is already in the books;
-3. an overflow does not spend the transfer's id, although the same transfer could succeed once pending sums fall.
+2. an imported transfer may be dated before an expiry that is already in the ledger;
+3. an overflow does not use up the transfer's id, although the same transfer could succeed once pending sums fall.
 
 Version 4 adds metadata, MAKER_ONLY and the rules of permissions.py. Version 5 adds value dates and the CARD_FLAGS.
 
 Version 6 changes these rules:
-1. what is left to refund of a transfer is its amount less its net refund (tables/reversed_amounts.py);
+1. what is left to refund of a transfer is its amount minus its net refund (tables/reversed_amounts.py);
 2. a reversal may not have a value date before the day on which its target counts;
 3. an open hold keeps an account from being closed permanently even if it reserves nothing;
-4. a transfer whose value date a replay has dropped may be repeated with that date (ledger/tables/settings.py);
+4. a transfer whose value date a replay has dropped may be retried with that date (`was_redated`);
 5. a refund that follows a reversed one and leaves something is marked as partial, because the sums no longer show that
    TAKE_REST cannot have made it.
 """
@@ -76,7 +76,7 @@ from raftpay.ledger.types import (
 CREATED: Final = CreateTransferResult.CREATED
 _KNOWN_FLAGS: Final = sum(TransferFlag)
 
-# ID_ALREADY_FAILED needs no recording: the id is in failed_ids already.
+# Says for each result number whether that refusal uses up the id. After ID_ALREADY_FAILED it is used up already.
 SPENDS_ID: Final = tuple(
     result.result_class is ResultClass.STATE and result is not CreateTransferResult.ID_ALREADY_FAILED
     for result in CreateTransferResult
@@ -88,22 +88,20 @@ _SPENDS_ID_V1: Final = tuple(
 
 
 class TransferCreator:
-    """The Creator (batches.py) for transfers. Holds nothing but the books.
-
-    version: of the command being applied.
-    """
+    """Validates and applies transfers. It implements the EventCreator protocol of batches.py."""
 
     imported_flag: Final = IMPORTED
     marks_partial_refunds = True
 
     def __init__(self, tables: LedgerTables) -> None:
+        # The version of the command that is being applied, which selects the rules.
         self.version = COMMAND_VERSION
         self._tables = tables
         self._accounts = tables.accounts
         self._transfers = tables.transfers
 
     def mark(self) -> tuple[int, int]:
-        """A point to roll back to."""
+        """Return a savepoint that `roll_back_to` can restore."""
         return len(self._transfers), self._transfers.last_timestamp
 
     def roll_back_to(self, mark: tuple[int, int]) -> None:
@@ -111,14 +109,15 @@ class TransferCreator:
         self._tables.roll_back_to(count, last_timestamp)
 
     def record(self, event: Transfer, result: Result) -> None:
-        """Spends the id of a transfer that was refused because of the state at that moment."""
-        # Once the hold is raised, a late copy of this capture would succeed, next to the one that replaced it.
+        """Use up the id of a transfer whose refusal depended on the state, so that a late retry cannot succeed."""
+        # Also use up the id of a partial capture that exceeded its hold. Otherwise a delayed copy could succeed after
+        # the hold is raised, in addition to the capture that replaced it.
         is_late_risk = event.flags & KEEP_REST and result is CreateTransferResult.EXCEEDS_PENDING_TRANSFER_AMOUNT
         if is_late_risk or (SPENDS_ID if self.version > 1 else _SPENDS_ID_V1)[result]:
             self._tables.record_failure(event.id, result)
 
     def create(self, event: Transfer, time: int) -> CreateTransferResult:
-        """Enters the transfer, or returns why not. time: the event's, nanoseconds."""
+        """Apply the transfer, or return the reason for refusing it. `time` is the event's time in nanoseconds."""
         self._tables.step()
         transfer_id, flags, transfers = event.id, event.flags, self._transfers
         if flags & ~_KNOWN_FLAGS or (flags & MAKER_ONLY and self.version < CALLERS_VERSION):
@@ -161,14 +160,15 @@ class TransferCreator:
         return CREATED
 
     def _mask_result(self, event: Transfer, result: CreateTransferResult) -> CreateTransferResult:
-        """The result as a limited caller may know it."""
+        """Replace a result that would reveal the state of a credit account outside the caller's prefix."""
         credited, target = event.credit_account, self._transfers.target(event.target_id)
         if target is not None:
             credited = self._accounts.ids[target.debit if event.flags & REVERSAL else target.credit]
         return result if is_in_prefix(credited, self._tables.prefix) else MASKED_RESULTS[result]
 
     def _target(self, event: Transfer) -> LedgerRow | None:
-        """None also if the id is that of a transaction, or the caller may not know the transfer."""
+        """Return the row that the transfer targets, or None if it is unknown, a transaction, or hidden from the
+        caller."""
         target = self._transfers.target(event.target_id)
         return target if target is not None and target.flags != NOTE and is_visible(self._tables, target) else None
 
@@ -178,17 +178,18 @@ class TransferCreator:
         return may_target(tables.access, tables.caller, event.flags, named)
 
     def find_existing(self, event: Transfer) -> CreateTransferResult | None:
-        """How the event compares with the transfer that has its id; None if there is none."""
+        """Return EXISTS or the first difference if a transfer with this id exists, or None if the id is new."""
         found = self._transfers.find(event.id)
         if found is None:
             return None
-        # A leg is never taken for a transfer that looks like it. Clients of older releases know this result.
+        # A transaction or its leg never counts as the same transfer. This result is one that older clients know.
         if (found.flags == NOTE or found.transaction_id) and is_visible(self._tables, found):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_FLAGS
         return self.compare(event, found)
 
     def compare(self, event: Transfer, found: LedgerRow) -> CreateTransferResult:
-        """EXISTS, or the first field in which the two differ."""
+        """Return EXISTS if `event` is a retry of the stored row, or else the result for the first field that
+        differs."""
         self._tables.step()
         account_ids = self._accounts.ids
         if not is_visible(self._tables, found):
@@ -206,11 +207,11 @@ class TransferCreator:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_CREDIT_ACCOUNT
         if not self._has_amount(event, found):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_AMOUNT
-        # A version 1 transfer is in the books as sent, without an inherited reference or code.
+        # A version 1 transfer is stored as sent, without an inherited reference or code, so both forms must match.
         references, codes = [event.reference], [event.code]
         if event.target_id:
             target = self._transfers.target(event.target_id)
-            assert target is not None, "the command names it, so it is in memory or recalled"
+            assert target is not None, "the command names it, so it is in memory or prefetched"
             reference, code = self._reference_and_code(event, target)
             references.append(reference)
             codes.append(code)
@@ -220,7 +221,7 @@ class TransferCreator:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_CURRENCY
         if found.code not in codes:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_CODE
-        # Like the currency, metadata and the value date may be left out. An older client can only do that.
+        # A retry may omit the metadata and the value date, like the currency, because older clients cannot send them.
         if event.metadata and encode_metadata(event.metadata) != found.metadata:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_METADATA
         if event.value_date is not None:
@@ -236,10 +237,10 @@ class TransferCreator:
         return named == account_id or (not named and bool(flags & HAS_TARGET))
 
     def _has_amount(self, event: Transfer, found: LedgerRow) -> bool:
-        """Whether the event asks for the amount that moved, including amounts that the ledger chose."""
+        """Return whether a retry's amount matches the stored row, even if the ledger chose that amount."""
         if event.flags & TAKE_REST:
-            # If something is left to send back, the id was that of a partial refund. Refunds that were reversed since
-            # still count here, so that the answer to a retry never changes.
+            # A partial refund cannot have come from TAKE_REST. Refunds that were reversed since still count here, so
+            # that the result of a retry never changes.
             is_marked = self.version >= NET_REFUNDS_VERSION and found.expires_at
             is_partial = found.flags & REVERSAL and (
                 is_marked or self._transfers.reversed_amounts.of(found.link) < found.target_amount
@@ -252,12 +253,12 @@ class TransferCreator:
         return found.amount <= event.amount if event.flags & BALANCING else found.amount == event.amount
 
     def _reference_and_code(self, event: Transfer, target: LedgerRow) -> tuple[str, int]:
-        """Reference and code of a post, void or reversal: its own, or else its target's."""
+        """Return the reference and code to store for a post, void or reversal: its own, or else its target's."""
         if self.version == 1:
             return event.reference, event.code or (0 if event.flags & REVERSAL else target.code)
         return event.reference or target.reference, event.code or target.code
 
-    # Movements between two accounts that the event names.
+    # Transfers between two accounts that the event names.
 
     def _transfer(self, event: Transfer, time: int) -> CreateTransferResult:
         accounts, flags = self._accounts, event.flags
@@ -287,7 +288,7 @@ class TransferCreator:
         result = self._check_limits(debit, credit, amount, flags, time + event.timeout_s * NANOSECONDS)
         if result:
             return result
-        # After this point the transfer must succeed.
+        # All checks have passed, and nothing below may fail.
         timestamp = event.timestamp if flags & IMPORTED else time
         self._tables.enter(event, debit=debit, credit=credit, amount=amount, timestamp=timestamp, code=event.code)
         return CREATED
@@ -303,9 +304,9 @@ class TransferCreator:
         return CreateTransferResult.IMPORTED_EVENT_TIMEOUT_MUST_BE_ZERO if event.timeout_s else CREATED
 
     def _regresses(self, event: Transfer) -> bool:
-        """Whether an imported event is dated before an entry in the books: timestamps must ascend from row to row.
+        """Return whether an imported transfer is dated before an existing row, as timestamps must ascend.
 
-        A closed period counts as an entry at its end, because clients of 0.3.0 do not know PERIOD_CLOSED.
+        A date in a closed period is refused in the same way, because clients of 0.3.0 do not know PERIOD_CLOSED.
         """
         transfers = self._transfers
         if self._tables.calendar.is_closed_at(event.timestamp):
@@ -314,7 +315,7 @@ class TransferCreator:
         return event.timestamp <= max(transfers.last_timestamp, last_expiry_at)
 
     def _balance(self, amount: int, flags: int, debit: int, credit: int) -> int:
-        """As much of the amount as the balances allow, whether or not the accounts are flagged with limits."""
+        """Reduce a balancing transfer's amount to what the balances allow, even for accounts without limit flags."""
         accounts = self._accounts
         if flags & BALANCING_DEBIT:
             funds = accounts.credits_posted[debit] + accounts.limits[debit]
@@ -324,7 +325,7 @@ class TransferCreator:
             amount = min(amount, max(0, accounts.debits_posted[credit] - used))
         return amount
 
-    # Settling or adjusting a pending transfer.
+    # Posting, voiding and adjusting a hold.
 
     def _settle(self, event: Transfer, time: int) -> CreateTransferResult:
         target = self._target(event)
@@ -366,7 +367,7 @@ class TransferCreator:
         return self._check_limits(hold.debit, hold.credit, amount - hold.amount, flags, 0)
 
     def _check_final(self, hold: LedgerRow, amount: int) -> CreateTransferResult:
-        """For the post of a closing hold. Nothing can reopen its accounts then, so no money may be left in them."""
+        """Check a post that closes accounts permanently. Nothing can reopen them, so no money may be left in them."""
         accounts = self._accounts
         if accounts.guards[hold.debit] & CLOSED and not hold.flags & CLOSING_DEBIT:
             return CreateTransferResult.DEBIT_ACCOUNT_ALREADY_CLOSED
@@ -392,7 +393,7 @@ class TransferCreator:
             return CreateTransferResult.TARGET_NOT_PERMITTED
         if rest < 0:
             return CreateTransferResult.TOTAL_BELOW_CAPTURED
-        # Like a void, giving back works on frozen and closed accounts. But a closing hold must stay as it is.
+        # Lowering a hold works on frozen and closed accounts, like a void. A closing hold may not change.
         if (grows or hold.flags & CLOSING) and (result := self._check_open(hold.debit, hold.credit, 0)):
             return result
         if expires_at > TIME_MAX:
@@ -437,7 +438,7 @@ class TransferCreator:
         target = self._target(event)
         if target is None:
             return CreateTransferResult.REVERSED_TRANSFER_NOT_FOUND
-        # The money goes back, so the credited account is debited.
+        # The money goes back, so the account that was credited is now debited.
         debit, credit = target.credit, target.debit
         if event.currency and event.currency != self._accounts.currencies[debit]:
             return CreateTransferResult.TRANSFER_MUST_HAVE_THE_SAME_CURRENCY_AS_ACCOUNTS
@@ -457,11 +458,11 @@ class TransferCreator:
         result = self._check_limits(debit, credit, amount, event.flags, 0)
         if result:
             return result
-        # The compiled path leaves every refund that follows a reversed one to this code.
+        # Only this code marks partial refunds: the compiled code never handles a refund that follows a reversed one.
         may_mark = amount < left and self.version >= NET_REFUNDS_VERSION and self.marks_partial_refunds
         is_marked = may_mark and bool(transfers.reversed_amounts.reversed_refunds.get(target.row))
         if is_marked:
-            self._tables.use_cards()  # Versions before that lack the column.
+            self._tables.use_cards()  # The mark is stored in a column that versions before CARDS_VERSION lack.
         self._enter(event, time, target, amount=amount, is_marked=is_marked)
         if amount and transfers.reversed_amounts.of(target.row) > target.amount:
             self._tables.require_version(NET_REFUNDS_VERSION)
@@ -473,13 +474,13 @@ class TransferCreator:
         return max(0, target.amount - refunded)
 
     def _exceeds_an_ancestor(self, target: LedgerRow, amount: int) -> bool:
-        """Whether the reversal would restore a refund whose place another refund has taken since."""
+        """Return whether this reversal would restore an old refund that, with newer refunds, exceeds the payment."""
         if self.version < NET_REFUNDS_VERSION:
             return False
         refunded_again = islice(self._transfers.ancestors(target), 1, None, 2)
         return any(amount > self._left_to_refund(ancestor) for ancestor in refunded_again)
 
-    # Checks that all kinds share.
+    # Checks that all kinds of transfer share.
 
     def _check_open(self, debit: int, credit: int, flags: int) -> CreateTransferResult:
         stops = CLOSED if flags & FORCED else FROZEN | CLOSED
@@ -495,7 +496,7 @@ class TransferCreator:
         return CreateTransferResult.CREDIT_ACCOUNT_ALREADY_CLOSED
 
     def _check_limits(self, debit: int, credit: int, amount: int, flags: int, expires_at: int) -> CreateTransferResult:
-        """Whether the sums neither overflow nor exceed the accounts' limits."""
+        """Return CREATED if the transfer causes no overflow and keeps both accounts within their limits."""
         accounts = self._accounts
         debits = accounts.debits_pending[debit] + accounts.debits_posted[debit] + amount
         credits = accounts.credits_pending[credit] + accounts.credits_posted[credit] + amount
@@ -513,7 +514,7 @@ class TransferCreator:
         return CREATED
 
     def _overflow(self, debit: int, credit: int, amount: int, flags: int) -> CreateTransferResult:
-        """Which sum overflows; the last two results mean pending and posted together."""
+        """Return the result for the sum that would overflow. The last two results mean pending plus posted."""
         accounts = self._accounts
         if flags & PENDING:
             if accounts.debits_pending[debit] + amount > AMOUNT_MAX:
@@ -538,7 +539,7 @@ class TransferCreator:
         hold_total: int = 0,
         is_marked: bool = False,
     ) -> None:
-        """Enters a settlement or reversal that has passed all checks. Must succeed."""
+        """Store a post, void, adjustment or reversal that has passed all checks. This cannot fail."""
         reference, code = self._reference_and_code(event, target)
         if reference != event.reference:
             event = structs.replace(event, reference=reference)

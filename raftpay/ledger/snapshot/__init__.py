@@ -1,1 +1,1 @@
-"""The tables as bytes and as a digest, and the window of rows that stay in memory."""
+"""Snapshots and digests of the ledger's state, and the window that decides which rows stay in memory."""

@@ -1,15 +1,15 @@
-"""The digest of the state: a hash of everything in the books that could differ between two nodes.
+"""Computes the state digest, a hash of everything in the ledger that could differ between two nodes.
 
-Rows that never change again are hashed in blocks, each chained to the hash of the block before: accounts in blocks of a
-fixed number, movements and failed ids in the blocks that the window closes. So the digest depends neither on when it is
-requested nor on which blocks are still in memory. Mutable state (balances, guards, limits, statuses of pending
-transfers) is hashed in full on request. Applying a command pays only for hashing what it entered.
+Immutable data is hashed in blocks, each chained to the hash of the previous block: accounts in blocks of a fixed size,
+and rows and failed ids in the blocks that window.py closes. So the digest depends neither on when it is requested nor
+on which blocks are still in memory, and a command pays only for hashing what it added. Mutable state (balances, guards,
+limits and the statuses of holds) is hashed in full on request.
 
 Since command version 4 the statuses are left out, because old ones leave memory. They follow from the rows, as does the
 current metadata of an account.
 
-Nodes compare their books all the time and cannot hash a million balances each time. `sample` is for them: it covers
-everything hashed so far, and a rotating part of the mutable state.
+Nodes compare their state continuously, and cannot hash a million balances each time. They use `sample`, which covers
+everything hashed so far and a rotating part of the mutable state.
 """
 
 import sys
@@ -25,20 +25,20 @@ from raftpay.ledger.row import COLUMNS, FIRST_VERSION, TEXT, Column, RowBlock
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 
-# Accounts per block.
+# Accounts are added to the running hash in blocks of this size.
 ACCOUNTS_FOLDED: Final = 4096
 DIGEST_BYTES: Final = 32
-# Bytes hashed per slice: about a millisecond.
+# The full digest yields after hashing this many bytes, which takes about a millisecond.
 _HASHED_BYTES: Final = 1 << 20
-# Accounts and pending transfers whose mutable state one sample hashes: about a millisecond.
+# One sample hashes the mutable state of this many accounts and holds, which takes about a millisecond.
 _SAMPLED_ACCOUNTS: Final = 16_384
 _SAMPLED_PENDINGS: Final = 262_144
-# In the order in which they are hashed: version by version, texts first.
+# The columns are hashed in this order: by the version that added them, and text columns first within a version.
 _DIGESTED: Final = sorted((c for c in COLUMNS if c.is_digested), key=lambda c: (c.since, c.type != TEXT))
 
 
 def pack_numbers(numbers: "array[int]") -> bytes:
-    """The numbers as little-endian bytes on every machine."""
+    """Return the numbers as little-endian bytes, whatever the machine's byte order."""
     if sys.byteorder == "big":
         numbers = numbers[:]
         numbers.byteswap()
@@ -46,7 +46,7 @@ def pack_numbers(numbers: "array[int]") -> bytes:
 
 
 def unpack_numbers(typecode: str, data: bytes) -> "array[int]":
-    """The inverse of `pack_numbers`."""
+    """Decode little-endian bytes into an array with this typecode."""
     numbers: array[int] = array(typecode, data)
     if sys.byteorder == "big":
         numbers.byteswap()
@@ -54,7 +54,7 @@ def unpack_numbers(typecode: str, data: bytes) -> "array[int]":
 
 
 def packed_texts(texts: list[str]) -> bytes:
-    """The lengths, then the characters: two different lists never give the same bytes."""
+    """Encode texts for hashing: their lengths, then their characters. Different lists never give the same bytes."""
     if native.IS_COMPILED and isinstance(texts, native.Texts):
         return texts.packed()
     lengths = array("I", map(len, texts))
@@ -66,7 +66,7 @@ def packed_texts(texts: list[str]) -> bytes:
 
 
 def runs_of(texts: list[str], first: int, last: int) -> tuple["array[int]", list[str]]:
-    """Of the texts [first, last): how long each run of equal ones is, and its text."""
+    """Run-length encode the texts [first, last). Return the length of each run of equal texts, and each run's text."""
     if native.IS_COMPILED and isinstance(texts, native.Texts):
         return texts.runs(first, last)
     runs = [(sum(1 for _ in run), text) for text, run in groupby(texts[first:last])]
@@ -74,19 +74,17 @@ def runs_of(texts: list[str], first: int, last: int) -> tuple["array[int]", list
 
 
 class HasherState(Struct, frozen=True, array_like=True):
-    """How far the digest has come.
+    """The running hashes of the state digest, which a snapshot stores so that hashing can continue after a restart."""
 
-    accounts: the hash of the first `folded` accounts.
-    history: the hash of all closed blocks.
-    """
-
+    # The hash of the first `folded` accounts.
     accounts: bytes = bytes(DIGEST_BYTES)
     folded: int = 0
+    # The hash of all closed blocks of rows.
     history: bytes = bytes(DIGEST_BYTES)
 
 
 class StateHasher:
-    """state: where to continue."""
+    """Maintains the running hashes of the ledger, starting from `state`, and computes digests from them."""
 
     def __init__(self, tables: LedgerTables, state: HasherState) -> None:
         self._tables = tables
@@ -97,27 +95,27 @@ class StateHasher:
         return HasherState(self._accounts, self._folded, self._history)
 
     def fold_accounts(self) -> None:
-        """Hashes every full block of accounts. Only between commands: a chain may still be rolled back."""
+        """Add every full block of new accounts to the running hash. Call only between commands, after any rollback."""
         while len(self._tables.accounts) - self._folded >= ACCOUNTS_FOLDED:
             end = self._folded + ACCOUNTS_FOLDED
             self._accounts = _folded(self._accounts, self._pack_accounts(self._folded, end))
             self._folded = end
 
     def fold_block(self, block: RowBlock) -> None:
-        """Hashes a block of movements that has just been closed."""
+        """Add a block of rows that has just been closed to the running hash."""
         if self._tables.v4_start is None:
             self._history = _folded(self._history, _pack_block(block))
         else:
-            # Processors have instructions for SHA-256, which make it twice as fast.
+            # Since command version 4 the hash is SHA-256, which processor instructions make twice as fast as BLAKE2.
             digest = sha256(self._history)
             digest.update(_pack_block(block))
             self._history = digest.digest()
 
     def sample(self, turn: int) -> int:
-        """A digest (63 bits, above 0) of everything hashed so far and of part number `turn` of the mutable state.
+        """Return a positive 63-bit digest of the running hashes and of part number `turn` of the mutable state.
 
-        With up to _SAMPLED_ACCOUNTS accounts every sample covers every balance. Nodes compare samples, so their content
-        may change only with the version of the peer protocol.
+        With up to _SAMPLED_ACCOUNTS accounts, every sample covers every balance. Nodes compare samples, so their
+        content may change only with the version of the peer protocol.
         """
         accounts, statuses = self._tables.accounts, self._statuses
         digest = blake2b(self._history + self._accounts + self._packed_access(), digest_size=8)
@@ -129,12 +127,12 @@ class StateHasher:
 
     @property
     def turns(self) -> int:
-        """How many consecutive samples cover everything."""
+        """Return how many consecutive samples it takes to cover the whole mutable state."""
         accounts, pendings = len(self._tables.accounts), len(self._statuses)
         return max(1, -(-accounts // _SAMPLED_ACCOUNTS), -(-pendings // _SAMPLED_PENDINGS))
 
     def hexdigest(self) -> Slices[str]:
-        """The digest as of the first slice: it copies the state, the other slices hash the copies."""
+        """Compute the digest of the whole state. The first step copies the state, and later steps hash the copy."""
         self.fold_accounts()
         accounts, transfers = self._tables.accounts, self._tables.transfers
         copies = [
@@ -154,12 +152,12 @@ class StateHasher:
 
     @property
     def _statuses(self) -> "array[int]":
-        """What is hashed of the pending transfers."""
+        """Return what the digest covers of the holds: every status, or since command version 4 only the open count."""
         v4_start, pendings = self._tables.v4_start, self._tables.pendings
         return pendings.statuses if v4_start is None else array("q", (*v4_start, pendings.open_count))
 
     def _packed_access(self) -> bytes:
-        """With the settings. Nothing for an empty list, so that digests of older logs do not change."""
+        """Encode the access list and the settings for hashing. Empty ones add no bytes, so old digests stay valid."""
         access = self._tables.access
         return (msgpack.encode([*access.values()]) if access else b"") + self._tables.settings.digest
 
@@ -183,7 +181,7 @@ class StateHasher:
 
 
 def _part(turn: int, count: int, size: int) -> slice:
-    """The part of a column of `count` cells whose turn it is."""
+    """Return the slice of a column of `count` values that sample number `turn` covers."""
     first = turn % max(1, -(-count // size)) * size
     return slice(first, first + size)
 
@@ -195,12 +193,12 @@ def _folded(state: bytes, block: bytes) -> bytes:
 
 
 def _packed_links(block: RowBlock) -> bytes:
-    """32-bit links while all rows and slots fit, so that digests of existing logs do not change."""
+    """Encode the `links` column, with 32 bits per link while all fit, so that digests of old logs do not change."""
     links = pack_numbers(block.links)
     is_narrow = max(block.end, block.first_slot + len(block.pending_rows)) <= 2**31
     if not is_narrow:
         return links
-    # Usually no row has a link: then all bytes are equal.
+    # Usually every link is -1, so all bytes are equal and half of them can simply be cut off.
     return links[: len(links) // 2] if links == b"\xff" * len(links) else memoryview(links).cast("I")[::2].tobytes()
 
 
@@ -219,7 +217,7 @@ def _packed_column(block: RowBlock, column: Column) -> bytes:
 
 
 def _pack_block(block: RowBlock) -> bytes:
-    """What identifies the block's rows and failed ids."""
+    """Encode the block's rows and failed ids as the bytes that the digest hashes."""
     version = block.version
     ids, references, *others = (_packed_column(block, column) for column in _DIGESTED if column.since <= version)
     refusals = msgpack.encode(block.refusals) if any(refusal.result for refusal in block.refusals) else b""

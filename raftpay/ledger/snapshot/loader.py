@@ -1,7 +1,7 @@
-"""Reading an image back into books.
+"""Loads a snapshot back into the ledger's tables. Only ledger.py calls this module.
 
-Whatever can be derived (ids to rows, histories, balances at cuts, the queue of expiries) is derived again rather than
-trusted, and the rest is checked for consistency. Only ledger.py calls this.
+Whatever can be derived is derived again rather than trusted: the id indexes, the account histories, the balances at
+segment boundaries, and the queue of expiries. Everything else is checked for consistency.
 """
 
 import sys
@@ -49,12 +49,12 @@ from raftpay.ledger.tables.ledger_tables import LedgerTables, Version4Start
 from raftpay.ledger.tables.row_store import remember
 from raftpay.ledger.tables.totals import trial_balance
 
-# For the lowest byte of flags.
+# This translation table maps the low byte of a row's flags to its PENDING bit.
 _IS_PENDING: Final = bytes(byte & PENDING for byte in range(256))
 
 
 class LoadedTables(NamedTuple):
-    """The content of an image. cuts: empty for new books."""
+    """The ledger state that was loaded from a snapshot. For a new ledger, `boundaries` is empty."""
 
     tables: LedgerTables
     fold: HasherState
@@ -63,9 +63,9 @@ class LoadedTables(NamedTuple):
 
 
 def load(chunks: Iterable[bytes], sizes: WindowSizes) -> LoadedTables:
-    """The state in the image. sizes: must be those that it was made with.
+    """Build the ledger's state from a snapshot. `sizes` must be the sizes that the snapshot was made with.
 
-    Raises ImageVersionError, and ValueError for bytes that are no image or whose parts contradict each other.
+    Raises LedgerSnapshotVersionError for an unknown version, and ValueError if the snapshot is corrupt or inconsistent.
     """
     head, parts = read_ledger_snapshot(chunks)
     found = WindowSizes(*head.sizes)
@@ -83,14 +83,14 @@ def load(chunks: Iterable[bytes], sizes: WindowSizes) -> LoadedTables:
 
 
 class _SnapshotLoader:
-    """Books under construction: collects the parts, then derives and checks everything."""
+    """Collects the parts of a snapshot into new tables, then rebuilds the indexes and checks for consistency."""
 
     def __init__(self, head: LedgerHead) -> None:
         self._head = head
         self._tables = LedgerTables(WindowSizes(*head.sizes).first_number)
         self._blocks: list[RowBlock] = []
         self._retained: list[RetainedPart] = []
-        # Of the last RunsPart, for the RowsPart that follows.
+        # The text columns of the last RunsPart are kept here for the RowsPart that follows it.
         self._later_texts: list[list[str]] = []
         self._open_count = 0
         self._opening: BalanceColumns = (array("q"), array("q"), array("q"), array("q"))
@@ -151,7 +151,7 @@ class _SnapshotLoader:
         block.pad()
 
     def finish(self) -> LoadedTables:
-        """The books, once all parts have been added."""
+        """Rebuild the indexes, check the tables, and return them. All parts must have been added."""
         head, tables = self._head, self._tables
         tables.transfers.last_timestamp, tables.transfers.last_expiry_at = head.last_timestamp, head.last_expiry_at
         tables.transfers.is_out_of_order, tables.transfers.expiries = head.is_out_of_order, head.expiries
@@ -183,13 +183,11 @@ class _SnapshotLoader:
         if head.fold.folded > head.accounts:
             raise ValueError("the ledger snapshot is corrupt: its digest covers more accounts than it has")
         if accounts.names is not None:
-            # A million of them take longer than a command may.
+            # Build the compiled account index now, because a million accounts would delay the first command too long.
             accounts.names.update(accounts.ids)
 
     def _join_blocks(self) -> None:
-        """Adds the blocks to the books, each starting where the one before ends, with the rows of their pending
-        transfers.
-        """
+        """Add the blocks to the tables, check that each starts where the previous one ends, and index their holds."""
         transfers, head = self._tables.transfers, self._head
         for block in self._blocks:
             if block.is_plain:
@@ -252,7 +250,10 @@ class _SnapshotLoader:
                         pendings.count_empty_hold(debit, credit, 1)
 
     def _count_reversed_refunds(self) -> None:
-        """Count them for the rows in memory. All reversals of such a row are later, so they are in memory too."""
+        """Recompute how much of each transfer's refunds has been reversed, for the rows in memory.
+
+        A reversal comes after its target, so all reversals of those rows are in memory too.
+        """
         transfers, reversals = self._tables.transfers, set[int]()
         for block in self._blocks:
             for offset in block.offsets_with(REVERSAL):
@@ -268,11 +269,9 @@ class _SnapshotLoader:
             raise ValueError("a transfer of the ledger snapshot names an account that is not in it")
 
     def _check_pendings(self) -> None:
-        """Checks that exactly the open transfers from before the first block are there, and queues everything that can
-        expire.
-        """
+        """Check that the holds kept from dropped blocks are exactly the open ones, and rebuild the expiry queue."""
         pendings, transfers = self._tables.pendings, self._tables.transfers
-        # Not max(): with ten million slots it would hold the interpreter for a tenth of a second.
+        # Check the statuses in pieces, because max() over ten million would hold the GIL for a tenth of a second.
         known = bytes(range(EXPIRED + 1))
         parts = (pendings.statuses[first:last].tobytes() for first, last in spans(len(pendings.statuses)))
         if any(part.translate(None, known) for part in parts):
@@ -298,7 +297,7 @@ class _SnapshotLoader:
         pendings.requeue(self._expiries())
 
     def _expiries(self) -> Iterator[tuple[int, int]]:
-        """The open slots that can expire, and when."""
+        """Yield the slot and the deadline of each open hold that has a timeout."""
         for cells in (*(kept.cells for kept in self._retained), *(b for b in self._blocks if b.pending_rows)):
             rows = zip(cells.links, cells.timestamps, cells.timeouts, cells.deadlines, strict=True)
             for slot, timestamp, timeout_s, expires_at in compress(rows, self._tables.pendings.open_among(cells)):
@@ -322,16 +321,16 @@ class _SnapshotLoader:
             raise ValueError("the opening balances of the ledger snapshot are not those of its first segment")
 
     def _replay(self) -> list[SegmentBoundary]:
-        """Replays all rows from the opening balances; the result must equal the balances in the image.
+        """Apply all rows to the opening balances, and check that the result equals the balances in the snapshot.
 
-        Builds the histories and the balances at each cut on the way.
+        This also rebuilds the account histories, and returns the segment boundaries with their balances.
         """
         head, histories = self._head, self._tables.histories
         columns = self._tables.accounts.balance_columns()
         self._tables.transfers.base = head.boundaries[0].row
         self._tables.transfers.base_segment = head.boundaries[0].number
         histories.begin_with(self._opening)
-        # Comparing bytes is one operation, comparing numbers one per account.
+        # Keep the expected balances as bytes, which compare much faster than one number per account.
         final = [column.tobytes() for column in columns]
         for column, opening in zip(columns, self._opening, strict=True):
             column[:] = opening
@@ -358,7 +357,7 @@ class _SnapshotLoader:
 
 
 def _are_pending(cells: RowColumns) -> bytes:
-    """For each row, a byte that is not 0 if it is a pending transfer."""
+    """Return one byte for each row, which is nonzero if the row is a hold."""
     return pack_numbers(cells.flags)[::2].translate(_IS_PENDING)
 
 
@@ -394,27 +393,27 @@ def _complete_accounts(accounts: Accounts, part: AccountDetailsPart) -> None:
 
 
 def _replace_last(column: MutableSequence[Item], cells: MutableSequence[Item]) -> None:
-    """Overwrites the defaults that the part before has left at the end of a column."""
+    """Overwrite the placeholder values that the previous snapshot part left at the end of a column."""
     if len(cells) > len(column):
         raise ValueError(f"a part of the ledger snapshot completes {len(cells)} rows, but there are {len(column)}")
     column[len(column) - len(cells) :] = cells
 
 
 def _expanded(counts: "array[int]", texts: list[str]) -> list[str]:
-    """The inverse of digest.runs_of."""
+    """Expand a run-length encoded text column, as `runs_of` produces it."""
     if len(counts) != len(texts) or min(counts, default=1) < 1 or sum(counts) > PART_ROWS:
         raise ValueError("the ledger snapshot is corrupt: a column has runs of impossible lengths")
     return list(chain.from_iterable(map(repeat, texts, counts)))
 
 
 def _widened(columns: list[bytes]) -> list[bytes]:
-    """Converts columns of version 2, whose links have 32 bits."""
+    """Convert the columns of a version 2 snapshot, widening its links from 32 to 64 bits."""
     *others, links, target_amounts, timeouts = columns
     return [*others, pack_numbers(array("q", unpack_numbers("i", links))), target_amounts, timeouts]
 
 
 def _extend(columns: Sequence["array[int]"], data: Sequence[bytes], *, rows: int) -> None:
-    """Appends its bytes to each column. They must be exactly `rows` cells."""
+    """Append the encoded numbers in `data` to each column. Raises ValueError unless each has exactly `rows` values."""
     if len(columns) != len(data):
         raise ValueError(f"a table of the ledger snapshot has {len(data)} columns, expected {len(columns)}")
     for column, cells in zip(columns, data, strict=True):

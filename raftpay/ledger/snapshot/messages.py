@@ -1,8 +1,8 @@
-"""The format of an image: its messages and their order. writer.py writes them, loader.py reads them.
+"""The format of a ledger snapshot: its messages and their order. writer.py writes them, and loader.py reads them.
 
-An image is a stream of msgpack messages, each after its length (u32, little-endian): the head, then each table in
-parts, in the order of the classes below, except that blocks come last. Chunk boundaries have no meaning. Detecting
-damaged bytes is up to storage/ (crc).
+A snapshot is a stream of msgpack messages, each preceded by its length (u32, little-endian). The head comes first, then
+each table in parts, with the blocks of rows last. Chunk boundaries have no meaning. The storage package detects damaged
+bytes with checksums.
 """
 
 import struct
@@ -18,25 +18,25 @@ from raftpay.ledger.row import VERSIONS, LedgerRow
 from raftpay.ledger.snapshot.digest import HasherState
 from raftpay.ledger.types import SETTINGS_VERSION, Access
 
-# Version 2 has 32-bit links and starts at row 0. Version 4 has an access list; an image without one is written as
-# version 3, so that older releases can read it. In the same way, version n + 1 has the columns of command version n
-# (row.py), and is written only if a row needs them. Version 5 is written from the switch to command version 4 on.
-# Version 6 is written while there are settings.
+# A snapshot is written in the oldest version that can hold it, so that older releases can read it. Version 2 has 32-bit
+# links and starts at row 0, and version 4 adds the access list to version 3. Version n + 1 has the columns of command
+# version n (row.py). Version 5 is the minimum from the first command of version 4 on, and version 6 while there are
+# settings.
 ACCESS_VERSION: Final = 4
 SNAPSHOT_VERSION: Final = max(SETTINGS_VERSION, VERSIONS[-1]) + 1
 SNAPSHOT_VERSION_MIN: Final = 2
-# Rows per message: a few hundred kilobytes.
+# Each message holds at most this many rows, which is a few hundred kilobytes.
 PART_ROWS: Final = 4096
 
 _LENGTH: Final = struct.Struct("<I")
-# Larger than any message written here, so that a corrupt length does not allocate gigabytes.
+# No valid message is this large. The limit stops a corrupt length from allocating gigabytes.
 _MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024
 
 Item = TypeVar("Item")
 
 
 class BoundaryHead(Struct, frozen=True, array_like=True):
-    """A Cut without its balances."""
+    """A SegmentBoundary as the snapshot stores it, without its balances."""
 
     number: int
     block: int
@@ -47,29 +47,27 @@ class BoundaryHead(Struct, frozen=True, array_like=True):
 
 
 class LedgerHead(Struct, frozen=True, array_like=True):
-    """What is known before any row. version is the first field in every version of this format.
-
-    sizes: the fields of WindowSizes; the last one exists since version 3.
-    volume: in decimal, because it has no upper bound.
-    movements, failed: the numbers after the last row and the last failed id.
-    dropped_blocks: how many blocks the image leaves out.
-    pendings: the number of slots.
-    cuts: the first is the one of the opening balances.
-    """
+    """The first message of a ledger snapshot, with the counts and totals. `version` comes first in every version."""
 
     version: int
+    # The fields of WindowSizes. The last one exists since snapshot version 3.
     sizes: tuple[int, ...]
     time: int
+    # The sum of all amounts ever transferred, as decimal text because it has no upper bound.
     volume: str
     last_timestamp: int
     last_expiry_at: int
     is_out_of_order: bool
     expiries: int
     accounts: int
+    # `movements` and `failed` are the numbers that the next row and the next failed id will get.
     movements: int
     failed: int
+    # How many old blocks of rows the snapshot leaves out.
     dropped_blocks: int
+    # How many holds have ever been placed.
     pendings: int
+    # The snapshot's opening balances are those at the first of these segment boundaries.
     boundaries: list[BoundaryHead]
     fold: HasherState
 
@@ -87,7 +85,7 @@ class AccountsPart(Struct, frozen=True, array_like=True, tag=1):
 
 
 class BlockHead(Struct, frozen=True, array_like=True, tag=2):
-    """Where the next block starts; its movements and failed ids follow."""
+    """Starts a block of rows in the snapshot. The block's rows and failed ids follow in later messages."""
 
     first: int
     first_slot: int
@@ -95,27 +93,30 @@ class BlockHead(Struct, frozen=True, array_like=True, tag=2):
 
 
 class RowsPart(Struct, frozen=True, array_like=True, tag=3):
-    """Some rows of the block, in the order of Cells.texts and Cells.columns. A later column of zeros is empty."""
+    """Holds some rows of the current block, as the columns of RowColumns.texts and RowColumns.columns.
+
+    A numeric column that was added after the first version is stored as empty bytes if all its values are 0.
+    """
 
     texts: list[list[str]]
     columns: list[bytes]
 
 
 class RunsPart(Struct, frozen=True, array_like=True, tag=11):
-    """The columns of texts that later versions add, for the RowsPart that follows. Each as digest.runs_of it."""
+    """Holds the newer text columns of the RowsPart that follows, each run-length encoded by `runs_of`."""
 
     columns: list[tuple[bytes, list[str]]]
 
 
 class RefusalsPart(Struct, frozen=True, array_like=True, tag=12):
-    """In place of a FailedPart, since version 5."""
+    """Holds some failed ids of the current block with their reasons. It replaces FailedPart since version 5."""
 
     ids: list[str]
     refusals: list[Refusal]
 
 
 class Version4Part(Struct, frozen=True, array_like=True, tag=13):
-    """Books.switch, Movements.notes and Pendings.open_count."""
+    """Holds the position at which command version 4 began, the number of note rows, and the number of open holds."""
 
     row: int
     account: int
@@ -124,7 +125,7 @@ class Version4Part(Struct, frozen=True, array_like=True, tag=13):
 
 
 class AccountDetailsPart(Struct, frozen=True, array_like=True, tag=14):
-    """What version 5 adds to the AccountsPart before it."""
+    """Holds the account columns that snapshot version 5 added, for the accounts of the preceding AccountsPart."""
 
     callers: list[str]
     first_metadata: list[str]
@@ -132,7 +133,7 @@ class AccountDetailsPart(Struct, frozen=True, array_like=True, tag=14):
 
 
 class MetadataPart(Struct, frozen=True, array_like=True, tag=15):
-    """Some pairs of Accounts.changed_metadata."""
+    """Holds (account number, metadata) pairs for accounts whose metadata has changed since they were opened."""
 
     pairs: list[tuple[int, str]]
 
@@ -142,43 +143,43 @@ class FailedPart(Struct, frozen=True, array_like=True, tag=4):
 
 
 class StatusesPart(Struct, frozen=True, array_like=True, tag=5):
-    """A part of Pendings.statuses. Since version 5 only those of the blocks: the remains are open."""
+    """Holds some statuses of holds. Since version 5, the holds of dropped blocks are omitted, as all are open."""
 
     statuses: bytes
 
 
 class RetainedHoldsPart(Struct, frozen=True, array_like=True, tag=6):
-    """Some of the open pending transfers of dropped blocks, each with the fields of the image's version."""
+    """Holds some open holds from blocks that have left memory, each with the fields of the snapshot's version."""
 
     movements: list[LedgerRow]
 
 
 class OpeningPart(Struct, frozen=True, array_like=True, tag=7):
-    """Some of the balances at the first cut."""
+    """Holds the balances that some accounts had at the snapshot's first segment boundary."""
 
     balances: list[bytes]
 
 
 class FirstLimitsPart(Struct, frozen=True, array_like=True, tag=8):
-    """Some pairs of Accounts.first_limits."""
+    """Holds (account number, original overdraft limit) pairs for accounts whose limit has been changed."""
 
     pairs: list[tuple[int, int]]
 
 
 class ReversedPart(Struct, frozen=True, array_like=True, tag=9):
-    """Some pairs of Movements.reversed_amounts. Since version 5 they follow from the blocks."""
+    """Holds (row number, refunded amount) pairs. Since version 5 they are derived from the blocks instead."""
 
     pairs: list[tuple[int, int]]
 
 
 class AccessPart(Struct, frozen=True, array_like=True, tag=10):
-    """A part of Books.access."""
+    """Holds some entries of the access list."""
 
     entries: list[Access]
 
 
 class SettingsPart(Struct, frozen=True, array_like=True, tag=16):
-    """Some pairs of Settings.values."""
+    """Holds some (key, value) pairs of the replicated settings."""
 
     pairs: list[tuple[str, bytes]]
 
@@ -210,7 +211,7 @@ _part_decoder: Final = msgspec.msgpack.Decoder(LedgerPart)
 
 
 class LedgerSnapshotVersionError(ValueError):
-    """This release does not know the image's version, `found`."""
+    """Raised when a snapshot has a format version, `found`, that this release cannot read."""
 
     def __init__(self, found: int) -> None:
         super().__init__(
@@ -225,7 +226,10 @@ def packed_message(content: Struct) -> bytes:
 
 
 def read_ledger_snapshot(chunks: Iterable[bytes]) -> tuple[LedgerHead, Iterator[LedgerPart]]:
-    """The head and an iterator over the parts. Raises LedgerSnapshotVersionError, and ValueError for bytes that are no image."""
+    """Return the head of a snapshot and an iterator over its other messages.
+
+    Raises LedgerSnapshotVersionError for an unknown version, and ValueError if the bytes are not a snapshot.
+    """
     messages = _messages(chunks)
     first = next(messages, None)
     if first is None:
@@ -238,7 +242,7 @@ def read_ledger_snapshot(chunks: Iterable[bytes]) -> tuple[LedgerHead, Iterator[
 
 
 def spans(count: int) -> Iterator[tuple[int, int]]:
-    """The row ranges of the parts of a table with `count` rows."""
+    """Split a table of `count` rows into (first, last) ranges that each fit in one snapshot message."""
     return ((first, min(first + PART_ROWS, count)) for first in range(0, count, PART_ROWS))
 
 
@@ -249,7 +253,7 @@ def in_parts(items: Iterable[Item]) -> Iterator[list[Item]]:
 
 
 def _messages(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """The messages of the stream, whatever its chunks."""
+    """Yield the length-prefixed messages of the stream, wherever its chunks happen to be split."""
     buffer = bytearray()
     for chunk in chunks:
         buffer += chunk

@@ -1,12 +1,12 @@
-"""The window: which blocks of rows are in memory, where the history is cut into segments, and how old blocks leave.
+"""Manages the window of rows in memory: it closes blocks, divides the history into segments, and frees old blocks.
 
-Blocks are closed and cuts made after a command, and only by counting entries, so every node does it in the same place.
-Whether and when to drop a segment is up to each node and changes no answer: its rows are then read from the sealed
-history, and what is needed without delay (open pending transfers) stays in memory.
+Blocks and segments end after a command, and only by counting entries, so they end in the same place on every node. Each
+node decides for itself when to drop a segment, which changes no result. The segment's rows are then read from disk, and
+only its open holds stay in memory, because commands need them without delay.
 
-Dropping takes two steps. The base moves past all rows of the segment at once: balances and histories now start there.
-The blocks then leave with the commands that follow, because freeing a quarter of a million ids at once would block the
-node for too long.
+Dropping takes two steps. First the *base*, the row at which balances and histories in memory start, moves past the
+whole segment. The blocks are then freed during the following commands, because freeing a quarter of a million ids at
+once would block the node for too long.
 """
 
 import sys
@@ -25,48 +25,47 @@ from raftpay.ledger.tables.holds import RetainedPart
 from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.row_store import forget, forget_successors, rows_of
 
-# While there are histories to trim, each command trims this many, plus one for every few rows that it entered.
+# While account histories hold dropped rows, each command trims this many accounts, plus one for every _ROWS_PER_TRIMMED
+# rows that it added.
 _TRIMMED_PER_COMMAND: Final = 256
 _ROWS_PER_TRIMMED: Final = 4
-# A segment also ends once it has so much metadata for each entry that it may hold, which bounds its memory.
+# To bound a segment's memory, it also ends once its metadata reaches this many bytes times `segment_entries`.
 _METADATA_BYTES_PER_ENTRY: Final = 256
-# Maps 0 to 1 and 1 to 0.
+# This translation table swaps the bytes 0 and 1.
 _INVERTED: Final = bytes((1, 0)) + bytes(range(2, 256))
 
 
 class WindowSizes(Struct, frozen=True):
-    """The least that a block and a segment hold, in rows and failed ids together. Must be the same on all nodes of a
-    cluster for its whole life: the digest and the segment boundaries depend on them.
+    """The minimum sizes of a block and of a segment, counted in rows plus failed ids.
 
-    first_number: the first number of rows, pending transfers and failed ids. Above 0 in tests and simulations, which
-        start where real clusters arrive after years.
+    They must be the same on all nodes of a cluster for its whole life, because the digest and the segment boundaries
+    depend on them.
     """
 
     block_entries: int = 4096
     segment_entries: int = 131_072
+    # Rows, holds and failed ids are numbered from here. Tests and simulations set it above 0, to reach the large
+    # numbers that real clusters have after years.
     first_number: int = 0
 
 
 class SegmentBoundary(Struct, frozen=True):
-    """Where a segment ends and the next begins, always between two commands and two blocks.
+    """The point where one segment of history ends and the next begins. It is always between two commands and blocks."""
 
-    number: how many segments come before it. block, row, failed, accounts: the same for blocks, rows, failed ids and
-        accounts.
-    time: the ledger's.
-    balances: of all accounts. These are copies, which never change while anything refers to them.
-    """
-
+    # The first five fields count the segments, blocks, rows, failed ids and accounts before this point.
     number: int
     block: int
     row: int
     failed: int
     accounts: int
+    # The ledger's time at this point.
     time: int
+    # A copy of the balances of all accounts, which never changes while anything refers to it.
     balances: BalanceColumns
 
 
 class Segment:
-    """A complete part of the history. Never changes, whatever the ledger drops."""
+    """A complete segment of history. It stays valid even after the ledger drops its rows from memory."""
 
     def __init__(
         self, begin: SegmentBoundary, end: SegmentBoundary, blocks: Sequence[RowBlock], accounts: Accounts
@@ -78,7 +77,8 @@ class Segment:
         self._accounts = accounts
 
     def rows(self) -> SegmentRows:
-        """The content, ready to be written. May be called in any thread; takes a few milliseconds."""
+        """Return the segment's content, ready to be written. This takes a few milliseconds and may run in any
+        thread."""
         blocks, accounts = self._blocks, self._accounts
         return SegmentRows(
             number=self.number,
@@ -114,9 +114,7 @@ class Segment:
 
 
 class RowWindow:
-    """cuts: the first is the base: everything below it may leave memory. The others are later segment ends. Never
-    empty.
-    """
+    """Closes blocks of rows, chooses segment boundaries, and frees the blocks of segments that are on disk."""
 
     def __init__(
         self, tables: LedgerTables, digest: StateHasher, sizes: WindowSizes, boundaries: Sequence[SegmentBoundary] = ()
@@ -124,11 +122,13 @@ class RowWindow:
         self._tables = tables
         self._digest = digest
         self.sizes = sizes
-        # Preallocated columns for the balances of the next cut. Allocating takes far longer than copying: with a
-        # million accounts, too long for one command. So the columns are allocated ahead, one at a time.
+        # Columns for the balances at the next boundary are allocated ahead, one at a time. Allocating takes far longer
+        # than copying, and with a million accounts it would delay a single command too long.
         self._spare_columns: list[array[int]] = []
-        # The columns of the last cut that was dropped, to be used again.
+        # The balance columns of the last dropped boundary are kept for reuse.
         self._dropped: list[array[int]] = []
+        # This list is never empty. Rows before the first boundary may leave memory, and each later boundary ends a
+        # complete segment.
         self.boundaries = list(boundaries)
         if not boundaries:
             self.boundaries.append(self._new_boundary(number=0, time=0))
@@ -151,7 +151,7 @@ class RowWindow:
         )
 
     def _has_only_posted(self) -> bool:
-        """Whether nothing but ordinary transfers has come since the last cut."""
+        """Return whether only ordinary transfers have been added since the last segment boundary."""
         transfers, last = self._tables.transfers, self.boundaries[-1]
         blocks = transfers.blocks[last.block - transfers.dropped_blocks :]
         return last.accounts == len(self._tables.accounts) and all(block.is_plain for block in blocks)
@@ -167,11 +167,14 @@ class RowWindow:
 
     @property
     def has_dropped(self) -> bool:
-        """Whether some rows are only in the sealed history."""
+        """Return whether some rows have left memory and exist only on disk."""
         return self._tables.transfers.dropped_blocks > 0
 
     def advance(self, time: int, *, entered: int) -> None:
-        """Called after each command. time: the ledger's. entered: how many events the command had."""
+        """Close the current block if it is full, and free some old rows. The ledger calls this after each command.
+
+        `time` is the ledger's time, and `entered` is the number of events in the command.
+        """
         tables, block = self._tables, self._tables.transfers.open
         if tables.v4_start is not None and not tables.evicts_outcomes:
             self._start_evicting_outcomes()
@@ -206,11 +209,11 @@ class RowWindow:
             self._spare_columns.append(self._free_column())
 
     def _free_column(self) -> "array[int]":
-        """A cell for each account, with any content."""
+        """Return a column with one value of any content for each account, reusing a dropped column if possible."""
         count = len(self._tables.accounts)
         while self._dropped:
-            # An image that is being written, a segment or a later cut may still use it. If only the list and this call
-            # refer to it, nobody does, or can begin to.
+            # A snapshot, a segment or a later boundary may still use the column. It is free only if the list and this
+            # call hold the only two references to it.
             is_free = sys.getrefcount(self._dropped[-1]) == 2
             column = self._dropped.pop()
             if is_free:
@@ -219,14 +222,14 @@ class RowWindow:
         return array("q", [0]) * count
 
     def segments(self) -> list[Segment]:
-        """The complete segments that have not been dropped, oldest first."""
+        """Return the complete segments that have not been dropped, oldest first."""
         return [
             Segment(begin, end, self._blocks_between(begin, end), self._tables.accounts)
             for begin, end in pairwise(self.boundaries)
         ]
 
     def open_segment(self, time: int) -> Segment:
-        """The rows since the last cut, as if a segment ended here. Nothing may be applied while it is in use."""
+        """Return the rows since the last boundary as a segment. No command may be applied while it is in use."""
         transfers, begin = self._tables.transfers, self.boundaries[-1]
         blocks = transfers.blocks[begin.block - transfers.dropped_blocks :]
         return Segment(begin, self._new_boundary(number=begin.number + 1, time=time), blocks, self._tables.accounts)
@@ -236,7 +239,7 @@ class RowWindow:
         return transfers.blocks[begin.block - transfers.dropped_blocks : end.block - transfers.dropped_blocks]
 
     def drop_before(self, number: int) -> None:
-        """Stops reading the rows of the segments before `number`, which must be sealed."""
+        """Stop reading the segments before `number` from memory. They must already be on disk."""
         while self.boundaries[0].number < number:
             assert len(self.boundaries) > 1, f"segment {self.boundaries[0].number} is not complete"
             self._dropped = list(self.boundaries.pop(0).balances)
@@ -245,8 +248,9 @@ class RowWindow:
         self._tables.histories.begin_with(self.boundaries[0].balances)
 
     def _drop_blocks(self, entered: int) -> None:
-        """Frees dropped blocks, four times as fast as rows arrive. Otherwise the window would hardly ever shrink below
-        the sealed segment plus the current one.
+        """Free the blocks of dropped segments, four times as fast as new rows arrive.
+
+        At a slower rate, memory would nearly always hold a dropped segment as well as the current one.
         """
         transfers, left = self._tables.transfers, 4 * entered
         while transfers.dropped_blocks < self.boundaries[0].block:
@@ -256,7 +260,7 @@ class RowWindow:
                 break
 
     def count_needless_blocks(self) -> int:
-        """How many of the first blocks only wait to be freed: they are sealed, and have no open pending transfer."""
+        """Return how many of the oldest blocks a snapshot can omit, as they are on disk and have no open hold."""
         transfers = self._tables.transfers
         sealed = transfers.blocks[: self.boundaries[0].block - transfers.dropped_blocks]
         open_among = self._tables.pendings.open_among
@@ -264,7 +268,7 @@ class RowWindow:
         return next(kept, len(sealed))
 
     def _drop_block(self) -> None:
-        """Frees the oldest block, except for its open pending transfers."""
+        """Free the oldest block, but keep its open holds in memory."""
         transfers = self._tables.transfers
         block = transfers.take_first_block()
         if not block.pending_rows:
@@ -280,7 +284,10 @@ class RowWindow:
         return self._keep_open(part, part.cells.links[0], part.cells.links[-1] + 1)
 
     def _keep_open(self, part: RetainedPart, first_slot: int, last_slot: int) -> RetainedPart:
-        """A copy with only the open pending transfers. All other rows are forgotten. Its slots are in that range."""
+        """Return a copy of the part with only its open holds, and remove all its other rows from the indexes.
+
+        The slots of the part's holds lie in [first_slot, last_slot).
+        """
         is_open = self._tables.pendings.open_among(part.cells)
         is_gone = is_open.translate(_INVERTED)
         transfers, gone = self._tables.transfers, (selected(part.cells.ids, is_gone), selected(part.rows, is_gone))

@@ -1,12 +1,11 @@
-"""The ledger as bytes: an image of the whole state at one moment.
+"""Takes a snapshot of the ledger's whole state and serialises it. ledger.py calls this module, and loader.py reads the
+result back.
 
-Taking a `LedgerSnapshot` is cheap and happens between two commands. It copies what changes in place (balances, guards,
-limits, statuses of pending transfers), keeps references to the blocks in memory, and only notes the length of columns
-that grow at the end. `LedgerSnapshot.chunks` serialises it later, while the ledger goes on, in another thread if the
-caller wishes: the noted parts no longer change, and the image keeps blocks that the ledger drops. Rows dropped earlier
-are not in the image; they are in the sealed history.
-
-Only ledger.py calls this. loader.py reads images back.
+Creating a `LedgerSnapshot` is cheap and happens between two commands. It copies what changes in place (balances,
+guards, limits and the statuses of holds), keeps references to the blocks in memory, and only notes the length of
+append-only columns. `LedgerSnapshot.chunks` serialises it later, possibly in another thread, while the ledger keeps
+applying commands. That is safe because the noted parts no longer change, and the snapshot keeps alive any blocks that
+the ledger drops. Rows that were dropped earlier are not in the snapshot, but in the sealed history on disk.
 """
 
 from array import array
@@ -50,15 +49,15 @@ from raftpay.ledger.tables.ledger_tables import LedgerTables
 from raftpay.ledger.tables.reversed_amounts import entries_of
 from raftpay.ledger.types import CALLERS_VERSION, SETTINGS_VERSION
 
-# The limits and the four balances.
+# A snapshot copies five 64-bit columns of the accounts: the overdraft limits and the four balances.
 _COPIED: Final = 5
 
 
 class SnapshotBuffers:
-    """Preallocated buffers for the copies of one image at a time.
+    """Preallocated buffers into which one snapshot at a time copies the accounts' limits and balances.
 
-    Copying 8 MB spends most of its time on fresh memory from the system, so the buffers grow with the accounts, a
-    little with each command that opens some.
+    Most of the time to copy 8 MB goes into getting fresh memory from the system. So the buffers grow a little with each
+    command that opens accounts.
     """
 
     def __init__(self) -> None:
@@ -66,14 +65,14 @@ class SnapshotBuffers:
         self._is_lent = False
 
     def make_room(self, rows: int) -> None:
-        """Grows the buffers to columns of `rows`."""
+        """Grow the buffers so that each can hold `rows` values."""
         lacking = rows - len(self._arrays[0])
         if lacking > 0:
             for buffer in self._arrays:
                 buffer.frombytes(bytes(lacking * buffer.itemsize))
 
     def lend(self, columns: Sequence["array[int]"]) -> list["array[int]"]:
-        """Copies the columns; the copies may have extra cells at the end. They are the caller's until `give_back`."""
+        """Return copies of the columns, which the caller owns until `give_back`. A copy may have extra values."""
         if self._is_lent:
             return [column[:] for column in columns]
         self._is_lent = True
@@ -88,7 +87,7 @@ class SnapshotBuffers:
 
 
 class LedgerSnapshot:
-    """The ledger at the moment this was created, between two commands."""
+    """A point-in-time view of the ledger, which must be created between two commands."""
 
     def __init__(
         self, tables: LedgerTables, fold: HasherState, window: RowWindow, buffers: SnapshotBuffers, *, time: int
@@ -121,7 +120,7 @@ class LedgerSnapshot:
             ],
             fold=fold,
         )
-        # These change in place. Everything else only grows, or is replaced or copied before it changes.
+        # Copy the data that changes in place. Everything else is append-only, or is copied before it changes.
         self._guards = accounts.guards[:]
         self._statuses, self._slots = pendings.statuses[:], pendings.slots[:]
         self._first_limits = accounts.first_limits.copy()
@@ -137,19 +136,17 @@ class LedgerSnapshot:
         self._limits_and_balances = buffers.lend((accounts.limits, *accounts.balance_columns()))
 
     def release(self) -> None:
-        """Returns the buffers; `chunks` must not be called afterwards. An image that is never released only costs
-        memory.
-        """
+        """Give back the buffers, after which `chunks` must not be called. Omitting this call only costs memory."""
         self._buffers.give_back(self._limits_and_balances)
         self._limits_and_balances = []
         self._blocks, self._retained = [], []
 
     def chunks(self) -> Iterator[bytes]:
-        """The image as bytes, a few hundred kilobytes at a time. May run in another thread, and more than once."""
+        """Yield the snapshot's bytes, a few hundred kilobytes at a time. May run in any thread, and more than once."""
         return map(packed_message, self._messages())
 
     def _messages(self) -> Iterator[Struct]:
-        # The head already covers the open block, which goes on changing. Reading the others can wait until now.
+        # The head's version already accounts for the open block. Closed blocks never change, so they are checked now.
         closed = (*self._blocks[:-1], *(part.cells for part in self._retained))
         row_version = max([self._head.version - 1, *(cells.version for cells in closed)])
         yield structs.replace(self._head, version=row_version + 1)
@@ -179,7 +176,7 @@ class LedgerSnapshot:
             yield from self._block(block, row_version)
 
     def _retained_holds(self, row_version: int) -> Iterator[RetainedHoldsPart]:
-        """There may be a million of them in every image, so they are encoded straight from their columns."""
+        """Yield the open holds of dropped blocks. There may be a million, so they are encoded straight from columns."""
         pendings = PendingTable(0)
         pendings.statuses, pendings.slots = self._statuses, self._slots
         pieces, count = list[bytes](), 0
@@ -197,7 +194,7 @@ class LedgerSnapshot:
             yield _retained_holds_part(pieces, count)
 
     def _block(self, block: RowBlock, row_version: int) -> Iterator[Struct]:
-        """The part of the block that existed then: the open block goes on growing."""
+        """Yield the messages for a block, without the rows that were added to it after the snapshot was taken."""
         yield BlockHead(block.first, block.first_slot, block.first_failed)
         for first, last in spans(min(len(block.ids), self._head.movements - block.first)):
             oldest = block.texts(FIRST_VERSION)
@@ -229,7 +226,7 @@ class LedgerSnapshot:
 
 
 def _packed_rows(columns: tuple["array[int] | list[str]", ...], places: "array[int]") -> bytes:
-    """The rows at these places, each as a msgpack array, like a Movement."""
+    """Encode the rows at these offsets as consecutive msgpack arrays, in the same bytes as LedgerRows."""
     if native.IS_COMPILED:
         return native.sealing.packed_rows(columns, places)
     return b"".join(map(msgpack.encode, zip(*(map(cells.__getitem__, places) for cells in columns), strict=True)))
@@ -241,7 +238,7 @@ def _retained_holds_part(pieces: list[bytes], count: int) -> RetainedHoldsPart:
 
 
 def _texts(column: list[str], first: int, last: int) -> list[str]:
-    """Some texts of a column, for the encoder."""
+    """Return the texts [first, last) of a column for the msgpack encoder, already encoded if compiled code can."""
     if native.IS_COMPILED and isinstance(column, native.Texts):
         return cast(list[str], Raw(column.as_msgpack(first, last)))
     return column[first:last]

@@ -1,1 +1,1 @@
-"""The ledger's state in memory: accounts, rows, holds and settings."""
+"""The ledger's state in memory: its accounts, rows, holds and settings. The rules that change them are in rules/."""

@@ -1,15 +1,12 @@
-"""All accounts as a struct of arrays: column[row] is a property of account number `row`, in order of creation.
+"""The table of accounts, and the index of the rows in memory that touched each account.
 
-No rule lives here. ledger/rules/accounts.py adds rows, ledger_tables.py moves balances, ledger/rules/admin_actions.py freezes accounts and sets limits,
-queries.py reads. Columns are changed in place and never replaced: other modules keep references to them for speed.
+Accounts are stored as a struct of arrays: column[row] belongs to account number `row`, in order of creation. Columns
+are changed in place and never replaced, because other modules keep references to them for speed.
 
-The history of each account: which movements in memory touched it, and its balances after any of them.
-
-Only row numbers are kept, plus the four balances after every CHECKPOINT_ROWS-th row; balances in between are recomputed
-from the checkpoint before. That takes 18 bytes per transfer instead of the 64 that the balances would. Rows that are no
-longer read here (below Movements.base) are trimmed: from an active account at its next checkpoint, from idle accounts
-gradually, because there may be a million of them. ledger_tables.py adds and rolls back, window.py moves the base, recent.py
-reads.
+An account's history holds only row numbers, plus the four balances after every CHECKPOINT_ROWS-th row. Balances in
+between are recomputed from the previous checkpoint. That takes 18 bytes per transfer instead of the 64 that all
+balances would. Rows below RowStore.base are *dead*, because they are read from disk. They are trimmed from an active
+account at its next checkpoint, and from idle accounts gradually, because there may be a million of those.
 """
 
 import sys
@@ -26,7 +23,7 @@ from raftpay.ledger.sealed_history import BalanceColumns, Balances
 from raftpay.ledger.tables.row_store import RowStore
 from raftpay.ledger.types import Account, AccountFlag
 
-# Bits of the guards column. The two limits use the same bits as in the flags.
+# These are the bits of Accounts.guards. The two limit bits have the same values as in AccountFlag.
 LIMITS_DEBITS: Final = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
 LIMITS_CREDITS: Final = int(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 FROZEN: Final = 32
@@ -35,19 +32,7 @@ _OPENED_CLOSED: Final = int(AccountFlag.CLOSED)
 
 
 class Accounts:
-    """All accounts in order of creation. An account is removed only when the chain that opened it rolls back.
-
-    rows: id -> row; the inverse of ids.
-    guards: what must be checked before money moves: bits of LIMITS_DEBITS, LIMITS_CREDITS, FROZEN, CLOSED. With 0, only
-        an overflow can refuse a movement.
-    limits: the current overdraft limit, minor units.
-    first_limits: row -> the limit given at creation, only where an operator has changed it since.
-    callers: who opened it. first_rows: how many rows the ledger had then. "" and 0 before command version 4.
-    first_metadata: as given at creation, a text of ledger/fields.py. changed_metadata: row -> the current one, only where it
-        has been changed since.
-    names: the same as rows, for compiled code. Brought up to date when it is used.
-    debits_pending ... credits_posted: minor units, 0 ... 2^63-1, and so is each sum of pending and posted.
-    """
+    """All accounts, as columns in order of creation. An account is removed only if its linked chain rolls back."""
 
     __slots__ = (
         "callers",
@@ -74,35 +59,46 @@ class Accounts:
     )
 
     def __init__(self) -> None:
+        # Maps an account's id to its number, which is its index in every column.
         self.rows: dict[str, int] = {}
+        # The compiled code's copy of `rows`, which it brings up to date before each use.
         self.names = native.Names() if native.IS_COMPILED else None
         self.ids: list[str] = []
         self.currencies: list[str] = []
         self.references: list[str] = []
         self.codes = array("H")
         self.flags = array("H")
+        # The bits LIMITS_DEBITS, LIMITS_CREDITS, FROZEN and CLOSED say what to check before money moves. If none is
+        # set, only an overflow can refuse a transfer.
         self.guards = array("B")
+        # The current overdraft limit of each account, in minor units.
         self.limits = array("q")
+        # The original overdraft limit, by account number, for accounts whose limit an operator has changed.
         self.first_limits: dict[int, int] = {}
         self.created_at = array("q")
+        # `callers` says who opened each account, and `first_rows` how many rows the ledger had then. Before command
+        # version 4 they hold "" and 0.
         self.callers: list[str] = []
         self.first_rows = array("q")
+        # The encoded metadata that each account was opened with.
         self.first_metadata: list[str] = []
+        # The current metadata, by account number, for accounts whose metadata has changed since the opening.
         self.changed_metadata: dict[int, str] = {}
-        # Rows whose metadata has changed since account_index.py last looked. No part of the state.
+        # The accounts whose metadata has changed since the search index last read it. This is not replicated state.
         self.stale: dict[int, None] = {}
+        # Balances are in minor units. Each lies in 0 ... 2^63-1, and so does each sum of pending and posted.
         self.debits_pending = array("q")
         self.debits_posted = array("q")
         self.credits_pending = array("q")
         self.credits_posted = array("q")
-        # One string object per currency saves memory and makes most comparisons an identity check.
+        # Sharing one string object per currency saves memory and makes most comparisons an identity check.
         self.shared_currencies: dict[str, str] = {}
 
     def __len__(self) -> int:
         return len(self.ids)
 
     def add(self, event: Account, created_at: int, *, caller: str = "", first_row: int = 0) -> int:
-        """Opens an account that has passed all checks. Returns its row. Cannot fail."""
+        """Open an account that has passed all checks, and return its number. This cannot fail."""
         row = len(self.ids)
         self.rows[event.id] = row
         self.ids.append(event.id)
@@ -122,7 +118,7 @@ class Accounts:
         return row
 
     def roll_back(self) -> None:
-        """Undoes the last add. The account has no movements: a chain of accounts contains nothing else."""
+        """Undo the last `add`. The account has no transfers yet, because a chain of accounts contains only accounts."""
         assert not any(balances[-1] for balances in self.balance_columns())
         del self.rows[self.ids.pop()]
         for column in (self.currencies, self.references, self.callers, self.first_metadata):
@@ -132,14 +128,14 @@ class Accounts:
             numbers.pop()
 
     def balance_columns(self) -> tuple["array[int]", "array[int]", "array[int]", "array[int]"]:
-        """The balances in their fixed order: debits pending and posted, credits pending and posted."""
+        """Return the balance columns in their fixed order: debits pending and posted, credits pending and posted."""
         return self.debits_pending, self.debits_posted, self.credits_pending, self.credits_posted
 
     def first_limit(self, row: int) -> int:
         return self.first_limits.get(row, self.limits[row])
 
     def first_limits_of(self, first: int, last: int) -> "array[int]":
-        """The limits given at creation to accounts [first, last)."""
+        """Return the overdraft limits that the accounts [first, last) were opened with."""
         return array("q", map(self.first_limit, range(first, last)))
 
     def metadata_of(self, row: int) -> str:
@@ -171,33 +167,33 @@ class Accounts:
 
 
 CHECKPOINT_ROWS: Final = 32
-# A pass over all histories costs more than a few segments' worth of dead rows in idle accounts: one pass in so many
-# moves.
+# Idle accounts are trimmed only once per this many drops of segments, because a pass over all accounts costs more than
+# keeping a few segments' worth of old row numbers.
 _MOVES_PER_TRIM: Final = 8
-# A mask tests for a multiple at half the cost of a division; the hot path does so twice per transfer.
+# A mask tests for a multiple at half the cost of a division, and the hot path does that twice per transfer.
 CHECKPOINT_MASK: Final = CHECKPOINT_ROWS - 1
 
 _NO_BALANCES: Final[Balances] = (0, 0, 0, 0)
 
 
 class AccountHistories:
-    """rows[account]: the rows of its movements, ascending. They may begin with rows below the base, not yet trimmed.
-
-    opening: the balances of all accounts at the base. Accounts past its end were opened later. Replaced, never changed.
-    checkpoints[account]: its four balances after entry 32, 64, ... of rows[account], one after the other.
-    untrimmed: how many accounts the current trim has yet to visit, from _next_trimmed on, wrapping around.
-    _moves: how often the base has moved since the last trim began.
-    """
+    """Indexes the rows in memory by account, and computes an account's balances after any of its rows."""
 
     __slots__ = ("_accounts", "_moves", "_next_trimmed", "_transfers", "checkpoints", "opening", "rows", "untrimmed")
 
     def __init__(self, accounts: Accounts, transfers: RowStore) -> None:
         self._accounts = accounts
         self._transfers = transfers
+        # The row numbers of each account, ascending. They may begin with dropped rows that are not trimmed yet.
         self.rows: list[array[int]] = []
+        # The balances of all accounts before the first row that is read from memory. Accounts beyond the end of these
+        # columns were opened later. The columns are replaced, never changed.
         self.opening: BalanceColumns = (array("q"), array("q"), array("q"), array("q"))
+        # For each account, its four balances after entry 32, 64, ... of `rows`, concatenated.
         self.checkpoints: dict[int, array[int]] = {}
+        # How many accounts the current trimming pass has yet to visit, from `_next_trimmed` on, wrapping around.
         self.untrimmed = 0
+        # How often segments have been dropped since the last trimming pass began.
         self._moves = 0
         self._next_trimmed = 0
 
@@ -209,7 +205,7 @@ class AccountHistories:
         assert not rows
 
     def add(self, row: int, *, debit: int, credit: int) -> None:
-        """Records a movement between two accounts, after their balances have changed."""
+        """Add a row to the histories of its two accounts. Their balances must already include the row."""
         rows = self.rows[debit]
         rows.append(row)
         if not len(rows) & CHECKPOINT_MASK:
@@ -220,12 +216,14 @@ class AccountHistories:
             self.checkpoint(credit)
 
     def checkpoint(self, account: int) -> None:
-        """Called when the number of rows reaches a multiple of CHECKPOINT_ROWS. Trims dead rows, and stores the current
-        balances if the number is still a multiple.
+        """Trim the account's dropped rows, and store its current balances as a checkpoint.
+
+        This is called when the account's row count reaches a multiple of CHECKPOINT_ROWS. No checkpoint is stored if
+        the count is no longer a multiple after trimming.
         """
         dead = self.first_live(account)
         if dead and len(self.rows[account]) == CHECKPOINT_ROWS:
-            # Without the dead rows the count is no longer a multiple, and no later checkpoint exists that would shift.
+            # The account has no checkpoint yet whose position would shift, so all dropped rows can be removed.
             del self.rows[account][:dead]
             return
         if dead:
@@ -238,7 +236,7 @@ class AccountHistories:
             self.checkpoints[account] = balances
 
     def roll_back(self, account: int) -> None:
-        """Undoes the last add, for one of its two accounts."""
+        """Undo the last `add` for one of its two accounts."""
         rows = self.rows[account]
         if not len(rows) & CHECKPOINT_MASK:
             del self.checkpoints[account][-4:]
@@ -247,7 +245,7 @@ class AccountHistories:
         rows.pop()
 
     def replay(self, block: RowBlock) -> None:
-        """Applies the rows of the block to balances and histories."""
+        """Apply the block's rows to the balances and histories. This is used when a snapshot is loaded."""
         debits_pending, debits_posted, credits_pending, credits_posted = self._accounts.balance_columns()
         columns = (block.debits, block.credits, block.flags, block.amounts, block.target_amounts)
         for row, (debit, credit, flags, amount, reserved) in enumerate(zip(*columns, strict=True), block.first):
@@ -263,17 +261,17 @@ class AccountHistories:
             credits_posted[credit] += posted
             self.add(row, debit=debit, credit=credit)
 
-    # Moving the base.
+    # Trimming rows that have left memory.
 
     def begin_with(self, opening: BalanceColumns) -> None:
-        """Starts from these balances, those of all accounts at the new base."""
+        """Start all histories from these balances, which the accounts had after the last dropped segment."""
         self.opening = opening
         self._moves += 1
         if self._moves == _MOVES_PER_TRIM:
             self.untrimmed, self._moves = len(self.rows), 0
 
     def trim(self, count: int) -> None:
-        """Trims the histories of up to `count` more accounts. Only between commands."""
+        """Remove dropped rows from the histories of up to `count` more accounts. Call only between commands."""
         first = self._next_trimmed if self._next_trimmed < len(self.rows) else 0
         end = min(first + min(count, self.untrimmed), len(self.rows))
         base = self._transfers.base
@@ -285,7 +283,7 @@ class AccountHistories:
         self._next_trimmed = end
 
     def _trim_account(self, account: int, dead: int) -> None:
-        """Removes the first `dead` rows: all if no row is live, otherwise rounded down to whole checkpoints."""
+        """Remove the account's first `dead` rows, rounded down to whole checkpoints unless that is all its rows."""
         rows = self.rows[account]
         cut = dead if dead == len(rows) else dead & ~CHECKPOINT_MASK
         if cut:
@@ -299,24 +297,23 @@ class AccountHistories:
         if not checkpoints:
             del self.checkpoints[account]
 
-    # Reading.
+    # Reading an account's history.
 
     def first_live(self, account: int) -> int:
-        """The position of the first row that is not below the base."""
+        """Return the position, in the account's history, of the first row that is still read from memory."""
         rows, base = self.rows[account], self._transfers.base
         return bisect_left(rows, base) if rows and rows[0] < base else 0
 
     def last_not_after(self, account: int, time: int) -> int | None:
-        """The position of the last live row with a timestamp at or before `time`."""
+        """Return the position of the account's last row in memory at or before `time`, or None if there is none."""
         positions, first = range(len(self.rows[account])), self.first_live(account)
         end = bisect_right(positions, time, first, key=lambda position: self._sort_time(account, position))
         return end - 1 if end > first else None
 
     def _sort_time(self, account: int, position: int) -> int:
-        """The smallest timestamp at or after this position. Unlike the timestamps themselves it always ascends, as a
-        binary search needs.
+        """Return the smallest timestamp at or after this position, which always ascends, as a binary search needs.
 
-        The two differ only where a transfer was imported with a timestamp before that of an expiry already entered.
+        It differs from the row's own timestamp only if a transfer was imported with a date before an existing expiry.
         """
         transfers, rows = self._transfers, self.rows[account]
         block = transfers.block_of(rows[position])
@@ -329,7 +326,7 @@ class AccountHistories:
         return timestamp
 
     def balances_at(self, account: int, positions: Sequence[int]) -> list[Balances]:
-        """The balances after each of these live rows. positions: ascending."""
+        """Return the account's balances after the rows at these ascending positions of its history in memory."""
         rows, checkpoints = self.rows[account], self.checkpoints.get(account)
         answers: list[Balances] = []
         balances, done = self._opening_of(account), self.first_live(account)

@@ -1,12 +1,11 @@
-"""Pending transfers: how each one ended, and which is due next. Knows no balances. ledger_tables.py opens and ends them, the
-sweep asks what is due.
+"""Tracks holds (pending transfers): the status of each, which expires next, and the open holds of blocks that have left
+memory. ledger_tables.py opens and ends holds, and moves the balances.
 
-What remains of dropped blocks: their open pending transfers, which can still be posted, voided or expire.
+Holds are numbered in order of creation, and a hold's number is called its *slot*.
 
-They are kept as columns, block by block, because there may be a million of them. A part never changes: Pendings knows
-whether a transfer in it is still open, and once half of a part has ended, a copy without the ended ones replaces it.
-row_store.py looks them up by row and slot, ledger_tables.py reports which have ended, window.py adds and shrinks the parts,
-and images keep them.
+An open hold stays in memory when its block is dropped, because it can still be posted or voided, or expire. These
+*retained* holds are kept as columns, one part per block, because there may be a million of them. A part never changes.
+Once half of its holds have ended, a copy without those holds replaces it.
 """
 
 from array import array
@@ -28,12 +27,13 @@ VOIDED: Final = 2
 EXPIRED: Final = 3
 STATUS_NAMES: Final[tuple[PendingStatus, ...]] = ("pending", "posted", "voided", "expired")
 
-# Ended transfers stay in the queue until they surface. It is rebuilt when it exceeds twice the open ones by this many.
+# Ended holds stay in the expiry heap until they reach the top. The heap is rebuilt when its size exceeds twice the
+# number of open holds by this margin.
 _STALE_SLACK: Final = 1024
 
 
 def expiry_of(pending: LedgerRow) -> int:
-    """When the pending transfer expires, in nanoseconds; 0 means never."""
+    """Return when the hold expires, in nanoseconds since the epoch, or 0 if it never does."""
     return pending.expires_at or deadline(pending.timestamp, pending.timeout_s)
 
 
@@ -42,12 +42,12 @@ def deadline(time: int, timeout_s: int) -> int:
 
 
 def status_after(flags: int) -> int:
-    """Of a pending transfer that a row with these flags has ended."""
+    """Return the status that a hold has after a post, void or expiry with these flags."""
     return POSTED if flags & POST else VOIDED if flags & VOID else EXPIRED
 
 
 def place_of(slots: "array[int]", slot: int) -> int:
-    """Where the status of the slot is; -1 if it has left memory. slots: those of Pendings."""
+    """Return the index of a hold's status in PendingTable.statuses, or -1 if the status has left memory."""
     if slot >= slots[-1]:
         return len(slots) - 1 + slot - slots[-1]
     place = bisect_left(slots, slot)
@@ -55,9 +55,9 @@ def place_of(slots: "array[int]", slot: int) -> int:
 
 
 class Deadlines:
-    """When pending transfers expire: a heap of (nanoseconds, slot). Ended ones stay in it until they surface.
+    """A heap of (deadline in nanoseconds, hold number). Ended holds are removed only when they reach the top.
 
-    statuses, slots: those of Pendings.
+    It shares the arrays `statuses` and `slots` with its PendingTable.
     """
 
     def __init__(self, statuses: "array[int]", slots: "array[int]") -> None:
@@ -71,7 +71,8 @@ class Deadlines:
         heappush(self._heap, (at, slot))
 
     def roll_back(self, slot: int) -> None:
-        """Undoes the last add, which was of this slot: it lies on the way from the last place to the top."""
+        """Undo the last `add`, which added `slot`. That entry lies on the path from the heap's last leaf to its
+        root."""
         heap = self._heap
         moved, place = heap.pop(), len(heap)
         while moved[1] != slot:
@@ -80,13 +81,16 @@ class Deadlines:
             moved, heap[place] = heap[place], moved
 
     def first(self) -> tuple[int, int] | None:
-        """The open slot to expire next, and when. Never called while a chain is open: it drops ended ones."""
+        """Return (deadline, slot) of the open hold that expires next, or None.
+
+        This discards ended holds, so it must not be called while a linked chain could still roll back.
+        """
         while self._heap and not self._is_open(self._heap[0]):
             heappop(self._heap)
         return self._heap[0] if self._heap else None
 
     def due(self, time: int) -> list[tuple[int, int]]:
-        """All open slots that are due at `time`, the earliest first."""
+        """Return (deadline, slot) of every open hold that is due at `time`, earliest first."""
         return sorted(entry for entry in self._heap if entry[0] <= time and self._is_open(entry))
 
     def drop_ended(self) -> None:
@@ -99,26 +103,24 @@ class Deadlines:
 
 
 class PendingTable:
-    """The pending transfers: one slot each, in order of creation, numbered from first_slot.
+    """Holds the status and the deadline of each hold, by its slot number.
 
-    Since command version 4 a status leaves memory with its row, and is then read from the row that ended it
-    (History.statuses). Before that, all of them are part of the digest, and stay.
-
-    statuses: PENDING_OPEN, POSTED, VOIDED or EXPIRED for each slot that is here. Changes once, from PENDING_OPEN.
-    slots: which those are: each one that is listed, ascending, and all from the last one on, which may be the next.
-    recalled: slot -> status, for those that the current command names and that have left memory.
-    open_count: how many are PENDING_OPEN.
-    deadlines: has every open slot that can expire.
+    Since command version 4, a status leaves memory with its row, and is then derived from the row that ended the hold
+    (RowHistory.statuses). Before that version, all statuses are part of the digest and stay in memory.
     """
 
     __slots__ = ("deadlines", "empty_holds", "open_count", "prefetched", "slots", "statuses")
 
     def __init__(self, first_slot: int) -> None:
+        # `statuses` has an entry for each hold in memory, which changes once, from PENDING_OPEN to its final value.
+        # `slots` says which holds those are: each listed slot, ascending, and every slot from the last listed one on.
         self.statuses, self.slots = array("B"), array("q", [first_slot])
+        # The statuses, by slot, of the holds that the current command names and that have left memory.
         self.prefetched: dict[int, int] = {}
         self.open_count = 0
-        # By account, how many of its open holds reserve 0. They appear in no balance, but they can still be raised.
+        # Counts each account's open holds of amount 0. They appear in no balance, but they can still be raised.
         self.empty_holds: dict[int, int] = {}
+        # The expiry queue contains every open hold that has a timeout.
         self.deadlines = (native.applying.Deadlines if native.IS_COMPILED else Deadlines)(self.statuses, self.slots)
 
     @property
@@ -126,7 +128,7 @@ class PendingTable:
         return self.slots[-1] + len(self.statuses) - (len(self.slots) - 1)
 
     def open(self, expires_at: int) -> int:
-        """Registers another pending transfer. Returns its slot."""
+        """Register a new open hold, and return its slot number."""
         slot = self.next_slot
         self.statuses.append(PENDING_OPEN)
         self.open_count += 1
@@ -135,7 +137,7 @@ class PendingTable:
         return slot
 
     def roll_back_open(self, pending: LedgerRow) -> None:
-        """Undoes the last open."""
+        """Undo the last call of `open`."""
         status = self.statuses.pop()
         assert status == PENDING_OPEN
         if pending.timeout_s:
@@ -148,7 +150,7 @@ class PendingTable:
         self.open_count -= 1
 
     def roll_back_end(self, slot: int) -> None:
-        """Undoes an end by post or void. Its deadline is still there: none is dropped while a chain is open."""
+        """Reopen a hold whose post or void is rolled back. Its deadline is still queued, as no chain removes one."""
         assert self.status(slot) in (POSTED, VOIDED)
         self.statuses[place_of(self.slots, slot)] = PENDING_OPEN
         self.open_count += 1
@@ -160,12 +162,12 @@ class PendingTable:
                 self.empty_holds[account] = count
 
     def status(self, slot: int) -> int:
-        """Of a pending transfer that is in memory or recalled."""
+        """Return the status of a hold that is in memory or has been prefetched from disk."""
         status = self.try_status(slot)
         return self.prefetched[slot] if status is None else status
 
     def try_status(self, slot: int) -> int | None:
-        """None if it has left memory, which only ended ones do."""
+        """Return the hold's status, or None if the status has left memory, which happens only to ended holds."""
         place = place_of(self.slots, slot)
         return None if place < 0 else self.statuses[place]
 
@@ -173,7 +175,7 @@ class PendingTable:
         return self.try_status(slot) == PENDING_OPEN
 
     def open_slots(self, last: int) -> Iterator[int]:
-        """The open slots below `last`, while none has left memory."""
+        """Yield the slots of the open holds below `last`. This works only while no status has left memory."""
         statuses = self.statuses[: last - self.slots[0]].tobytes()
         place = statuses.find(PENDING_OPEN)
         while place >= 0:
@@ -181,7 +183,10 @@ class PendingTable:
             place = statuses.find(PENDING_OPEN, place + 1)
 
     def keep(self, first: int, last: int, kept: "array[int]", statuses: bytes) -> None:
-        """Of the slots [first, last), all but these leave memory. Those before `first` must be listed."""
+        """Drop the statuses of the slots [first, last) from memory, except those in `kept`, which get `statuses`.
+
+        All slots before `first` must already be listed individually in `self.slots`.
+        """
         start, dense = bisect_left(self.slots, first), self.slots[-1]
         if last > dense:
             self.statuses[start : place_of(self.slots, last)] = array("B", statuses)
@@ -191,26 +196,26 @@ class PendingTable:
             self.statuses[start:end], self.slots[start:end] = array("B", statuses), kept
 
     def open_among(self, cells: RowColumns) -> bytearray:
-        """A 1 for each row that is an open pending transfer, else 0."""
+        """Return one byte for each row: 1 if the row is an open hold, and otherwise 0."""
         if native.IS_COMPILED:
             return native.applying.open_among(cells, self.statuses, self.slots)
         rows = zip(cells.flags, cells.links, strict=True)
         return bytearray(bool(flags & PENDING) and self.is_open(slot) for flags, slot in rows)
 
     def tidy(self) -> None:
-        """Keeps the deadlines in proportion to the open slots. Called between commands."""
+        """Remove ended holds from the expiry queue if they far outnumber the open ones. Call only between commands."""
         if len(self.deadlines) > 2 * self.open_count + _STALE_SLACK:
             self.deadlines.drop_ended()
 
     def requeue(self, expiries: Iterable[tuple[int, int]]) -> None:
-        """Counts the open slots of restored statuses. expiries: the open slots that can expire, and when."""
+        """Recount the open holds and queue the (slot, deadline) pairs in `expiries`, after a snapshot is loaded."""
         self.open_count = self.statuses.count(PENDING_OPEN)
         for slot, expires_at in expiries:
             self.deadlines.add(expires_at, slot)
 
 
 class RetainedPart:
-    """rows: the row numbers, ascending. The links in the cells are the slots, also ascending."""
+    """The holds that are kept from one dropped block. Their row numbers (`rows`) and slots (`cells.links`) ascend."""
 
     __slots__ = ("cells", "rows")
 
@@ -225,73 +230,72 @@ class RetainedPart:
         return self.cells.at(place, self.rows[place])
 
     def only(self, is_kept: Sequence[int]) -> "RetainedPart":
-        """The transfers whose entry in `is_kept` is 1."""
+        """Return a copy with only the holds whose entry in `is_kept` is 1."""
         return RetainedPart(selected(self.rows, is_kept), self.cells.only(is_kept))
 
 
 class RetainedHolds:
-    """_parts: ascending, none empty. _open_counts: how many transfers of each part are still open.
-
-    first_rows, first_slots: where each part began when it was added. Up to the next such number, only that part has
-        any.
-    thinned: the numbers of the parts in which transfers have ended since the last `shrink`.
-    shrinks: how often a part has lost rows.
-    """
+    """Keeps the open holds of blocks that have left memory, in one part for each block."""
 
     __slots__ = ("_open_counts", "_parts", "first_rows", "first_slots", "shrinks", "thinned")
 
     def __init__(self) -> None:
+        # The parts are in row order, and none is empty.
         self._parts: list[RetainedPart] = []
+        # How many holds of each part are still open.
         self._open_counts: list[int] = []
+        # These are the first row and slot that each part had when it was added. They are used for binary search.
         self.first_rows: list[int] = []
         self.first_slots: list[int] = []
+        # The indexes of the parts in which holds have ended since the last `shrink`.
         self.thinned: set[int] = set()
+        # Counts how often a part has lost rows, so that a suspended query can notice it.
         self.shrinks = 0
 
     def __bool__(self) -> bool:
         return bool(self._parts)
 
     def parts(self) -> list[RetainedPart]:
-        """All parts. They never change, but some of their transfers may have ended."""
+        """Return all parts. A part never changes, but some of its holds may have ended."""
         return self._parts[:]
 
     def part(self, number: int) -> RetainedPart:
         return self._parts[number]
 
     def part_from(self, row: int) -> RetainedPart | None:
-        """The first that has this row or a later one."""
+        """Return the first part that contains `row` or a later row, or None if there is none."""
         number = bisect_left(self._parts, row, key=lambda part: part.rows[-1])
         return self._parts[number] if number < len(self._parts) else None
 
     def add(self, part: RetainedPart) -> None:
-        """Appends a part that comes after all others. All its transfers are open."""
+        """Append a part whose rows come after all others. All its holds must be open."""
         self._parts.append(part)
         self._open_counts.append(len(part))
         self.first_rows.append(part.rows[0])
         self.first_slots.append(part.cells.links[0])
 
     def of_row(self, row: int) -> LedgerRow:
-        """The transfer with that row, which must be here."""
+        """Return the hold with this row number, which must be among the retained holds."""
         part = self._parts[bisect_right(self.first_rows, row) - 1]
         place = bisect_left(part.rows, row)
         assert part.rows[place] == row
         return part.movement(place)
 
     def of_slot(self, slot: int) -> LedgerRow:
-        """The transfer with that slot, which must be here."""
+        """Return the hold with this slot number, which must be among the retained holds."""
         part = self._parts[bisect_right(self.first_slots, slot) - 1]
         place = bisect_left(part.cells.links, slot)
         assert part.cells.links[place] == slot
         return part.movement(place)
 
     def note_ended(self, slot: int, count: int) -> None:
-        """Records that so many transfers have ended in the part that has this slot. Negative for a rollback."""
+        """Record that `count` holds have ended in the part that contains `slot`. A rollback passes a negative count."""
         number = bisect_right(self.first_slots, slot) - 1
         self._open_counts[number] -= count
         self.thinned.add(number)
 
     def shrink(self, keep_open: Callable[[RetainedPart], RetainedPart]) -> None:
-        """Replaces each part of which at least half has ended with what `keep_open` leaves. Between commands."""
+        """Replace each part in which at least half the holds have ended by `keep_open(part)`. Call between commands."""
         for number in sorted(self.thinned, reverse=True):
             if 2 * self._open_counts[number] > len(self._parts[number]):
                 continue

@@ -1,9 +1,8 @@
-"""The books: all tables of the ledger, and the only Python code that moves balances.
+"""`LedgerTables`, which owns all tables of the ledger and is the only Python code that moves balances.
 
-`enter` runs after every check has passed. `roll_back_to` is its exact inverse, in reverse order: the movements
-themselves are the undo log of a chain. Neither refuses anything. ledger/rules/transfers.py, ledger/rules/accounts.py and the sweep
-decide, then call this; history.py, queries.py and digest.py read the tables. The compiled path does the same to
-the same tables (native/applying_rows.pxi).
+The modules in rules/ decide, and then call this one, which refuses nothing. `enter` runs after every check has passed.
+`roll_back_to` is its exact inverse, in reverse order, so the rows themselves are the undo log of a linked chain.
+native/applying_rows.pxi makes the same changes to the same tables in compiled code.
 """
 
 from collections.abc import Callable
@@ -49,30 +48,20 @@ CLOSING: Final = CLOSING_DEBIT | CLOSING_CREDIT
 _USES_CARDS: Final = "ledger/cards"
 _VERSION_MIN: Final = "ledger/version_min"
 
-# The event behind an expiry row: no id, no reference, and no client sent it.
+# Expiry rows are added with this placeholder transfer, because no client sends an expiry.
 _EXPIRY_EVENT: Final = Transfer("", "", "", None, flags=EXPIRY)
 _STEPS_PER_PROGRESS: Final = 128
 
 
 class Version4Start(NamedTuple):
-    """Where command version 4 began: the next row and the next account at that moment."""
+    """The ledger's position when it applied its first command of version 4: the next row and account numbers."""
 
     row: int
     account: int
 
 
 class LedgerTables:
-    """Every table. Between commands debits equal credits in each currency, pending and posted alike.
-
-    access: by name, also those whose access was taken back.
-    failed_ids: ids of transfers refused because of the state at that moment: those of the blocks in memory, and older
-        ones recalled for the current command. Each with the reason.
-    switch: None until the first command of version 4. Before that nothing is stored that older releases do not store.
-    forgets: from the end of that command on, outcomes of holds and reversed amounts leave memory with their rows.
-    caller, prefix: who makes the request that is being applied, and the accounts that it is limited to; "" for none.
-    transaction_id: of the legs that are being entered.
-    volume: the sum of all amounts ever entered. Images have it.
-    """
+    """Owns every table of the ledger. Between commands, debits equal credits in each currency, pending and posted."""
 
     __slots__ = (
         "access",
@@ -93,28 +82,37 @@ class LedgerTables:
     )
 
     def __init__(self, first_number: int = 0) -> None:
+        # The access list by caller name, including callers whose access has been revoked.
         self.access: dict[str, Access] = {}
         self.settings = SettingsTable()
         self.accounts = Accounts()
         self.transfers = RowStore(first_number)
         self.histories = AccountHistories(self.accounts, self.transfers)
         self.pendings = PendingTable(first_number)
+        # The transfer ids that refusals have used up, with the reasons. Only the ids of the blocks in memory are here,
+        # and older ones that were prefetched for the current command.
         self.failed_ids: dict[str, Refusal] = {}
+        # The sum of all amounts ever transferred. Snapshots store it.
         self.volume = 0
+        # This is None until the first command of version 4. Until then, only what older releases store is stored.
         self.v4_start: Version4Start | None = None
+        # After the first command of version 4, hold statuses and refunded amounts leave memory with their rows.
         self.evicts_outcomes = False
+        # These describe the request being applied: who sent it, the account prefix that the sender is limited to, and
+        # the transaction whose legs are being added. Each is "" if there is none.
         self.caller = self.prefix = self.transaction_id = ""
         self.steps = 0
         self.on_progress: Callable[[], None] = lambda: None
 
     def step(self) -> None:
-        """Counts an event that Python tries or compares. Neither the count nor the callback is part of the state."""
+        """Count one unit of work, and periodically call `on_progress`. The count is not replicated state."""
         self.steps += 1
         if not self.steps % _STEPS_PER_PROGRESS:
             self.on_progress()
 
     def begin_request(self, caller: str) -> None:
-        """Begins a request of this caller."""
+        """Set the caller whose request is applied next, and look up the account prefix that the caller is
+        limited to."""
         self.caller = "" if self.v4_start is None else caller
         entry = self.access.get(self.caller)
         self.prefix = "" if entry is None else entry.accounts
@@ -125,17 +123,20 @@ class LedgerTables:
 
     @property
     def uses_cards(self) -> bool:
-        """Whether anything of CARDS_VERSION was ever tried."""
+        """Return whether any request has ever tried to use a feature of CARDS_VERSION, such as a value date."""
         return _USES_CARDS in self.settings.values
 
     def use_cards(self) -> None:
-        """With a setting there is no way back to a version whose nodes would misread the rows. Never taken back."""
+        """Record permanently that a feature of CARDS_VERSION is in use.
+
+        Storing a setting prevents a downgrade to a version whose nodes would misread the rows.
+        """
         if not self.uses_cards:
             self.settings.put(_USES_CARDS, b"yes")
 
     @property
     def required_version(self) -> int:
-        """The highest version that was passed to `require_version`, or 0."""
+        """Return the oldest command version whose rules can handle this state, or 0 if none was required."""
         return int(self.settings.values.get(_VERSION_MIN, 0))
 
     def require_version(self, version: int) -> None:
@@ -149,13 +150,13 @@ class LedgerTables:
         self.histories.open_account()
 
     def roll_back_accounts_to(self, count: int) -> None:
-        """Undoes every opening after the first `count` accounts."""
+        """Remove every account that was opened after the first `count` accounts."""
         while len(self.accounts) > count:
             self.accounts.roll_back()
             self.histories.roll_back_account()
 
     def record_failure(self, transfer_id: str, result: int, place: int = 0) -> None:
-        """Spends the id. place: as in Refusal."""
+        """Use up a refused id, so that it can never succeed. `place` is the failed leg or condition, from 1."""
         if transfer_id not in self.failed_ids:
             refusal = NO_REFUSAL if self.v4_start is None else Refusal(int(result), place, self.caller)
             self.failed_ids[transfer_id] = refusal
@@ -175,10 +176,10 @@ class LedgerTables:
         hold_total: int = 0,
         expires_at: int = 0,
     ) -> None:
-        """Enters a transfer that has passed all checks, or an expiry. Cannot fail.
+        """Add the row of a transfer that has passed all checks, or of an expiry, and move the balances. Cannot fail.
 
-        debit, credit: account rows. amount: what actually moves. target: the transfer being posted, voided, reversed or
-        expired, or the row that a successor continues. hold_total, expires_at: as in Movement.
+        `debit` and `credit` are account numbers, and `amount` is what actually moves. `target` is the transfer being
+        posted, voided, reversed or expired, or the hold that this row continues. LedgerRow describes the other fields.
         """
         transfers, accounts, flags = self.transfers, self.accounts, event.flags & ~TAKE_REST
         block = transfers.open
@@ -224,7 +225,7 @@ class LedgerTables:
         self.histories.add(row, debit=debit, credit=credit)
 
     def continue_hold(self, hold: LedgerRow, *, rest: int, total: int, expires_at: int) -> None:
-        """Enters the successor of the hold that the last row has ended."""
+        """Add a row that reserves the rest of a hold, after the last row has adjusted or partly captured that hold."""
         block, time = self.transfers.open, self.transfers.last_timestamp
         flags = int(SUCCESSOR | hold.flags & TransferFlag.MAKER_ONLY | block.flags[-1] & TransferFlag.LINKED)
         timeout_s = -((time - expires_at) // NANOSECONDS) if expires_at else 0
@@ -247,7 +248,10 @@ class LedgerTables:
     def note(
         self, kind: NoteKind, account: int, found: NoteDetails, metadata: str = "", of: tuple[str, int] = ("", NO_LINK)
     ) -> None:
-        """Enters a note, which is never taken back. of: the id of a transaction and the row of its first leg."""
+        """Add a note row, which moves no money and is never rolled back.
+
+        For the note of a transaction, `of` is the transaction's id and the row number of its first leg.
+        """
         transfers, (id_, link) = self.transfers, of
         row, timestamp = len(transfers), max(transfers.last_timestamp, transfers.last_expiry_at)
         reference = encode_note_details(found)
@@ -263,7 +267,7 @@ class LedgerTables:
             transfers.expiries += 1
             transfers.last_expiry_at = timestamp
         else:
-            # Equal only for the record of acts, the legs of a transaction, and successors.
+            # Timestamps can be equal only for audit events, the legs of a transaction, and rows that continue a hold.
             assert timestamp >= transfers.last_timestamp
             transfers.rows[id_] = row
             transfers.last_timestamp = timestamp
@@ -271,7 +275,7 @@ class LedgerTables:
                 transfers.is_out_of_order = True
 
     def _note_kind(self, row: int, flags: int, amount: int, expires_at: int, target: LedgerRow | None) -> int:
-        """Applies the effects on other transfers. Returns the link of the new row."""
+        """Open or end a hold, or count a refund, as the new row's flags require. Return the row's `link` value."""
         transfers = self.transfers
         if flags & PENDING:
             transfers.open.pending_rows.append(row)
@@ -294,14 +298,14 @@ class LedgerTables:
         accounts.credits_posted[credit] += posted
 
     def _set_closed(self, flags: int, debit: int, credit: int, *, is_closed: bool) -> None:
-        """Closes the accounts that a pending transfer with these flags closes, or reopens them."""
+        """Close or reopen the accounts that the CLOSING_DEBIT and CLOSING_CREDIT bits in `flags` select."""
         guards = self.accounts.guards
         for flag, account in ((CLOSING_DEBIT, debit), (CLOSING_CREDIT, credit)):
             if flags & flag:
                 guards[account] = guards[account] | CLOSED if is_closed else guards[account] & ~CLOSED
 
     def roll_back_to(self, count: int, last_timestamp: int) -> None:
-        """Undoes every transfer after the first `count` movements. last_timestamp: its value at that point."""
+        """Undo every row from number `count` on, and restore `last_timestamp` to its value at that point."""
         while len(self.transfers) > count:
             self._roll_back()
         self.transfers.last_timestamp = last_timestamp
@@ -349,7 +353,7 @@ class LedgerTables:
             self._set_closed(target.flags, target.debit, target.credit, is_closed=True)
 
     def release_due(self, time: int) -> None:
-        """The sweep: expires what is due at `time`, oldest expiry first, up to a fixed number per command."""
+        """Expire the holds that are due at `time`, earliest first, up to a fixed number per command."""
         for _ in range(EXPIRIES_PER_COMMAND_MAX):
             first = self.pendings.deadlines.first()
             if first is None or first[0] > time:
@@ -357,7 +361,7 @@ class LedgerTables:
             self.expire(self.transfers.open_pending(first[1]), time)
 
     def expire(self, hold: LedgerRow, time: int) -> None:
-        """Ends the current request: an expiry has no caller."""
+        """Add the expiry row of a hold. This also clears the current caller, because an expiry has no caller."""
         self.begin_request("")
         self.enter(
             _EXPIRY_EVENT, debit=hold.debit, credit=hold.credit, amount=hold.amount, timestamp=time, code=0, target=hold

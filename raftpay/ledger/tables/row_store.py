@@ -1,10 +1,9 @@
-"""Which row has the transfer with an id: a dict, or the compiled table that takes its place.
+"""Stores the ledger's rows in memory, and indexes them by transfer id. The index is a dict, or a compiled hash table if
+the extension is available.
 
-The movements in memory: the blocks of the window, and what remains of dropped blocks.
-
-Rows are entered in the last block, the open one. They leave when their chain rolls back, or with their block once it is
-sealed. No rule lives here: ledger/rules/transfers.py decides, ledger_tables.py enters and rolls back, window.py closes and drops
-blocks, recent.py reads.
+Rows are appended to the last block, which is called the open block. They are removed when their linked chain rolls
+back, or with their whole block once it is on disk. ledger_tables.py adds and rolls back rows, snapshot/window.py closes
+and drops blocks, and query/recent_history.py reads them.
 """
 
 from array import array
@@ -21,7 +20,7 @@ from raftpay.ledger.tables.reversed_amounts import LEVELS_MAX, ReversedAmounts
 if native.IS_COMPILED:
 
     class _CompiledRows(native.IdRows, MutableMapping[str, int]):
-        """Adds the methods of a mapping that are not worth compiling."""
+        """Completes the compiled id index with the mapping methods that are not worth compiling."""
 
         __slots__ = ()
 
@@ -30,19 +29,19 @@ if native.IS_COMPILED:
 
 
 def id_rows(id_of: Callable[[int], str]) -> MutableMapping[str, int]:
-    """An empty table. id_of: returns the id of a row that is in it."""
+    """Return an empty mapping from ids to row numbers. The compiled one stores only hashes, so it needs `id_of`."""
     return _CompiledRows(id_of) if native.IS_COMPILED else {}
 
 
 def rows_of(block: RowBlock) -> "array[int]":
-    """The number of each of its rows."""
+    """Return the row numbers of all rows in the block."""
     if native.IS_COMPILED:
         return native.applying.row_numbers(block.first, block.end)
     return array("q", range(block.first, block.end))
 
 
 def forget(rows: MutableMapping[str, int], ids: list[str], numbers: "array[int]") -> None:
-    """Removes a column of ids. numbers: their rows."""
+    """Remove the ids from the index `rows`. `numbers` has the row number of each id."""
     if native.IS_COMPILED and isinstance(rows, native.IdRows):
         rows.forget(ids, numbers)
     else:
@@ -50,7 +49,7 @@ def forget(rows: MutableMapping[str, int], ids: list[str], numbers: "array[int]"
 
 
 def forget_successors(newest: MutableMapping[str, int], ids: list[str], numbers: "array[int]") -> None:
-    """Removes from Movements.newest the holds whose newest row is one of these."""
+    """Remove from the index `newest` each hold whose newest row is among the row numbers in `numbers`."""
     if native.IS_COMPILED and isinstance(newest, native.IdRows):
         newest.forget_successors(ids, numbers)
         return
@@ -60,7 +59,7 @@ def forget_successors(newest: MutableMapping[str, int], ids: list[str], numbers:
 
 
 def remember(rows: MutableMapping[str, int], block: RowBlock) -> int:
-    """Adds the ids of the block. Returns how many it has."""
+    """Add the block's ids to the index `rows`, and return how many of its rows have an id."""
     if native.IS_COMPILED and isinstance(rows, native.IdRows):
         return rows.remember(block.ids, block.first)
     rows.update((id_, row) for row, id_ in enumerate(block.ids, start=block.first) if id_)
@@ -68,7 +67,7 @@ def remember(rows: MutableMapping[str, int], block: RowBlock) -> int:
 
 
 class _Ids:
-    """The id of each row in memory. blocks, firsts, remains: those of Movements."""
+    """Finds the id of a row in memory, for the compiled id index. It shares its three fields with the RowStore."""
 
     __slots__ = ("blocks", "firsts", "retained")
 
@@ -85,29 +84,7 @@ class _Ids:
 
 
 class RowStore:
-    """All movements in memory in the order of their entry, and what is still known of older ones.
-
-    blocks: at least one; blocks[0] is the oldest.
-    firsts, first_slots: the first row and the first slot of each block.
-    open: the last block, the one that grows.
-    dropped_blocks: how many blocks there were before blocks[0].
-    first_number: the first number of rows, slots and failed ids, see WindowSizes.
-    base: rows below it are no longer read here, though their block may still be in memory. Every balance and history in
-        memory covers rows from the base on. base_segment: the number of segments below it.
-    rows: id -> row, only for transfers in blocks and remains.
-    newest: id of a hold -> row of its newest successor (ledger/system_rows.py), while that is in blocks or remains.
-    prefetched_newest: the same for holds that the current command names, if that row has left memory.
-    remains: the open pending transfers of dropped blocks, and some that have ended since.
-    recalled: id -> transfer of a dropped block that the current command names. prefetched_legs: the legs of each such
-        transaction that it reverses.
-    reversed_amounts: how much of each row its reversals have sent back in total. Covers all rows, dropped ones
-        included.
-    expiries: how many rows, ever, are expiries rather than transfers. notes: the same for notes.
-    last_timestamp: of the last transfer, 0 at first; imported transfers must be later.
-    last_expiry_at: the timestamp of the last expiry, 0 at first.
-    is_out_of_order: whether a transfer was ever imported with a timestamp before that of an expiry already entered.
-        Otherwise timestamps ascend from row to row.
-    """
+    """Holds the blocks of rows in memory, the open holds of dropped blocks, and the indexes that find a row by id."""
 
     __slots__ = (
         "base",
@@ -134,25 +111,38 @@ class RowStore:
 
     def __init__(self, first_number: int) -> None:
         ids = _Ids()
+        # There is always at least one block, oldest first. `firsts` has the first row number of each block.
         self.blocks, self.firsts, self.retained = ids.blocks, ids.firsts, ids.retained
+        # The slot number of the first hold in each block.
         self.first_slots: list[int] = []
         self.begin_with([RowBlock(first_number, first_number, first_number)], dropped_blocks=0)
+        # Rows, slots and failed ids are numbered from here (see WindowSizes).
         self.first_number = first_number
+        # Rows below the base are read from disk, even if their block is still in memory.
         self.base = first_number
+        # The number of segments below the base.
         self.base_segment = 0
+        # Maps the id of each transfer in memory to its row number.
         self.rows = id_rows(ids.of_row)
+        # Maps the id of an adjusted or partly captured hold to its newest row, while that row is in memory.
         self.newest = id_rows(lambda row: hold_id(ids.of_row(row)))
+        # These three hold rows from disk that the current command needs, by id: the newest rows of holds, the transfers
+        # that it names, and the legs of the transactions that it reverses.
         self.prefetched_newest: dict[str, LedgerRow] = {}
         self.prefetched: dict[str, LedgerRow] = {}
         self.prefetched_legs: dict[str, list[LedgerRow]] = {}
         self.reversed_amounts = ReversedAmounts()
+        # These count how many of all rows ever added are expiries and notes rather than transfers.
         self.expiries = self.notes = 0
+        # These are the timestamps of the last transfer and the last expiry. An imported transfer must be later.
         self.last_timestamp = 0
         self.last_expiry_at = 0
+        # This becomes True if a transfer is imported with a timestamp before an existing expiry. Otherwise timestamps
+        # ascend with the row numbers.
         self.is_out_of_order = False
 
     def begin_with(self, blocks: Iterable[RowBlock], *, dropped_blocks: int) -> None:
-        """Replaces the blocks."""
+        """Replace the blocks in memory. `dropped_blocks` is the number of older blocks that are not in memory."""
         for column in (self.blocks, self.firsts, self.first_slots):
             column.clear()
         self.dropped_blocks = dropped_blocks
@@ -160,12 +150,12 @@ class RowStore:
             self.add_block(block)
 
     def __len__(self) -> int:
-        """The number after the last row."""
+        """Return the number that the next row will get."""
         return self.open.first + len(self.open.ids)
 
     @property
     def failed_count(self) -> int:
-        """The number after the last failed id."""
+        """Return the number that the next failed id will get."""
         return self.open.first_failed + len(self.open.failed)
 
     def add_block(self, block: RowBlock) -> None:
@@ -175,37 +165,37 @@ class RowStore:
         self.open = block
 
     def take_first_block(self) -> RowBlock:
-        """Removes the oldest block, but nothing else that is known of its rows."""
+        """Remove and return the oldest block. The caller must remove its rows from the indexes."""
         assert len(self.blocks) > 1, "the open block stays"
         self.dropped_blocks += 1
         del self.firsts[0], self.first_slots[0]
         return self.blocks.pop(0)
 
     def block_of(self, row: int) -> RowBlock:
-        """The block of a row that is not below the first block."""
+        """Return the block that contains `row`, which must not be older than the first block in memory."""
         if row >= self.open.first:
             return self.open
         return self.blocks[bisect_right(self.firsts, row) - 1]
 
     def movement(self, row: int) -> LedgerRow:
-        """The row, which must be in memory."""
+        """Return the row with this number, which must be in memory."""
         if row < self.firsts[0]:
             return self.retained.of_row(row)
         block = self.block_of(row)
         return block.movement(row - block.first)
 
     def find(self, transfer_id: str) -> LedgerRow | None:
-        """The transfer, or the note of a transaction, with that id, if it is in memory."""
+        """Return the transfer, or the note of a transaction, with this id if it is in memory or prefetched."""
         row = self.rows.get(transfer_id)
         return self.prefetched.get(transfer_id) if row is None else self.movement(row)
 
     def newest_successor(self, hold: str) -> LedgerRow | None:
-        """None if the hold has none, or that row has left memory."""
+        """Return the newest row that continues this hold, or None if there is none in memory."""
         row = self.newest.get(hold)
         return None if row is None else self.movement(row)
 
     def target(self, target_id: str) -> LedgerRow | None:
-        """The row on which a request with this target_id acts."""
+        """Return the row that a request with this `target_id` affects. For a hold, that is the hold's newest row."""
         return self.newest_successor(target_id) or self.prefetched_newest.get(target_id) or self.find(target_id)
 
     def legs_of(self, note: LedgerRow) -> list[LedgerRow]:
@@ -215,10 +205,10 @@ class RowStore:
         return [self.movement(row) for row in range(note.link, note.row)]
 
     def ancestors(self, row: LedgerRow) -> Iterator[LedgerRow]:
-        """Yield the transfer that the row reverses, the one that this reverses, and so on.
+        """Yield the transfer that `row` reverses, then the transfer that this one reverses, and so on.
 
-        A reversal of the row changes the net refunds of exactly these. They are all at hand if the current command
-        reverses the row. Otherwise the sequence ends at the first one that has left memory.
+        Reversing `row` changes the net refunds of exactly these transfers. They are all available if the current
+        command reverses `row`. Otherwise the sequence ends at the first transfer that has left memory.
         """
         for _ in range(LEVELS_MAX - 1):
             if not row.flags & REVERSAL or (target := self.find(row.target_id)) is None:
@@ -227,25 +217,28 @@ class RowStore:
             yield row
 
     def count_reversed_refund(self, target: LedgerRow, amount: int) -> None:
-        """Count a reversal of the target in the net refunds of its ancestors. A negative amount rolls that back."""
+        """Update the net refunds of the transfers behind `target` after `target` was reversed by `amount`.
+
+        A negative amount rolls that back.
+        """
         for ancestor in self.ancestors(target):
             self.reversed_amounts.add_reversed_refund(ancestor.row, amount)
             amount = -amount
 
     def note_ended(self, pending: LedgerRow, count: int) -> None:
-        """count: 1 when the pending transfer has ended, -1 when that is rolled back."""
+        """Report that a hold has ended (`count` is 1) or was reopened (-1), so that retained holds can be freed."""
         if pending.row < self.firsts[0]:
             self.retained.note_ended(pending.link, count)
 
     def open_pending(self, slot: int) -> LedgerRow:
-        """The open pending transfer of the slot."""
+        """Return the row of the open hold with this slot number."""
         if slot < self.first_slots[0]:
             return self.retained.of_slot(slot)
         block = self.blocks[bisect_right(self.first_slots, slot) - 1]
         return self.movement(block.pending_rows[slot - block.first_slot])
 
     def places(self, rows: Iterable[int]) -> Iterator[tuple[RowBlock, int]]:
-        """Block and offset of each row. The rows must be in memory; neighbours in one block are fast."""
+        """Yield the block and offset of each row, which must be in memory. Consecutive rows of one block are fast."""
         first = end = 0
         for row in rows:
             if not first <= row < end:
@@ -254,7 +247,7 @@ class RowStore:
             yield block, row - first
 
     def pop(self) -> None:
-        """Removes the last row. The caller has already undone its effects on other tables."""
+        """Remove the last row. The caller must already have undone its effects on the other tables."""
         block = self.open
         if transfer_id := block.ids[-1]:
             del self.rows[transfer_id]

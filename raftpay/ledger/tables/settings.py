@@ -1,14 +1,14 @@
-"""Settings: small values by key, which the cluster keeps for its own parts, such as the position of a relay.
+"""Replicated settings: small key-value pairs that the cluster keeps for its own use, such as the position of a relay.
+They exist since command version 5.
 
-They are replicated state, so they are in snapshots, digests and backups. A change leaves no row and no event, unless an
-act carries it (acts.py). A key is `KIND/NAME`. The ledger does not read the values: service/ decides who may write
-which kind. Since command version 5.
+Settings are part of the state, so they are in snapshots, digests and backups. A change adds no row and no event, unless
+an audit event carries it (rules/admin_actions.py). A key has the form `KIND/NAME`, and the server package decides who
+may write which kind.
 
-Remembers which value dates a replay had to drop, so that the repeat of such a transfer is still told EXISTS.
-
-A row has no room for the date that its sender asked for. So one setting for each dropped date has the timestamps of the
-first and the last transfer that lost it. Any transfer without a value date between those two matches that date, which
-keeps the state small however many were moved. Since command version 6.
+Since command version 6, settings also record which value dates a replay had to drop, so that a retry of such a transfer
+still gets EXISTS. A row has no column for the date that its sender asked for. So one setting for each dropped date
+holds the timestamps of the first and the last transfer that lost it. Any transfer without a value date between those
+two matches that date, which keeps the state small however many transfers were moved.
 """
 
 from collections import Counter
@@ -25,22 +25,23 @@ _HASH_BYTES: Final = 32
 
 
 class SettingsTable:
-    """values: by key; none is empty. Change them only through the methods."""
+    """Holds the replicated settings, enforces their limits, and keeps their digest up to date."""
 
     def __init__(self) -> None:
+        # No value is empty. Change this dict only through `change` and `put`.
         self.values: dict[str, bytes] = {}
-        # Each kind has its own limit, so that whoever may write one kind cannot crowd out another.
+        # Each kind of setting has its own limit, so that whoever may write one kind cannot crowd out another.
         self._counts: Counter[str] = Counter()
-        # The XOR of the hashes of all pairs: a digest is taken each second, and must not read them all.
+        # This is the XOR of the hashes of all pairs, so that the digest taken each second need not read them all.
         self._hash = 0
 
     @property
     def digest(self) -> bytes:
-        """Empty without settings, so that digests of older logs do not change."""
+        """Return the digest of the settings. It is empty if there are none, so that old digests stay valid."""
         return self._hash.to_bytes(_HASH_BYTES) if self.values else b""
 
     def change(self, asked: SetSetting) -> SettingResult:
-        """Makes the change, or returns why not. A change that is sent again is done."""
+        """Change a setting, or return why not. A retry of a change that was already made succeeds."""
         found = self.values.get(asked.key, b"")
         if found == asked.value:
             return SettingResult.DONE
@@ -53,7 +54,7 @@ class SettingsTable:
         return SettingResult.DONE
 
     def put(self, key: str, value: bytes) -> None:
-        """Without checks. An empty value removes the key."""
+        """Store a setting without checking any limit. An empty value removes the key."""
         if found := self.values.pop(key, b""):
             self._count(key, found, -1)
         if value:
@@ -70,7 +71,7 @@ def _kind_of(key: str) -> str:
 
 
 def note_redated(settings: SettingsTable, row: LedgerRow, day: int) -> None:
-    """Record that a replay has entered this row without its value date, which was that day."""
+    """Record that a replay had to store this row without its value date, `day`."""
     first, _ = _span(settings, day) or (row.timestamp, 0)
     settings.put(_key(day), b"%d %d" % (first, row.timestamp))
 

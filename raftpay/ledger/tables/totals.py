@@ -1,8 +1,9 @@
-"""Sums over accounts, by group and currency, as of one row while later rows are entered. They have no upper bound.
+"""Sums account balances by group and currency, as of one row, while later rows keep arriving. The trial balance and
+query/report_queries.py both use this module. The sums have no upper bound.
 
-Nothing is copied. The present balances are added a slice at a time, and the rows entered since are subtracted for the
-accounts that are yet to be added. Running totals would cost every write something, and could not show a wrong balance.
-The trial balance and ledger/query/report_queries.py both work so.
+Nothing is copied. The current balances are added a few thousand accounts at a time, and any rows that arrive in between
+are subtracted for the accounts that are yet to be added. Running totals would slow down every write, and could not
+reveal a corrupt balance.
 """
 
 from collections.abc import Iterator, Sequence
@@ -17,15 +18,16 @@ from raftpay.ledger.slices import Slices
 from raftpay.ledger.tables.accounts import Accounts
 from raftpay.ledger.tables.row_store import RowStore
 
-# Either takes a millisecond or two.
+# The trial balance yields after this many accounts, which takes a millisecond or two.
 _ACCOUNTS_AT_ONCE: Final = 65_536 if native.IS_COMPILED else 2048
 
 
 class AccountGroups(NamedTuple):
-    """Which accounts count, and in which line.
+    """Selects the accounts of a sum, and assigns each to a group.
 
-    An id has the prefix, and does not begin with `hidden`. It is cut after its `depth`-th colon, but not within the
-    prefix, which gives the name of its group. after, until: only names in (after, until]. "" sets no bound.
+    An account counts if its id starts with `prefix` but not with `hidden`. Its group's name is the id up to the
+    `depth`-th colon, but never shorter than the prefix. Only groups with names in (after, until] count, where "" sets
+    no bound.
     """
 
     prefix: str = ""
@@ -35,7 +37,7 @@ class AccountGroups(NamedTuple):
     until: str = ""
 
     def name_of(self, account_id: str) -> str | None:
-        """None if it does not count."""
+        """Return the name of the account's group, or None if the account is not part of the sum."""
         prefix, depth, hidden, after, until = self
         if not account_id.startswith(prefix) or (hidden and account_id.startswith(hidden)):
             return None
@@ -45,7 +47,7 @@ class AccountGroups(NamedTuple):
 
 
 class GroupSums:
-    """native/applying_sums.pxi has the same."""
+    """Accumulates balances by group and currency. native/applying_sums.pxi has a compiled version of this class."""
 
     def __init__(self, accounts: Accounts, groups: AccountGroups) -> None:
         self._accounts, self._groups = accounts, groups
@@ -55,17 +57,17 @@ class GroupSums:
         return len(self._lines)
 
     def lines(self) -> dict[tuple[str, str], list[int]]:
-        """By name and currency: the number of accounts, then the sums of the four balances."""
+        """Return the number of accounts and the sums of the four balances, keyed by group name and currency."""
         return self._lines
 
     def add(self, account: int, figures: Sequence[int]) -> None:
-        """figures: five, as in a line."""
+        """Add five figures to the account's group: a number of accounts, then the four balances."""
         if line := self._line_of(account):
             for column, figure in enumerate(figures):
                 line[column] += figure
 
     def add_present(self, first: int, end: int) -> None:
-        """The accounts [first, end) as they stand."""
+        """Add the current balances of the accounts [first, end)."""
         dp, d, cp, c = self._accounts.balance_columns()
         for account in range(first, end):
             if line := self._line_of(account):
@@ -76,7 +78,7 @@ class GroupSums:
                 line[4] += c[account]
 
     def subtract(self, moves: Moves, first: int, end: int) -> None:
-        """What these rows did to the accounts [first, end)."""
+        """Subtract the effect that the rows in `moves` had on the accounts [first, end)."""
         for debit, credit, flags, amount, reserved in zip(*moves, strict=True):
             pending, posted = balance_change(flags, amount, reserved)
             for column, account in ((1, debit), (3, credit)):
@@ -94,7 +96,7 @@ def new_sums(accounts: Accounts, groups: AccountGroups) -> "GroupSums | native.a
 
 
 def moves_in_memory(transfers: RowStore, first: int, end: int) -> Iterator[Moves]:
-    """The rows [first, end), block by block."""
+    """Yield the columns that change balances for the rows [first, end), one block at a time."""
     while first < end:
         block = transfers.block_of(first)
         columns = block.debits, block.credits, block.flags, block.amounts, block.target_amounts
@@ -103,9 +105,9 @@ def moves_in_memory(transfers: RowStore, first: int, end: int) -> Iterator[Moves
 
 
 def trial_balance(accounts: Accounts, transfers: RowStore) -> Slices[list[CurrencyTotals]]:
-    """One line per currency, by name, as of the first slice.
+    """Return the totals of each currency, sorted by currency, as of the generator's first step.
 
-    Raises NotCommitted if rows that were entered between two slices have already left the memory.
+    Raises NotCommitted if rows that arrived while the generator was suspended have already left memory.
     """
     count, sums = len(accounts), new_sums(accounts, AccountGroups())
     for first in range(0, count, _ACCOUNTS_AT_ONCE):
