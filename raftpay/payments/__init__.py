@@ -1,12 +1,15 @@
-"""Brings files of payments and accounts into the ledger, each line once, by worker processes of which any may be
-killed.
+"""Sends files of payments or accounts to the ledger, each line exactly once, even if processes are killed on the way.
 
-A format (formats/) turns bytes into events (forms.py). They are put in batches (lines.py) and stored before the first
-is sent (spool.py). The ledger's own register says what the file means (register.py, versions.py, versions.py, intake.py),
-what other files have paid of it (overlap.py, overlap.py), and what older releases did (older_releases.py).
-A crew of processes (worker_pool.py, worker.py, submitter.py) brings the batches into the ledger; run.py counts what became of
-each line and report.py writes down the rejected ones. `raftpay pay`, `raftpay account load` and the demo use the names
-exported here. They are imported on first use, because workers and other commands need few of these modules.
+- formats/ and iso20022/ parse a file, forms.py turns its lines into transfers or accounts, and lines.py batches them.
+  spool.py stores all batches before the first is sent.
+- intake.py decides whether the file, or a part of it, was paid before. It consults the register of files that is kept
+  in the ledger (register.py), earlier versions of the file (versions.py), other recent files (overlap.py), and what
+  older releases did (older_releases.py).
+- A pool of worker processes (worker_pool.py, worker.py, submitter.py) sends the batches. run.py counts the results, and
+  report.py lists the rejected lines.
+
+`raftpay pay`, `raftpay account load` and the demo use the names exported here. They are imported on first use, because
+workers and other commands need few of these modules.
 """
 
 from importlib import import_module

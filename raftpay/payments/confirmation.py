@@ -1,7 +1,6 @@
-"""What `pay` asks when only a person knows what a file means. Each piece of advice must be safe to follow. Pure.
+"""Stops `raftpay pay` and asks the user when only a person can know whether a file's payments are new.
 
-Notices a paid file whose ids have lost their leading zeros in a spreadsheet: 101 would pay 000101 again, as
-would 101.0.
+Every piece of advice in these messages must be safe to follow: none may lead to a payment being made twice.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -33,13 +32,14 @@ def check_confirmed(
     rest: str,
     hint: str,
 ) -> None:
-    """Raises ConfigError asking a person what this file means, unless --rest has answered.
+    """Raise a ConfigError that asks the user what to do with a partly paid file, unless --rest has confirmed it.
 
-    If a paid line is gone and there are new ones, one of these may be its altered form: then no answer will do.
+    If a paid line is gone and there are new lines, one of them may be the paid line in edited form. Then --rest is not
+    accepted either.
     """
     left = difference.unpaid if earlier else overlap.left
     is_altered = bool(left and (difference.gone or overlap.altered))
-    # Valid for this version only: the same command may be run again with another one.
+    # The confirmation code is tied to this version of the file, because the command may be rerun on another.
     answer = f"{left}-{version.content[:4]}"
     if rest == answer and not is_altered:
         return
@@ -47,7 +47,7 @@ def check_confirmed(
     if is_altered:
         parts.append(_RESTORE)
     elif left:
-        # A line keeps its id when it is corrected, and the id of a refused one is spent.
+        # A corrected line keeps its id, and a refused id cannot be used again, so files with ids also need a retry.
         retry = "--retry-refused " if version.has_ids else ""
         what = "these are the same payments" if overlap.related else "it is the same file, corrected or extended"
         parts.append(f"If {what}: {retry}--rest {answer} pays what is left.")
@@ -93,14 +93,17 @@ def _named(runs: Sequence[FileRun]) -> str:
     return "; ".join(names) + (f"; and {len(runs) - len(names):,} more" if len(runs) > len(names) else "")
 
 
-# So many lines are tried, from all parts of the file, and as many from its start, where trial lines come from;
-# each with every width up to this.
+# The check tries this many lines from the start of the file, which people often pay first as a trial, and as many from
+# the rest. Each id is padded with zeros to every width up to `_WIDTH_MAX`.
 _LINES_MAX: Final = 100
 _WIDTH_MAX: Final = 24
 
 
 async def check_leading_zeros(batches: Iterable[LineBatch], client: AsyncClient, name: str) -> None:
-    """Raises ConfigError if a line was paid under an id that differs from its own only in such zeros."""
+    """Raise ConfigError if a line was already paid under an id that differs only in leading zeros or a trailing ".0".
+
+    Spreadsheets turn the id 000101 into 101 or 101.0, which would pay the line again.
+    """
     sample, step, count = list[tuple[int, Transfer]](), 1, 0
     first = list[tuple[int, Transfer]]()
     for batch in batches:

@@ -1,6 +1,7 @@
-"""Transfers and accounts of a ledger as lines of the files that `raftpay pay` and `raftpay account load` read.
+"""Formats the ledger's data as rows of CSV, with amounts in the decimals of their currency.
 
-Statements and sums as CSV, the same from the command line and over HTTP. Amounts have their currency's decimals.
+Transfers and accounts become lines that `raftpay pay` and `raftpay account load` can read back. Statements and totals
+become reports that are the same from the command line and over HTTP.
 """
 
 import io
@@ -34,12 +35,12 @@ ACCOUNT_COLUMNS: Final = ("id", "currency", "code", "reference", "flags", "overd
 
 
 def fits_in_line(payment: Transfer) -> bool:
-    """Whether a line can mean exactly this transfer, so that whoever sends the original again is told `exists`."""
+    """Return whether a CSV line can express this transfer exactly, so that a resend is answered `exists`."""
     return payment.flags in (0, _PENDING) and payment.timeout_s <= TIMEOUT_S_MAX
 
 
 def payment_line(payment: Transfer, units: Units = NO_UNITS) -> list[str]:
-    """The fields for PAYMENT_COLUMNS. Whoever reads them declares currencies unknown to ISO 4217."""
+    """Return a transfer's fields for PAYMENT_COLUMNS. Whoever pays the file must declare non-ISO currencies."""
     return [
         payment.debit_account,
         payment.credit_account,
@@ -54,7 +55,7 @@ def payment_line(payment: Transfer, units: Units = NO_UNITS) -> list[str]:
 
 
 def account_line(account: AccountRecord, units: Units = NO_UNITS) -> list[str]:
-    """The fields for ACCOUNT_COLUMNS. How it was opened, with others or from another ledger, is not in them."""
+    """Return an account's fields for ACCOUNT_COLUMNS. The flags for linked and imported accounts are left out."""
     limit = account.overdraft_limit
     return [
         account.id,
@@ -66,7 +67,7 @@ def account_line(account: AccountRecord, units: Units = NO_UNITS) -> list[str]:
     ]
 
 
-# From id to reference they are those of a file for `raftpay pay`.
+# The columns from `id` to `reference` have the same names as in a file for `raftpay pay`.
 _LINE_COLUMNS: Final = (
     *("time", "id", "debit_account", "credit_account", "amount", "currency", "code", "reference"),
     *("kind", "change", "balance", END_TO_END_ID, "metadata"),
@@ -76,7 +77,10 @@ GROUP_COLUMNS: Final = ("group", "currency", "accounts", *SUMS)
 
 
 def line_columns(period: Period) -> tuple[str, ...]:
-    """Programs load a statement by booking time into tables with just its columns."""
+    """Return the column names of a statement. Only a statement by value date has `value_date`.
+
+    Existing programs load statements by booking time into tables that have exactly the other columns.
+    """
     return (*_LINE_COLUMNS, "value_date") if period.days else _LINE_COLUMNS
 
 

@@ -1,8 +1,8 @@
-"""The one writer of CSV files. Users' text stays text in a spreadsheet, and `unescape_cell` gives it back unchanged.
+"""Writes CSV files so that a spreadsheet never runs user-supplied text as a formula. `unescape_cell` restores the text.
 
-A spreadsheet runs a cell that starts with = + - or @ as a formula, also after blanks. Such a cell gets a leading
-apostrophe, the spreadsheets' own mark for text. Control characters could end a row or drive a terminal: a cell that has
-any gets the apostrophe too, and each is written as its picture, such as ␊ for a line feed.
+A spreadsheet runs a cell that starts with = + - or @ as a formula, even after blanks. Such a cell gets a leading
+apostrophe, which is how spreadsheets mark text. Control characters could end a row or drive a terminal, so a cell that
+has any also gets the apostrophe, and each is written as its Unicode picture, such as ␊ for a line feed.
 """
 
 import csv
@@ -10,11 +10,13 @@ import re
 from collections.abc import Iterable
 from typing import Final, TextIO
 
-# How a spreadsheet saves a number that it has rounded. `pay` takes that for damage, unless it is marked as text.
+# A spreadsheet saves a long number that it has rounded like 1.23E+15. `pay` rejects such a cell unless it is marked as
+# text.
 SCIENTIFIC: Final = re.compile(r" *[0-9](?:[.,][0-9]+)?[Ee]\+[0-9]{2,3} *")
 
 _CONTROLS: Final = "\x00-\x1f\x7f-\x9f"
-# Unicode has pictures only for the first 33 control characters. The others follow the escape, as does a real picture.
+# Unicode has pictures only for the first 33 control characters. Other control characters, and pictures in the original
+# text, are written as this escape character and four hexadecimal digits.
 _ESCAPE: Final = "\u2426"
 _PICTURES: Final = "\u2400-\u2426"
 _SIGNS: Final = "=+\\-@\uff1d\uff0b\uff0d\uff20"
@@ -22,19 +24,19 @@ _RISKY: Final = re.compile(rf"\A'*\s*[{_SIGNS}]|[{_CONTROLS}]|\A'.*[{_PICTURES}]
 _HIDDEN: Final = re.compile(f"[{_CONTROLS}{_PICTURES}]")
 _SHOWN: Final = re.compile(f"{_ESCAPE}[0-9a-f]{{4}}|[\u2400-\u241f]")
 _NUMBER: Final = re.compile(r"-[0-9]+(\.[0-9]+)?")
-# Where the list separator is a semicolon, a spreadsheet starts a new cell after one, whatever the quotes say.
+# In locales whose list separator is a semicolon, a spreadsheet starts a new cell after one, even inside quotes.
 _AFTER_SEMICOLON: Final = re.compile(rf";(?=[\s\"]*[{_SIGNS}])")
 
 
 def escape_cell(cell: str) -> str:
-    """The cell as it is written. A negative number is no formula, and stays a number."""
+    """Escape a cell so that a spreadsheet treats it as text. A negative number is harmless and stays a number."""
     if not (_RISKY.search(cell) or _AFTER_SEMICOLON.search(cell)) or _NUMBER.fullmatch(cell):
         return cell
     return "'" + _AFTER_SEMICOLON.sub(f"{_ESCAPE}003b", _HIDDEN.sub(_picture, cell))
 
 
 def unescape_cell(cell: str) -> str:
-    """The reverse of `escape_cell`. A cell that `escape_cell` cannot have written, such as 't Hooft, is returned as it is."""
+    """Undo `escape_cell`. A cell that it cannot have written, such as 't Hooft, is returned unchanged."""
     if not cell.startswith("'"):
         return cell
     meant = _SHOWN.sub(_character, cell[1:])
@@ -51,7 +53,7 @@ def _character(found: re.Match[str]) -> str:
 
 
 class CsvWriter:
-    """As `csv.writer`, for a file opened with newline="". None is an empty cell."""
+    """Writes rows like `csv.writer`, but escapes formulas. Open the file with newline="". None is an empty cell."""
 
     def __init__(self, file: TextIO, *, line_end: str = "\r\n") -> None:
         self._writer = csv.writer(file, lineterminator=line_end)

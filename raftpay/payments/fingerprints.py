@@ -1,11 +1,13 @@
-"""The same payments in other bytes are the same file: saved again in another dialect, or as a workbook.
+"""Compact summaries of a file's payments, by which `raftpay pay` recognises copies of a file and overlaps between
+files.
 
-The first file with some payments is recorded under their digest. A later one takes its place in the register: its
-digest of bytes, and for each payment the number of the line that it had there. So it sends the very same ids.
+A `FileFingerprint` identifies the same payments in other bytes, as when a file is saved again in another dialect or as
+a workbook. The first file with these payments is recorded under their digest. A later copy takes over that file's
+digest and line numbers, so it sends the very same ids.
 
-Six bytes for each payment of a file: enough to tell whether two files overlap without reading either. Pure.
-
-A sketch is kept in the register, so this is a format. It only selects the files that overlap.py compares exactly.
+A `Sketch` has six bytes for each payment, enough to tell whether two files overlap without reading either. It only
+selects the files that overlap.py then compares exactly. Sketches are stored in the ledger, so their format must not
+change.
 """
 
 import base64
@@ -22,22 +24,22 @@ from zlib import crc32
 from raftpay.ledger import Transfer, TransferRecord
 
 _DIGEST_BYTES: Final = 16
-# The line of the first payment, below a header.
+# The first payment is normally on line 2, below the header.
 _FIRST_LINE: Final = 2
 
 
 class FileFingerprint:
-    """The digest of a file's payments, in their order, and the lines on which they are."""
+    """Computes a digest of a file's payments in their order, and notes the lines on which they are."""
 
     def __init__(self) -> None:
         self._hash = blake2b(digest_size=_DIGEST_BYTES)
-        # For each payment that is not on the line after the one before: how many came before it, and its line.
+        # This stores an index and a line number for each payment that is not on the line after the previous one.
         self._jumps = array("Q")
         self._next = _FIRST_LINE
         self.count = 0
 
     def see(self, lines: Iterable[int], contents: Sequence[bytes]) -> None:
-        """contents: self-delimiting, as msgpack is."""
+        """Add payments by their line numbers and contents, whose encoding must be self-delimiting, as msgpack is."""
         self._hash.update(b"".join(contents))
         for before, line in enumerate(lines, self.count):
             if line != self._next:
@@ -56,14 +58,16 @@ class FileFingerprint:
 
 @dataclass(frozen=True, slots=True)
 class OriginalFile:
-    """The first file that had some payments. content, lines: as of Run. jumps: as of Fingerprint."""
+    """Describes the first file that contained a given list of payments, so that a copy can reuse its ids."""
 
+    # The digest of that file's bytes, and its number of lines.
     content: str
     lines: int
+    # Pairs of a payment's index and its line, wherever that file skips lines.
     jumps: "array[int]"
 
     def numbers(self) -> Iterator[int]:
-        """The line of each of its payments."""
+        """Yield the line number that each payment had in the original file."""
         line, seen = _FIRST_LINE, 0
         for before, following in zip(self.jumps[::2], self.jumps[1::2], strict=True):
             yield from range(line, line + before - seen)
@@ -72,21 +76,23 @@ class OriginalFile:
 
 
 _KEY_BYTES, _TAG_BYTES = 4, 2
-# A set takes 20 times the memory of an array, so a long file is compared in parts.
+# A set takes 20 times the memory of an array, so a long file is compared in parts of at least this many payments.
 _PART_KEYS_MIN: Final = 150_000
 _PARTS_MAX: Final = 8
 
 
 def normal_reference(reference: str) -> str:
-    """What a spreadsheet leaves of a reference."""
+    """Normalise a reference as a spreadsheet might: drop surrounding blanks and leading zeros, and ignore case."""
     return reference.strip().lstrip("0").lower()
 
 
 @dataclass(frozen=True, slots=True)
 class Sketch:
-    """For each payment in order. keys: a checksum of its payer, payee and amount. tags: one of its reference."""
+    """Two short checksums for each payment of a file, in order, from which overlaps with other files are estimated."""
 
+    # A checksum of each payment's payer, payee and amount.
     keys: "array[int]" = field(default_factory=lambda: array("I"))
+    # A checksum of each payment's reference.
     tags: "array[int]" = field(default_factory=lambda: array("H"))
 
     def add(self, payments: Sequence[Transfer | TransferRecord]) -> Self:
@@ -95,7 +101,7 @@ class Sketch:
         return self
 
     def shared_with(self, others: Iterable["Sketch"]) -> set[int]:
-        """The keys that one of the others has too."""
+        """Return the keys of this sketch that also occur in at least one of the `others`."""
         shared, theirs = set[int](), [other.keys for other in others]
         step = max(_PART_KEYS_MIN, len(self.keys) // _PARTS_MAX + 1)
         for start in range(0, len(self.keys) if theirs else 0, step):
@@ -103,7 +109,7 @@ class Sketch:
         return shared
 
     def count(self, keys: set[int]) -> tuple[Counter[int], Counter[tuple[int, int]]]:
-        """How many payments have each of these keys, and each of them with each tag."""
+        """Count the payments that have one of these `keys`: once by key, and once by pair of key and tag."""
         chosen = bytes(map(keys.__contains__, self.keys))
         own = list(compress(self.keys, chosen))
         return Counter(own), Counter(zip(own, compress(self.tags, chosen), strict=True))
@@ -119,7 +125,7 @@ class Sketch:
 
 
 def _swapped(numbers: "array[int]") -> "array[int]":
-    """Between this machine's byte order and little-endian."""
+    """Convert an array between this machine's byte order and little-endian."""
     if sys.byteorder == "big":
         numbers = numbers[:]
         numbers.byteswap()

@@ -1,8 +1,8 @@
-"""The columns of a payments or accounts file: turns header and fields into the ledger's events, checking each field.
+"""Validates the fields of one line of a payments or accounts file, and turns them into a Transfer or an Account.
 
-A check here never refuses more than the ledger would; it only does so sooner, without a cluster, and quotes the line.
-It has the name and ISO 20022 code of the ledger's result if there is one. Checks that depend on the books (does the
-account exist, is there money) are up to the ledger.
+These checks never refuse more than the ledger would. They only do so sooner, without a cluster, and can quote the line.
+A refusal carries the name and the ISO 20022 code of the ledger's result, if there is one. Checks that depend on the
+ledger's state, such as whether an account exists or has funds, are left to the ledger.
 """
 
 import re
@@ -31,18 +31,18 @@ from raftpay.ledger import (
 from raftpay.ledger.fields import is_valid_metadata
 from raftpay.payments.submitter import FileResult
 
-# Given the transfer of a line without an id: its id.
+# A function that makes the id for a transfer whose line has none.
 MakeId = Callable[[Transfer], str]
 
 TIMEOUT_S_MAX: Final = 10 * 366 * 24 * 3600
-# A column metadata.order has the values of the key "order".
+# Columns with this prefix hold metadata: the column metadata.order has the values of the key "order".
 METADATA: Final = "metadata."
 
 _ID: Final = re.compile(rf"[!-~]{{1,{ID_LENGTH_MAX}}}")
 _ACCOUNTS: Final = re.compile(rf"{_ID.pattern} {_ID.pattern}")
 _CURRENCY: Final = re.compile(rf"[A-Z0-9._-]{{1,{CURRENCY_LENGTH_MAX}}}")
 _WORDS: Final = {"": False, "false": False, "no": False, "0": False, "true": True, "yes": True, "1": True}
-# What a file may set on an account. Chains and imported timestamps would not survive the split into batches.
+# A file may set only these account flags. Linked accounts and imported timestamps would break when split into batches.
 ACCOUNT_FLAGS: Final = {
     flag.name.lower(): flag
     for flag in (
@@ -54,13 +54,13 @@ ACCOUNT_FLAGS: Final = {
 }
 
 _AMOUNT_INVALID: Final = CreateTransferResult.AMOUNT_INVALID
-# By number: the numbers are contiguous from 0.
+# These tuples are indexed by result number, which works because the numbers are contiguous from 0.
 _TRANSFER_RESULTS: Final = tuple(CreateTransferResult)
 _ACCOUNT_RESULTS: Final = tuple(CreateAccountResult)
 
 
 class RejectionReason(NamedTuple):
-    """Why a line is not in the ledger. result: a name for programs. reason: a sentence that is safe to follow."""
+    """Why a line is not in the ledger: the result's name for programs, an ISO 20022 code, and advice for people."""
 
     result: str
     iso_reason: str | None
@@ -71,12 +71,12 @@ _RETRY: Final = (
     "Nothing was paid. When the cause is fixed, run the file with --retry-refused, or pay the line in another file, "
     "never both"
 )
-# Not the ledger's own advice (a new id): the whole amount would be paid in addition.
+# This replaces the ledger's own advice to use a new id, which would pay the whole amount a second time.
 _PAID_OTHERWISE: Final = (
     "A payment was made with this id, and the line says something else. If it means that payment, look it up, restore "
     "the line as it was paid, and pay only the difference, with a new id; if it means another one, give it a new id"
 )
-# For results whose own sentence does not fit a file.
+# These reasons replace the ledger's own wording where its advice would be wrong for a line of a file.
 _REASONS: Final = {
     int(CreateTransferResult.ID_ALREADY_FAILED): RejectionReason(
         "id_already_failed", "AM05", f"The ledger refused this payment in an earlier run. {_RETRY}"
@@ -108,7 +108,7 @@ _REASONS: Final = {
 
 
 class LineError(Exception):
-    """A line that cannot become an event. Caught by its format; it never leaves this package."""
+    """A line cannot become a transfer or an account. The file's reader catches this error and rejects the line."""
 
     def __init__(self, result: str, iso_reason: str | None, reason: str) -> None:
         super().__init__(reason)
@@ -118,56 +118,53 @@ class LineError(Exception):
 
 
 def malformed(reason: str) -> LineError:
-    """The line itself is broken, before any of its fields has a meaning. FF01 is ISO 20022's invalid file format."""
+    """Return the error for a line whose structure is broken. FF01 is ISO 20022's code for an invalid file format."""
     return LineError("line_malformed", "FF01", reason)
 
 
 def refuse(result: Result, reason: str) -> NoReturn:
-    """Refuse a field as the ledger would."""
+    """Raise a LineError with the name and ISO 20022 code that the ledger would use for this result."""
     raise LineError(result.wire_name, result.iso_reason, reason)
 
 
 class Form(Protocol):
-    """One kind of file.
-
-    required, optional: its columns.
-    created, exists: the numbers of the results that mean that an event is in the ledger.
-    """
+    """Defines the columns of one kind of file, payments or accounts, and how a line becomes a ledger event."""
 
     noun: str
+    # The names of the columns that a file must have, and of those that it may have.
     required: tuple[str, ...]
     optional: tuple[str, ...]
+    # The numbers of the two results that mean that an event is in the ledger.
     created: int
     exists: int
     made_ids: int
 
     def event(self, fields: Mapping[str, str], line: int) -> Transfer | Account:
-        """The ledger's event for a line, given by column name. Raises LineError. Called once per line, in order."""
+        """Validate a line's fields and return its event. Raises LineError. Call this once per line, in order."""
         ...
 
     def why(self, number: int) -> "RejectionReason":
-        """What a result other than created and exists means for a line, and what to do."""
+        """Explain a result number other than `created` and `exists`, and advise what to do about the line."""
         ...
 
     def total_minor(self, events: Sequence[Transfer | Account]) -> int:
-        """The minor units that they move."""
+        """Return the total amount that the events move, in minor units."""
         ...
 
 
 @dataclass(slots=True)
 class PaymentForm:
-    """A line is a transfer. Without an id column, its id is `run` plus its line number.
-
-    own_currencies: units unknown to ISO 4217 that are not typos; None if none is. exponents: as in PayOptions.
-    make_id: gives ids instead of `run`, also to lines whose id is empty. made_ids: lines so far that gave no id.
-    number: turns the number of a line into that in its id. Called once per line, in order.
-    """
+    """Turns each line into a transfer. Without an id column, the id is `run`, a colon and the line number."""
 
     run: str
+    # The currencies outside ISO 4217 that are accepted, or None to accept any.
     own_currencies: Collection[str] | None = ()
     exponents: Mapping[str, int] = field(default_factory=dict)
+    # If set, this makes the ids instead of `run`, also for lines whose id field is empty.
     make_id: MakeId | None = None
+    # Maps a line's number to the number in its id. It is called once per line, in order.
     number: Callable[[int], int] = int
+    # The number of lines so far that had no id of their own.
     made_ids: int = 0
     noun: str = "payments"
     required: tuple[str, ...] = ("debit_account", "credit_account", "amount", "currency")
@@ -197,7 +194,7 @@ class PaymentForm:
         if len(reference) > REFERENCE_LENGTH_MAX:
             check_reference(reference, invalid.REFERENCE_INVALID)
         metadata = None if _PAYMENT_COLUMNS.issuperset(fields) else _metadata(fields, invalid.METADATA_INVALID)
-        # A plain payment has no default and no implied flag, so it need not take the slower way through app/.
+        # A plain payment has no defaults or implied flags, so it is built directly, which is faster than `transfer_of`.
         payment = Transfer(
             payment_id, debit_account, credit_account, amount, code, 0, reference, currency, "", 0, 0, metadata
         )
@@ -214,8 +211,8 @@ class PaymentForm:
             return _REASONS[number]
         result = _TRANSFER_RESULTS[number]
         if result.result_class is ResultClass.STATE:
-            # Not the ledger's own advice (a new id): the line could be paid with that id and, by a retry, with its next
-            # one.
+            # Drop the ledger's advice to use a new id: the line could then be paid twice, once with that id and once by
+            # --retry-refused.
             cause = result.sentence.partition(":")[0]
             return RejectionReason(result.wire_name, result.iso_reason, f"{cause}. {_RETRY}")
         if result.wire_name.startswith("exists_with"):
@@ -231,7 +228,7 @@ _PAYMENT_COLUMNS: Final = frozenset((*PaymentForm("").required, *PaymentForm("")
 
 @dataclass(slots=True)
 class AccountForm:
-    """A line is an account. It has its own id, so running the file again opens nothing twice."""
+    """Turns each line into an account. Every account has its own id, so loading the file again opens nothing twice."""
 
     own_currencies: Collection[str] | None = ()
     exponents: Mapping[str, int] = field(default_factory=dict)
@@ -274,7 +271,10 @@ def check_id(column: str, found: str, result: Result) -> None:
 
 
 def read_currency(text: str, own_currencies: Collection[str] | None) -> str:
-    """own_currencies: as declared by the operator; any other that ISO 4217 does not know is a typo. None: any."""
+    """Return a line's currency code. Raises LineError if it is neither in ISO 4217 nor in `own_currencies`.
+
+    If `own_currencies` is None, any well-formed code is accepted.
+    """
     if text in money.EXPONENTS:
         return text
     currency = text.strip()
@@ -315,7 +315,7 @@ def check_reference(text: str, result: Result) -> str:
 
 
 def _pending(fields: Mapping[str, str]) -> dict[str, object] | None:
-    """The flags and the timeout of a hold; None if it is none."""
+    """Return the flags and the timeout if the line is a hold, or None if it is a plain payment."""
     word = fields.get("pending", "").strip().lower()
     if word not in _WORDS:
         raise malformed(f"pending is {word[:40]!r}: expected true or false, or nothing for false")
@@ -340,7 +340,7 @@ def is_metadata_column(name: str) -> bool:
 
 
 def _metadata(fields: Mapping[str, str], result: Result) -> dict[str, str] | None:
-    """An empty cell is no pair."""
+    """Collect a line's `metadata.*` columns into a dict, skipping empty cells. Return None if there are no values."""
     pairs = {name.removeprefix(METADATA): text for name, text in fields.items() if text and is_metadata_column(name)}
     if not is_valid_metadata(pairs):
         refuse(result, result.sentence)

@@ -1,18 +1,17 @@
-"""The id of each payment: from the position of its line in the run that pays it, or from the file.
+"""Gives each payment in a file its id, which is what keeps it from being paid twice.
 
-A run is one reading of one file, recorded in the ledger's own register (register.py). Line 17 of run 1 has the id
-`HISTORY:1:17`. The content of the line plays no part, so two equal lines are two payments, and an edit cannot give a
-paid line a new id unnoticed.
+Unless the file has ids, the id comes from the line's position in the *run*, one attempt to pay one version of a file
+(register.py). Line 17 of run 1 has the id `HISTORY:1:17`. The line's content plays no part, so two equal lines are two
+payments, and an edit cannot give a paid line a new id unnoticed.
 
-When the ledger refuses a payment, its id is spent for ever. `--retry-refused` uses the next id derived from the spent
-one. So however often, from wherever and by however many people it is run, each line has exactly one usable id.
+When the ledger refuses a payment, its id is *spent* and can never be used again. `--retry-refused` uses the next id,
+derived from the spent one. So each line has exactly one usable id, however often and by whomever the file is run.
 
-The ids that release a4edf80 gave to lines without one. Payments made with them are in ledgers, so this is a format.
+`LegacyIds` reproduces the ids of release a4edf80, which older_releases.py looks for. Ledgers hold payments with these
+ids, so the formula must not change. The name is the value of --run, or else the file's name without its folder:
 
     id = UUIDv8 of BLAKE2b-128, person "raftpay pay id 1", over msgpack(name) + msgpack(content),
          and for the k-th repetition of a line in the file (k = 1, 2, …) + msgpack(k)
-
-The name is that of --run, or else of the file without its folder. older_releases.py looks for these ids in the ledger.
 """
 
 from array import array
@@ -25,24 +24,24 @@ import msgspec
 
 from raftpay.ledger import Transfer, TransferRecord
 
-# How the ids of payments begin that `--retry-refused` has made.
+# Every id that `--retry-refused` generates begins with this prefix.
 RETRY_PREFIX: Final = "again:"
 _DIGEST_BYTES: Final = 16
 _BUCKETS: Final = 256
 
 
 def digest(text: str) -> str:
-    """A digest of the text: 32 hexadecimal digits."""
+    """Return a hash of the text as 32 hexadecimal digits."""
     return blake2b(text.encode(), digest_size=_DIGEST_BYTES).hexdigest()
 
 
 def next_id(dead_id: str) -> str:
-    """The next id for a payment whose id the ledger refused."""
+    """Return the id with which to retry a payment after the ledger has refused its id `dead_id`."""
     return RETRY_PREFIX + digest(dead_id)
 
 
 class SeenIds:
-    """Finds duplicate ids in a file, in 8 bytes per line."""
+    """Detects duplicate ids in a file, storing only an 8-byte hash for each line."""
 
     def __init__(self) -> None:
         self._buckets = [array("q") for _ in range(_BUCKETS)]
@@ -52,14 +51,15 @@ class SeenIds:
             self._buckets[number % _BUCKETS].append(number)
 
     def is_repeated(self) -> bool:
-        """Whether an id occurred twice; or, once in a million files of ten million lines, two that look alike."""
+        """Return whether an id occurred twice. A hash collision gives a false alarm once in a million files of 10
+        million lines."""
         return any(len(set(bucket)) < len(bucket) for bucket in self._buckets)
 
 
 _ID_BYTES: Final = 16
 _LINES_AT_FIRST_MAX: Final = 1 << 22
 _PERSON: Final = b"raftpay pay id 1"
-# RFC 9562: the digit that holds a UUID's variant, by the digit of the hash in its place.
+# Maps a hexadecimal digit of the hash to the digit that marks a UUID's variant (RFC 9562).
 _VARIANT: Final = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -69,7 +69,7 @@ _content: Final = attrgetter(
 
 
 def content_of(payment: Transfer | TransferRecord) -> bytes:
-    """Everything in a line except its id and its metadata."""
+    """Encode all fields of a payment except its id and its metadata, so that payments can be compared by content."""
     return _encode(_content(payment))
 
 
@@ -78,19 +78,23 @@ def contents_of(payments: Iterable[Transfer]) -> list[bytes]:
 
 
 class LegacyIds:
-    """Gives ids to the lines of one file, in their order. lines: about how many there are, if that is known."""
+    """Generates the content-based ids that release a4edf80 gave to the lines of a file, in order.
+
+    `lines` is an estimate of the number of lines, if one is known.
+    """
 
     def __init__(self, name: str, lines: int = 0) -> None:
         self._of_name = blake2b(_encode(name), digest_size=_ID_BYTES, person=_PERSON)
-        # 64 bits of the hash of each line, by open addressing. A set takes five times the memory.
+        # This open-addressing hash table holds 64 bits of each line's hash. A Python set would take five times the
+        # memory.
         self._seen = array("Q")
         self._room = 0
         self._make_room(min(lines, _LINES_AT_FIRST_MAX) + 1)
-        # Those seen more than once: how often beyond the first.
+        # For each line content that occurred more than once, this counts the repetitions after the first.
         self._again: dict[int, int] = {}
 
     def id_of(self, payment: Transfer) -> str:
-        """The id of the next line that has none."""
+        """Return the id for the next line that has no id of its own."""
         of_line = self._of_name.copy()
         of_line.update(_encode(_content(payment)))
         digits = of_line.hexdigest()
@@ -103,19 +107,19 @@ class LegacyIds:
         return f"{digits[:8]}-{digits[8:12]}-8{digits[13:16]}-{_VARIANT[digits[16]]}{digits[17:20]}-{digits[20:]}"
 
     def _is_new(self, key: int) -> bool:
-        """Adds the key. 0 is an empty slot."""
+        """Insert the key into the hash table, and return whether it was absent. The value 0 marks an empty slot."""
         seen = self._seen
         slot = key % len(seen)
         while found := seen[slot]:
             if found == key:
                 return False
-            slot -= 1  # A negative index counts from the end.
+            slot -= 1  # Probing wraps around, because a negative index counts from the end.
         seen[slot] = key
         self._room -= 1
         return True
 
     def _make_room(self, keys: int) -> None:
-        """For so many in all, in two thirds of the slots."""
+        """Resize the hash table so that `keys` keys in all fill two thirds of its slots."""
         old, self._seen, self._room = self._seen, array("Q", [0]) * (keys * 3 // 2 + 1), keys
         for key in filter(None, old):
             self._is_new(key)

@@ -1,7 +1,33 @@
-"""From a path to checked lines that are ready to be sent, and the run that they belong to.
+"""Validates a file, and decides which of its lines were paid before, so that nobody is paid twice.
 
-If this fails, nobody has been paid. Everything that a person must fix or decide comes up here: a malformed line, a
-half-written file, a file that is already paid, another version of a paid one.
+Everything that a person must fix or decide comes up here, before the first payment is sent. A line is protected by its
+id: if it is sent with the id that has already paid it, the ledger answers `exists` and moves no money. So the task is
+to choose the file's *run* (register.py), from which the ids follow. The cases, for a table of payments:
+
+| the file is | decided in | outcome |
+| --- | --- | --- |
+| known by its bytes, and fully paid | `_try_open` | nothing is sent, unless it has holds |
+| known by its bytes, not fully paid | `_try_open` | its run resumes, with the same ids |
+| a paid file's payments, saved again | `_takes_place_of` | it counts as that file, and gets its ids |
+| one that release a4edf80 began | `OlderReleases.adopts` | it continues with that release's ids; asks if in doubt |
+| edited, under a known name | `_ask`, `_begin_with_ids` | asks; --rest then pays only the unpaid lines |
+| ... with a paid line gone, and new ones | `check_confirmed` | refused even with --rest: one may be the paid line |
+| ... without its former id column | `_compare_versions` | refused |
+| ... with ids, none of them paid | `_begin_with_ids` | a new run; asks if it mostly repeats a recent version |
+| one whose ids lost leading zeros | `check_leading_zeros` | refused, unless --run is given |
+| without ids, and overlaps a recent file | `_begin_in_turn` | asks; --rest then pays only the other lines |
+| a renamed, edited copy, same --run name | `_begin` | it counts as an edited version of that run's file |
+| without ids, under a new --run name | `_check_new` | all lines are new; refused if a similar run is under way |
+| unknown, but has --rest | `_check_new` | refused |
+| unknown | `_begin` | a new run pays every line |
+| ... with an id that was paid earlier | `PaymentSubmitter` | that line is rejected as `id_paid_before` |
+
+"Asks" means a ConfigError that lists the lines and the options (confirmation.py). Lines that an earlier version or
+another file has paid are sent with the ids that paid them. The ids that those files have not used are spent first, so
+that a request still in flight cannot pay a line too. If another command records a run first, the choice is made again.
+
+Accounts need no run, since each has its own id. An ISO 20022 message is recognised by its MsgId
+(iso20022/submission.py).
 """
 
 import asyncio
@@ -31,26 +57,25 @@ from raftpay.payments.summary import Summary
 from raftpay.payments.versions import EarlierPayments, FileVersion, MinHashes, RunChoice, VersionDifference, choose_run
 from raftpay.protocol import LedgerClock
 
-# How often another command may be first to start a version of the same file.
+# Choosing a run is tried at most this often, since other commands may record a run for the same file first.
 _RACES_MAX: Final = 20
 
 
 class _MalformedError(ConfigError):
-    """Some lines are malformed."""
+    """The file has malformed lines, and --skip-malformed was not given."""
 
 
 @dataclass(frozen=True, slots=True)
 class PreparedFile:
-    """batches: what to send. run: the run that pays it, None for accounts and for files that are already paid.
-
-    since: ledger time before which no payment belongs to this file, whatever its id.
-    is_resumed: an earlier command started it, and may still have a request in flight.
-    """
+    """A file that has been validated and registered, and whose batches are ready to be sent."""
 
     batches: CheckedBatches
     size: int
+    # The run that pays the file, or None for accounts and ISO 20022 messages.
     run: FileRun | None = None
+    # A payment made before this ledger time does not belong to this file, even if it has one of the file's ids.
     since: int = 0
+    # Whether an earlier command started this run, and so may still have a request in flight.
     is_resumed: bool = False
 
 
@@ -64,7 +89,7 @@ def form_of(
     if options.noun is Noun.ACCOUNTS:
         return AccountForm(own_currencies, options.exponents)
     if options.is_lenient and not run:
-        # The file is only checked, and its ids may be empty.
+        # Without a run the file is only validated. Lenient mode allows empty ids, so generate placeholders.
         make_id = LegacyIds("").id_of
     return PaymentForm(run, own_currencies, options.exponents, make_id, number)
 
@@ -74,17 +99,18 @@ def copy_of(options: PayOptions) -> FileCopy:
 
 
 async def prepare_file(source: LineSource, client: AsyncClient, on_notice: Callable[[str], None]) -> PreparedFile:
-    """Read, check and store the whole file, and record in the ledger that its run begins.
+    """Read, validate and spool the whole file, and record in the ledger that its run begins.
 
-    Raises ConfigError if a person has to act first, OutcomeUnknown if no majority answers: nothing was sent then, but
-    an earlier run may have paid some or all of it.
+    Raises ConfigError if a person has to act first, and OutcomeUnknown if no majority answers. Nothing was sent in
+    either case, but an earlier run may have paid some or all of the file.
     """
     if source.options.noun is Noun.ACCOUNTS:
         return PreparedFile(await _check(source, form_of(source.options)), source.copy.size)
     if isinstance(source, MessageSource):
         return await _prepare_message(source, client)
     if source.options.clock is None:
-        # The cluster was slow to answer, so the table's dates have only been judged by this machine's clock.
+        # The cluster was slow to answer, so the table's dates were checked by this machine's clock. Check them again by
+        # the ledger's.
         source_of(source.copy, replace(source.options, clock=await _clock_of(client)))
     return await _PaymentIntake(source, client, on_notice).open()
 
@@ -95,9 +121,10 @@ async def _clock_of(client: AsyncClient) -> LedgerClock:
 
 
 async def _prepare_message(source: MessageSource, client: AsyncClient) -> PreparedFile:
-    """A message has no other versions, and a record of its own instead of a run."""
+    """Validate an ISO 20022 message and record its MsgId in the ledger. A message has no versions or runs."""
     if source.options.clock is None:
-        # The cluster is slow to answer. A first reading reports flaws at once, and gives an answer if it stays away.
+        # The cluster was slow to answer. Validate by this machine's clock first, so that errors are reported at once
+        # and a status report can be written even if the cluster never answers.
         (await _check(source, form_of(source.options))).close()
         source.restart(await _clock_of(client))
     checked = await _check(source, form_of(source.options))
@@ -110,9 +137,9 @@ async def _prepare_message(source: MessageSource, client: AsyncClient) -> Prepar
 
 
 async def _check(source: LineSource, form: Form, see: Callable[[LineBatch], None] | None = None) -> CheckedBatches:
-    """The lines as events. Raises ConfigError if some are malformed, unless they are to be skipped.
+    """Parse and spool all lines of the file. Raises ConfigError if some are malformed, unless they are to be skipped.
 
-    see: is given each batch of a table of payments, and may change its ids.
+    `see` is called with each batch of a table of payments before it is spooled, and may change the batch's ids.
     """
     options = source.options
     checked, malformed, seen = CheckedBatches(options.noun, options.report_path.parent), Summary(), SeenIds()
@@ -125,7 +152,7 @@ async def _check(source: LineSource, form: Form, see: Callable[[LineBatch], None
             if source.has_ids and options.noun is Noun.PAYMENTS:
                 seen.add(event.id for event in batch.events)
             malformed.count_rejections(batch.rejections)
-            # A long file must not delay Ctrl-C.
+            # Yield to the event loop, so that a long file does not delay Ctrl-C.
             await asyncio.sleep(0)
         if malformed.rejected and not (options.skips_malformed or source.is_message):
             first = malformed.first_rejections[0]
@@ -144,7 +171,7 @@ async def _check(source: LineSource, form: Form, see: Callable[[LineBatch], None
 
 
 def refuse_repeated(batches: Iterable[LineBatch], options: PayOptions) -> None:
-    """Two lines with one id would be a single payment, but both would be reported as paid."""
+    """Raise ConfigError if two lines have the same id, since only one would be paid but both reported as paid."""
     lines: dict[str, int] = {}
     for batch in batches:
         for event, line in zip(batch.events, batch.lines, strict=True):
@@ -157,26 +184,27 @@ def refuse_repeated(batches: Iterable[LineBatch], options: PayOptions) -> None:
 
 
 class _PaymentIntake:
-    """Finds out what a file of payments is, and opens it."""
+    """Decides whether a table of payments is new, already paid or a version of another file, and registers its run."""
 
     def __init__(self, source: LineSource, client: AsyncClient, on_notice: Callable[[str], None]) -> None:
         options = self._options = source.options
         self._run_name = recorded_name(options.run)
         self._on_notice = on_notice
         self._client = client
-        # The file as it is read today, and as it is read for the run at hand.
+        # `_given` reads the file as this release does. `_source` is the reader for the chosen run, which may be an
+        # older release's.
         self._given = self._source = source
         self._fingerprint = FileFingerprint()
-        # The file that had the same payments first, if this one takes its place.
+        # If this file is a re-saved copy, this describes the file that had the same payments first.
         self._original: OriginalFile | None = None
         self._version = FileVersion(source.name, source.content, source.lines, source.has_ids)
         self._marks = MinHashes()
         self._history: Sequence[FileRun] = ()
-        # All batches of lines checked so far. The last is returned, the others are closed.
+        # Every pass over the file spools its batches here. The last spool is returned, and the others are closed.
         self._checked: list[CheckedBatches] = []
-        # What earlier versions have paid, while the lines are compared with it.
+        # The payments made by earlier versions of the file. This is set only while the lines are compared with them.
         self._earlier: EarlierPayments | None = None
-        # The id that a line would get -> the id with which another file, or another reading of this one, has paid it.
+        # Maps a line's id to the id under which another file, or another parsing of this one, has paid the line.
         self._paid: dict[str, str] = {}
         self._use_register(source.content)
 
@@ -199,7 +227,11 @@ class _PaymentIntake:
                     checked.close()
 
     async def _try_open(self) -> PreparedFile | None:
-        """None if a run was adopted, or another command was first to start something else: then choose again."""
+        """Choose a run for the file, and begin or resume it. Return None if the choice has to be made again.
+
+        That happens if an old release's run was adopted, the file turned out to be a copy, or another command was
+        first.
+        """
         self._history, self._paid = await self._register.runs(), {}
         found = choose_run(self._history, self._version, run_name=self._run_name)
         if await self._older.adopts_duplicate(found.run, len(self._history) + 1):
@@ -218,13 +250,13 @@ class _PaymentIntake:
             await self._older.spend_ids(self._paid)
             difference = await self._compare(choice, is_final=True)
             if difference.gone and difference.unpaid:
-                # An earlier version has paid a line since the person was asked.
+                # An earlier version has paid another line since the user confirmed, so ask again.
                 self._check_answer(earlier, difference, Overlap())
         since = (earlier[0] if earlier else run).since if run.has_ids else 0
         return PreparedFile(self._checked[-1], self._source.copy.size, run, since, is_resumed)
 
     async def _begin(self, choice: RunChoice) -> RunChoice | None:
-        """Check everything, and record that the run begins. None: as for `_try_open`."""
+        """Compare the file with everything paid before, and record that its run begins. Return None to choose again."""
         try:
             difference = await self._compare(choice, is_final=False)
         except _MalformedError:
@@ -244,9 +276,9 @@ class _PaymentIntake:
         like = await self._register.runs_like([*self._marks, *self._older.marks()])
         run, other = choice.run, choose_run(like, self._version, run_name=self._run_name)
         if other.run.begun_at:
-            # By another command, since the history was read.
+            # Another command has begun this run since we read the register.
             return None
-        # A copy under another name has started these payments, or another file under this name.
+        # A similar file under another name has started these payments, or a different file has used this name.
         is_copy = like and not choice.earlier and other.run != run and (other.earlier or run.number == 1)
         if is_copy and (self._run_name or await self._older.is_known_by_min_hashes(like[-1])):
             self._history = like
@@ -263,7 +295,7 @@ class _PaymentIntake:
             and difference.has_new_ids
             and not (difference.is_repeated and await self._register.is_recent(earlier[-1].begun_at))
         ):
-            # New payments: nothing is in doubt.
+            # None of the file's ids has been paid, so these are new payments and not a version of the earlier file.
             run, earlier = replace(run, base=run.number), ()
         if earlier:
             self._check_answer(earlier, difference, Overlap())
@@ -278,7 +310,10 @@ class _PaymentIntake:
     async def _begin_in_turn(
         self, choice: RunChoice, difference: VersionDifference, *, repeats: bool, is_original: bool
     ) -> RunChoice | None:
-        """Compare with the files of the last days, and begin before any other does. See overlap.py."""
+        """Compare a file without ids with the files of the last few days, then begin its run.
+
+        If another file begins in between, the comparison is repeated. overlap.py explains how files take turns.
+        """
         run, earlier = choice.run, choice.earlier
         since = earlier[-1].replaced_at if earlier else 0
         recent = RecentFiles(self._client, self._register, deadline_s=self._options.patience_s, since=since)
@@ -304,7 +339,7 @@ class _PaymentIntake:
                 return RunChoice(begun, earlier)
 
     async def _ask(self, choice: RunChoice, difference: VersionDifference, overlap: Overlap, *, repeats: bool) -> None:
-        """Raises ConfigError if a person has to decide."""
+        """Raise ConfigError if the user has to confirm the payments, or if the options contradict the register."""
         if choice.earlier and overlap.paid:
             self._paid = overlap.paid
             difference = await self._compare(choice, is_final=False)
@@ -314,7 +349,10 @@ class _PaymentIntake:
             self._check_new(repeats=repeats)
 
     async def _notes(self, run: FileRun, *, is_original: bool) -> list[tuple[str, str]]:
-        """What to record with the run. is_original: no other file is known to have the same payments."""
+        """Store the file's sketch, and return the (id, text) records to write together with the start of the run.
+
+        `is_original` says that no other file is known to have the same payments.
+        """
         notes = [await self._register.record_sketch(run, self._checked[-1].sketch)]
         if self._source is self._given:
             notes.append((run.dialects_record_id, ""))
@@ -323,7 +361,10 @@ class _PaymentIntake:
         return notes
 
     def _takes_place_of(self, original: OriginalFile) -> bool:
-        """A file whose own bytes have begun a run keeps the ids that it had there."""
+        """Treat this file as the `original` that had the same payments first, and return whether that was done.
+
+        A file whose own bytes have already begun a run is left alone, and keeps the ids of that run.
+        """
         known = {original.content, *(run.content for run in self._history)}
         if self._original or self._version.content in known or self._options.is_lenient:
             return False
@@ -333,9 +374,10 @@ class _PaymentIntake:
         return True
 
     def _check_new(self, *, repeats: bool) -> None:
-        """Raises ConfigError if an option says what the payments are, and the register contradicts it.
+        """Raise ConfigError if --rest has nothing to continue, or if a run with the same payments may still be under
+        way.
 
-        repeats: some of them are also in a file of the last days.
+        `repeats` says that some of the file's payments are also in a file of the last few days.
         """
         if self._options.rest and self._options.run:
             raise ConfigError(
@@ -362,7 +404,7 @@ class _PaymentIntake:
             )
 
     async def _compare(self, choice: RunChoice, *, is_final: bool) -> VersionDifference:
-        """Check the lines. Those that earlier versions have paid get the ids with which they were paid."""
+        """Parse the file and return how it differs from earlier versions. Paid lines get the ids that paid them."""
         self._source = await self._reading(choice)
         difference = await self._compare_versions(choice, is_final=is_final)
         if self._version.has_ids:

@@ -1,4 +1,4 @@
-"""What a person says about a table that cannot be seen from the table itself: by options, or in a profile."""
+"""Defines the options, given on the command line or in a TOML profile, that tell `raftpay pay` how to read a table."""
 
 import codecs
 import tomllib
@@ -11,29 +11,32 @@ from raftpay.errors import ConfigError
 
 
 class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The keys of a profile, and the options of the same names. Whatever is empty is decided from the file.
+    """Tells `raftpay pay` how to read a table. Whatever is left empty is detected from the file.
 
-    map: our column -> its name in the file, or its number from 1. A minus before it negates an amount.
-    set: our column -> its value on every line.
-    decimal: the mark before the decimals. encoding: a name that Python knows. sheet: of a workbook.
-    complete: the file is whole, although its last line has no line break.
-    ignore: columns that make no difference; ignore_columns: none does that is not used.
-    hidden: what to do with the hidden rows of a workbook.
+    The fields are the keys of a profile, and the command-line options of the same names.
     """
 
+    # Maps one of raftpay's columns to its name in the file, or its number from 1. A leading minus negates an amount.
     map: dict[str, str | int] = {}
+    # Maps one of raftpay's columns to a value that applies to every line.
     set: dict[str, str | int] = {}
+    # The mark before the decimals.
     decimal: Literal["", ".", ","] = ""
+    # The name of an encoding that Python knows.
     encoding: str = ""
+    # The sheet to read from a workbook.
     sheet: str = ""
+    # Declares that the file is whole, although its last line has no line break.
     complete: bool = False
+    # Whether to ignore all unused columns. `ignore` names single columns to ignore.
     ignore_columns: bool = False
     ignore: tuple[str, ...] = ()
+    # What to do with the hidden rows of a workbook.
     hidden: Literal["", "skip", "read"] = ""
 
     @property
     def meaning(self) -> str:
-        """What makes other payments of the same bytes, as text; "" if nothing does."""
+        """The options that can make the same bytes mean different payments, encoded as text; "" if none is set."""
         said = (
             self.map,
             self.set,
@@ -45,7 +48,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return msgspec.json.encode(said, order="sorted").decode() if any(said) else ""
 
     def check(self) -> None:
-        """Raises ConfigError for an unknown encoding, or for options that are not text."""
+        """Raise ConfigError for an unknown encoding, or for options that contain bytes that are not text."""
         try:
             assert self.meaning is not None
         except UnicodeError as error:
@@ -60,7 +63,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def read_profile(path: Path) -> Layout:
-    """Raises ConfigError."""
+    """Read a Layout from a TOML file. Raises ConfigError if the file is unreadable or invalid."""
     try:
         return msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8-sig")), Layout)
     except OSError as error:

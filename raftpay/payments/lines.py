@@ -1,4 +1,4 @@
-"""Lines of a file as events or rejections, and batches of them. Only one batch is in memory at a time."""
+"""Defines a parsed line of a file (a transfer, an account or a rejection), and groups such lines into batches."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -9,35 +9,35 @@ from raftpay.ledger import Account, Transfer
 
 
 class Rejection(NamedTuple):
-    """A line that did not take effect, and why. result: the ledger's name for it, or one of forms.py."""
+    """A line that did not take effect, and the reason."""
 
     line: int
     id: str
+    # The name of the ledger's result, or of one that forms.py defines, such as `line_malformed`.
     result: str
     iso_reason: str | None
     reason: str
 
 
-# The number of a line, and what it says.
+# A parsed line is its number and the transfer, account or rejection that it became.
 ParsedLine = tuple[int, Transfer | Account | Rejection]
 
 
 @dataclass(slots=True)
 class LineBatch:
-    """Consecutive lines of the file. `lines` has the line number of each of `events`.
+    """Consecutive lines of a file, which are sent to the ledger in one request."""
 
-    number: 1, 2, … in the order of the file.
-    position: how many bytes of the file are read up to the end of this batch.
-    given_at: when a worker first got it, by the event loop's clock; None before, and for a batch without events.
-    may_have_happened: it was handed out and never answered: some or all of it may be in the ledger.
-    """
-
+    # Batches are numbered from 1 in the order of the file.
     number: int
     events: list[Transfer | Account] = field(default_factory=list)
+    # The line number of each of `events`.
     lines: list[int] = field(default_factory=list)
     rejections: list[Rejection] = field(default_factory=list)
+    # How many bytes of the file have been read up to the end of this batch.
     position: int = 0
+    # When a worker first got the batch, by the event loop's clock. None until then, and if it has no events.
     given_at: float | None = None
+    # Set if the batch was sent and never answered, so that some or all of it may be in the ledger.
     may_have_happened: bool = False
 
     def __len__(self) -> int:
@@ -45,7 +45,7 @@ class LineBatch:
 
 
 def batches(lines: Iterator[ParsedLine], size: int, position: Callable[[], int]) -> Iterator[LineBatch]:
-    """size: lines per batch. position: tells how many bytes of the file are read."""
+    """Group lines into batches of `size`. `position` returns how many bytes of the file have been read."""
     for number in count(1):
         batch = LineBatch(number)
         for line, event in islice(lines, size):

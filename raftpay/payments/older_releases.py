@@ -1,13 +1,13 @@
-"""Finds out whether release a4edf80 has paid lines of a file, and records a run that continues its work.
+"""Keeps `raftpay pay` from paying again what an older release of raftpay has paid. intake.py calls this module.
 
-That release kept no register: only the ids of its payments (ids.py) show what it did. An adopted run sends the very
-same ids, so no line is paid twice even if a request of the old command is still in flight. Called by intake.py.
+| release | what it did differently |
+| --- | --- |
+| a4edf80 | kept no register, and derived ids from the content of the lines (`LegacyIds`) |
+| up to 0.2.0 | read one dialect of CSV, and so took ="101" literally as the id (`LineSource.legacy_reading`) |
+| up to 0.3.0 | recorded no sketch, and recognised a copy only by its `MinHashes` |
 
-All that intake.py has to know of older releases, whose payments must not be made again.
-
-a4edf80        kept no register, and derived ids from the lines (ids.py, older_releases.py)
-up to 0.2.0    read one dialect of CSV, and so took ="101" for the id (`LineSource.legacy_reading`)
-up to 0.3.0    recorded no sketch, and know a copy by its marks alone (versions.py)
+Only the ids of its payments show what a4edf80 did. If it began a file, the run is *adopted*: it is recorded in the
+register and sends the very same ids, so no line is paid twice even if a request of the old command is still in flight.
 """
 
 import shlex
@@ -39,7 +39,7 @@ from raftpay.payments.spool import CheckedBatches
 from raftpay.payments.submitter import id_probe, is_same_payment
 from raftpay.payments.versions import SHOWN_MAX, MinHashes, RunChoice, VersionDifference, describe_payment
 
-# Returns the lines of the file, from its start. Those that give no id have an empty one, or one made by `pay`.
+# A function that reads the file's batches from the start. A line without an id has an empty or a generated one.
 ReadBatches = Callable[[], Iterable[LineBatch]]
 
 _KEY_DIGITS: Final = 8
@@ -54,21 +54,21 @@ class _Line(NamedTuple):
 
 @dataclass(slots=True)
 class LegacyProgress:
-    """What the old release did with the lines of a file, under that name.
-
-    paid, refused, unsent: numbers of lines. paid_at: ledger time of its last payment.
-    has_gap: a line was sent although one before it was not. has_split_batch: only a part of some batch was sent.
-    shown: messages about the first unsent lines.
-    """
+    """How far release a4edf80 got with a file, when it derived the ids from the run name or file name `name`."""
 
     name: str
+    # The numbers of lines that were paid, refused, and never sent.
     paid: int = 0
     refused: int = 0
     unsent: int = 0
+    # The ledger time of the last payment.
     paid_at: int = 0
     has_pending: bool = False
+    # Whether a line was sent although an earlier line was not.
     has_gap: bool = False
+    # Whether only a part of some batch was sent.
     has_split_batch: bool = False
+    # Messages for the user about the first unsent lines.
     shown: list[str] = field(default_factory=list)
 
     @property
@@ -80,29 +80,32 @@ class LegacyProgress:
 
 
 def key_of(name: str) -> str:
-    """Stands for the name in the record of an adopted run, which has no room for a long one."""
+    """Return a short hash of a name, because the register's record of a run has no space for a long one."""
     return digest(name)[:_KEY_DIGITS]
 
 
 class LegacyAdoption:
-    """The old release's view of one file."""
+    """Finds out what release a4edf80 has paid of one file, and registers a run that continues with the same ids."""
 
     def __init__(self, source: LineSource, client: AsyncClient, register: FileRegister) -> None:
         self._options, self._client, self._register = source.options, client, register
-        # The old release allowed empty fields in an id column.
+        # Release a4edf80 allowed empty fields in an id column, so even a file with ids may have derived ones.
         self._has_ids, self._line_count = source.has_ids, source.lines
         name = source.options.run_name.encode(errors="backslashreplace").decode()
-        # The file may come from a Mac, which writes an umlaut as two characters.
+        # Try both Unicode forms of the name, because a Mac writes an umlaut as two characters.
         self._names = list(
             dict.fromkeys([name, unicodedata.normalize("NFC", name), unicodedata.normalize("NFD", name)])
         )
 
     def is_own(self, run: FileRun) -> bool:
-        """Whether the run was adopted under the name that this command gives."""
+        """Return whether the run continues an old release's work under this command's run name or file name."""
         return run.adopted in map(key_of, self._names)
 
     def name_of(self, run: FileRun) -> str | None:
-        """The name from which the run's ids are derived; None if it was not adopted. Raises ConfigError."""
+        """Return the name from which an adopted run derives its ids, or None for any other run.
+
+        Raises ConfigError if none of the known names matches the recorded hash.
+        """
         if not run.adopted:
             return None
         for name in (*self._names, run.name, run.file):
@@ -114,7 +117,7 @@ class LegacyAdoption:
         )
 
     async def find(self, read: ReadBatches) -> LegacyProgress | None:
-        """What the old release did with the file; None if it paid none of its lines."""
+        """Return how far release a4edf80 got with the file, or None if it paid none of the lines."""
         for name in self._names:
             ids = LegacyIds(name, self._line_count)
             events = cast("Iterator[Transfer]", chain.from_iterable(batch.events for batch in read()))
@@ -127,13 +130,13 @@ class LegacyAdoption:
         return LegacyProgress(self._names[0]) if self._options.is_lenient else None
 
     def was_interrupted(self, trace: LegacyProgress) -> bool:
-        """Whether this very command, if it was interrupted, leaves such a trace."""
+        """Return whether interrupting this same command could have left this pattern of sent and unsent lines."""
         return not trace.has_split_batch and (self._options.workers > 1 or not trace.has_gap)
 
     async def check(self, trace: LegacyProgress, run: FileRun) -> None:
-        """Raises ConfigError if a person has to say whether this is the file that was begun.
+        """Raise ConfigError if the user has to confirm that this is the file that the old release began.
 
-        Next month's file may share lines with it: to continue would leave those unpaid.
+        Next month's file may share lines with that file, and continuing the old run would leave those lines unpaid.
         """
         answer = f"{trace.unsent}-{run.content[:4]}"
         if self._options.is_lenient or self._options.rest == answer or self.was_interrupted(trace):
@@ -152,11 +155,11 @@ class LegacyAdoption:
         raise ConfigError("\n".join(parts))
 
     async def adopt(self, trace: LegacyProgress, run: FileRun, read: ReadBatches) -> None:
-        """Record the run, which has not begun, as the one that continues. Another command may be first."""
+        """Register a new run as the continuation of the old release's work. Another command may register one first."""
         run = replace(run, base=run.number, adopted=key_of(trace.name))
         await self._register.record_ids(run, (line.id for line in self._lines(read, trace.name)))
         begun = await self._register.begin(run)
-        # Given ids may have been paid with another content, which only sending them shows.
+        # A file with its own ids is never marked as done here: only sending it shows whether an id paid something else.
         if begun is not None and trace.paid and not (trace.unsent or self._has_ids):
             has_refused = trace.refused > 0 or any(batch.rejections for batch in read())
             with before_payments():
@@ -185,7 +188,7 @@ class LegacyAdoption:
         return trace
 
     async def _unused(self, ids: list[str]) -> set[str]:
-        """Those of the ids that the ledger has not refused either."""
+        """Return the `ids` that the ledger has never seen, as opposed to those that it has refused."""
         if not ids:
             return set()
         with before_payments():
@@ -209,9 +212,9 @@ class LegacyAdoption:
 
 
 class OlderReleases:
-    """What they have done with one file. given: the file as it is read today. form: reads it without a run.
+    """Answers intake.py's questions about what older releases have done with one file.
 
-    hint: for a question, if a person has to say whether a4edf80 began this file.
+    `given` reads the file as this release does, and `form` parses its lines without assigning them to a run.
     """
 
     def __init__(
@@ -225,33 +228,41 @@ class OlderReleases:
         self._given, self._form, self._options = given, form, given.options
         self._client, self._register, self._on_notice = client, register, on_notice
         self._adoption = LegacyAdoption(given, client, register)
-        # The ledger has some of its lines, under their own ids, as they were read then.
+        # Set if some of the file's lines are in the ledger, under their own ids, as releases up to 0.2.0 parsed them.
         self._was_paid_as_before = False
+        # An extra sentence for the confirmation message, set if release a4edf80 may have begun this file.
         self.hint = ""
 
     async def is_known_by_min_hashes(self, run: FileRun) -> bool:
-        """A file with one of its marks is a version of it if its unpaid lines are unknown, or it read otherwise."""
+        """Return whether sharing a min-hash with `run` is enough to treat this file as a version of that run's file.
+
+        That is so if no exact comparison is possible: the run's unpaid lines are unknown, or it parsed the file
+        differently.
+        """
         if run.adopted or not (run.sketch or run.done_at):
             return True
         return self._given.is_read_differently and not await self._register.reads_dialects(run)
 
     async def reading(self, choice: RunChoice) -> LineSource:
-        """What an older release began is read as it did, so that each line means what it meant then."""
+        """Return the reader for the chosen run. A file that an older release began is parsed as it was then."""
         given, before = self._given, self._given.legacy_reading()
         if before is None:
             return given
         if choice.run.begun_at:
             return given if await self._register.reads_dialects(choice.run) else before
         if choice.earlier and not given.has_ids and not await self._register.reads_dialects(choice.earlier[-1]):
-            # Otherwise every line of a corrected version would seem altered.
+            # Read the whole file to learn whether the old parser reads it differently. If so, the old parser must be
+            # used, or every line of a corrected version would seem altered.
             deque(given.read(self._form), maxlen=0)
             return before if given.is_read_differently else given
         return before if self._was_paid_as_before else given
 
     async def paid_ids(self, source: LineSource) -> dict[str, str]:
-        """For a file that was just read: the id of a line -> its id in the other reading, if that one has paid it.
+        """Map the id of each line of `source` to its id under the other parser, old or new, if that id has paid the
+        line.
 
-        A file may have lines that were paid before an upgrade, and others that were paid after it.
+        A file may have lines that were paid before an upgrade, and others that were paid after it. Call this after
+        `source` has been read.
         """
         given, before = self._given, self._given.legacy_reading()
         if not (before and given.has_ids and (given.is_read_differently or source is not given)):
@@ -269,7 +280,7 @@ class OlderReleases:
         return ids
 
     def _changed(self, before: LineSource) -> Iterator[tuple[Transfer, Transfer]]:
-        """The lines that have another id or content today: as they were read then, and as they are now."""
+        """Yield (old, new) transfers for each line whose id or content differs between the old and new parser."""
         number, now, today = 0, None, self._given.read(self._form)
         for line, then in before.read(self._form):
             while number < line:
@@ -279,30 +290,31 @@ class OlderReleases:
                     yield then, now
 
     async def spend_ids(self, ids: Iterable[str]) -> None:
-        """ca7468e would resume a listed run with the lines' own ids. Spend those of lines that other files paid."""
+        """Use up the ids of lines that other files have paid, or release ca7468e would pay with them on a rerun."""
         await self._register.record((each, "paid by another file") for each in ids)
 
     def marks(self) -> MinHashes:
-        """Those that they would have recorded, if they are others than today's."""
+        """Return the min-hashes that older releases would have recorded; empty if the file parses the same today."""
         marks = MinHashes()
         for batch in self._read_leniently() if self._given.is_read_differently else ():
             marks.see(contents_of(cast("list[Transfer]", batch.events)))
         return marks
 
     def make_id(self, run: FileRun) -> MakeId | None:
-        """How an adopted run gives ids. Raises ConfigError."""
+        """Return the id generator for a run that continues release a4edf80, or else None. Raises ConfigError."""
         name = self._adoption.name_of(run)
         return None if name is None else LegacyIds(name, self._given.lines).id_of
 
     async def adopts(
         self, choice: RunChoice, difference: VersionDifference, checked: CheckedBatches | None, marks: MinHashes
     ) -> bool:
-        """If a4edf80 began the file, record the run as its continuation. Raises ConfigError to ask a person.
+        """If release a4edf80 began the file, register the run as its continuation and return True.
 
-        checked: None if malformed lines stop the file.
+        Raises ConfigError if the user has to confirm that. `checked` is None if malformed lines stop the file.
         """
         has_ids, is_lenient = self._given.has_ids, self._options.is_lenient
-        # It paid lines whose id is empty. With an id filled in they would be paid again.
+        # A well-formed file with all its ids needs no adoption. But a4edf80 paid lines with an empty id, and filling
+        # one in would pay that line again.
         if not (has_ids if checked is None else checked.malformed or checked.made_ids or is_lenient):
             return False
         read: ReadBatches = self._read_leniently
@@ -313,25 +325,27 @@ class OlderReleases:
             return False
         if difference.paid and not has_ids:
             if not all(run.adopted for run in choice.earlier):
-                # Some lines were paid with other ids, and the derived ones would pay them again.
+                # Some lines were paid under the register's ids, so adopting the old release's ids would pay them again.
                 if trace.paid and not any(map(self._adoption.is_own, choice.earlier)):
                     option = shlex.join(["--run", trace.name])
                     self.hint = f"{trace.sentence}. If that was this file: {option} pays only what it left."
                 return False
             if trace.paid <= difference.paid and not is_lenient:
-                # The register knows these payments, and comparing versions also shows lines that were altered.
+                # The register already knows these payments, and comparing versions also shows altered lines.
                 return False
         await self._adoption.check(trace, choice.run)
         if not has_ids:
-            # Has the marks recorded with the run.
+            # This lookup is made for its side effect: the min-hashes that it misses are recorded when the run begins.
             await self._register.runs_like(marks)
         await self._adopt(trace, choice.run, read)
         return True
 
     async def adopts_duplicate(self, run: FileRun, number: int) -> bool:
-        """To a4edf80 the same bytes under two names were two files. It may have begun this one, too.
+        """Adopt a second run if release a4edf80 also began these bytes under this name, and return whether that was
+        done.
 
-        number: of the next run in the history.
+        To that release, the same bytes under two names were two files. `number` is the next run number in the file's
+        history.
         """
         is_lenient = self._options.is_lenient
         if not run.adopted or self._adoption.is_own(run) or not (run.through_at or is_lenient):
@@ -349,6 +363,6 @@ class OlderReleases:
             self._on_notice(f"{trace.sentence}. They are not paid again")
 
     def _read_leniently(self) -> Iterator[LineBatch]:
-        """The lines that a4edf80 would have sent."""
+        """Read the file's lines as release a4edf80 would have sent them, leaving generated ids empty."""
         form = PaymentForm("", None, exponents=self._options.exponents, make_id=lambda _: "")
         return (self._given.legacy_reading() or self._given).batches(form)

@@ -1,7 +1,4 @@
-"""The options of a run.
-
-The clock by which a file is checked while no node answers. Nothing is paid by it.
-"""
+"""Defines the options of `raftpay pay` and `raftpay account load`, and a fallback clock for checking dates."""
 
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -25,7 +22,7 @@ DEADLINE_DEFAULT_S: Final = 10.0
 
 
 class Noun(StrEnum):
-    """What a file contains."""
+    """What a file contains: payments or accounts."""
 
     PAYMENTS = "payments"
     ACCOUNTS = "accounts"
@@ -33,47 +30,52 @@ class Noun(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class PayOptions:
-    """path: the file, or - for standard input. addresses, certificate: of the cluster, as in `raftpay.Client`.
-    workers: processes; with one, lines take effect in the order of the file. batch: lines per request.
-    deadline_s: for one attempt. patience_s: how long to continue without any answer.
-    run: a name for payments that are new although the file, or its name, is known; "" for none.
-    rest: the answer to the question about a changed version of a paid file: pay what is left; "" for none.
-    is_retry: try refused payments again.
-    report: where refused lines are written; None for NAME.rejected.csv beside NAME.csv.
-    own_currencies: units unknown to ISO 4217 that are not typos; their amounts are whole numbers.
-    skips_malformed: send the other lines even if some are malformed. may_ignore_columns: ignore unknown columns.
-    exponents: units of your own that have decimals, with their number, such as {"BTC": 8}. A run adds those
-        that the ledger has recorded, and refuses a contradiction.
-    is_run_empty: `run` was given, as "". is_lenient: read the file as `raftpay.payments.legacy_api` does. Both serve programs
-        written for release a4edf80.
-    layout: what a table does not show about itself, such as which column is which.
-    clock: by which `check_file` judges dates; None for this machine's. A run always asks the ledger.
-    """
+    """Says which file to send to the ledger, to which cluster, and how."""
 
+    # The file, or - for standard input.
     path: Path
+    # The cluster's addresses, as for `raftpay.Client`.
     addresses: Sequence[str] = ()
     noun: Noun = Noun.PAYMENTS
+    # The number of worker processes. With one, the lines take effect in the order of the file.
     workers: int = 1
+    # The number of lines per request.
     batch: int = BATCH_DEFAULT
+    # The time limit for one attempt to send a batch.
     deadline_s: float = DEADLINE_DEFAULT_S
+    # How long to keep retrying while the cluster gives no answer at all.
     patience_s: float = PATIENCE_DEFAULT_S
+    # A name that declares the payments to be new, although the file or its name is known; "" for none.
     run: str = ""
+    # The confirmation code with which only the unpaid lines of a changed file are paid; "" for none.
     rest: str = ""
+    # Whether to try refused payments again.
     is_retry: bool = False
+    # Where rejected lines are written. None means NAME.rejected.csv next to NAME.csv.
     report: Path | None = None
+    # Currency codes outside ISO 4217 that are not typos. Their amounts are whole numbers.
     own_currencies: Collection[str] = ()
+    # Whether to send the other lines even if some are malformed.
     skips_malformed: bool = False
+    # Whether to ignore unknown columns.
     may_ignore_columns: bool = False
+    # The certificate for the cluster, as for `raftpay.Client`.
     certificate: Path | None = None
+    # The number of decimals of your own currencies, such as {"BTC": 8}. A run adds those that the ledger has recorded,
+    # and refuses a contradiction.
     exponents: Mapping[str, int] = field(default_factory=dict, hash=False)
+    # Set if `run` was given as "". This serves programs written for release a4edf80.
     is_run_empty: bool = False
+    # Whether to read the file as `raftpay.payments.legacy_api` does, for programs written for release a4edf80.
     is_lenient: bool = False
+    # What cannot be detected from a table itself, such as which column is which.
     layout: Layout = field(default_factory=Layout, hash=False)
+    # The clock by which `check_file` judges dates, or None for this machine's. A run always asks the ledger.
     clock: LedgerClock | None = None
 
     @property
     def run_name(self) -> str:
-        """The name of the run, or else of the file."""
+        """The value of `run` if one was given, or else the file's name."""
         return self.run if self.run or self.is_run_empty else self.path.name
 
     @property
@@ -84,12 +86,15 @@ class PayOptions:
         )
 
     def with_units(self, recorded: Units) -> Self:
-        """Raises ConfigError for a contradiction. A lenient program counts what it does not name in minor units."""
+        """Return the options with the ledger's `recorded` currency decimals added. Raises ConfigError if they conflict.
+
+        In lenient mode nothing is added, because old programs count undeclared currencies in minor units.
+        """
         check_agree({**dict.fromkeys(self.own_currencies, 0), **self.exponents}, recorded)
         return self if self.is_lenient else replace(self, exponents={**self.exponents, **recorded})
 
     def check(self) -> None:
-        """Raises ConfigError for a value out of range."""
+        """Raise ConfigError if an option is out of range."""
         self.layout.check()
         if not 1 <= self.batch <= BATCH_EVENTS_MAX:
             raise ConfigError(f"batch is {self.batch}: expected 1 to {BATCH_EVENTS_MAX} lines")
@@ -112,5 +117,5 @@ class PayOptions:
 
 
 def machine_clock() -> LedgerClock:
-    """Return this machine's time and zone, as the best guess at the ledger's."""
+    """Return this machine's time and zone, to check a file while no node answers. Nothing is paid by this clock."""
     return LedgerClock(time.time_ns(), time.localtime().tm_gmtoff // 60)

@@ -1,24 +1,21 @@
-"""Finds the dates in a file's name or in a reference, so that overlap.py can tell one day's file from another's.
+"""Finds the lines of a file without ids that other files of the last few days have already paid. intake.py calls this.
 
-The files of the remembered days, each with its sketch, from the history of the register's account.
+A line matches a payment with the same payer, payee and amount, and each payment covers one line. Some matches are
+chance. Another file is *related* to this one, and the user is asked, if:
 
-Two files that overlap must not begin at once, each unaware of the other. So a run takes the next turn of the day in
-the chain that begins it. If another run has taken that turn, it reads what is new and compares again.
-
-Which lines of a file without ids were paid by other files of the remembered days. Called by intake.py.
-
-A line matches a payment that has its payer, payee and amount, and each payment covers one line. Some matches are
-chance. A file is related to this one, and a person is asked, if:
-
-1. more than half of either file matches (a quarter, if that is over ten lines), or of this one with all others; or
+1. more than half of either file matches (a quarter, if that is over ten lines), or of this file with all others; or
 2. more than a few matches also agree in their reference, or in having none; or
-3. one match agrees in a telling reference: one with a digit, or one that no other line has.
+3. one match agrees in a distinctive reference: one that has a digit, or that no other line has.
 
-But two files are not related if their names have different dates, and the matching lines of each have its own date in
-their references. That is how a script pays the same wages every day. This does not apply if the other file was
-interrupted, because a job that is rerun after midnight writes the same payments with a new date.
+But two files are not related if their names have different dates, and the matching lines of each file have its date in
+their references. That is how a script pays the same wages every day. This exception does not apply if the other file
+was interrupted, because a job that is rerun after midnight writes the same payments with a new date.
 
-Sketches select the related files. The ledger then says exactly what those have paid.
+Sketches (fingerprints.py) select the related files. The ledger then says exactly what those have paid.
+
+Two overlapping files must not begin at once, each unaware of the other. So a run takes the day's next *turn*, a
+numbered record, atomically with its start. If another run has taken that turn, it reads the new records and compares
+again.
 """
 
 import asyncio
@@ -94,14 +91,16 @@ _TURN: Final = re.compile(r"like:([0-9]+):0{16}([0-9]{8})").fullmatch
 
 
 class RecentFile(NamedTuple):
-    """run: of its latest version, as it began. sketch: of its lines; if the run recorded none, of what it has paid."""
+    """A file that was run in the last few days."""
 
+    # The run of the file's latest version, as it was when it began.
     run: FileRun
+    # The sketch of the file's lines or, if the run recorded none, of what it has paid.
     sketch: Sketch
 
 
 async def lookup_payments(client: AsyncClient, ids: Sequence[str], deadline_s: float) -> list[TransferRecord | None]:
-    """The payment that each id stands for, also if it was refused at first and made by a retry."""
+    """Return the payment made under each id, or None, following a refused id to the retry that paid it."""
     with before_payments():
         found = list(await client.lookup_transfers(ids))
         places = [place for place, record in enumerate(found) if record is None or hold_status(record) == "expired"]
@@ -115,25 +114,32 @@ async def lookup_payments(client: AsyncClient, ids: Sequence[str], deadline_s: f
 
 
 class RecentFiles:
-    """since: also the files from this ledger time on, if it is before the remembered days."""
+    """Loads the files that were run in the last few days, with their sketches, from the register in the ledger.
+
+    `since` is a ledger time that extends the period further back, if it is earlier.
+    """
 
     def __init__(self, client: AsyncClient, register: FileRegister, *, deadline_s: float, since: int = 0) -> None:
         self.client, self.register, self.deadline_s = client, register, deadline_s
-        # By history and base.
+        # The files are keyed by `FileRun.family`, which all versions of a file share.
         self.files: dict[tuple[str, int], RecentFile] = {}
         self._today = register.today
         first = (self._today - RECENT_DAYS + 1) * DAY_NS
         self._unread_from = min(first, since or first)
-        # The last turn that was taken, by day.
+        # For each day, the number of the last turn that a run has taken.
         self._turns = defaultdict[int, int](int)
 
     @property
     def turn(self) -> list[tuple[str, str]]:
-        """Notes for `FileRegister.begin`. Yesterday's turn is taken too, for a command that started before midnight."""
+        """The records that claim the next turn, so that `FileRegister.begin` fails if another file has begun since
+        `read`.
+
+        Yesterday's turn is claimed too, in case another command started before midnight.
+        """
         return [(f"like:{day}:{self._turns[day] + 1:024}", "") for day in (self._today - 1, self._today)]
 
     async def read(self) -> None:
-        """Read what was recorded since the last call."""
+        """Load the runs that were recorded in the ledger since the last call."""
         runs, parts = await self._read_records()
         for run in sorted(runs, key=lambda run: -run.number):
             known = self.files.get(run.family)
@@ -143,7 +149,7 @@ class RecentFiles:
                 self.files[run.family] = RecentFile(run, sketch)
 
     async def _read_records(self) -> tuple[list[FileRun], dict[str, list[str]]]:
-        """The runs that began or ended, and the parts of sketches."""
+        """Read the new register records. Return the runs that began or ended, and the pieces of sketches by digest."""
         begun, ended, sketches = dict[tuple[str, int], FileRun](), set[tuple[str, int]](), dict[tuple[str, int], str]()
         parts = defaultdict[str, list[str]](list)
         query = AccountQuery(FILES, time_from=self._unread_from, direction="debit", limit=ITEMS_PER_REQUEST)
@@ -169,7 +175,10 @@ class RecentFiles:
         return runs, parts
 
     async def sketch_of(self, run: FileRun) -> Sketch:
-        """A run of an older release has none. It is made from its payments, and kept once no more can come."""
+        """Return a run's sketch. For a run of an older release, which recorded none, build it from the run's payments.
+
+        A sketch built that way is stored in the register if the run is done.
+        """
         if sketch := await self.register.sketch(run):
             return sketch
         sketch, versions = Sketch(), await self.versions(run)
@@ -180,18 +189,19 @@ class RecentFiles:
         return sketch
 
     async def versions(self, run: FileRun) -> list[FileRun]:
-        """The runs of all versions of its file, as they are now."""
+        """Return the current state of the runs for all versions of this run's file, oldest first."""
         return [each for each in await self.register.runs_of(run.history) if each.base == run.base] or [run]
 
     async def payments(self, versions: Sequence[FileRun]) -> AsyncIterator[list[TransferRecord]]:
-        """What they have paid, or still hold."""
+        """Yield, in batches, the payments that these runs have made. Expired and voided holds are left out."""
         for run in versions:
             async for ids in self.register.ids(run):
                 found = await lookup_payments(self.client, ids, self.deadline_s)
                 yield [record for record in found if record and hold_status(record) not in ("expired", "voided")]
 
 
-# Of rule 2. In long files it is one line in a hundred, and in short ones less than a third.
+# This is "a few" matches in rules 1 and 2 of the module docstring. Rule 2 raises it to one line in a hundred for long
+# files, and lowers it to a third of the lines for short ones.
 _FEW: Final = 5
 _TABLES: Final = """
     CREATE TABLE payment (id UNIQUE, parties, amount, reference, text, file, is_copied, line, differs);
@@ -210,35 +220,38 @@ _RESEMBLING: Final = """
 
 @dataclass(slots=True)
 class Overlap:
-    """related: the latest run of each related file. paid: the id that a line would get -> the id that has paid it.
+    """The result of comparing a file with the other files of the last few days."""
 
-    left: lines that are not paid. altered: those of them that resemble a payment for which the file has no line.
-    shown, shown_left: messages about the lines that are altered or paid, and about those that are left.
-    """
-
+    # The latest run of each file that shares payments with this one.
     related: list[FileRun] = field(default_factory=list)
+    # Maps the id that a line would get to the id with which another file has paid it.
     paid: dict[str, str] = field(default_factory=dict)
+    # The number of lines that are not paid.
     left: int = 0
+    # How many of the unpaid lines look like an edited form of a payment that no line matches.
     altered: int = 0
+    # Messages for the user about altered and paid lines. `shown_left` has those about the other unpaid lines.
     shown: list[str] = field(default_factory=list)
     shown_left: list[str] = field(default_factory=list)
 
     @property
     def unfinished(self) -> list[FileRun]:
-        """The related files that could pay more if they were run again."""
+        """The runs of related files that could still pay more if they were run again."""
         return [run for run in self.related if not run.done_at]
 
     @property
     def is_in_doubt(self) -> bool:
-        """Lines that were refused, and nothing else, may be paid in another file without a question."""
+        """Whether the user must confirm the file, which is not needed if it only repeats refused payments."""
         return bool(self.paid or self.altered) or any(not (run.through_at or run.replaced_at) for run in self.related)
 
 
 class _Related(NamedTuple):
-    """is_copied: this file has half of it or more. is_certain: not just by rule 3, which tags may meet by chance."""
+    """A recent file that shares enough payments with the current file to be compared exactly."""
 
     file: RecentFile
+    # Whether the current file contains at least half of that file's payments.
     is_copied: bool
+    # False if only one distinctive reference links the files (rule 3), which a checksum may match by chance.
     is_certain: bool
 
 
@@ -254,15 +267,19 @@ def _values(payment: Transfer | TransferRecord) -> tuple[str, str, str]:
 
 
 class OverlapSearch:
-    """checked: the lines, with the ids of the chosen run or of what its earlier versions paid."""
+    """Compares one file with the files of the last few days, to find the lines that they have already paid.
+
+    `checked` has the file's lines, with the ids of the chosen run or the ids with which earlier versions paid them.
+    """
 
     def __init__(self, recent: RecentFiles, checked: CheckedBatches, choice: RunChoice, options: PayOptions) -> None:
         self._recent, self._checked, self._options = recent, checked, options
         self._run, self._last = choice.run, choice.earlier[-1] if choice.earlier else None
         self._own_prefix = f"{choice.run.prefix}:"
-        # The keys that other files have too.
+        # The checksums of payer, payee and amount that occur both in this file and in another.
         self._shared = set[int]()
-        # By key, the unpaid lines that the version before had too. They were compared then.
+        # Counts, by checksum, the unpaid lines that the previous version had too. They were compared then, and are
+        # skipped now.
         self._known = Counter[int]()
 
     async def overlap(self) -> Overlap:
@@ -274,7 +291,7 @@ class OverlapSearch:
             related = await self._related([file for file in files if file.run.family not in other_days])
         if not related:
             return Overlap()
-        # In a temporary file, because the payments may not fit into memory.
+        # The payments go into a temporary SQLite file, because they may not fit into memory.
         with closing(sqlite3.connect("", isolation_level=None)) as base:
             base.executescript(_TABLES)
             overlap = Overlap([await self._load(base, each) for each in related])
@@ -287,9 +304,10 @@ class OverlapSearch:
         return overlap
 
     async def take_over(self, runs: Sequence[FileRun]) -> None:
-        """Spend the ids that these runs have not paid with, so that no late request or retry can pay a line again.
+        """Use up the ids that these runs have not paid with, so that no late request or retry can pay a line again.
 
-        Such a file is compared anew when it comes back. One with ids of its own is not, and keeps its other lines.
+        If such a file is run again, it is compared anew. A file with its own ids is not, so it loses only the ids of
+        the shared lines.
         """
         recent, submitter = self._recent, PaymentSubmitter(self._recent.client, is_retry=True)
         for last in runs:
@@ -306,14 +324,15 @@ class OverlapSearch:
 
     def _concerns(self, other: FileRun) -> bool:
         if self._last is None:
-            # --run says that the payments are new, but for those that were made under the same name.
+            # --run declares the payments to be new, so only files that were run under the same name are compared.
             return not self._run.name or other.is_named(self._run.name)
         was_compared = self._last.content == self._run.content and other.begun_at < self._last.begun_at
         return other.family != self._run.family and not was_compared
 
     async def _is_for_another_day(self, other: RecentFile) -> bool:
         own_dates, their_dates = dates_in(self._run.file), dates_in(other.run.file)
-        # A file that has taken over from this one pays its lines, whatever their dates.
+        # If another file has taken over this file's unpaid lines, it pays them whatever their dates, so make no
+        # exception.
         if not own_dates or not their_dates or own_dates & their_dates or (self._last and self._last.replaced_at):
             return False
         shared = self._checked.sketch.shared_with([other.sketch])
@@ -325,7 +344,7 @@ class OverlapSearch:
         if not (versions[-1].through_at or versions[-1].done_at):
             return False
         tags = set(self._checked.sketch.count(shared)[1])
-        # The ledger cannot show the lines that the other file has yet to pay, but its sketch shows identical ones.
+        # The ledger cannot show the lines that the other file has yet to pay, but its sketch shows if any equal ours.
         if not versions[-1].done_at and not tags.isdisjoint(other.sketch.count(shared)[1]):
             return False
         async for payments in self._recent.payments(versions):
@@ -360,7 +379,7 @@ class OverlapSearch:
         return sorted(related, key=lambda each: each.file.run.begun_at)
 
     async def _new_lines(self) -> Sketch:
-        """The sketch of the lines that no earlier version accounts for."""
+        """Return a sketch of the lines that no earlier version of this file has paid or contained."""
         if self._last is None:
             return self._checked.sketch
         if not self._last.replaced_at and (before := await self._recent.register.sketch(self._last)):
@@ -375,7 +394,7 @@ class OverlapSearch:
         return sketch
 
     async def _telling(self, pairs: set[tuple[int, int]]) -> set[tuple[int, int]]:
-        """Those of the keys and tags whose reference meets rule 3."""
+        """Return the (key, tag) `pairs` whose reference is distinctive: it has a digit, or no other line has it."""
         tags, uses, references = {tag for _, tag in pairs}, Counter[str](), dict[tuple[int, int], str]()
         async for _, payment, key, tag in self._lines():
             if tag in tags and (reference := normal_reference(payment.reference)):
@@ -389,7 +408,7 @@ class OverlapSearch:
         for batch in self._checked:
             for line in map(_Line, batch.lines, cast("list[Transfer]", batch.events), keys, tags):
                 yield line
-            # A long file must not delay Ctrl-C.
+            # Yield to the event loop, so that a long file does not delay Ctrl-C.
             await asyncio.sleep(0)
 
     async def _open_lines(self) -> AsyncIterator[_Line]:
@@ -414,7 +433,7 @@ class OverlapSearch:
         return versions[-1]
 
     async def _match(self, base: sqlite3.Connection, overlap: Overlap, *, differs: bool) -> None:
-        """differs: the reference may."""
+        """Pair unpaid lines with payments by payer, payee, amount and, unless `differs` is set, reference."""
         query = _MATCH.format("" if differs else "AND reference = ?3")
         async for number, payment, key, _ in self._open_lines():
             is_open = key in self._shared and payment.id not in overlap.paid
@@ -424,7 +443,10 @@ class OverlapSearch:
                 overlap.paid[payment.id] = row[1]
 
     async def _describe(self, base: sqlite3.Connection, overlap: Overlap, unaltered: set[int]) -> None:
-        """unaltered: the keys that a related file has too."""
+        """Count the unpaid and the altered lines, and fill in the overlap's messages for the user.
+
+        `unaltered` has the checksums that a related file has too; such lines never count as altered.
+        """
         async for number, payment, key, _ in self._open_lines():
             if payment.id in overlap.paid:
                 continue
@@ -444,7 +466,7 @@ class OverlapSearch:
             overlap.shown.append(f"and {len(overlap.paid) - SHOWN_MAX:,} more; {self._write(base.execute(query))}")
 
     def _write(self, rows: sqlite3.Cursor) -> str:
-        """No line is left out without being named."""
+        """List all lines that other files have paid in a CSV file, so none is skipped silently. Return a note."""
         report = self._options.report_path
         path = report.with_name(f"{report.stem.removesuffix('.rejected')}.paid-before.csv")
         try:

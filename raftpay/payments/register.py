@@ -1,29 +1,31 @@
-"""Which file was paid when: recorded in the ledger itself, before the first payment.
+"""The register: records in the ledger itself that say which file was paid when, written before the first payment.
 
-Whoever runs a file, on any machine, asks here what it is: new, started, paid, or another version of a paid one. The
-records live and die with the payments: a restored ledger has forgotten both, a test cluster knows neither.
+Whoever runs a file, on any machine, learns here whether it is new, started, paid, or another version of a paid file.
+The records share the fate of the payments: a restored ledger has lost both, and a test cluster has neither.
 
-A record is a transfer of amount 0 between two accounts reserved for this; `raftpay history raftpay:files` lists them.
-The runs of one file are its history, named by the digest of its first version:
+A record is a transfer of amount 0 between two reserved accounts, with its value in the reference; `raftpay history
+raftpay:files` lists them. A *run* pays one version of a file. The runs of one file are its *history*, which is named by
+the digest of the first version:
 
-    file:CONTENT, name:NAME     -> HISTORY       which history a file belongs to, by its bytes or else by its name
-    run:HISTORY:1, 2, 3 …       -> CONTENT LINES HAS_IDS[:ADOPTED or :+LISTED] BASE NAME/FILE, see Run
-    through:HISTORY:N                            every line of that run was answered: paid or refused
-    done:HISTORY:N               -> [pending]    every line of it is paid, or reserved if it says so
-    ids:CONTENT:1, 2, 3 …       -> ID ID …       the ids that a file gives its payments, recorded before its run
-    ids:CONTENT:ADOPTED:1, 2 …   -> ID ID …       the same for a run that was adopted (older_releases.py) or is listed
-    like:DAY:PAYMENT             -> HISTORY      a payment by which an altered copy is recognised, see Marks
-    file:PAYMENTS:same           -> CONTENT LINES JUMPS   the first file with exactly these payments, see fingerprints.py
-    ids:CONTENT:at:PAYMENTS:1 …  -> N LINE …     on which lines it has them, if not on 2, 3, 4 …
-    file:HISTORY:N:dialects                      that run reads all dialects; without this, it reads as 0.2.0 did
-    file:HISTORY:N:sketch        -> SKETCH       the digest of that run's sketch, see fingerprints.py
-    ids:SKETCH:sketch:1, 2 …     -> BASE64       the sketch itself
-    file:HISTORY:N:replaced                      another file has taken over lines that it had not paid, see overlap.py
-    like:DAY:TURN                                one for each run without ids, see overlap.py
+    file:CONTENT, name:NAME     -> HISTORY      the history that a file belongs to, by its bytes or else by its name
+    run:HISTORY:1, 2, 3 …       -> CONTENT LINES HAS_IDS[:ADOPTED or :+LISTED] BASE NAME/FILE, see FileRun
+    through:HISTORY:N                           every line of that run was answered: paid or refused
+    done:HISTORY:N              -> [pending]    every line of that run is paid, or reserved if the record says so
+    ids:CONTENT:1, 2, 3 …       -> ID ID …      the ids that a file gives its payments, recorded before its run
+    ids:CONTENT:ADOPTED:1, 2 …  -> ID ID …      the ids of a run that is adopted or listed, see FileRun
+    like:DAY:PAYMENT            -> HISTORY      a payment by which an edited copy is recognised, see MinHashes
+    file:PAYMENTS:same          -> CONTENT LINES JUMPS   the first file with exactly these payments, see OriginalFile
+    ids:CONTENT:at:PAYMENTS:1 … -> N LINE …     the lines on which that file has them, if not 2, 3, 4 …
+    file:HISTORY:N:dialects                     that run reads all CSV dialects; without this, it reads as 0.2.0 did
+    file:HISTORY:N:sketch       -> SKETCH       the digest of that run's sketch, see fingerprints.py
+    ids:SKETCH:sketch:1, 2 …    -> BASE64       the sketch itself
+    file:HISTORY:N:replaced                     another file has taken over that run's unpaid lines, see overlap.py
+    like:DAY:TURN                               one record for each run without ids, see overlap.py
 
-Nodes keep limited tokens from taking ids with these beginnings (server/account_scope.py), so new records reuse them.
+Nodes keep limited tokens from using ids with these prefixes (server/account_scope.py), so new kinds of record reuse
+them.
 
-A ledger accepts an id only once, so if two commands start different versions at the same time, one comes second and
+A ledger accepts an id only once. So if two commands start different versions at the same time, one comes second and
 notices.
 """
 
@@ -45,21 +47,22 @@ from raftpay.times import utc_text
 FILES: Final = internal_accounts.FILES_ACCOUNT
 RUNS: Final = internal_accounts.RUNS_ACCOUNT
 CURRENCY: Final = internal_accounts.NO_CURRENCY
-# Both must fit into a reference, together with the rest.
+# The run name and the file name are limited, so that a run's whole record fits into one transfer's reference.
 RUN_NAME_MAX: Final = 30
 _FILE_NAME_MAX: Final = 40
-# Runs of one history per request.
+# One request looks up this many runs of a file, or this many records of a list.
 _RUNS_PER_REQUEST: Final = 200
-# Payments looked up, or records written, per request.
+# One request looks up this many payments, or writes this many records.
 ITEMS_PER_REQUEST: Final = 2000
 DAY_NS: Final = 24 * 3600 * 10**9
-# A file is compared with those of today and the days before. Next week's wages are new payments.
+# A file is compared with the files of this many days, including today. Next week's wages then count as new payments.
 RECENT_DAYS: Final = 6
 _REFUSED: Final = "refused"
 _PENDING: Final = "pending"
 _RUN: Final = "run:"
 _RUN_RECORD_IDS: Final = ("run:{}", "through:{}", "done:{}", "file:{}:sketch", "file:{}:replaced")
-# The ledger cannot know what was done elsewhere on the strength of a payment that it has lost.
+# The user is warned because the ledger cannot know what was done elsewhere on the strength of a payment that it has
+# lost.
 DATA_LOSS_ADVICE: Final = (
     "Before you go on, ask the operator whether `raftpay reconcile` will bring lost payments back. One that is sent "
     "again is booked once, but do not pay out again what was already paid out"
@@ -68,64 +71,69 @@ DATA_LOSS_ADVICE: Final = (
 
 @dataclass(frozen=True, slots=True)
 class FileRun:
-    """One reading of a file. number: its place in the history, from 1. content: the digest of its bytes.
+    """The register's entry for paying one version of a file. Running the same file again resumes the same run."""
 
-    lines: how many the file has. has_ids: it gives its payments their ids.
-    base: its own number; or that of the run whose file this one corrects or extends, so that only the rest is paid.
-    name: the value of --run, or "". file: the name of the file.
-    begun_at, through_at, done_at: ledger time, 0 for not yet. has_refused: some of its payments were refused.
-    has_pending: some of them are reservations, which may have expired since it was done.
-    adopted: if it continues the work of release a4edf80, the key of the name that its ids are derived from; else "".
-    listed: if other files have paid some of its lines, the key of the list of each line's id; else "". 0.2.0 and
-        0.3.0 take it for an adoption under a name that they do not have, and send nothing.
-    sketch: the digest of its sketch, or "". replaced_at: when another file took over from it, unless it is done.
-    """
-
+    # Identifies the file across its versions. It is the digest of the first version.
     history: str
+    # The run's position among the runs of this file, from 1.
     number: int
+    # The digest of the file's bytes.
     content: str
     lines: int
+    # Whether the file gives its payments their ids.
     has_ids: bool
+    # The number of the run whose file this one corrects or extends, so that only the rest is paid; or its own number.
     base: int
+    # The value of --run, or "".
     name: str = ""
     file: str = ""
+    # The ledger times at which the run began, had every line answered, and had every line paid; 0 means not yet.
     begun_at: int = 0
     through_at: int = 0
     done_at: int = 0
     has_refused: bool = False
+    # Whether some of the payments are holds, which may have expired since the run was done.
     has_pending: bool = False
+    # If the run continues the work of release a4edf80, a hash of the name that its ids derive from; or else "".
     adopted: str = ""
+    # If other files have paid some of the lines, the key of the stored list of each line's id; or else "". Releases
+    # 0.2.0 and 0.3.0 mistake it for an adoption under an unknown name, and so send nothing.
     listed: str = ""
+    # The digest of the run's sketch, or "".
     sketch: str = ""
+    # The ledger time at which another file took over the unpaid lines; 0 if none did, or if the run is done.
     replaced_at: int = 0
 
     def is_named(self, name: str) -> bool:
-        """Scripts take a name from a folder's, and a Mac writes letters and accents apart there."""
+        """Return whether the run has this --run name, ignoring Unicode normalisation.
+
+        Scripts take the name from a folder's name, in which a Mac stores letters and accents separately.
+        """
         return unicodedata.normalize("NFC", self.name) == unicodedata.normalize("NFC", name)
 
     @property
     def family(self) -> tuple[str, int]:
-        """What it shares with the other versions of its file."""
+        """A key that is the same for the runs of all versions of one file."""
         return self.history, self.base
 
     @property
     def is_over(self) -> bool:
-        """Whether there will never be anything left to do for it."""
+        """Whether the run is finished permanently: every line is paid, and none is a hold that could expire."""
         return self.done_at > 0 and not self.has_pending
 
     @property
     def prefix(self) -> str:
-        """The start of the ids of its payments; the line number follows."""
+        """The prefix of the ids of this run's payments. A colon and the line number follow it."""
         return f"{self.history}:{self.number}"
 
     @property
     def since(self) -> int:
-        """Ledger time before which no payment belongs to it, whatever its id."""
+        """The ledger time before which no payment belongs to this run, even if it has one of the run's ids."""
         return 0 if self.adopted else self.begun_at
 
     @property
     def ids_prefix(self) -> str:
-        """The start of the ids of the records that list its payments."""
+        """The id prefix of the register records that list the ids of this run's payments."""
         return f"ids:{self.content}{self._key}"
 
     @property
@@ -142,13 +150,13 @@ class FileRun:
 
     @property
     def text(self) -> str:
-        """The run as recorded in the register."""
+        """The run encoded as the text of its register record."""
         ids = f"{self.has_ids:d}{self._key}"
         return f"{self.content} {self.lines} {ids} {self.base} {self.name}/{self.file[:_FILE_NAME_MAX]}"
 
 
 def recorded_name(run_name: str) -> str:
-    """The value of --run in a form that fits into a record."""
+    """Return the value of --run, shortened and with a hash appended if it does not fit into a register record."""
     if len(run_name) <= RUN_NAME_MAX and run_name.isprintable() and "/" not in run_name:
         return run_name
     whole = unicodedata.normalize("NFC", run_name).encode(errors="backslashreplace").decode()
@@ -157,12 +165,12 @@ def recorded_name(run_name: str) -> str:
 
 
 def moment(time_ns: int) -> str:
-    """Ledger time as UTC, to the second."""
+    """Format a ledger time, given in nanoseconds, as UTC to the second."""
     return f"{utc_text(time_ns)}Z"
 
 
 def run_of(history: str, number: int, begun: TransferRecord, later: Sequence[TransferRecord | None] = ()) -> FileRun:
-    """later: its other records, as in _RUN_RECORD_IDS."""
+    """Decode a run from its start record `begun` and its `later` records, which are in the order of _RUN_RECORD_IDS."""
     through, done, sketch, replaced = later or (None, None, None, None)
     content, lines, ids, base, names = begun.reference.split(" ", 4)
     has_ids, _, key = ids.partition(":")
@@ -194,7 +202,7 @@ def _line_ids(run: FileRun) -> Iterator[str]:
 
 
 def run_record(payment_id: str) -> str:
-    """The id of the record of the run that gave a payment its id, if one did."""
+    """Return the id that the run's register record has, if this payment's id was generated by a run."""
     return _RUN + payment_id.rpartition(":")[0]
 
 
@@ -203,17 +211,17 @@ def is_run(record: TransferRecord) -> bool:
 
 
 def run_name(record: TransferRecord) -> str:
-    """NAME/FILE, as in `FileRun.text`."""
+    """Return the "NAME/FILE" part of a run's register record: its --run name and its file name."""
     return record.reference.split(" ", 4)[-1]
 
 
 def is_same_run(one: TransferRecord, other: TransferRecord) -> bool:
-    """Whether two records under one id are about the same payments. The name of the file may differ."""
+    """Return whether two run records with the same id describe the same payments. The file names may differ."""
     return one.reference.partition("/")[0] == other.reference.partition("/")[0]
 
 
 def _packed(ids: Iterable[str]) -> Iterator[str]:
-    """Packs as many ids as fit into each reference."""
+    """Join ids with spaces into as few strings as possible, each short enough for a transfer's reference."""
     text = ""
     for each in ids:
         if text and len(text) + 1 + len(each) > REFERENCE_LENGTH_MAX:
@@ -225,39 +233,41 @@ def _packed(ids: Iterable[str]) -> Iterator[str]:
 
 
 def register_record(note_id: str, text: str = "", *, flags: int = 0) -> Transfer:
-    """An entry of the register: a transfer that moves nothing."""
+    """Return a record for the register: a transfer of amount 0 that carries `text` in its reference."""
     return Transfer(note_id, FILES, RUNS, 0, reference=text, flags=flags, currency=CURRENCY)
 
 
 class FileRegister:
-    """The records about one file. Raises OutcomeUnknown if no majority answers, ConfigError if requests are refused.
+    """Reads and writes the ledger's records about one payment file.
 
-    content: the digest of its bytes. name: the file's, without its folder.
-    as_bytes: that digest alone, if options that change what the bytes mean are a part of `content`.
+    Methods raise OutcomeUnknown if no majority answers, and ConfigError if requests are refused. `content` is the
+    digest of the file's bytes, and `name` is its name without the folder. If `content` also covers options that change
+    what the bytes mean, `as_bytes` is the digest of the bytes alone.
     """
 
     def __init__(self, client: AsyncClient, *, content: str, name: str, as_bytes: str = "") -> None:
         self._client = client
-        # A Mac writes an umlaut as two characters.
+        # The name is normalised before it is hashed, because a Mac writes an umlaut as two characters.
         files = dict.fromkeys(["file:" + content, "file:" + (as_bytes or content)])
         self._pointers = [*files, "name:" + digest(unicodedata.normalize("NFC", name))]
-        # Pointers that did not exist when they were looked up; the run that begins creates them for its history.
+        # These lookup records (by content, name or min-hash) were found missing. `begin` creates them, pointing at the
+        # run's history.
         self._missing: dict[str, None] = {}
-        # Ledger time, once requested.
+        # The ledger's time, or 0 until `_open_accounts` has fetched it.
         self._now_ns = 0
 
     @property
     def today(self) -> int:
-        """By ledger time, in days since 1970. Known after `runs_like`."""
+        """The current day by the ledger's clock, in days since 1970. It is valid only after `runs_like`."""
         return self._now_ns // DAY_NS
 
     async def runs(self) -> list[FileRun]:
-        """The history that the file belongs to, oldest first; empty if neither its bytes nor its name are known."""
+        """Return the runs of this file, oldest first. The list is empty if neither its bytes nor its name are known."""
         self._missing.clear()
         return await self._runs_at(self._pointers, self._pointers)
 
     async def runs_like(self, marks: Iterable[str]) -> list[FileRun]:
-        """The history of a file of the last days with some of the same payments; empty if there is none."""
+        """Return the runs of a recent file that shares one of the min-hashes `marks`, or an empty list."""
         await self._open_accounts()
         today = self.today
         pointers = [f"like:{today - ago}:{mark}" for ago in range(RECENT_DAYS) for mark in marks]
@@ -265,22 +275,27 @@ class FileRegister:
         return await self._runs_at(pointers, own)
 
     async def is_recent(self, time_ns: int) -> bool:
-        """Whether payments of that time are so recent that the same ones are hardly new payments."""
+        """Return whether `time_ns` is so recent that identical payments are probably duplicates."""
         await self._open_accounts()
         return self._now_ns - time_ns < RECENT_DAYS * DAY_NS
 
     def is_under_way(self, run: FileRun) -> bool:
-        """Whether somebody may still be working on the run, so that new payments beside it would be a mistake.
+        """Return whether somebody may still be working on the run, so that starting the same payments anew would be a
+        mistake.
 
-        That is so if it is not through, or if payments were refused and may be retried. It is also so if it has a name
-        and is recent: a script with a new name for each attempt would pay again what the first has paid.
+        That is so for half a day if some lines are unanswered, or were refused and may be retried. It is also so for an
+        hour if the run has a name: a script that uses a new name for each attempt would pay again what the first
+        attempt has paid.
         """
         age_ns = self._now_ns - run.begun_at
         is_missing_some = not run.through_at or run.has_refused
         return (is_missing_some and age_ns < DAY_NS // 2) or (run.name != "" and age_ns < DAY_NS // 24)
 
     async def _runs_at(self, pointers: Sequence[str], own: Sequence[str]) -> list[FileRun]:
-        """The runs of the first history that a pointer leads to. own: the pointers that this file should have."""
+        """Look up `pointers`, and return the runs of the first file that one of them points to.
+
+        Those of the pointers `own` that do not exist are remembered, so that `begin` creates them.
+        """
         found = dict(zip(pointers, await self._look(pointers), strict=True))
         self._missing |= dict.fromkeys(pointer for pointer in own if found[pointer] is None)
         history = next((record.reference for record in found.values() if record is not None), "")
@@ -289,7 +304,7 @@ class FileRegister:
     async def runs_of(self, history: str) -> list[FileRun]:
         runs = list[FileRun]()
         while True:
-            # Most histories have one run.
+            # The first request asks for only a few runs, because most files have just one.
             numbers = range(len(runs) + 1, len(runs) + 1 + (_RUNS_PER_REQUEST if runs else 8))
             found = await self._look(
                 [each.format(f"{history}:{number}") for number in numbers for each in _RUN_RECORD_IDS]
@@ -301,13 +316,14 @@ class FileRegister:
                 runs.append(run_of(history, number, begun, later))
 
     async def begin(self, run: FileRun, notes: Sequence[tuple[str, str]] = ()) -> FileRun | None:
-        """Record that the run begins. Returns it with its time, or None if another command was first.
+        """Record that the run begins, together with the (id, text) records `notes`.
 
-        Two commands that start the same file in the same way are one run. notes: ids and texts to record with it.
+        Return the run with its start time, or None if another command was first. Two commands that start the same file
+        in the same way share one run.
         """
         await self._open_accounts()
-        # A chain, all or nothing: if a pointer exists by now, the run was chosen without knowing it. The results do not
-        # matter; what counts is what is recorded afterwards.
+        # The records are linked, so all or none are written: if a pointer exists by now, the run was chosen without
+        # knowing it. The results are ignored, because only what can be read back afterwards counts.
         chain = [register_record(pointer, run.history, flags=TransferFlag.LINKED) for pointer in self._missing]
         chain += [register_record(note_id, text, flags=TransferFlag.LINKED) for note_id, text in notes]
         await self._write([*chain, register_record(f"run:{run.history}:{run.number}", run.text)])
@@ -316,17 +332,20 @@ class FileRegister:
         return found if found is not None and found.text == run.text else None
 
     async def record_ids(self, run: FileRun, ids: Iterable[str]) -> None:
-        """Record the ids that a file gives its payments, to compare a later version with them."""
+        """Record the ids of the run's payments, so that a later version of the file can be compared with them."""
         await self._note_list(run.ids_prefix, ids)
 
     async def record_paid(self, run: FileRun, paid: Mapping[str, str]) -> FileRun:
-        """Prepare a run some of whose lines other files have paid. paid: a line's id -> that of its payment."""
+        """Record which lines of the run other files have paid, and return the run with `listed` set.
+
+        `paid` maps a line's own id to the id of the payment that covers it.
+        """
         run = replace(run, listed=digest(" ".join(map(" ".join, paid.items())))[:12])
         await self.record_ids(run, (paid.get(each, each) for each in _line_ids(run)))
         return run
 
     async def paid(self, run: FileRun) -> dict[str, str]:
-        """What `record_paid` was given."""
+        """Read back what `record_paid` stored: a map from a line's id to the id with which another file has paid it."""
         paid, own = dict[str, str](), _line_ids(run)
         async for some in self._list(run.ids_prefix):
             paid |= {its: listed for listed, its in zip(some, own, strict=False) if listed != its}
@@ -337,7 +356,7 @@ class FileRegister:
         return paid
 
     async def record_sketch(self, run: FileRun, sketch: Sketch) -> tuple[str, str]:
-        """Record the sketch. Returns the note that makes it the run's."""
+        """Store the sketch in the ledger, and return the (id, text) record that will attach it to the run."""
         text, step = sketch.encode(), REFERENCE_LENGTH_MAX
         name = digest(text)
         await self._note_list(f"ids:{name}:sketch", (text[at : at + step] for at in range(0, len(text), step)))
@@ -348,13 +367,13 @@ class FileRegister:
         return Sketch.decode(text) if digest(text) == run.sketch else None
 
     async def record(self, notes: Iterable[tuple[str, str]]) -> None:
-        """notes: ids and texts."""
+        """Write (id, text) pairs to the register, in as many requests as needed."""
         left = (register_record(note_id, text) for note_id, text in notes)
         while some := list(islice(left, ITEMS_PER_REQUEST)):
             await self._write(some)
 
     async def original(self, payments: FileFingerprint) -> OriginalFile | None:
-        """The first file that had these payments."""
+        """Return the first file that contained exactly these payments, or None if there was none."""
         (found,) = await self._look([f"file:{payments.digest}:same"])
         if found is None:
             return None
@@ -366,14 +385,14 @@ class FileRegister:
         return OriginalFile(content, int(lines), jumps)
 
     async def record_original(self, run: FileRun, payments: FileFingerprint) -> tuple[str, str]:
-        """Prepare the run's file to be the first with these payments. Returns a note for `begin`."""
+        """Return the (id, text) record for `begin` that marks the run's file as the first with these payments."""
         has_jumps = any(payments.jumps) and not run.has_ids
         if has_jumps:
             await self._note_list(f"ids:{run.content}:at:{payments.digest[:12]}", map(str, payments.jumps))
         return f"file:{payments.digest}:same", f"{run.content} {run.lines} {has_jumps:d}"
 
     async def reads_dialects(self, run: FileRun) -> bool:
-        """False for a run that an earlier release began, and for those that continue it."""
+        """Return whether the run reads all CSV dialects. Runs that go back to 0.2.0 or earlier do not."""
         return (await self._look([run.dialects_record_id]))[0] is not None
 
     async def _note_list(self, prefix: str, items: Iterable[str]) -> None:
@@ -381,7 +400,7 @@ class FileRegister:
         await self.record((f"{prefix}:{number}", text) for number, text in enumerate(_packed(items), 1))
 
     async def ids(self, run: FileRun) -> AsyncIterator[list[str]]:
-        """The ids of the run's payments, in the order of the file, some at a time."""
+        """Yield the ids of the run's payments in batches, in the order of the file."""
         if not (run.has_ids or run.adopted or run.listed):
             computed = _line_ids(run)
             while some := list(islice(computed, ITEMS_PER_REQUEST)):
@@ -400,14 +419,14 @@ class FileRegister:
                 return
 
     async def resume(self, run: FileRun) -> None:
-        """Record the other name under which the file is known."""
+        """Record the file's current name and digest if they are new, so that both lead to this run from now on."""
         if self._missing:
             await self._write([register_record(pointer, run.history) for pointer in self._missing])
 
     async def finish(self, run: FileRun, *, has_refused: bool, has_pending: bool) -> None:
-        """Record that every line of the run was answered. has_refused, has_pending: as of Run.
+        """Record that every line of the run was answered, and that the run is done unless some payments were refused.
 
-        Raises ClientError: then the ledger may have lost some of the answered lines.
+        Raises ClientError. The ledger may then have lost some of the answered lines.
         """
         notes = [register_record(f"through:{run.history}:{run.number}", _REFUSED if has_refused else "")]
         if not has_refused:
@@ -415,7 +434,7 @@ class FileRegister:
         await self._client.create_transfers(notes)
 
     async def _open_accounts(self) -> None:
-        """Make sure that the accounts exist: records refused by a bad account would be refused for ever."""
+        """Create and check the register's two accounts, because a record that is refused once is refused forever."""
         with before_payments():
             outcomes = await self._client.create_accounts([Account(FILES, CURRENCY), Account(RUNS, CURRENCY)])
             accounts = await self._client.lookup_accounts([FILES, RUNS])
@@ -430,7 +449,7 @@ class FileRegister:
     async def _look(self, ids: Sequence[str]) -> list[TransferRecord | None]:
         with before_payments():
             found = await self._client.lookup_transfers(ids)
-        # Another payer may have taken such an id.
+        # Ignore transfers that are not register records, since an ordinary payment may happen to have such an id.
         return [record if record is not None and record.debit_account == FILES else None for record in found]
 
     async def _write(self, notes: Sequence[Transfer]) -> None:
@@ -439,12 +458,12 @@ class FileRegister:
 
 
 def is_restored(error: BaseException | None) -> bool:
-    """Whether the error comes from a ledger that may have lost payments since this client first met it."""
+    """Return whether the error says that the ledger was restored since we connected, and may have lost payments."""
     return error is not None and (isinstance(error, BooksRestored) or is_restored(error.__cause__))
 
 
 def data_loss_error(found: str) -> OutcomeUnknown:
-    """The error for a run during which the ledger was restored or a standby promoted. found: what showed it."""
+    """Return the error for a run during which the ledger was restored or failed over. `found` is the evidence."""
     return OutcomeUnknown(
         f"the ledger was restored or a standby was promoted while this file was sent, so lines that were confirmed may "
         f"be missing ({found}). {DATA_LOSS_ADVICE}. Then run the same command again: it sends the missing lines"
@@ -453,7 +472,10 @@ def data_loss_error(found: str) -> OutcomeUnknown:
 
 @contextmanager
 def before_payments() -> Iterator[None]:
-    """Says that nothing was sent now. But without the records nobody knows whether an earlier run has made payments."""
+    """Translate client errors that occur before any payment is sent into errors that tell the user nothing was sent.
+
+    If the outcome is unknown, the message adds that an earlier run may still have paid the file.
+    """
     try:
         yield
     except ClientError as error:

@@ -1,9 +1,9 @@
-"""The rejected lines of a run, in a CSV file beside the payments: line, id, result, ISO 20022 reason code, what to do.
+"""Writes the report of rejected lines: a CSV file with each line's number, id, result, ISO 20022 code and advice.
 
-A run appends to FILE.partial as it goes. Once it has been through the whole file, its lines replace the report of the
-run before. So whatever ends a run early, what is known so far can be read. The report also preserves reasons: the
-ledger answers `id_already_failed` to an id that it refused before, without repeating why, so the reason is taken from
-the earlier run's report. No payment depends on these files.
+A run appends to FILE.partial as it goes. Once it has been through the whole file, its lines replace the previous run's
+report. So whatever ends a run early, what is known so far can be read. The report also preserves reasons: the ledger
+answers `id_already_failed` to an id that it refused before, so the reason is taken from the earlier run's report. No
+payment depends on these files.
 """
 
 import contextlib
@@ -21,24 +21,22 @@ from raftpay.payments import csv_writer
 from raftpay.payments.lines import Rejection
 
 COLUMNS: Final = ("line", "id", "result", "iso_reason", "reason")
-# Reasons of earlier runs kept in memory; beyond that, `id_already_failed` is reported without its cause.
+# At most this many reasons from earlier runs are kept in memory. Beyond that, `id_already_failed` is reported without
+# its cause.
 EARLIER_MAX: Final = 100_000
-# A line of the report is shorter than this.
+# Every line of the report is shorter than this, so this much of the file's end contains a line break.
 _TAIL_BYTES: Final = 64 * 1024
 
 _FAILED_BEFORE: Final = CreateTransferResult.ID_ALREADY_FAILED.wire_name
 
 
 class RejectionReport:
-    """The report of one run. Raises ConfigError if a file that is not such a report is in its place.
-
-    path: where the report goes.
-    """
+    """Writes the rejected lines of one run to `path`. Raises ConfigError if another kind of file is already there."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.partial_path = path.with_name(path.name + ".partial")
-        # Rejections of earlier runs that have a reason, by id.
+        # The rejections from earlier runs' reports that give a real reason, by id.
         self._earlier: dict[str, Rejection] = {}
         if not os.access(path.parent, os.W_OK):
             raise ConfigError(f"the report {path} cannot be written in that folder: name another with --report")
@@ -48,21 +46,22 @@ class RejectionReport:
                 raise ConfigError(f"the report {found} is not a regular file: name another with --report")
             self._read_earlier(found)
         self._file: TextIO | None = None
-        # Where this run's lines start in the partial file; the lines before are from interrupted runs.
+        # The offset at which this run's lines start in the partial file. The lines before it are from interrupted runs.
         self._start = 0
         self.count = 0
-        # Why nothing more is written, or "": a full disk must not stop payments.
+        # The error that stopped the report from being written, or "". It is not raised, because a full disk must not
+        # stop payments.
         self.trouble = ""
 
     def explain(self, rejection: Rejection) -> Rejection:
-        """The rejection with the reason from an earlier run, if the ledger only says that it was refused before."""
+        """Return the rejection, taking its reason from an earlier report if the ledger only says "refused before"."""
         if rejection.result != _FAILED_BEFORE:
             return rejection
         earlier = self._earlier.get(rejection.id)
         return rejection if earlier is None else earlier._replace(line=rejection.line)
 
     def add(self, rejections: Iterable[Rejection]) -> None:
-        """Append lines of the file, in order. The report is created with the first of them."""
+        """Append rejections to the partial report, which is created when the first one arrives."""
         rows = list(rejections)
         if not rows or self.trouble:
             return
@@ -85,7 +84,7 @@ class RejectionReport:
         return self._file
 
     def finish(self) -> Path | None:
-        """The whole file is done: replace the report by this run's lines. None if there are none."""
+        """Replace the old report with this run's, once the file is done. Return its path, or None if it is empty."""
         self.close()
         if self.trouble:
             return self.partial_path if self.count else None
@@ -108,9 +107,9 @@ class RejectionReport:
         return self.path
 
     def close(self) -> None:
-        """Close the partial file and leave it where it is."""
+        """Close the partial report, and leave it on disk."""
         if self._file is not None:
-            # What could not be written before cannot be written now.
+            # Closing flushes the buffer, which fails again if an earlier write failed.
             with contextlib.suppress(OSError):
                 self._file.close()
             self._file = None
@@ -126,11 +125,11 @@ class RejectionReport:
             ) from error
         with file:
             rows = csv.reader(file)
-            # An empty file has nothing to lose: a run may have been killed before it wrote the header.
+            # An empty file is accepted as a report, because a run may have been killed before it wrote the header.
             if tuple(next(rows, COLUMNS)) != COLUMNS:
                 message = f"{path} is not a report of rejected lines (its header is not {','.join(COLUMNS)})"
                 raise ConfigError(f"{message} and is left as it is: move it away, or name another with --report")
-            # If the file is damaged, stop reading: it only provides explanations.
+            # Stop reading at any damage, which is harmless because the old report only supplies explanations.
             with contextlib.suppress(csv.Error):
                 for row in rows:
                     # The last line may be truncated if a run was killed.

@@ -1,7 +1,7 @@
-"""One run: brings a file of payments or accounts into the ledger, each line once, and summarises what became of them.
+"""Sends one file of payments or accounts to the ledger, each line once, and summarises the results.
 
-The library under `raftpay pay`, `raftpay account load` and the demo. intake.py reads the file and determines what it
-means, the crew sends it, and this module counts the answers in the order of the file.
+This is the library behind `raftpay pay`, `raftpay account load` and the demo. intake.py validates the file and decides
+what is left to pay, the worker pool sends it, and this module counts the results in the order of the file.
 """
 
 import asyncio
@@ -41,7 +41,10 @@ _flags_of: Final = attrgetter("flags")
 
 
 async def try_units_and_clock(options: PayOptions) -> tuple[Units, LedgerClock] | None:
-    """None unless the cluster answers soon: a flawed file is reported without it, and an undeclared unit is a flaw."""
+    """Fetch the ledger's currency units and clock, or return None unless the cluster answers within a few seconds.
+
+    Errors in a file are thus reported even without a cluster. An undeclared currency then counts as an error.
+    """
     deadline_s = min(options.deadline_s, options.patience_s, _UNITS_S_MAX)
     with suppress(ClientError):
         async with AsyncClient(options.addresses, deadline_s=deadline_s, certificate=options.certificate) as client:
@@ -50,10 +53,11 @@ async def try_units_and_clock(options: PayOptions) -> tuple[Units, LedgerClock] 
 
 
 def check_file(options: PayOptions) -> Summary:
-    """Go through the file without paying: `rejected` are the malformed lines, `created` those that could be sent.
+    """Validate a file without a cluster. In the summary, `rejected` counts malformed lines and `created` the valid
+    ones.
 
-    The malformed lines are written to a file only if options.report is set. Needs no cluster.
-    Raises ConfigError if the file as a whole, or the place for the report, is unusable; also for repeated ids.
+    The malformed lines are written to a file only if `options.report` is set. Raises ConfigError if the file as a whole
+    or the report's location is unusable, or if an id is repeated.
     """
     options.check()
     summary, form, seen = Summary(), form_of(options), SeenIds()
@@ -74,7 +78,7 @@ def check_file(options: PayOptions) -> Summary:
         summary.report = report.finish() if report else None
         summary.report_trouble = report.trouble if report else ""
         summary.ending = "done"
-        # As in a run, malformed lines come first.
+        # Malformed lines are reported before repeated ids, as they are when the file is paid.
         if (options.skips_malformed or not summary.rejected) and seen.is_repeated():
             refuse_repeated(source.batches(form), options)
     return summary
@@ -86,13 +90,13 @@ def pay_file(
     on_acknowledged: Callable[[Acknowledgement], None] | None = None,
     on_notice: Callable[[str], None] | None = None,
 ) -> Summary:
-    """Bring a whole file into the ledger. See `PayRun.pay`; for callers without an event loop."""
+    """Send a whole file to the ledger and return the summary, like `PayRun.pay` but without an event loop."""
 
     async def pay() -> Summary:
         return await PayRun(options, on_acknowledged=on_acknowledged, on_notice=on_notice).pay()
 
     with _interrupts_deferred():
-        # A runner that is interrupted while it is created prints a traceback when it is garbage collected.
+        # Ctrl-C is deferred here, because a half-created Runner prints a traceback when it is garbage collected.
         runner = asyncio.Runner()
         runner.get_loop()
     with runner:
@@ -101,7 +105,7 @@ def pay_file(
 
 @contextmanager
 def _interrupts_deferred() -> Iterator[None]:
-    """Postpones a Ctrl-C to the end of the body. Only the main thread receives any."""
+    """Postpone Ctrl-C until the `with` block ends. This does nothing off the main thread, which receives no signals."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -121,12 +125,12 @@ def _interrupts_deferred() -> Iterator[None]:
 
 
 async def _finish(recording: Awaitable[None]) -> None:
-    """recording: tells the register that every line was answered."""
+    """Await the write that marks the file as done in the ledger, and turn its errors into advice for the user."""
     try:
         await recording
     except ClientError as error:
-        # If the books were restored meanwhile, they may lack payments that were answered before. Only this client has
-        # been there from the beginning to notice: a worker that replaced another knows no other books.
+        # A ledger that was restored meanwhile may lack payments that it confirmed. Only this client has been connected
+        # from the start and can notice that; a replacement worker never saw the old ledger.
         if is_restored(error):
             raise data_loss_error(error.args[0]) from error
         raise OutcomeUnknown(
@@ -136,10 +140,10 @@ async def _finish(recording: Awaitable[None]) -> None:
 
 
 class PayRun:
-    """One file on its way into the ledger.
+    """Sends one file to the ledger. Call `pay` to run it, and `stop` to end it early.
 
-    on_acknowledged: called with each answered batch as its answer arrives.
-    on_notice: called with messages for people (a worker replaced, no majority).
+    `on_acknowledged` is called for each batch when its answer arrives. `on_notice` is called with messages for the
+    user, such as that a worker was replaced or that there is no majority.
     """
 
     def __init__(
@@ -157,16 +161,16 @@ class PayRun:
         self._on_notice = on_notice or (lambda _: None)
         self._opening: asyncio.Task[PreparedFile] | None = None
         self._pool: WorkerPool | None = None
-        # `stop` was called, possibly before there was a crew.
+        # Set by `stop`, which may be called before the worker pool exists.
         self._is_stopping = False
         self._report = RejectionReport(options.report_path)
         self.summary = Summary()
-        # Only for a message, which is answered line by line.
+        # This is set only if the file is an ISO 20022 message, whose status report needs the result of every payment.
         self._message: MessageSource | None = None
-        # Answered batches waiting for earlier ones, so that the report is in the order of the file.
+        # Answered batches wait here for earlier ones, so that the report is in the order of the file.
         self._unordered: dict[int, tuple[LineBatch, list[Rejection]]] = {}
         self._next_number = 1
-        # How far the file is answered without a gap, in bytes, and its size.
+        # For the progress bar: how many bytes of the file have been answered without a gap, and the file's size.
         self._position = 0
         self._size = 0
         # When the run began, and when the last answer came, by the event loop's clock.
@@ -175,12 +179,12 @@ class PayRun:
 
     @property
     def options(self) -> PayOptions:
-        """With the ledger's units, once `pay` has learned them."""
+        """The run's options, which include the ledger's currency units once `pay` has fetched them."""
         return self._options
 
     @property
     def processes(self) -> Sequence[subprocess.Popen[bytes]]:
-        """The handles of the living worker processes. Any may be killed at any moment."""
+        """The worker processes that are running now. Any of them may safely be killed at any moment."""
         return () if self._pool is None else self._pool.processes
 
     def stop(self) -> None:
@@ -192,12 +196,13 @@ class PayRun:
             self._opening.cancel()
 
     async def pay(self) -> Summary:
-        """Bring the file into the ledger and return what became of it; `ending` says whether that is all of it.
+        """Send the file to the ledger and return the summary, whose `ending` says whether the whole file was processed.
 
-        Raises ConfigError (the file is unusable, the cluster takes no payments from this client, or a person has to
-        decide; nothing was paid), OutcomeUnknown (no majority at the very start or end, the ledger was restored
-        meanwhile, or workers cannot be kept alive).
-        After any of these, and after any early ending, run the same file again: nothing is done twice.
+        Raises ConfigError if the file is unusable, the cluster takes no payments from this client, or a person has to
+        decide; nothing was paid then. Raises OutcomeUnknown if there is no majority at the very start or end, the
+        ledger was restored meanwhile, or workers keep dying.
+
+        After any of these errors, and after any early ending, run the same file again: nothing is done twice.
         """
         units, clock = await try_units_and_clock(self._options) or (None, None)
         self._options = replace(self._options, clock=clock)
@@ -219,7 +224,7 @@ class PayRun:
         return self.summary
 
     async def _pay_message(self, source: MessageSource) -> None:
-        """However the run ends, the answer says what is known."""
+        """Pay an ISO 20022 message, and write a status report with whatever is known, however the run ends."""
         self._message = source
         with source.answering(self.summary, self._on_notice):
             await self._open_and_pay(source)
@@ -269,7 +274,7 @@ class PayRun:
             summary.begun_at, summary.done_at = run.begun_at, run.done_at
             if run.is_over and not is_lenient:
                 summary.ending = "done_before"
-                # What was refused here may have been paid from another machine since.
+                # Remove any old report, because the lines that it lists may have been paid from another machine since.
                 self._close_report(is_whole=True)
                 return
         self._size = opened.size
@@ -278,8 +283,8 @@ class PayRun:
             await self._end_message(self._message, client)
             return
         if run is not None:
-            # Lines that merely exist may have been paid by this very run, if a reply was lost. Those of a run that was
-            # through before were not, unless refused or malformed ones have become payable since.
+            # The result `exists` does not prove that the file was paid before, since this run may have lost a reply. It
+            # does if an earlier run answered every line, unless refused or malformed lines have become payable since.
             was_through = run.done_at > 0 or (run.through_at > 0 and summary.rejected > 0)
             summary.is_repeat = was_through and not summary.created and not self._options.is_retry
             if summary.ending == "done" and summary.is_repeat and not (summary.rejected or is_lenient):
@@ -301,7 +306,7 @@ class PayRun:
                 summary.ending = "done_before"
 
     async def _check_accounts(self, opened: PreparedFile, client: AsyncClient) -> None:
-        """A worker that replaced another does not notice that the ledger has lost accounts meanwhile."""
+        """Check that all confirmed accounts still exist, since a new worker would not notice a restored ledger."""
         count, confirmed = 0, self.summary.created + self.summary.exists
         try:
             for batch in opened.batches:
@@ -340,7 +345,7 @@ class PayRun:
             summary.seconds = loop.time() - self._started_at
             summary.workers_replaced = self._pool.replaced
         summary.ending = ending.name.lower()
-        # In a resumed run, even lines that this command never sent may be in flight.
+        # In a resumed run, an earlier command may still have lines in flight that this command never sent.
         is_resumed = opened.is_resumed and ending is not PoolEnding.DONE
         summary.may_have_happened = self._pool.may_have_happened or is_resumed
         summary.trouble = self._pool.trouble_at_end
@@ -349,7 +354,7 @@ class PayRun:
             raise ConfigError(f"nothing was sent to the ledger: the cluster refused {summary.trouble}")
 
     def _close_report(self, *, is_whole: bool) -> None:
-        # After an early ending there may be answers after a gap.
+        # After an early ending, some answered batches may still be waiting for an earlier one. Report them too.
         for number in sorted(self._unordered):
             self._report.add(self._unordered[number][1])
         self._unordered.clear()
@@ -404,7 +409,7 @@ class PayRun:
             )
 
     def _settle(self) -> None:
-        """Write the report up to the first unanswered batch."""
+        """Write the rejections of answered batches to the report in file order, up to the first unanswered batch."""
         while self._next_number in self._unordered:
             batch, rejections = self._unordered.pop(self._next_number)
             self._report.add(rejections)

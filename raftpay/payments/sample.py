@@ -1,11 +1,11 @@
-"""The payments of the sample town (payments/sample.py) as one pain.001.001.09, of any size in little memory.
+"""Generates sample files of accounts and payments for an imaginary town. The same options give the same bytes.
 
-A sample town: accounts and payments as CSV files, from a seed. The same arguments give the same bytes.
+Employers pay salaries, people pay rents and shops, and shops give refunds. There are four currencies, one per account,
+and account ids look like IBANs with valid check digits. The payments are written as CSV or as one pain.001.001.09.
 
-Employers pay salaries, people pay rents and shops, shops give refunds. There are four currencies, one per account, and
-account ids look like IBANs with valid check digits. Two things hold for every seed. All payments are accepted in
-whatever order they arrive: people spend within their overdraft limits, not counting salaries. And files are written
-line by line, with memory that grows only with the accounts. Used by `raftpay sample`, the demo and the benches.
+Two things hold for every seed. All payments are accepted in whatever order they arrive, because people spend within
+their overdraft limits, not counting salaries. And files are written line by line, with memory that grows only with the
+accounts. `raftpay sample`, the demo and the benchmarks use this module.
 """
 
 import csv
@@ -27,16 +27,16 @@ from raftpay.payments.ids import digest
 from raftpay.payments.iso20022 import values
 from raftpay.payments.iso20022.message import PAYMENTS_MAX
 
-# Payments that are grouped by debtor at a time.
+# A pain.001 groups payments by debtor. This many are grouped at a time, to bound the memory.
 _GROUPED: Final = 50_000
-# Fixed, so that the same seed gives the same bytes.
+# The message's date is fixed, so that the same seed gives the same bytes.
 _DAY: Final = "2026-01-02"
 
 PaymentRows = Iterator[tuple[str, ...]]
 
 
 def pain001_pieces(message_id: str, rows: Callable[[], PaymentRows]) -> Iterator[str]:
-    """The message in pieces. rows: gives the rows of payments.csv. It is called twice: the totals come first."""
+    """Yield a pain.001 in pieces. `rows` returns the payments, and is called twice because the totals come first."""
     payments, total = 0, Decimal()
     for row in rows():
         payments, total = payments + 1, total + Decimal(row[3])
@@ -72,11 +72,11 @@ ACCOUNTS_MIN: Final = 40
 ACCOUNT_COLUMNS: Final = ("id", "currency", "code", "reference", "flags", "overdraft_limit")
 PAYMENT_COLUMNS: Final = ("id", "debit_account", "credit_account", "amount", "currency", "code", "reference")
 
-# An account's code says what it is, a payment's code what it is for.
+# These are the values of `code`: the kind of an account's owner, and the purpose of a payment.
 EMPLOYER, LANDLORD, SHOP, PERSON = 10, 20, 30, 40
 SALARY, RENT, CARD, REFUND = 1, 2, 3, 4
 
-# Percentages of the accounts and of the payments; people and card payments are the rest.
+# These are percentages of all accounts and of all payments. The rest are people and card payments.
 _ACCOUNT_SHARES: Final = ((EMPLOYER, 2), (LANDLORD, 3), (SHOP, 10))
 _PAYMENT_SHARES: Final = ((SALARY, 12), (RENT, 10), (REFUND, 3))
 _OVERDRAFT_FLAG: Final = "debits_must_not_exceed_credits"
@@ -102,11 +102,13 @@ _MONTHS: Final = (
 
 
 class Market(NamedTuple):
-    """One currency of the town. share: percentage of the accounts. unit: minor units worth about one euro."""
+    """One currency of the sample town."""
 
     currency: str
     country: str
+    # The percentage of all accounts that use this currency.
     share: int
+    # The number of minor units that is worth about one euro.
     unit: int
 
 
@@ -120,19 +122,18 @@ _MARKETS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class SampleOptions:
-    """accounts, payments: how many. seed: any integer. flawed: how many payments, evenly spread, must be refused.
-
-    is_iso: the payments are a pain.001 message.
-    """
+    """Says how many accounts and payments to generate, and from which random seed."""
 
     accounts: int = 10_000
     payments: int = 100_000
     seed: int = 1
+    # How many payments, evenly spread, get an error that makes `pay` or the ledger refuse them.
     flawed: int = 0
+    # Whether to write the payments as a pain.001 message instead of CSV.
     is_iso: bool = False
 
     def check(self) -> None:
-        """Raises ConfigError for a value out of range."""
+        """Raise ConfigError if an option is out of range."""
         if not ACCOUNTS_MIN <= self.accounts <= 10_000_000:
             raise ConfigError(f"accounts is {self.accounts}: expected {ACCOUNTS_MIN} to 10000000")
         if not 0 <= self.payments <= 1_000_000_000:
@@ -144,7 +145,7 @@ class SampleOptions:
 
 
 class SamplePaths(NamedTuple):
-    """Where the two files are."""
+    """The paths of the generated accounts file and payments file."""
 
     accounts: Path
     payments: Path
@@ -196,18 +197,18 @@ def _write_order(path: Path, options: SampleOptions) -> None:
 
 
 class _MarketAccounts(NamedTuple):
-    """The accounts of one market by kind, as positions in the town's list."""
+    """The accounts that use one currency, grouped by kind, as indexes into the town's list of accounts."""
 
     market: Market
     members: dict[int, list[int]]
 
 
 class SampleTown:
-    """The accounts in memory, and the two streams of rows made from them."""
+    """Holds the sample town's accounts in memory, and generates the rows of the accounts file and the payments file."""
 
     def __init__(self, options: SampleOptions) -> None:
         self._options = options
-        # For each account: its kind and market; its id; for people, what may still be spent, in minor units.
+        # These three lists hold each account's kind, its id and, for a person, the minor units that may still be spent.
         self._kinds = bytearray()
         self._ids: list[str] = []
         self._left = array("q")
@@ -229,7 +230,7 @@ class SampleTown:
             first += account_count
 
     def _market_counts(self) -> list[int]:
-        """How many accounts each market has; each has at least one of every kind."""
+        """Return the number of accounts for each currency. Each currency gets at least one account of every kind."""
         least = ACCOUNTS_MIN // len(_MARKETS)
         free = self._options.accounts - ACCOUNTS_MIN
         counts = [least + free * market.share // 100 for market in _MARKETS]
@@ -237,12 +238,12 @@ class SampleTown:
         return counts
 
     def _limit(self, market: Market) -> int:
-        """An overdraft limit that covers a person's share of the payments, in whole hundreds."""
+        """Return an overdraft limit, in whole hundreds, that covers one person's share of the payments."""
         each = 1 + self._options.payments // self._options.accounts
         return 100 * market.unit * (20 + 3 * each)
 
     def account_rows(self) -> Iterator[tuple[str, ...]]:
-        """A row for each account."""
+        """Yield a CSV row for each account."""
         dice = random.Random(f"{self._options.seed} names")
         for market, members in self._quarters:
             for number in sorted(number for kind in members.values() for number in kind):
@@ -252,7 +253,7 @@ class SampleTown:
                 yield self._ids[number], market.currency, str(kind), _name(dice, kind), flag, limit
 
     def payment_rows(self) -> Iterator[tuple[str, ...]]:
-        """A row for each payment. Can be iterated once."""
+        """Yield a CSV row for each payment. Call this only once, because it uses up the people's overdraft limits."""
         dice = random.Random(f"{self._options.seed} payments")
         weights = [quarter.market.share for quarter in self._quarters]
         options = self._options
@@ -260,7 +261,7 @@ class SampleTown:
             quarter = dice.choices(self._quarters, weights)[0]
             row = self._payment(dice, quarter, f"pay-{options.seed}-{number + 1:09d}")
             is_flawed = (number + 1) * options.flawed // options.payments > number * options.flawed // options.payments
-            # A malformed amount would refuse a whole message.
+            # A message gets no malformed amounts (fault 0), because one would cause the whole message to be refused.
             fault = 1 + number % 3 if options.is_iso else number % 4
             yield _flawed(row, fault) if is_flawed else row
 
@@ -287,8 +288,9 @@ class SampleTown:
 
 
 def _kind_of(place: int) -> int:
-    """The kind of the n-th account of a market: each hundred has the given percentages, and the first four have each
-    kind.
+    """Return the kind of the account at index `place` within its currency.
+
+    The first four accounts are one of each kind. After that, every hundred accounts follow _ACCOUNT_SHARES.
     """
     first = (EMPLOYER, LANDLORD, SHOP, PERSON)
     if place < len(first):
@@ -311,13 +313,13 @@ def _payment_kind(dice: random.Random) -> int:
 
 
 def _amount(dice: random.Random, kind: int, market: Market) -> int:
-    """Minor units. Card payments are mostly small; rents and salaries are round."""
+    """Return a random amount in minor units. Card payments are mostly small; rents and salaries are round."""
     unit = market.unit
     if kind == SALARY:
         return dice.randrange(1800, 6200) // 10 * 10 * unit
     if kind == RENT:
         return dice.randrange(400, 1600) // 5 * 5 * unit
-    # The smaller of two throws, squared: half of all are below eight euros, one in a hundred above a hundred.
+    # Squaring the smaller of two random numbers makes most amounts small, while a few exceed a hundred euros.
     throw = min(dice.randrange(1, 1400), dice.randrange(1, 1400))
     return 1 + throw * throw * unit // 10_000
 
@@ -334,14 +336,14 @@ def _name(dice: random.Random, kind: int) -> str:
 
 
 def _iban(country: str, number: int) -> str:
-    """An IBAN in the German form, 18 digits, with ISO 13616 check digits."""
+    """Return an IBAN in the German format: 18 digits after the ISO 13616 check digits."""
     digits = f"{number:018d}"
     letters = "".join(str(ord(letter) - ord("A") + 10) for letter in country)
     return f"{country}{98 - int(f'{digits}{letters}00') % 97:02d}{digits}"
 
 
 def _flawed(row: tuple[str, ...], fault: int) -> tuple[str, ...]:
-    """The row with one of four flaws: two are visible in the file, two only the ledger knows."""
+    """Return the row with one of four errors. Two can be seen in the file, and two only the ledger can detect."""
     payment_id, debit, credit, amount, *rest = row
     if fault == 0:
         return payment_id, debit, credit, amount.replace(".", ",") if "." in amount else f"-{amount}", *rest

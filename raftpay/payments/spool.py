@@ -1,7 +1,7 @@
-"""What will be paid: a copy of the file that nobody can change, then its checked lines, ready to be sent.
+"""Keeps a private copy of the file being paid, so that nobody can change it, and then its validated batches.
 
-Both are temporary files without a name, in the folder of the report. They take no memory and need no cleaning up: they
-disappear with the process, however it ends. Whatever must outlive it is in the ledger (register.py).
+Both are unnamed temporary files in the folder of the report. They take no memory and need no cleaning up, because they
+disappear with the process however it ends. Whatever must outlive the process is in the ledger (register.py).
 """
 
 import contextlib
@@ -23,7 +23,7 @@ from raftpay.payments.fingerprints import Sketch
 from raftpay.payments.lines import LineBatch, Rejection
 
 SIZE_BYTES_MAX: Final = 4 << 30
-# Of nothing but blanks and separators in a row. A sheet's million empty rows are less.
+# A file may have at most this many consecutive bytes of blanks and separators. A sheet's million empty rows are fewer.
 BLANK_BYTES_MAX: Final = 32 << 20
 
 _BLANKS: Final = b" \t\r\n\0,;|"
@@ -43,21 +43,21 @@ _DECODERS: Final[dict[str, msgspec.msgpack.Decoder[_SpooledBatch]]] = {
 
 @dataclass(frozen=True, slots=True)
 class FileCopy:
-    """A file as it was when it was read. content: the digest of its bytes. lines, size: how many lines and bytes.
-
-    is_pipe: it came from a stream. folder: where unnamed files go.
-    """
+    """A private, unchanging copy of the input file, in an unnamed temporary file."""
 
     file: BinaryIO
+    # The digest of the file's bytes.
     content: str
     lines: int
     size: int
+    # Whether the input came from a pipe or another stream, and so has no meaningful name.
     is_pipe: bool
+    # The folder in which further temporary files are created.
     folder: Path
     _scratch: list[BinaryIO] = field(default_factory=list)
 
     def scratch(self) -> BinaryIO:
-        """An empty temporary file, which is closed with the copy."""
+        """Return a new, empty temporary file, which is closed together with this copy."""
         self._scratch.append(_temporary(self.folder))
         return self._scratch[-1]
 
@@ -70,14 +70,14 @@ class FileCopy:
 
 
 def is_stream(path: Path) -> bool:
-    """Whether the path stands for an open descriptor, and says nothing about the file."""
+    """Return whether the path names an open descriptor, such as - or /dev/stdin, instead of a file with a real name."""
     return str(path) == "-" or str(path.parent) in ("/dev", "/dev/fd", "/proc/self/fd")
 
 
 def copy_file(path: Path, folder: Path) -> FileCopy:
-    """Read the whole file. folder: for the unnamed copy; if it is not writable, the system's temporary folder is used.
+    """Copy a file to an unnamed file in `folder`, or in the system's temporary folder if `folder` is not writable.
 
-    Raises ConfigError if the file cannot be read, is being written, or is beyond the limits.
+    Raises ConfigError if the file cannot be read, is being written to, or exceeds the limits.
     """
     with _open_file(path) as source, contextlib.ExitStack() as unless_whole:
         before = os.fstat(source.fileno())
@@ -133,26 +133,25 @@ def _open_file(path: Path) -> BinaryIO:
 
 
 def _temporary(folder: Path) -> BinaryIO:
-    # Avoid the system's temporary folder if possible: it is often in memory.
+    # Avoid the system's temporary folder if possible, because it is often kept in memory.
     file: BinaryIO = tempfile.TemporaryFile(dir=folder if os.access(folder, os.W_OK) else None)  # noqa: SIM115 - see close
     return file
 
 
 class CheckedBatches:
-    """Checked batches, in the order of the file. They are written first, then read.
-
-    malformed: how many lines are. made_ids: how many gave no id. sketch: of the payments of a table.
-    """
+    """Stores a file's validated batches in a temporary file, in order. Add all batches first, then iterate."""
 
     def __init__(self, noun: str, folder: Path) -> None:
         self._decoder = _DECODERS[noun]
         self._folder = folder
         self._file = _temporary(folder)
+        # The number of malformed lines, and the number of lines that had no id of their own.
         self.malformed = self.made_ids = 0
+        # Checksums of the payments, for finding overlaps with other files. Only tables of payments fill it.
         self.sketch = Sketch()
 
     def add(self, batch: LineBatch) -> None:
-        """Raises ConfigError if there is no space."""
+        """Append a batch to the temporary file. Raises ConfigError if the disk is full."""
         data = msgspec.msgpack.encode((batch.number, batch.events, batch.lines, batch.rejections, batch.position))
         try:
             self._file.write(len(data).to_bytes(_LENGTH_BYTES) + data)
@@ -172,6 +171,6 @@ class CheckedBatches:
 
 
 def _close(file: BinaryIO) -> None:
-    # Closing flushes what is buffered, which may fail again; nobody will read it.
+    # Closing flushes the buffer, which may fail on a full disk. That is harmless, since nobody will read the file.
     with contextlib.suppress(OSError):
         file.close()

@@ -1,7 +1,8 @@
-"""Brings payments into the ledger, each with the one usable id of its line. Used by workers and by versions.py.
+"""Submits payments to the ledger, each under the one id of its line that is still usable.
 
-An id is spent once the ledger has refused it, or once its reservation has expired: nothing can move with it any more.
-Then the line's next id counts (ids.py). A retry pays with that id; any other run only asks whether a retry has done so.
+An id is *spent* once the ledger has refused it, or once its hold has expired: no money can move with it any more. The
+line's next id (ids.py) then applies. A run with --retry-refused pays with that id; any other run only asks whether a
+retry has done so.
 """
 
 from collections.abc import Sequence
@@ -17,9 +18,9 @@ from raftpay.ledger import CreateTransferResult, Transfer, TransferFlag, Transfe
 from raftpay.payments.ids import next_id
 from raftpay.payments.register import FILES, RUNS
 
-# Between a worker and its parent: a batch of 8190 events with the longest fields and metadata has 75 MB.
+# This limits a message between a worker and its parent. A batch of 8190 events with the longest fields has 75 MB.
 LINK_BYTES_MAX: Final = 96 * 1024 * 1024
-# Payments of an ISO 20022 message, which have no next ids.
+# This kind of batch holds payments of an ISO 20022 message, which are never retried under a new id.
 MESSAGE: Final = "message"
 
 _CREATED: Final = int(CreateTransferResult.CREATED)
@@ -30,36 +31,37 @@ _UNUSED: Final = int(CreateTransferResult.AMOUNT_INVALID)
 
 
 class WorkerSetup(Struct, frozen=True, array_like=True):
-    """What a worker is told first. noun: "payments", "accounts" or MESSAGE, what its batches hold.
+    """The first message that a worker process gets from its parent. It says where and how to send batches."""
 
-    since, is_retry, may_differ: as of Teller. certificate: a path, "" for none.
-    """
-
+    # What the batches hold: "payments", "accounts" or MESSAGE.
     noun: str
     addresses: list[str]
+    # This field, `is_retry` and `may_differ` are passed on to PaymentSubmitter.
     since: int = 0
     is_retry: bool = False
+    # The path of the certificate for the cluster, or "" for none.
     certificate: str = ""
     may_differ: bool = False
 
 
 class FileResult(IntEnum):
-    """Results unknown to the ledger, with numbers that it will never use."""
+    """Results for a line that `pay` determines itself. They have numbers that the ledger will never use."""
 
     PAID_BY_ANOTHER_FILE = 255
     REPLACED = 254
 
 
 def id_probe(transfer_id: str) -> Transfer:
-    """A transfer that can never be made: the ledger says what it knows of the id, and the id stays unused.
+    """Return an invalid transfer that asks the ledger what it knows about an id, without using the id up.
 
-    Its amount is missing, which is checked only after the id: `amount_invalid` means that the id is unused.
+    The transfer has no amount, which is checked only after the id. So the result `amount_invalid` means that the id is
+    unused.
     """
     return Transfer(transfer_id, FILES, RUNS, None)
 
 
 def hold_status(hold: TransferRecord) -> str:
-    """One that was captured in part has paid its line, however the rest of it has ended."""
+    """Return a hold's status. A partly captured hold counts as "posted", however the rest of it has ended."""
     return "posted" if hold.captured else hold.pending_status
 
 
@@ -72,8 +74,11 @@ def is_same_payment(paid: TransferRecord, line: Transfer) -> bool:
 
 
 class PaymentSubmitter:
-    """since: ledger time; payments made before it do not belong to this file, whatever their id. is_retry: see
-    above. may_differ: a line counts as paid if its id has paid the same payer, payee and amount.
+    """Sends payments to the ledger, following each refused id to the id of its retry.
+
+    Payments made before the ledger time `since` do not belong to this file, whatever their id. With `is_retry`, refused
+    payments are sent again under their next ids. With `may_differ`, a line counts as paid if its id has paid the same
+    payer, payee and amount, even if other fields differ.
     """
 
     def __init__(
@@ -85,7 +90,7 @@ class PaymentSubmitter:
         self._is_retry = is_retry
 
     async def pay(self, payments: Sequence[Transfer], *, deadline_s: float) -> tuple[list[int], list[str]]:
-        """Return each payment's result number, and the id that it has in the ledger.
+        """Send the payments. Return each one's result number, and the id that it has in the ledger.
 
         Raises like `AsyncClient.create_transfers`. Calling it again with the same payments is always safe.
         """
@@ -93,15 +98,15 @@ class PaymentSubmitter:
         try:
             return await self._settle(payments, answers, deadline_s)
         except (NotCommitted, Rejected) as error:
-            # True of the last request only.
+            # The error only means that the last request had no effect. The first request may have made payments.
             raise OutcomeUnknown(error.args[0], "Some of the payments may have been made before") from error
 
     async def _settle(
         self, payments: Sequence[Transfer], answers: list[int], deadline_s: float
     ) -> tuple[list[int], list[str]]:
-        """Follow up the first answers until each payment has its result and its id."""
+        """Follow refused ids to their retry ids, until each payment has its final result and id."""
         numbers, ids = [_CREATED] * len(payments), [payment.id for payment in payments]
-        # What to send next, by the payment's place; a `id_probe` where only the state is asked.
+        # Maps a payment's index to the transfer in flight for it, which is an `id_probe` if we only ask about an id.
         open_ = {} if answers == numbers else dict(enumerate(payments))
         asked: set[int] = set()
         while open_:
@@ -109,7 +114,7 @@ class PaymentSubmitter:
             following: dict[int, Transfer] = {}
             for (place, sent), number in zip(open_.items(), answers, strict=True):
                 if place in asked and number == _UNUSED:
-                    # Nobody has retried it: it stays refused.
+                    # The retry id is unused, so nobody has retried this payment and it stays refused.
                     continue
                 if place in asked and number not in _SPENT:
                     asked.remove(place)
@@ -128,14 +133,14 @@ class PaymentSubmitter:
         return numbers, ids
 
     async def _look_again(self, transfers: Sequence[Transfer], numbers: list[int], deadline_s: float) -> None:
-        """Correct the results of payments that existed already."""
+        """Look up payments whose ids already existed, and correct their results, as for a hold that has expired."""
         doubtful = [place for place, number in enumerate(numbers) if self._is_doubtful(transfers[place], number)]
         if not doubtful:
             return
         found = await self._client.lookup_transfers([transfers[place].id for place in doubtful], deadline_s=deadline_s)
         for place, record in zip(doubtful, found, strict=True):
             if record is None:
-                # A standby was promoted between the two requests. The next write is told so.
+                # The transfer is gone, so a standby was promoted between the requests. The next write will say so.
                 raise OutcomeUnknown(f"{transfers[place].id} was in the ledger a moment ago", "Send the same again")
             is_paid = self._may_differ and is_same_payment(record, transfers[place])
             numbers[place] = self._second_look(record, _EXISTS if is_paid else numbers[place])

@@ -1,4 +1,4 @@
-"""What became of a file, counted as the answers arrive."""
+"""Defines the results that `raftpay pay` reports: the answer to one batch, and the summary of a whole file."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -12,7 +12,7 @@ from raftpay.ledger import Account, Transfer
 from raftpay.payments.forms import Form
 from raftpay.payments.lines import LineBatch, Rejection
 
-# Rejections kept in a summary; the report has all of them.
+# A summary keeps at most this many rejections. The report file has all of them.
 FIRST_REJECTIONS_MAX: Final = 20
 FIRST_EVENTS_MAX: Final = 5
 _currency_of: Final = attrgetter("currency")
@@ -20,26 +20,25 @@ _currency_of: Final = attrgetter("currency")
 
 @dataclass(frozen=True, slots=True)
 class Acknowledgement:
-    """The answer to one batch, as it arrived.
+    """The outcome of one batch, reported as soon as the ledger has answered it."""
 
-    seconds: since the run began, by the monotonic clock. lines: of this batch; created + exists + rejected.
-    latency_s: since a worker first got the batch, all attempts included; 0 for a batch that no worker needed to see.
-    position, size: bytes of the file answered without a gap, and its size.
-    """
-
+    # The time since the run began, by the monotonic clock.
     seconds: float
+    # The time since a worker first got the batch, all attempts included; 0 if there was nothing to send.
     latency_s: float
+    # The number of lines in this batch, which is created + exists + rejected.
     lines: int
     created: int
     exists: int
     rejected: int
+    # How many bytes of the file have been answered without a gap, out of `size`.
     position: int
     size: int
 
 
 @dataclass(slots=True)
 class CurrencyTotal:
-    """lines and minor units in one currency that are in the ledger, from this run or before."""
+    """The number of lines and their total amount in minor units, for one currency."""
 
     lines: int = 0
     amount_minor: int = 0
@@ -47,52 +46,57 @@ class CurrencyTotal:
 
 @dataclass(slots=True)
 class Summary:
-    """What became of a file. lines = created + exists + rejected; lines after an early ending are not counted.
+    """The outcome of paying or checking a file. Lines that were not answered before an early ending are not counted."""
 
-    created: brought into the ledger by this run. exists: were there already.
-    rejected_by_result: result name -> lines. first_rejections: some of them; the rest is in the report.
-    totals: what is in the ledger now, by currency (only payments have amounts).
-    longest_gap_s: the longest time between two answers, or from the start to the first.
-    ending: "done", "stopped", "no_majority", "refused": the cluster takes no more requests from this client, or
-        "done_before": everything was paid or reserved by done_at, and this run did nothing.
-    may_have_happened: unanswered lines may be in the ledger. trouble: the last failure.
-    has_pending: some lines only reserve their amount.
-    begun_at, done_at: ledger time at which this file was started, and at which the last of it was paid before this run,
-        otherwise 0; both are 0 for accounts. file: its name then. has_ids: the file gives its payments ids.
-    is_repeat: every line had been answered before this run, which made no payment.
-    report: where the rejected lines are, if there are any. report_trouble: why some are missing there, or "".
-    first_events: of a check, the first lines and what they were read as.
-    not_due: of a check, the rejected payments that only wait for their date, by currency.
-    made_ids: lines that gave no id. is_adopted: release a4edf80 began the file, so it was paid before begun_at.
-    understood: how the file was read. is_message: it is in ISO 20022. answer: where its answer was written.
-    """
-
+    # The numbers of lines that this run brought into the ledger, that were already there, and that were rejected.
     created: int = 0
     exists: int = 0
     rejected: int = 0
+    # The number of rejected lines for each result name.
     rejected_by_result: Counter[str] = field(default_factory=Counter)
+    # The first few rejections. The report file has all of them.
     first_rejections: list[Rejection] = field(default_factory=list)
+    # What is in the ledger now, from this run or an earlier one, by currency. Only payments have amounts.
     totals: dict[str, CurrencyTotal] = field(default_factory=dict)
     seconds: float = 0.0
+    # The longest time between two answers, or from the start to the first answer.
     longest_gap_s: float = 0.0
     workers_replaced: int = 0
+    # One of "done", "stopped", "no_majority", "refused" (the cluster takes no more requests from this client) and
+    # "done_before" (everything was paid or reserved by `done_at`, and this run did nothing).
     ending: str = "stopped"
+    # Whether unanswered lines may be in the ledger.
     may_have_happened: bool = False
+    # The last failure, if the run ended early.
     trouble: str = ""
+    # The name that the file had when it was first started.
     file: str = ""
+    # Whether the file gives its payments their ids.
     has_ids: bool = False
+    # Whether some lines are holds, which only reserve their amount.
     has_pending: bool = False
+    # The ledger times at which this file was started, and at which an earlier run paid the last of it. Each is 0 if
+    # that has not happened, and for accounts.
     begun_at: int = 0
     done_at: int = 0
+    # Whether every line had been answered before this run, which made no payment.
     is_repeat: bool = False
+    # The file that lists the rejected lines, if there are any.
     report: Path | None = None
+    # Why some rejected lines are missing from the report, or "".
     report_trouble: str = ""
+    # The number of lines that had no id of their own.
     made_ids: int = 0
+    # Whether release a4edf80 began the file, so that some of it was paid before `begun_at`.
     is_adopted: bool = False
+    # A few phrases that tell the user how the file was interpreted.
     understood: list[str] = field(default_factory=list)
+    # Whether the file is an ISO 20022 message. If so, `answer` is where its status report was written.
     is_message: bool = False
     answer: Path | None = None
+    # Set by `check_file`: the first few line numbers, each with the transfer or account that it was read as.
     first_events: list[tuple[int, Transfer | Account]] = field(default_factory=list)
+    # Set by `check_file`: the payments that were rejected only because their date is in the future, by currency.
     not_due: dict[str, CurrencyTotal] = field(default_factory=dict)
 
     @property
@@ -101,7 +105,7 @@ class Summary:
 
     @property
     def rate(self) -> float:
-        """Lines answered per second."""
+        """The number of lines answered per second."""
         return self.lines / self.seconds if self.seconds > 0 else 0.0
 
     def note_first(self, batch: LineBatch) -> None:

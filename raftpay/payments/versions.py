@@ -1,15 +1,13 @@
-"""Chooses the run that pays a file, given what the ledger's register knows of it. Pure; called by intake.py.
+"""Handles the versions of a payment file: chooses the run that pays it, and finds what earlier versions have paid.
 
 A file is recognised by its bytes, or else by its name. The same bytes again are the same payments. Other bytes under a
-known name may be next month's payments or a correction. The file cannot tell which; a person does, with --run or
+known name may be next month's payments or a correction. The file cannot tell which, so the user does, with --run or
 --rest.
 
-What earlier versions of a file have paid, and how the current file differs from that.
-
-The ledger is asked, not a copy of the old file: it knows what was paid, from any machine. A line of the new version
+Earlier payments are read from the ledger and not from a copy of the old file, so this works from any machine. A line
 with the same content as a paid one takes over its id, and so cannot be paid again. If both versions have ids, these
-identify the payments. Nothing else is inferred: if a paid line is gone, another line may be its altered form, and only
-a person knows.
+identify the payments. Nothing else is inferred: if a paid line is gone, another line may be its edited form, and only a
+person knows.
 """
 
 import sqlite3
@@ -31,28 +29,29 @@ from raftpay.payments.submitter import PaymentSubmitter, id_probe
 
 @dataclass(frozen=True, slots=True)
 class FileVersion:
-    """A file that has been read. content: the digest of its bytes. has_ids: it gives its payments their ids."""
+    """Identifies one version of a payment file, by its name and the digest of its bytes (`content`)."""
 
     name: str
     content: str
     lines: int
+    # Whether the file gives its payments their ids.
     has_ids: bool
 
 
 @dataclass(frozen=True, slots=True)
 class RunChoice:
-    """run: pays the file; begun_at is 0 if it has not started yet.
+    """The run that will pay a file, together with the runs of the file's earlier versions."""
 
-    earlier: the runs of other versions of this file, whose payments must not be made again.
-    """
-
+    # Its `begun_at` is 0 if the run has not started yet.
     run: FileRun
+    # The payments of these runs must not be made again.
     earlier: Sequence[FileRun] = ()
 
 
 def choose_run(history: Sequence[FileRun], version: FileVersion, *, run_name: str) -> RunChoice:
-    """Choose the run that pays the file. history: all that is known of it, oldest first. run_name: the value of
-    --run.
+    """Choose the run that pays this version of a file: an existing run to resume, or a new one.
+
+    `history` has all known runs of the file, oldest first. `run_name` is the value of --run.
     """
     if run_name:
         known = [run for run in history if run.is_named(run_name)]
@@ -76,11 +75,11 @@ def choose_run(history: Sequence[FileRun], version: FileVersion, *, run_name: st
 
 
 def _has_lost_ids(run: FileRun) -> bool:
-    """Another file has spent the ids of its unpaid lines, and a new run gives them others."""
+    """Return whether another file has used up the ids of this run's unpaid lines, which then need a new run."""
     return run.replaced_at > 0 and not (run.has_ids or run.adopted)
 
 
-# Differences kept for display; all are counted.
+# At most this many differences are listed for the user, although all are counted.
 SHOWN_MAX: Final = 50
 MIN_HASHES_MAX: Final = 16
 _MIN_HASH_BYTES: Final = 12
@@ -88,37 +87,35 @@ _MIN_HASH_BYTES: Final = 12
 
 @dataclass(slots=True)
 class VersionDifference:
-    """The file compared with what its earlier versions paid.
+    """How a file differs from what its earlier versions have paid."""
 
-    paid: lines that are paid as they are. unpaid: lines that are not. gone: payments for which there is no line any
-        more.
-    has_altered_id: a line's id is paid, but its content has changed.
-    repeated: unpaid lines with a new id and the content of a paid one.
-    shown: messages about altered lines, then about lines that are gone, then about unpaid ones.
-    """
-
+    # The numbers of lines that are already paid as they stand, and that are not.
     paid: int = 0
     unpaid: int = 0
+    # The number of earlier payments for which the file no longer has a line.
     gone: int = 0
+    # Whether some line has the id of an earlier payment, but different content.
     has_altered_id: bool = False
+    # The number of unpaid lines that have a new id but the content of an earlier payment.
     repeated: int = 0
+    # Messages for the user: first about altered lines, then about lines that are gone, then about unpaid ones.
     shown: list[str] = field(default_factory=list)
 
     @property
     def has_new_ids(self) -> bool:
-        """Whether nothing was paid with any id of the file."""
+        """Whether none of the file's ids has paid anything."""
         return not (self.paid or self.has_altered_id)
 
     @property
     def is_repeated(self) -> bool:
-        """Whether so many lines match paid ones that the same payments may have been exported again."""
+        """Whether so many lines match paid ones that the same payments may have been exported again with new ids."""
         return self.repeated > 0 and 2 * self.repeated >= min(self.unpaid, self.gone)
 
 
 class MinHashes:
-    """The few payments by which a copy finds the history of its file, for --run and for older releases.
+    """Keeps the few smallest hashes of a file's payments, so that a copy with a few changes still shares most of them.
 
-    They are those with the smallest digests, so a copy with a few changes still has most of them.
+    By these hashes a copy finds the runs of its original. They serve --run and older releases.
     """
 
     def __init__(self) -> None:
@@ -126,7 +123,7 @@ class MinHashes:
         self._empty = blake2b(digest_size=_MIN_HASH_BYTES)
 
     def see(self, contents: Iterable[bytes]) -> None:
-        """contents: of payments, see `content_of`."""
+        """Add payments, each encoded by `content_of`."""
         marks, new_hasher = self._smallest, self._empty.copy
         limit = marks[-1] if len(marks) == MIN_HASHES_MAX else b"\xff" * _MIN_HASH_BYTES
         for content in contents:
@@ -141,38 +138,41 @@ class MinHashes:
 
 
 class EarlierPayments:
-    """The payments of earlier versions, in a temporary SQLite database, because they may not fit into memory."""
+    """Matches a file's lines with the payments of its earlier versions.
+
+    The payments are kept in a temporary SQLite database, because they may not fit into memory.
+    """
 
     def __init__(self, exponents: Mapping[str, int], *, has_ids: bool) -> None:
         self._exponents = exponents
-        # Whether the current file has ids.
         self._has_ids = has_ids
         self._base = sqlite3.connect("", isolation_level=None)
-        # given: the id in the earlier version, or "" if it had none.
+        # The column `given` has the id that the earlier version gave the payment, or "" if it gave none.
         self._base.execute(
             "CREATE TABLE payment (line INTEGER, given TEXT, content BLOB, id TEXT UNIQUE, text TEXT, taken INTEGER)"
         )
         self._base.execute("CREATE INDEX by_content ON payment (given, content, taken, line)")
         self._base.execute("CREATE INDEX by_line ON payment (line)")
         self._base.execute("CREATE INDEX by_content_alone ON payment (content)")
-        # Ids of the earlier version with which nothing was paid.
+        # This table has the earlier versions' own ids with which nothing was paid.
         self._base.execute("CREATE TABLE unpaid (given TEXT PRIMARY KEY)")
-        # One transaction for everything: nobody needs this after a crash.
+        # One transaction covers everything, which is fastest, and the database need not survive a crash.
         self._base.execute("BEGIN")
         self._difference = VersionDifference()
-        # Unpaid lines to show: those that look like a payment in another form, by its row, and the others.
+        # The unpaid lines to show. `_altered` has those that resemble an earlier payment, by its rowid, and `_unpaid`
+        # the rest.
         self._altered: dict[int, tuple[int, str]] = {}
         self._unpaid: list[tuple[int, str]] = []
-        # How far the lines have shifted since the earlier version.
+        # How far the line numbers have shifted since the earlier version, judging by the last match.
         self._shift = 0
 
     async def read(
         self, client: AsyncClient, register: FileRegister, runs: Sequence[FileRun], *, deadline_s: float, is_final: bool
     ) -> None:
-        """Ask the ledger for everything that the runs have paid.
+        """Load from the ledger everything that `runs` have paid.
 
-        is_final: what they have not paid they never will: its ids are taken, in case a request is still in flight. Ids
-            given in a file are not taken here, because its later version may have them again: see `replace`.
+        With `is_final`, their unused ids are also used up, so that a request still in flight can pay nothing more. Ids
+        given in a file are left to `replace`, because the new version may have them too.
         """
         for run in runs:
             since = 0 if run.listed else runs[0].since
@@ -196,7 +196,7 @@ class EarlierPayments:
                     for place, (given, record) in enumerate(
                         zip(ids if run.has_ids else [""] * len(ids), found, strict=True)
                     )
-                    # An id may have been used before this file existed.
+                    # Skip register records, and payments that used one of these ids before this file was first run.
                     if record is not None and record.debit_account != FILES and record.timestamp > since
                 ]
                 self._base.executemany("INSERT OR IGNORE INTO payment VALUES (?, ?, ?, ?, ?, 0)", rows)
@@ -206,9 +206,10 @@ class EarlierPayments:
                 line += len(ids)
 
     async def replace(self, client: AsyncClient, deadline_s: float) -> bool:
-        """Take the given ids that are no longer in the file. Call this after `take` for each of its lines.
+        """Use up the earlier versions' unpaid ids that are no longer in the file. Call this after `take` for every
+        line.
 
-        Returns False if one of them has been paid since `read`: the difference is another one then.
+        Return False if one of them has been paid since `read`, in which case the comparison must be repeated.
         """
         submitter, ids = PaymentSubmitter(client, is_retry=True), self._base.execute("SELECT given FROM unpaid")
         while some := ids.fetchmany(ITEMS_PER_REQUEST):
@@ -221,7 +222,7 @@ class EarlierPayments:
         return True
 
     def take(self, line: int, payment: Transfer) -> str | None:
-        """The id with which this line of the file is already paid, or None. Each payment covers one line."""
+        """Return the id with which this line is already paid, or None. Each earlier payment can cover only one line."""
         content = content_of(payment)
         self._base.execute("DELETE FROM unpaid WHERE given = ?", (payment.id,))
         query = "SELECT rowid, line, id, content FROM payment WHERE given = ? AND taken = 0"
@@ -243,7 +244,7 @@ class EarlierPayments:
         return str(payment_id)
 
     def _same_place(self, before: int, content: bytes) -> int | None:
-        """The payment that was in this place, if two of payer, payee and amount are the same."""
+        """Return the rowid of the unmatched payment on old line `before`, if two of payer, payee and amount agree."""
         rows = self._base.execute("SELECT rowid, content FROM payment WHERE line = ? AND taken = 0", (before,))
         said = msgspec.msgpack.decode(content)[:3]
         for rowid, paid in rows:
@@ -260,7 +261,7 @@ class EarlierPayments:
             self._unpaid.append((line, text))
 
     def difference(self) -> VersionDifference:
-        """How the file differs. Call this after `take` for each of its lines."""
+        """Return how the file differs from its earlier versions. Call this after `take` for every line."""
         difference = self._difference
         (difference.gone,) = self._base.execute("SELECT count(*) FROM payment WHERE taken = 0").fetchone()
         query = "SELECT text FROM payment WHERE rowid = ? AND taken = 0"
@@ -288,7 +289,7 @@ class EarlierPayments:
 
 
 def describe_payment(payment: Transfer | TransferRecord, given_id: str, exponents: Mapping[str, int]) -> str:
-    """A payment, for people. exponents: as in PayOptions."""
+    """Describe a payment in one line for the user. `exponents` has the number of decimals of custom currencies."""
     currency = payment.currency
     amount = f"{money.format(payment.amount or 0, currency, exponent=exponents.get(currency))} {currency}"
     reference = f" {payment.reference!r}" if payment.reference else ""

@@ -1,9 +1,9 @@
-"""A worker process: takes batches from its parent, brings them into the ledger through the client, answers. No CSV.
+"""The worker process of `raftpay pay`, which takes parsed batches from its parent and sends them to the ledger.
 
-worker_pool.py starts it as `python -m raftpay.payments.worker` with one end of a socketpair as its stdin, on which both speak
-MessagePack-RPC, as clients and nodes do. It may be killed at any moment: the parent hands its unanswered batches to
-another worker, with the same ids. When the parent dies, which ends the stream at once, the worker stops immediately:
-the next run of the file sends the same ids.
+worker_pool.py starts it as `python -m raftpay.payments.worker`, with one end of a socketpair as its stdin. Both ends
+speak MessagePack-RPC, as clients and nodes do. A worker may be killed at any moment: the parent hands its unanswered
+batches to another worker, with the same ids. If the parent dies, the stream ends and the worker stops at once; the next
+run of the file sends the same ids.
 """
 
 import asyncio
@@ -27,14 +27,14 @@ from raftpay.wire.rpc import RpcDecoder, RpcRequest, encode_error, encode_respon
 _READ_BYTES: Final = 256 * 1024
 
 _START: Final = msgspec.msgpack.Decoder(tuple[WorkerSetup])
-# A batch: its events as msgpack, and the deadline in seconds.
+# A batch request has two parameters: the events as msgpack, and the deadline in seconds.
 _BATCH: Final = msgspec.msgpack.Decoder(tuple[bytes, float])
 _TRANSFERS: Final = msgspec.msgpack.Decoder(list[Transfer])
 _ACCOUNTS: Final = msgspec.msgpack.Decoder(list[Account])
 
 
 class BatchWorker:
-    """One connection to the cluster, and the batches in flight through it."""
+    """Sends the batches that a worker process receives to the cluster, over one client connection."""
 
     def __init__(self, start: WorkerSetup, client: AsyncClient) -> None:
         self._start = start
@@ -44,7 +44,7 @@ class BatchWorker:
         )
 
     async def answer(self, batch: RpcRequest) -> bytes:
-        """The response: a byte for each event, the number of its result. The codes of errors are those of a node."""
+        """Send a batch to the ledger. Return the RPC response: a result byte per event, or a node's error code."""
         try:
             return encode_response(batch.message_id, await self._submit(*_BATCH.decode(batch.params)))
         except NotCommitted as error:
@@ -65,7 +65,7 @@ class BatchWorker:
 
 
 async def serve(link: socket.socket) -> None:
-    """Work until the parent closes its end. An unexpected error ends the process, which the parent notices."""
+    """Serve batches until the parent closes the link. Any unexpected error ends the process, as the parent sees."""
     reader, writer = await asyncio.open_connection(sock=link)
     requests = _requests(reader)
     first = await anext(requests, None)
@@ -92,7 +92,7 @@ async def serve(link: socket.socket) -> None:
 
 
 async def _requests(reader: asyncio.StreamReader) -> AsyncIterator[RpcRequest]:
-    """What the parent sends, until it closes its end or is killed."""
+    """Yield the parent's requests until it closes the link or is killed."""
     decoder = RpcDecoder(LINK_BYTES_MAX)
     with contextlib.suppress(ConnectionError):
         while data := await reader.read(_READ_BYTES):

@@ -1,10 +1,9 @@
-"""The worker processes and the one queue that feeds them. Knows batches and answers, but no CSV and nothing of the
-books.
+"""Runs the worker processes of `raftpay pay`, feeds them batches from one queue, and replaces any that die.
 
-Every batch handed out is in exactly one place: with a living worker, or back in the queue. A worker is gone when its
-stream ends, for whatever reason; then its unanswered batches go back to the front of the queue and another worker is
-started. The workers' streams only put what arrives into one queue of events; a single coroutine reads it and makes all
-decisions.
+Every unanswered batch is in exactly one place: with a living worker, or back in the queue. A worker is gone when its
+stream ends, for whatever reason. Its unanswered batches then go back to the front of the queue, and another worker is
+started. The workers' streams only put what arrives into one queue of events. A single coroutine reads that queue and
+makes all decisions.
 """
 
 import asyncio
@@ -27,49 +26,51 @@ from raftpay.payments.submitter import LINK_BYTES_MAX, WorkerSetup
 from raftpay.wire.rpc import RpcDecoder, RpcError, RpcResponse, encode_request
 
 WORKERS_MAX: Final = 64
-# Batches per worker if there are several workers: one in flight, one to continue with.
+# With several workers, each gets two batches, so that it never waits for the parent between them.
 BATCHES_PER_WORKER: Final = 2
 # If a batch takes this much longer than the client's own deadline, its worker is stuck and gets killed.
 STUCK_AFTER_S: Final = 15.0
-# A process that has not started by then never will, however busy the machine.
+# A worker that is not ready after this long is killed. Even a busy machine starts a process sooner.
 START_TIMEOUT_S: Final = 60.0
-# Workers that may die in a row without an answer from any; after that, something is wrong with all of them.
+# The run gives up after this many workers have died in a row without any batch being answered.
 DEATHS_IN_ROW_MAX: Final = 10
-# Between a failed attempt and the next; the client itself has already retried until its deadline.
+# The pause after a failed attempt can be short, because the client has already retried until its deadline.
 RETRY_PAUSE_S: Final = 0.25
-# How long to wait for batches in flight once the run is to stop.
+# After `stop`, the pool waits this long for the batches in flight.
 STOP_GRACE_S: Final = 3.0
 NOTICE_INTERVAL_S: Final = 5.0
 DEADLINE_MIN_S: Final = 0.05
 _TICK_S: Final = 0.1
 EXIT_TIMEOUT_S: Final = 5.0
-# Batches are numbered from 1.
+# The setup message has the request number 0, which is free because batches are numbered from 1.
 _START_NUMBER: Final = 0
 
 _RESULTS: Final = msgspec.msgpack.Decoder(bytes)
 
 
 class PoolEnding(Enum):
-    """Why a crew stopped."""
+    """The reason why a worker pool stopped."""
 
     DONE = auto()
     STOPPED = auto()
     NO_MAJORITY = auto()
-    # The cluster refused a request as such, for instance because access was taken back.
+    # The cluster refused a whole request, for instance because the client's access was revoked.
     REFUSED = auto()
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerPoolOptions:
-    """start: the first message to each worker. workers: how many. deadline_s: for one attempt to have a batch answered.
-    patience_s: how long to continue without any answer.
+    """The settings of a worker pool.
 
-    A single worker has one batch at a time, so that the lines take effect in the order of the file.
+    A single worker gets one batch at a time, so that the lines take effect in the order of the file.
     """
 
+    # The first message to each worker.
     start: WorkerSetup
     workers: int
+    # The time limit for one attempt to have a batch answered.
     deadline_s: float
+    # How long to keep retrying while no batch is answered.
     patience_s: float
 
     @property
@@ -84,17 +85,19 @@ class WorkerPoolOptions:
 
 @dataclass(slots=True, eq=False)
 class WorkerHandle(asyncio.Protocol):
-    """One process and our end of its stream. Received bytes go to `events`; at the end of the stream, b"" once.
+    """The parent's handle on one worker process, and its end of their stream.
 
-    started_at: by the event loop's clock. is_ready: it has said so, and may be given batches.
-    held: its unanswered batches by number, each with the time it was given.
+    Received bytes are put into the queue `events`. When the stream ends, b"" is put there once.
     """
 
     process: subprocess.Popen[bytes]
     events: "asyncio.Queue[tuple[WorkerHandle, bytes] | None]"
+    # When the process was started, by the event loop's clock.
     started_at: float
+    # Whether the worker has answered the setup message, and so may be given batches.
     is_ready: bool = False
     transport: asyncio.Transport | None = None
+    # The worker's unanswered batches by number, each with the time at which it was handed over.
     held: dict[int, tuple[LineBatch, float]] = field(default_factory=dict)
     decoder: RpcDecoder = field(default_factory=lambda: RpcDecoder(LINK_BYTES_MAX))
 
@@ -114,8 +117,8 @@ class WorkerHandle(asyncio.Protocol):
 
 
 def launch_worker(link: socket.socket) -> subprocess.Popen[bytes]:
-    """Start a worker process, which answers on its end of the link."""
-    # Its own process group: Ctrl-C at the terminal is for the parent, which stops cleanly.
+    """Start a worker process that communicates over `link`, its end of a socketpair."""
+    # The worker gets its own process group, so that Ctrl-C reaches only the parent, which then stops cleanly.
     return subprocess.Popen(
         [sys.executable, "-P", "-m", "raftpay.payments.worker"],
         stdin=link.fileno(),
@@ -125,11 +128,11 @@ def launch_worker(link: socket.socket) -> subprocess.Popen[bytes]:
 
 
 class WorkerPool:
-    """Brings batches into the ledger through worker processes.
+    """Sends batches to the ledger through worker processes, resending those of any worker that dies.
 
-    source: the batches, read one at a time as there is room.
-    on_answer: called once per batch, with the result numbers of its events, in the order of the answers.
-    on_notice: called with messages for people: a worker replaced, no majority.
+    `source` yields the batches, and is read only as workers have capacity. `on_answer` is called once per batch with
+    the result numbers of its events, in the order in which answers arrive. `on_notice` is called with messages for the
+    user, such as that a worker was replaced or that there is no majority.
     """
 
     def __init__(
@@ -145,49 +148,51 @@ class WorkerPool:
         self._on_answer = on_answer
         self._on_notice = on_notice
         self._loop = asyncio.get_running_loop()
-        # What has arrived from the workers; None only wakes the run.
+        # Data from the workers arrives in this queue. A None in it only wakes up `run`.
         self._events: asyncio.Queue[tuple[WorkerHandle, bytes] | None] = asyncio.Queue()
         self._workers: list[WorkerHandle] = []
-        # Batches to hand out again, lowest number first.
+        # A heap of the batches that must be handed out again, lowest number first.
         self._again: list[tuple[int, LineBatch]] = []
-        # The next batch of the source, read while the workers are busy.
+        # The next batch from the source, which is read ahead while the workers are busy.
         self._ready: LineBatch | None = None
-        # Batches read but not answered, by number, and the highest number read.
+        # The numbers of the batches that were read but not yet answered, and the highest number read so far.
         self._open: set[int] = set()
         self._newest = 0
         self._is_source_empty = False
         self._answered_at = self._loop.time()
         self._deaths_in_row = 0
-        # When to give up on batches in flight after `stop`.
+        # After `stop`, the time at which to give up on the batches in flight.
         self._stop_at: float | None = None
-        # Why there is no majority, or "" if there is one; nothing is handed out before this time.
+        # `_trouble` says why the last attempt failed, or is "" after a success. No batch is handed out before
+        # `_pause_until`.
         self._trouble = ""
         self._trouble_told_at = -math.inf
         self._pause_until = 0.0
-        # Which lines were refused as a request, and why.
+        # If the cluster refused a whole request, this says which lines it held and why.
         self._refusal = ""
-        # The number of workers replaced.
+        # The number of workers that died and were replaced.
         self.replaced = 0
-        # Set if a run ended early: whether unanswered lines may be in the ledger, and the last failure.
+        # After an early ending, these say whether unanswered lines may be in the ledger, and what failed last.
         self.may_have_happened = False
         self.trouble_at_end = ""
 
     @property
     def processes(self) -> Sequence[subprocess.Popen[bytes]]:
-        """The living workers' handles."""
+        """The worker processes that are running now."""
         return [worker.process for worker in self._workers]
 
     def stop(self) -> None:
-        """Hand out nothing more, and wait a short while for batches in flight."""
+        """Hand out no more batches, and let `run` wait a short while for those in flight."""
         if self._stop_at is None:
             self._stop_at = self._loop.time() + STOP_GRACE_S
             self._events.put_nowait(None)
 
     async def run(self) -> PoolEnding:
-        """Work until the source is empty and everything is answered, or until there is another reason to end.
+        """Send batches until all are answered, the pool is stopped, or the cluster stays unavailable. Return the
+        reason.
 
-        Raises OutcomeUnknown if workers cannot be kept alive, and whatever the source raises. Leaves no process behind,
-        however it ends.
+        Raises OutcomeUnknown if workers keep dying, and whatever the source raises. No process is left behind, however
+        it ends.
         """
         try:
             for _ in range(self._options.workers):
@@ -222,7 +227,7 @@ class WorkerPool:
         self.trouble_at_end = self._refusal or self._trouble
 
     async def _take_event(self) -> None:
-        """Wait for something to arrive, but not for long: the passing of time may also require action."""
+        """Handle the next data from a worker. If none arrives within a tick, check for stuck workers instead."""
         try:
             async with asyncio.timeout(_TICK_S):
                 event = await self._events.get()
@@ -288,7 +293,7 @@ class WorkerPool:
         worker.send(_START_NUMBER, "start", self._options.start)
 
     async def _replace(self, worker: WorkerHandle) -> None:
-        """A worker's stream has ended: its process is gone, or as good as gone."""
+        """Replace a worker whose stream has ended: kill the process, requeue its batches and start a new one."""
         self._workers.remove(worker)
         worker.process.kill()
         code = worker.process.wait()
@@ -310,14 +315,15 @@ class WorkerPool:
         await self._start_worker()
 
     def _hand_out(self) -> None:
-        """Give batches to workers with room, and prepare the next one."""
+        """Give batches to the workers that have capacity, and read the next batch ahead."""
         now = self._loop.time()
         if self._stop_at is not None or now < self._pause_until or self._has_timed_out(now):
             return
-        # No attempt outlasts the patience, so at the end it is known of each batch whether it may have happened.
+        # No attempt may outlast the overall timeout, so that when the pool gives up, each batch has reported whether it
+        # may have taken effect.
         patience_s = self._options.patience_s - (now - self._answered_at if self._trouble else 0.0)
         deadline_s = max(min(self._options.deadline_s, patience_s), DEADLINE_MIN_S)
-        # In rounds, so that each worker has its first batch before any has its second.
+        # Batches are dealt in rounds, so that every worker has its first batch before any has its second.
         for held in range(self._options.batches_per_worker):
             for worker in self._workers:
                 if not worker.is_ready or len(worker.held) > held:
@@ -338,8 +344,8 @@ class WorkerPool:
         return batch
 
     def _read_batch(self) -> LineBatch | None:
-        """The next batch of the source that has events, or None at its end or when enough is in flight."""
-        # One slow batch must not let an unlimited number pile up behind it, read or answered.
+        """Return the next batch that has events, or None if the source is empty or too many are in flight."""
+        # The window keeps an unlimited number of batches from piling up behind one slow batch.
         while not self._is_source_empty and self._newest - min(self._open, default=self._newest) < self._options.window:
             batch = next(self._source, None)
             if batch is None:
@@ -349,7 +355,7 @@ class WorkerPool:
             if batch.events:
                 self._open.add(batch.number)
                 return batch
-            # None of its lines can become an event.
+            # Every line of this batch was rejected during parsing, so there is nothing to send.
             self._on_answer(batch, b"")
         return None
 
@@ -362,7 +368,7 @@ class WorkerPool:
                 worker.process.kill()
 
     async def _dismiss(self) -> None:
-        """Close all streams, which ends the workers, and wait for them."""
+        """Close all streams, which makes the workers exit, and wait for their processes."""
         for worker in self._workers:
             if worker.transport is None:
                 worker.process.kill()

@@ -1,6 +1,7 @@
-"""The formats of files. Each is recognised by its content, never by its name, and becomes a Source (source.py).
+"""Readers for the file formats that `raftpay pay` accepts. A format is recognised by a file's content, never its name.
 
-To add one, subclass Source and add a row to FORMATS. The check, the register and the workers are the same for all.
+To add a format, subclass LineSource (source.py) and add a row to FORMATS. Validation, duplicate detection and sending
+are the same for all formats.
 """
 
 from collections.abc import Callable
@@ -18,13 +19,15 @@ HEAD_BYTES: Final = 4096
 
 
 class FileFormat(NamedTuple):
-    """recognises: is given the first HEAD_BYTES of a file. open: raises ConfigError if the whole file is unusable."""
+    """A supported file format, as a function that recognises it and a function that opens it."""
 
+    # Takes the first HEAD_BYTES of a file.
     recognises: Callable[[bytes], bool]
+    # Raises ConfigError if the whole file is unusable.
     open: Callable[[FileCopy, PayOptions], LineSource]
 
 
-# The first that recognises a file reads it.
+# A file is read by the first format that recognises it.
 FORMATS: Final = (
     FileFormat(is_xml, MessageSource),
     FileFormat(is_workbook, open_workbook),
@@ -33,7 +36,7 @@ FORMATS: Final = (
 
 
 def source_of(copy: FileCopy, options: PayOptions) -> LineSource:
-    """Raises ConfigError if the file as a whole is unusable."""
+    """Detect the file's format and return a reader for it. Raises ConfigError if the file as a whole is unusable."""
     copy.file.seek(0)
     head = copy.file.read(HEAD_BYTES)
     copy.file.seek(0)

@@ -1,8 +1,8 @@
-"""One pass over a whole table before any line is interpreted: how it writes amounts, and which rows are no payments.
+"""Reads the amounts in a table of payments without guessing, and checks the table's totals rows.
 
-The amounts of one table in plain form, by the convention that the whole table shows. None is guessed.
-
-Checks the totals rows of a table against the lines above them.
+`TableSurvey` makes one pass over the whole table, to learn how it writes amounts and which rows are not payments.
+`AmountReader` then converts each amount by the convention that the whole table shows, and refuses an ambiguous one.
+`check_totals` compares each totals row with the lines above it.
 """
 
 import re
@@ -19,7 +19,7 @@ from raftpay.payments.formats.columns import MINOR, ColumnMapping
 from raftpay.payments.formats.csv_reader import TableRow
 from raftpay.payments.options import PayOptions
 
-# More totals rows and notes than this are left to be malformed lines.
+# At most this many totals rows and comment rows are skipped. Any further ones are reported as malformed lines.
 _ASIDE_MAX: Final = 10_000
 _CENTS: Final = re.compile(r"[0-9]+\.[0-9]{1,2}").fullmatch
 _TOTAL: Final = re.compile(
@@ -27,7 +27,7 @@ _TOTAL: Final = re.compile(
     r"|insgesamt|итого)(?:[ :(].*)?|[合总小共] *计.*|[合總]計.*",
     re.IGNORECASE,
 ).fullmatch
-# Also as a spreadsheet labels the rows that it inserts: "Ann Total".
+# Finds words like "total" anywhere in a row, as in the label "Ann Total" that a spreadsheet gives a subtotal.
 _SUBTOTAL: Final = re.compile(
     r"\b(?:(?:sub|grand )?totals?|totale|totaal|sum|(?:gesamt|zwischen|teil)?(?:summe|ergebnis)|gesamt|итого?)\b"
     r"|[合总小]计|汇总"
@@ -36,37 +36,37 @@ _LIKE_DATA: Final = re.compile(
     r"[;|\t]|[0-9][.,][0-9]{2}(?![0-9.])|[A-Z]{3}\b.*[0-9]|[0-9] *[A-Z]{3}\b"
     rf"|[0-9] *(?i:{'|'.join(money.EXPONENTS)})\b"
 )
-# What follows the comma of an amount that was typed without quotes.
+# Matches what follows the comma when an unquoted amount, such as 1,234.50, was split into two CSV fields.
 REST_OF_AMOUNT: Final = re.compile(r"[0-9]{1,2}|[0-9]{3}(\.[0-9]+)?").fullmatch
 
 
 def _is_labelled(record: TableRow, above: TableRow) -> bool:
-    """A payee called Total Ltd has that name in the row above too."""
+    """Return whether a row has a word like "total" that the row above lacks. A payee called Total Ltd has it in
+    both."""
     words = _SUBTOTAL(" ".join(record.fields).lower())
     return bool(words) and words != _SUBTOTAL(" ".join(above.fields).lower())
 
 
 class TableSurvey:
-    """marks: decimal mark -> how many amounts can be read only with it.
-
-    has_thousandths: one of them has three decimals.
-    aside: line -> the amount of a totals row, or None for a row that says nothing: a note, or the header again.
-    labelled: the lines that repeat the payee above them and have a word like subtotal.
-    widths: the numbers of fields that rows have. last: the last row.
-    has_numbers_beside: the column after the amount has numbers that cannot be a part of it.
-    has_fractions, has_units, has_ids: some amount has decimals; a currency sign; some line has an id.
-    """
+    """Scans a whole table once, to learn how it writes amounts and which rows are not payments."""
 
     def __init__(self, columns: ColumnMapping, rows: Iterable[TableRow]) -> None:
         self._columns = columns
+        # For each decimal mark, the number of amounts that can be read only with that mark.
         self.marks = Counter[str]()
+        # Maps the line of a totals row to its amount, and the line of a comment or a repeated header to None.
         self.skipped_rows: dict[int, str | None] = {}
+        # The lines that repeat the payee of the row above and contain a word like "subtotal".
         self.labelled = set[int]()
+        # The different numbers of fields that the rows have.
         self.widths = set[int]()
         self.last = self._before = TableRow(0, [])
+        # Whether an unambiguous amount has three decimals; whether the column after the amount has numbers that cannot
+        # be a part of an amount; and whether any amount has decimals.
         self.has_thousandths = self.has_numbers_beside = self.has_fractions = False
+        # Whether any amount has a currency sign, and whether any line has an id.
         self.has_units = self.has_ids = False
-        # Rows that are set aside only if no payment follows.
+        # These rows are skipped only if no payment follows them.
         self._trailing: dict[int, str | None] = {}
         self._read(rows)
         self.skipped_rows |= self._trailing
@@ -80,7 +80,7 @@ class TableSurvey:
         payee = None
         for record in rows:
             self._before, self.last, fields = self.last, record, record.fields
-            # The common row comes first: both accounts are there, and its amount is like 12.34.
+            # The fast path handles the usual row, which has both accounts and an amount like 12.34.
             is_common = is_paired and len(fields) >= width and fields[one].strip() and fields[other].strip()
             if is_common and _CENTS(fields[amount or 0]) and type(fields[amount or 0]) is str:
                 cents += 1
@@ -120,7 +120,7 @@ class TableSurvey:
         if cells[0].lstrip("\ufeff") == columns.names[0].strip() and record.fields[1:] == columns.names[1:]:
             self.skipped_rows[record.line] = None
             return True
-        # An account may well be called total, and has a currency.
+        # In a file of accounts, an account may well be called "total". Unlike a totals row, it has a currency.
         place = columns.places.get("currency")
         is_account = "credit_account" not in columns.places and (place is None or any(cells[place : place + 1]))
         if is_payment or (is_account and len(cells) > 1):
@@ -141,7 +141,7 @@ class TableSurvey:
     def _is_total(self, record: TableRow, cells: list[str]) -> bool:
         places = self._columns.places
         place, payee = places[self._columns.amount], places.get("credit_account", places.get("id", 0))
-        # With a payee or an account, "Total" elsewhere is a reference or a name.
+        # If the row has a payee, look for "Total" only in that cell. Elsewhere it would be a reference or a name.
         labels = cells[payee : payee + 1] if payee < len(cells) and cells[payee] else cells
         if any(map(_TOTAL, labels)):
             numbers = [cell for cell in record.fields if notation.split_amount(cell)]
@@ -150,7 +150,8 @@ class TableSurvey:
                 self.skipped_rows[record.line] = (own or numbers)[0]
                 return True
         others = [cell for at, cell in enumerate(cells) if cell and at != place and cell.upper() not in money.EXPONENTS]
-        # BOB is a currency, and bob a payee.
+        # The payee cell may look like a currency code (BOB, bob). It counts as one only if the row above or the options
+        # have it.
         above = {
             *self._before.fields[:payee],
             *self._before.fields[payee + 1 :],
@@ -164,28 +165,35 @@ class TableSurvey:
         return False
 
 
-# Text with so many digits was written from a float.
+# An amount with more digits than this was probably printed from a float, and may have rounding noise.
 _FLOAT_DIGITS: Final = 15
 _WHOLE: Final = re.compile(r"[^0-9.,]*[0-9]+(\.[0-9]{3})*").fullmatch
 
 
 class AmountReader:
-    """mark: the decimal mark of the table; "" if nothing shows it. separator: of its fields; "" for a workbook."""
+    """Converts the amounts of one table to plain decimals, by the decimal mark that the whole table uses.
+
+    `separator` is the table's field separator, or "" for a workbook.
+    """
 
     def __init__(self, columns: ColumnMapping, survey: TableSurvey, options: PayOptions, separator: str) -> None:
         self._columns, self._survey, self._separator = columns, survey, separator
         self._exponents = options.exponents
         self._is_told = bool(options.layout.decimal)
         marks = survey.marks
+        # The table's decimal mark, or "" if nothing shows which it is.
         self.mark = options.layout.decimal or ("" if not marks else "," if marks[","] > marks["."] else ".")
-        # Whether 12.34 needs no second look.
+        # Whether an amount like 12.34 can be used as it is, without conversion.
         self.is_plain = self.mark != "," and not (columns.unit or columns.is_negated or columns.amount == MINOR)
 
     def places(self, currency: str) -> int:
         return self._exponents.get(currency, money.exponent_of(currency))
 
     def plain(self, cell: str, currency: str) -> str:
-        """As money.py takes it; what is no amount is left for it to refuse. Raises AmountError."""
+        """Convert an amount to the form that `money.parse` takes, such as 1234.50. Raises AmountError.
+
+        A cell that is not an amount at all is returned unchanged, for `money.parse` to refuse.
+        """
         found, columns, places = notation.split_amount(cell), self._columns, self.places(currency)
         if found is None:
             return cell
@@ -214,7 +222,7 @@ class AmountReader:
         return money.format(int(amount), currency, exponent=places)
 
     def mark_of(self, cell: str, found: notation.WrittenAmount, currency: str) -> str:
-        """The decimal mark with which to read the cell. Raises AmountError."""
+        """Return the decimal mark with which to read the cell. Raises AmountError if it is ambiguous or wrong."""
         if isinstance(cell, NumberCell):
             return "."
         if not found.is_ambiguous:
@@ -227,23 +235,23 @@ class AmountReader:
             return self.mark
         has_thousandths, marks = self.places(currency) >= 3, self._survey.marks
         if len(marks) == 1:
-            # Beside 12.34, 1.000 may still be somebody's thousand; and 1,234 may be a dinar and 234 fils.
+            # Even in a file that has 12.34, somebody may mean a thousand by 1.000, or a dinar and 234 fils by 1,234.
             is_fraction = "." in found.readings[self.mark]
             if (has_thousandths or self._survey.has_thousandths) if is_fraction else not has_thousandths:
                 return self.mark
             if is_fraction and not found.readings[self.mark].endswith("0"):
-                # It has too many decimals, which money.py says.
+                # The amount has too many decimals for its currency, which `money.parse` will report.
                 return self.mark
         is_documented = self._columns.is_documented and self._separator == "," and "." in cell and has_thousandths
         if "," not in marks and (is_documented or (self._separator != ";" and notation.is_grouped(cell, currency))):
             return "."
         raise money.AmountError(
-            f"{notation.describe_ambiguity(cell, found)} {currency}, and the other amounts do not settle it. Say which mark "
-            "comes before decimals: --decimal . or --decimal ,"
+            f"{notation.describe_ambiguity(cell, found)} {currency}, and the other amounts do not settle it. "
+            "Say which mark comes before decimals: --decimal . or --decimal ,"
         )
 
     def check_whole(self, cell: str, beside: str, column: str, currency: str) -> None:
-        """Raises AmountError if an amount typed without quotes may have run into the next column."""
+        """Raise AmountError if an unquoted amount may have been split at its comma and run into the next column."""
         rest = REST_OF_AMOUNT(beside.rstrip(" €$£"))
         if not (rest and _WHOLE(cell)) or self._separator != "," or column in ("id", "debit_account", "credit_account"):
             return
@@ -252,7 +260,8 @@ class AmountReader:
             return
         if len(rest[0]) < 3 and (self.places(currency) == 0 or ("." in cell and self.places(currency) >= 3)):
             return
-        # A program writes every field, and a column that has other numbers may have this one too.
+        # The next cell is probably a number of its own if all rows have all fields and that column has other numbers
+        # too.
         is_number = self._is_told or (
             is_even and (column in ("code", "pending", "timeout_s") or self._survey.has_numbers_beside)
         )
@@ -267,15 +276,16 @@ class AmountReader:
 def check_totals(
     name: str, columns: ColumnMapping, survey: TableSurvey, amounts: AmountReader, rows: Iterable[TableRow]
 ) -> list[str]:
-    """Raises ConfigError if a totals row is neither the sum of all lines above it, nor of those since the last.
+    """Raise ConfigError if a totals row equals neither the sum of all lines above it nor the sum since the previous
+    total.
 
-    Returns what to say about them. They are not checked if an amount is malformed.
+    Return a note for the user that the totals agree. They are not checked if an amount is malformed.
     """
     totals = {line: cell for line, cell in survey.skipped_rows.items() if cell is not None}
     if not totals:
         return []
     is_complete = True
-    # By currency, and under "" for all.
+    # The sums are kept by currency, and under the key "" for all currencies together.
     overall: dict[str, Decimal] = {}
     section: dict[str, Decimal] = {}
     for line, cells, _, _ in rows:
@@ -300,7 +310,11 @@ def check_totals(
 def find_subtotals(
     columns: ColumnMapping, survey: TableSurvey, amounts: AmountReader, rows: Iterable[TableRow]
 ) -> set[int]:
-    """The labelled lines that add up those above them: all, those since the last, or those of their payee."""
+    """Return the lines that name a payee but are subtotals: they are labelled as a total and equal a sum of lines
+    above.
+
+    That sum may be of all lines, of those since the previous subtotal, or of those for the same payee.
+    """
     found, payee = set[int](), ""
     overall = section = of_payee = Decimal()
     for line, cells, _, _ in rows if survey.labelled else ():
@@ -318,7 +332,7 @@ def find_subtotals(
 
 
 def _agree(said: Decimal, exact: Decimal, places: int) -> bool:
-    """A sum of many floats has noise in its last digits. That never excuses half a minor unit."""
+    """Return whether a stated total equals the exact sum, allowing for float noise of less than half a minor unit."""
     return abs(said - exact) <= max(exact / 10**15, min(exact / 10**9, Decimal("0.4").scaleb(-places)))
 
 

@@ -1,6 +1,7 @@
-"""The look of one sheet, and the text that a number format makes of a number (ECMA-376, 18.8.31). Pure.
+"""Works out what a workbook's cell shows on screen, and rejects cells that show something other than they hold.
 
-Cells of a workbook that show something else than they hold. Where money or an id depends on it, neither is taken.
+A number format (ECMA-376, 18.8.31) can round an amount or pad an id. Where money or an id depends on the difference,
+the line is rejected, and neither the shown nor the stored value is paid. This module does no I/O.
 """
 
 import operator
@@ -21,7 +22,8 @@ ERROR: Final = "shows an error"
 STRUCK: Final = "is struck through"
 MERGED: Final = "is merged with the cell above it"
 
-# Formats that a file has only by number. Their currency sign is that of whoever opens it, and so says nothing.
+# A workbook refers to these built-in number formats only by their id. Their currency sign depends on the viewer's
+# locale, so it is ignored.
 _BUILT_IN: Final = {
     **dict.fromkeys((1, 3, 5, 6, 37, 38, 41, 42), "0"),
     **dict.fromkeys((2, 4, 7, 8, 39, 40, 43, 44), "0.00"),
@@ -42,7 +44,7 @@ _ROUNDING: Final = Context(prec=1000, rounding=ROUND_HALF_UP)
 
 
 class CellStyle(NamedTuple):
-    """code: the number format; "" for General."""
+    """The parts of a cell's style that matter for payments: its number format ("" for General) and strikethrough."""
 
     code: str = ""
     is_struck: bool = False
@@ -51,23 +53,26 @@ class CellStyle(NamedTuple):
 def styles_of(
     used: Iterable[tuple[int, int]], codes: Mapping[int, str], struck: Sequence[bool]
 ) -> dict[int, CellStyle]:
-    """The styles that matter, by index. used: the number format and the font of each. struck: by font."""
+    """Return, by index, the cell styles that have a number format or strikethrough.
+
+    `used` has each style's number format id and font index. `codes` has the custom formats by id. `struck` says for
+    each font whether it is struck through.
+    """
     styles = (CellStyle(codes.get(code, _BUILT_IN.get(code, "")), any(struck[font : font + 1])) for code, font in used)
     return {at: style for at, style in enumerate(styles) if style.is_struck or style.code not in ("", "General", "@")}
 
 
 @dataclass(slots=True)
 class SheetDisplay:
-    """Rows and columns count from 0.
-
-    codes, texts: column -> row -> the number format of a cell, or its text if the file has that instead.
-    flaws: row -> column -> why the cell's value is not what a person sees there.
-    """
+    """How one sheet appears on screen: what is hidden, and how cells are formatted. Rows and columns count from 0."""
 
     hidden_rows: set[int] = field(default_factory=set)
     hidden_columns: set[int] = field(default_factory=set)
+    # The number format of each cell, by column and then row.
     codes: defaultdict[int, dict[int, str]] = field(default_factory=lambda: defaultdict(dict))
+    # The displayed text of each cell, by column and then row, for files that store it instead of a format.
     texts: defaultdict[int, dict[int, str]] = field(default_factory=lambda: defaultdict(dict))
+    # The reason why a cell's value is not what a person sees there, by row and then column.
     flaws: defaultdict[int, dict[int, str]] = field(default_factory=lambda: defaultdict(dict))
 
     def style(self, row: int, column: int, style: CellStyle | None) -> None:
@@ -86,7 +91,10 @@ class SheetDisplay:
 
 
 def formatted(digits: str, code: str) -> str:
-    """With a decimal point and without separators of thousands. Fractions and powers of ten stay as they are."""
+    """Apply the spreadsheet number format `code` to a number, using a decimal point and no thousands separators.
+
+    Formats for fractions and scientific notation leave the number unchanged.
+    """
     number = Decimal(digits)
     tokens = _section(code, number)
     places = [at for at, token in enumerate(tokens) if token in _DIGITS]
@@ -135,17 +143,18 @@ def _literal(token: str) -> str:
     return "" if token[0] in "[_*#?," else token.removeprefix("\\").strip('"')
 
 
-# What stands before the number, the number, and what follows it.
+# Splits a cell's displayed text into what precedes the number, the number, and what follows it.
 _PARTS: Final = re.compile(r"(.*?)((?:(?<![^\W\d])[.,])?[0-9](?:.*[0-9])?)(.*)", re.DOTALL).fullmatch
 _CENTS_NOISE: Final = Decimal("1e-4")
 _DIGITS_NOISE: Final = Decimal("1e-14")
 
 
 class WorkbookCell(str):
-    """What a cell holds. shown: what a person sees. flaw: as in cell_display.py, or ""."""
+    """A string with the stored value of a workbook's cell, which also knows what the cell shows on screen."""
 
     __slots__ = ("flaw", "shown")
     shown: str
+    # Why the value is not what a person sees, such as STRUCK or MERGED; "" if there is no such problem.
     flaw: str
 
     def __new__(cls, held: str, shown: str, flaw: str) -> Self:
@@ -155,13 +164,16 @@ class WorkbookCell(str):
 
 
 class NumberCell(WorkbookCell):
-    """A cell that holds a number. Its decimal mark is a point, whatever is shown."""
+    """A workbook cell that holds a number. Its value always has a decimal point, whatever mark is shown."""
 
     __slots__ = ()
 
 
 def without_noise(digits: str, places: int) -> str:
-    """1050.10 - 1000 is 50.0999999999999 in floats. What is further than that from a minor unit stays as it is."""
+    """Remove float noise from an amount: a spreadsheet computes 1050.10 - 1000 as 50.0999999999999.
+
+    An amount that is further than such noise from a whole number of minor units is returned unchanged.
+    """
     if len(digits.partition(".")[2]) <= places + 2:
         return digits
     minor = Decimal(digits).scaleb(places)
@@ -171,7 +183,11 @@ def without_noise(digits: str, places: int) -> str:
 
 
 def text_of(name: str, cell: str, *, is_amount: bool) -> str:
-    """The cell of one of our columns. Only an amount stays a Number, which cannot be sent. Raises LineError."""
+    """Return the text to use from a cell in the column `name`. Raises LineError if the cell is not what it appears to
+    be.
+
+    Only an amount stays a NumberCell. Everything else becomes a plain str, which can be encoded and sent.
+    """
     if not isinstance(cell, WorkbookCell):
         return cell
     is_text = name == "reference" or is_metadata_column(name)
@@ -192,7 +208,8 @@ def text_of(name: str, cell: str, *, is_amount: bool) -> str:
 
 
 def check_amount(cell: NumberCell, amount: str, currency: str) -> None:
-    """amount: the cell in plain form. Raises AmountError if it shows another amount or currency."""
+    """Raise AmountError if the cell shows another amount or currency than the `amount` and `currency` that would be
+    paid."""
     parts = _PARTS(cell.shown)
     if cell.shown == cell or (parts is None and not Decimal(amount)):
         return

@@ -1,10 +1,10 @@
-"""What other programs call our columns: PayPal Payouts, Wise, Revolut, Stripe, and lists in several languages.
+"""Finds a table's header, and maps its columns to raftpay's own, such as `amount` and `credit_account`.
 
-Finds the header of a table, and decides which of its columns is which of ours.
+Columns are matched by --map, by raftpay's names, and by the names that PayPal Payouts, Wise, Revolut, Stripe and
+payment lists in several languages use.
 
-Looks into the columns that are not read, for a cell that speaks against paying its line now, as it is read.
-
---map and --set say which columns are used. They do not vouch for the others: only --ignore does, by name.
+Columns that are not used are still searched for a cell that suggests its line should not be paid now. --map and --set
+only say which columns are used. Only --ignore and --ignore-columns declare that the others do not matter.
 """
 
 import datetime
@@ -26,7 +26,7 @@ from raftpay.payments.options import Noun, PayOptions, machine_clock
 
 
 def column_key(name: str) -> str:
-    """One spelling for Debit Account, debit_account and DEBIT-ACCOUNT, and for Währung and Waehrung."""
+    """Normalise a column's name, so that Debit Account equals DEBIT-ACCOUNT, and Währung equals Waehrung."""
     folded = unicodedata.normalize("NFKC", name).casefold().replace("ä", "ae").replace("ö", "oe").replace("ü", "ue")
     return re.sub(r"[\W_]", "", unicodedata.normalize("NFKD", folded))
 
@@ -39,7 +39,7 @@ _CURRENCY: Final = _keys(
     "currency code, ccy, target currency, payment currency, Währung, Whg, devise, monnaie, moneda, divisa, "
     "币种, 货币, 币别"
 )
-# If a header has several names for one column, the first in this order counts.
+# These are other programs' names for our columns. If a header has several names for one column, the first listed wins.
 PAYMENT_ALIASES: Final = {
     "debit_account": _keys(
         "debtor account, debtor IBAN, payer account, payer IBAN, from account, source account, sender account, "
@@ -67,7 +67,7 @@ PAYMENT_ALIASES: Final = {
         "causale, concepto, omschrijving, 用途, 附言, 摘要, 备注"
     ),
     "id": _keys("payment id, transfer id, reference id"),
-    # Not a column of ours: it only has to agree with the currency.
+    # This column is not sent to the ledger. It is only checked to agree with the payment's currency.
     "source_currency": _keys("source currency"),
 }
 ACCOUNT_ALIASES: Final = {
@@ -76,7 +76,7 @@ ACCOUNT_ALIASES: Final = {
     "reference": _keys("name, description, Bezeichnung, 户名, 姓名"),
     "overdraft_limit": _keys("overdraft, credit limit, Dispo, Kreditlimit, 透支额度"),
 }
-# They describe the payee or the route, and never change what is paid.
+# These columns describe the payee or the route, and never change what is paid.
 HARMLESS_COLUMNS: Final = frozenset(
     _keys(
         "name, first name, last name, recipient name, payee name, beneficiary name, account holder, recipient type, "
@@ -89,7 +89,7 @@ HARMLESS_COLUMNS: Final = frozenset(
         "身份证号, 手机号, reference number"
     )
 )
-# Only a list of payments that have been made has these.
+# These columns occur only in bank statements, which list payments that have already been made.
 STATEMENT_COLUMNS: Final = frozenset(
     _keys(
         "balance, running balance, balance after, status, date completed, completed date, date completed (UTC), "
@@ -98,9 +98,10 @@ STATEMENT_COLUMNS: Final = frozenset(
         "交易时间, 交易状态, 借贷标志, 收/支"
     )
 )
-# `pay` pays at once, so a person has to say that such a column may be ignored.
+# Matches the names of columns that schedule a payment. `pay` pays at once, so the user must agree to ignore them.
 SCHEDULE_COLUMN: Final = re.compile("execut|schedul|due|ausfuehr|faellig|termin|预约")
-# For columns.py. Columns that may have the day of payment, and those that may set some lines apart from the others.
+# PAY_DAY_COLUMN matches the names of columns that may hold the day of payment. STATUS_COLUMN matches those that may
+# mark some lines as not to be paid.
 PAY_DAY_COLUMN: Final = re.compile(
     "^(date|datum|fecha|日期)$|pay|value|valuta|transfer|zahl|ueberweis|paiement|付款|发放"
 )
@@ -137,7 +138,7 @@ NOT_TO_PAY: Final = frozenset(
         "作废",
     ]
 )
-# A file of PayPal Payouts may have no header.
+# A PayPal Payouts file may have no header, and then has these columns in this order.
 PAYPAL_COLUMNS: Final = (
     "Email/Phone",
     "Amount",
@@ -148,7 +149,7 @@ PAYPAL_COLUMNS: Final = (
 )
 
 
-# The header is among the first rows that are not empty.
+# At most this many non-empty rows, such as titles, may stand above the header.
 TITLE_ROWS_MAX: Final = 50
 COLUMNS_MAX: Final = 1000
 MINOR: Final = "amount_minor"
@@ -162,30 +163,34 @@ _OPTIONAL: Final = re.compile(r"\((?:optional|required|deprecated)\)", re.IGNORE
 
 @dataclass(slots=True)
 class ColumnMapping:
-    """A row, taken for the header of its table.
+    """A candidate for a table's header row, and the mapping from raftpay's columns to the table's that follows
+    from it."""
 
-    rows: the table. line: of the header; 0 if there is none. names: as in the file. titles: the rows above it.
-    places: our column -> its place in a row. values: our column -> its value on every line.
-    rivals: the names of several columns that could each be the amount. unit: the currency sign in the amount's name.
-    is_documented: it has the required columns under our own names.
-    """
-
+    # All rows of the table.
     rows: Iterable[TableRow]
     form: Form
+    # The line number of the header, or 0 if the table has none.
     line: int = 0
+    # The column names as they are written in the file.
     names: Sequence[str] = ()
+    # The rows above the header.
     titles: Sequence[TableRow] = ()
     problem: str = ""
+    # Maps each of our columns to its index in a row.
     places: dict[str, int] = field(default_factory=dict)
+    # Maps a column to the value that --set gives it on every line.
     values: dict[str, str] = field(default_factory=dict)
+    # The names of the columns that could each be the amount, if there are several.
     amount_candidates: list[str] = field(default_factory=list)
+    # The currency that the amount column's name states, as in "Amount (EUR)".
     unit: str = ""
     is_negated: bool = False
+    # Whether the header has all required columns under raftpay's own names.
     is_documented: bool = False
 
     @property
     def amount(self) -> str:
-        """Our column that has money."""
+        """The name of our column that holds money in this table: `amount`, `amount_minor` or `overdraft_limit`."""
         return next((name for name in (MINOR, "overdraft_limit") if name in self.places), "amount")
 
     @property
@@ -195,7 +200,7 @@ class ColumnMapping:
 
     @property
     def is_likely(self) -> bool:
-        """Whether it lacks no more than a list of payees does."""
+        """Whether the row is probably a header, because it lacks at most the payer and the currency."""
         return bool(self.places) and set(self.missing) <= {"debit_account", "currency"}
 
     @property
@@ -205,7 +210,7 @@ class ColumnMapping:
 
 
 def find_header(tables: Iterable[Iterable[TableRow]], options: PayOptions) -> ColumnMapping:
-    """The best header of any of the tables, which are one file read with different separators."""
+    """Return the best header found in any of `tables`, which are the same file split with different separators."""
     form: Form = AccountForm() if options.noun is Noun.ACCOUNTS else PaymentForm("")
     _check_options(form, options)
     found = []
@@ -226,19 +231,19 @@ def find_header(tables: Iterable[Iterable[TableRow]], options: PayOptions) -> Co
 
 
 def _has_number(columns: ColumnMapping) -> bool:
-    """Whether the row has an amount where the name of that column should be."""
+    """Return whether the row has a number in place of the amount column's name, and so is not a header."""
     place = columns.places.get(columns.amount)
     return place is not None and notation.split_amount(columns.names[place]) is not None
 
 
 def _implied_header(cells: Sequence[str], options: PayOptions) -> list[str]:
-    """The names of the columns if the first row is no header, but is in a known or given order."""
+    """Return column names for a table whose first row is data, if --map or PayPal's format gives the order; else []."""
     numbers = [f"column {number}" for number in range(1, len(cells) + 1)]
     given = {name: str(place).removeprefix("-") for name, place in options.layout.map.items()}
     if given and all(place.isdecimal() for place in given.values()):
         found = {name: cells[int(place) - 1] for name, place in given.items() if 0 < int(place[:9]) <= len(cells)}
         cell = found.get("amount") or found.get(MINOR) or found.get("currency", "")
-        # An amount that is mistyped, missing or a spreadsheet's #REF! must not turn its line into a header.
+        # A first line whose amount is mistyped, missing or a spreadsheet's #REF! must not be mistaken for a header.
         is_amount = any(map(str.isdigit, cell)) or cell.startswith("#") or notation.currencies_of(cell)
         is_account = _LIKE_ACCOUNT.search(found.get("credit_account", "").replace(" ", ""))
         return numbers if is_amount or is_account or notation.currencies_of(found.get("currency", "")) else []
@@ -261,7 +266,7 @@ def _check_options(form: Form, options: PayOptions) -> None:
 
 
 def _match(columns: ColumnMapping, options: PayOptions) -> None:
-    """Fill in the places: first by --map, then by our own names, then by those of others."""
+    """Map our columns to the header's: first by --map, then by our own names, then by other programs' names."""
     layout, places, form = options.layout, columns.places, columns.form
     keys = [column_key(_OPTIONAL.sub("", name)) for name in columns.names]
     exact = [name.strip().lower() for name in columns.names]
@@ -293,7 +298,8 @@ def _match(columns: ColumnMapping, options: PayOptions) -> None:
     aliases = ACCOUNT_ALIASES if options.noun is Noun.ACCOUNTS else PAYMENT_ALIASES
     units = _take_off_units(columns.names, keys, aliases)
     for name in dict.fromkeys([*_known(form), *aliases]):
-        # Under our own header another column was always unknown, and --ignore-columns still ignores it.
+        # Aliases are not applied if the header uses our own names. Earlier releases treated its other columns as
+        # unknown, and --ignore-columns must still ignore them.
         is_open = not columns.is_documented and (name not in layout.set or name == "currency")
         wanted = dict.fromkeys((column_key(name), *(aliases.get(name, ()) if is_open else ())))
         if name in _known(form) or is_open:
@@ -303,14 +309,15 @@ def _match(columns: ColumnMapping, options: PayOptions) -> None:
 
 
 def _name_and_unit(name: str) -> tuple[str, str]:
-    """Splits "Amount (EUR)". Other brackets stay in the name: "Amount (cents)" is not the amount."""
+    """Split a name like "Amount (EUR)" into name and currency. Other brackets stay: "Amount (cents)" is not the
+    amount."""
     found = _UNIT_IN_NAME.fullmatch(name.strip()[:100])
     unit = found and (found[2] or found[3])
     return (found[1], unit) if found and unit and notation.currencies_of(unit) else (name, "")
 
 
 def _take_off_units(names: Sequence[str], keys: list[str], aliases: dict[str, tuple[str, ...]]) -> dict[int, str]:
-    """Gives "Amount (EUR)" the key of "Amount". Returns the units by place."""
+    """Change `keys` so that "Amount (EUR)" matches like "Amount". Return the removed currencies by column index."""
     units = {}
     for place, name in enumerate(names):
         bare, unit = _name_and_unit(name)
@@ -320,7 +327,7 @@ def _take_off_units(names: Sequence[str], keys: list[str], aliases: dict[str, tu
 
 
 def check_header(columns: ColumnMapping, options: PayOptions) -> None:
-    """Raises ConfigError if the header cannot be used. A missing currency may still come from the amounts."""
+    """Raise ConfigError if the header cannot be used. The currency may be missing, because the amounts may state it."""
     form, layout = columns.form, options.layout
     where = f"{options.path}, line {columns.line or 1}"
     if columns.problem:
@@ -374,10 +381,10 @@ def _listed(columns: ColumnMapping) -> str:
 
 
 def _check_unused_names(columns: ColumnMapping, unused: Sequence[str], options: PayOptions, where: str) -> None:
-    """A column that is ignored by mistake, such as a misspelt `pending`, changes what is paid."""
+    """Raise ConfigError for an unknown column, since ignoring a misspelt `pending` would change what is paid."""
     form = columns.form
     aliases = ACCOUNT_ALIASES if options.noun is Noun.ACCOUNTS else PAYMENT_ALIASES
-    # With --map and no list of what to ignore, other columns are judged by their cells: see columns.py.
+    # With --map and without --ignore, most other columns are judged by their cells instead, in `check_unused_cells`.
     is_mapped = options.layout.map and not options.layout.ignore
     for name in unused:
         its = column_key(_OPTIONAL.sub("", name))
@@ -402,7 +409,7 @@ _NAMES_ACCOUNT: Final = re.compile("account|iban|konto|compte|账").search
 
 
 def check_unused_cells(columns: ColumnMapping, rows: Iterable[TableRow], options: PayOptions) -> None:
-    """rows: the payments. Raises ConfigError."""
+    """Raise ConfigError if a cell in an unused column, such as "cancelled", speaks against paying its line now."""
     waived = HARMLESS_COLUMNS | {"", *map(column_key, options.layout.ignore)}
     names = {at: column_key(name) for at, name in enumerate(columns.names) if name.strip() in columns.unused}
     names = {at: name for at, name in names.items() if name not in waived and at not in columns.places.values()}
@@ -423,7 +430,10 @@ def check_unused_cells(columns: ColumnMapping, rows: Iterable[TableRow], options
 
 
 def _objection(columns: ColumnMapping, name: str, cell: str, first: str, today: datetime.date) -> str:
-    """name: the key of the column. first: its cell in the first line."""
+    """Return why this cell of an unused column speaks against paying its line, as the end of a sentence, or "".
+
+    `name` is the column's normalised name, and `first` is its cell in the first line.
+    """
     if cell.casefold() in NOT_TO_PAY:
         return ", which speaks against paying the line"
     if PAY_DAY_COLUMN.search(name) and _is_future_date(cell, today):
@@ -440,7 +450,7 @@ def _objection(columns: ColumnMapping, name: str, cell: str, first: str, today: 
 
 
 def _is_future_date(cell: str, today: datetime.date) -> bool:
-    """With slashes, day and month may be in either order: then both must be."""
+    """Return whether the cell is a date after today. With slashes, it must be so as day/month and as month/day."""
     found = _DATE(cell)
     if found is None:
         return False

@@ -1,14 +1,13 @@
-"""Which encoding a text file has. Only references and headers depend on it: ids, accounts and digits are ASCII.
+"""Detects the encoding of a CSV file (RFC 4180), and reads its records with their line numbers, in little memory.
 
-A byte order mark decides, then valid UTF-8. Any other encoding is accepted only if the text reads as words in it, and
-in no other. Statistical detectors are not used, because they always answer, also for the three umlauts of a payroll.
-
-Text to records with line numbers: a separator, double quotes (RFC 4180), files of any size in little memory.
+A byte order mark decides the encoding, and then valid UTF-8. Any other encoding is accepted only if the text reads as
+words in that encoding and in no other. Statistical detectors are not used, because they always answer, even for the
+three umlauts of a payroll. Only references and headers depend on the encoding: ids, accounts and digits are ASCII.
 
 The csv module alone would not do, for two reasons. After an error it continues on the next line, and would read the
-inside of an open quoted field as separate lines: a payee could smuggle a payment into a reference. Here a record ends
-only where its quotes say so, and a damaged record is reported as a whole. And a line with a bad byte must cost only
-that line, not the file.
+inside of an open quoted field as separate lines, so a payee could smuggle a payment into a reference. Here a record
+ends only where its quotes say so, and a damaged record is reported as a whole. Also, a bad byte must cost only its own
+line, not the file.
 """
 
 import codecs
@@ -22,7 +21,7 @@ from typing import BinaryIO, Final, NamedTuple
 from raftpay.errors import ConfigError
 
 _SCAN_BYTES: Final = 1 << 20
-# Of the distinct cells that are not ASCII, so many decide.
+# The encoding is decided from at most this many distinct cells that are not ASCII.
 _SAMPLE_MAX: Final = 2000
 _BOMS: Final = (
     (codecs.BOM_UTF32_LE, "UTF-32"),
@@ -31,7 +30,7 @@ _BOMS: Final = (
     (codecs.BOM_UTF16_LE, "UTF-16"),
     (codecs.BOM_UTF16_BE, "UTF-16"),
 )
-# No encoding below has one of these bytes inside a character.
+# The raw bytes can be split into cells at these separators, because no supported encoding has them inside a character.
 _BORDERS: Final = re.compile(rb'[\r\n\t,;"]+')
 _WESTERN: Final = ("äöüßé", "àâæçéèêëîïôœùûüÿ", "áéíóúñüªº", "áàâãçéêíóôõúªº", "àèéìòù", "åäöé", "æøåé", "áðéíóúýþæö")
 _CENTRAL: Final = ("ąćęłńóśźż", "áčďéěíňóřšťúůýž", "áäčďéíĺľňóôŕšťúýž", "áéíóöőúüű", "ăâîşţ", "čćđšž")
@@ -43,14 +42,14 @@ _INSIDE_WORD: Final = re.compile(r"[a-zA-Z][^\0-\x7f](?![^\0-\x7f])|(?<![^\0-\x7
 
 
 def _is_latin(text: str, alphabets: tuple[str, ...]) -> bool:
-    """Whether each word has the letters of one language, in an ordinary case, and only usual symbols are between."""
+    """Return whether the text looks like real words, each in one of the `alphabets` and with ordinary case."""
     for word in _WORD.findall(text):
         own = set("".join(_FOREIGN.findall(word.lower())))
         if own and not any(own <= set(alphabet) for alphabet in alphabets):
             return False
         if own and len(word) > 1 and not re.search("[a-zA-Z]", word) and not word.islower():
             return False
-        # As in MŠrz, which is März from a Mac.
+        # An accented capital inside a word shows a wrong encoding: März from a Mac reads as MŠrz in Windows-1252.
         if any(each.isupper() and not each.isascii() for each in word[1:]) and not word.replace("ß", "").isupper():
             return False
     others = set("".join(_FOREIGN.findall(_WORD.sub("", text))))
@@ -66,7 +65,10 @@ def _is_cyrillic(text: str) -> bool:
 
 
 def _has_common(encoding: str, pattern: bytes) -> Callable[[str], bool]:
-    """A test for East Asian text: most of its characters are everyday ones, which each encoding keeps together."""
+    """Return a test of whether most of a text's characters are everyday ones in an East Asian encoding.
+
+    Each of these encodings keeps its everyday characters in one range of bytes, which `pattern` matches.
+    """
 
     def test(text: str) -> bool:
         characters = "".join(_FOREIGN.findall(text))
@@ -76,7 +78,7 @@ def _has_common(encoding: str, pattern: bytes) -> Callable[[str], bool]:
     return test
 
 
-# An encoding, its test, and the currencies that speak for it if another passes its test too.
+# Each row has an encoding, a test for plausible text, and the currencies that favour it if several encodings pass.
 _CANDIDATES: Final[tuple[tuple[str, Callable[[str], bool], bytes], ...]] = (
     ("Windows-1252", lambda text: _is_latin(text, _WESTERN), b"EUR|USD|GBP|CHF|SEK|NOK|DKK|BRL|CAD|MXN"),
     ("Windows-1250", lambda text: _is_latin(text, _CENTRAL), b"PLN|CZK|HUF|RON"),
@@ -91,7 +93,7 @@ _CANDIDATES: Final[tuple[tuple[str, Callable[[str], bool], bytes], ...]] = (
 
 
 def encoding_of(file: BinaryIO, name: str) -> str:
-    """Raises ConfigError if it cannot be told."""
+    """Detect the encoding of a text file. Raises ConfigError if it cannot be determined."""
     file.seek(0)
     head = file.read(4096)
     for mark, encoding in _BOMS:
@@ -106,7 +108,7 @@ def encoding_of(file: BinaryIO, name: str) -> str:
     if len(set(readings.values())) == 1:
         return next(iter(readings))
     if not readings and 2 * sum(_try_decode(cell, "utf-8") is not None for cell in cells) >= len(cells):
-        # Damaged UTF-8: each line with a bad byte is reported.
+        # The file is mostly valid UTF-8, so treat it as damaged UTF-8. Each line with a bad byte is then reported.
         return "UTF-8"
     if b"\0" in head:
         raise ConfigError(f"{name} is not text, a workbook or XML: save it as CSV or xlsx")
@@ -118,11 +120,11 @@ def encoding_of(file: BinaryIO, name: str) -> str:
 
 
 def _readings(sample: bytes, head: bytes) -> dict[str, str]:
-    """The sample in each encoding in which it makes sense."""
+    """Decode the sample in each candidate encoding, and return the plausible results by encoding."""
     readings, favoured = dict[str, str](), dict[str, str]()
     for encoding, test, currencies in _CANDIDATES:
         text = _try_decode(sample, encoding)
-        # Those without a currency are rare today, and count only if no other fits.
+        # The encodings that list no currency are rare today, so they are skipped once a currency favours another one.
         if text is not None and (currencies or not favoured) and test(text):
             readings[encoding] = text
             if currencies and re.search(rb"\b(?:%b)\b" % currencies, head, re.IGNORECASE):
@@ -148,7 +150,8 @@ def _is_utf8(file: BinaryIO) -> bool:
     try:
         for piece in _pieces(file):
             decoder.decode(piece)
-        # A character that is cut off at the very end speaks for no encoding but this.
+        # A file that is cut off two or more bytes into a character is still UTF-8. A single last byte could be any
+        # encoding.
         return len(decoder.getstate()[0]) != 1
     except UnicodeDecodeError:
         return False
@@ -164,9 +167,9 @@ def _sample(file: BinaryIO) -> list[bytes]:
     return list(cells)[:_SAMPLE_MAX]
 
 
-# In characters. A payment takes some 200. A longer record is damaged, and is skipped without being held in memory.
+# A record may have this many characters; a payment takes some 200. A longer one is skipped as damaged, unbuffered.
 RECORD_MAX: Final = 64 * 1024
-# A file with a longer line is no table.
+# A file that has a longer line than this is refused as not being a table.
 LINE_MAX: Final = 256 * 1024
 _PIECE_BYTES: Final = 64 * 1024
 
@@ -176,30 +179,29 @@ _INSIDE: Final = r'[^"]*(?:""[^"]*)*'
 
 
 class TableRow(NamedTuple):
-    """line: its first line, from 1. fields: its texts, one per column. problem: why it is unusable, or "".
+    """One row of a CSV file or of a sheet."""
 
-    tail: its last character, if the file ends there without a line break; else "".
-    """
-
+    # The number of the row's first line, counted from 1.
     line: int
     fields: list[str]
+    # Why the row is unusable, or "".
     problem: str = ""
+    # The row's last character if the file ends there without a line break, or else "".
     tail: str = ""
 
 
 @dataclass(slots=True)
 class CsvReader:
-    """A text file. Iterating gives its records from the start, without the empty ones. Raises ConfigError.
-
-    name: for messages. is_plain: spaces before a quote make it an ordinary character, as RFC 4180 has it.
-    has_padded_quotes: such spaces were met.
-    """
+    """Iterates over the non-empty records of a CSV file, from its start each time. Iterating may raise ConfigError."""
 
     file: BinaryIO
+    # The file's name, for error messages.
     name: str
     encoding: str = "UTF-8"
     separator: str = ","
+    # Whether to follow RFC 4180 strictly, so that a quote after a space is an ordinary character.
     is_plain: bool = False
+    # Set once a quoted field with spaces around it has been read.
     has_padded_quotes: bool = False
 
     def __iter__(self) -> Iterator[TableRow]:
@@ -209,7 +211,7 @@ class CsvReader:
             if is_simple and len(text) <= RECORD_MAX:
                 fields = text.split(separator)
                 if fields[0].strip() or "".join(fields).strip():
-                    # Twice as fast as the constructor.
+                    # Calling `tuple.__new__` is twice as fast as the NamedTuple's constructor.
                     yield tuple.__new__(TableRow, (number, fields, "", ""))
                 continue
             record = self._careful(quotes, number, text, end, lines)
@@ -217,10 +219,10 @@ class CsvReader:
                 yield record
 
     def _careful(self, quotes: "_Quotes", first: int, text: str, end: str, lines: Iterator["_Line"]) -> TableRow:
-        """Read until the record's quotes are closed, keeping no more of it than a valid record can have."""
+        """Parse a record that has quotes or bad bytes, reading lines until its quotes close."""
         last, size, is_open = first, len(text), '"' in text and not quotes.closed.fullmatch(text)
         while is_open and (following := next(lines, None)):
-            # Empty lines may have been skipped.
+            # `_lines` may have skipped empty lines, which belong to the quoted field.
             skipped = following[0] - last - 1
             size += len(end) * (1 + skipped) + len(following[1])
             if size <= RECORD_MAX:
@@ -269,7 +271,7 @@ class CsvReader:
                 bare = line.removesuffix("\r") if self.is_plain else line.rstrip("\r")
                 is_simple = is_clean and '"' not in bare and "\r" not in bare and "\n" not in bare
                 yield number, bare, end if bare is line else line[len(bare) :] + end, is_simple
-        # Programs from the days of DOS end a file with Ctrl-Z.
+        # Some DOS-era programs end a file with Ctrl-Z, which is dropped.
         if rest := rest.removesuffix("\x1a"):
             yield number + 1, rest.rstrip("\r"), "\r" if rest.endswith("\r") else "", False
 
@@ -289,23 +291,25 @@ class CsvReader:
             position += len(data)
 
 
-# Its number, its text, its line break, and whether it can simply be split.
+# A physical line is its number, its text, its line break, and whether splitting it at the separator is enough.
 _Line = tuple[int, str, str, bool]
 
 
 class _Quotes:
-    """closed: matches a line that starts a record and ends outside quotes. padded: finds spaces around quotes."""
+    """The regular expressions that handle quoted CSV fields for one separator."""
 
     def __init__(self, separator: str, *, is_plain: bool) -> None:
         mark, pad = re.escape(separator), "" if is_plain else " *"
         field = rf'(?:{pad}"{_INSIDE}"(?!")|(?!{pad}"))[^{mark}]*'
+        # Matches a line that starts a record and ends outside of quotes.
         self.closed = re.compile(rf"{field}(?:{mark}{field})*")
+        # Finds spaces between a quote and a separator.
         self.padded = re.compile(rf'(?:^|{mark}) +"|" +(?:{mark}|$)')
         self._field = re.compile(rf' *"({_INSIDE})" *(?:{mark}|\Z)|((?! *")[^{mark}]*| +"[^{mark}]*)(?:{mark}|\Z)')
         self._separator = separator
 
     def split_padded(self, text: str) -> list[str]:
-        """Raises csv.Error."""
+        """Split a record whose quoted fields have spaces around them. Raises csv.Error."""
         fields, position = [], 0
         text += self._separator
         while position < len(text):

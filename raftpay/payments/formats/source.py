@@ -1,4 +1,4 @@
-"""What a format gives to the check, the register and the workers."""
+"""Defines `LineSource`, the interface through which every file format hands its lines to the rest of `raftpay pay`."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
@@ -10,41 +10,42 @@ from raftpay.payments.spool import FileCopy
 
 
 class LineSource(ABC):
-    """A file whose format is known. Its constructor raises ConfigError if the file as a whole is unusable.
+    """The base class of a reader for one file. The constructor raises ConfigError if the whole file is unusable."""
 
-    name, content: the register knows it by either. They default to the file's name and the digest of its bytes.
-    lines: no line has a higher number. The first payment has 2 or more: ids derive from these numbers.
-    has_ids: every payment brings its id.
-    is_message: it is checked as a whole, so lines that it rejects do not stop the others (iso20022/source.py).
-    understood: how it was read, in a few phrases for people.
-    shift: added to the number of a line to make its id, for a file that has a payment on line 1.
-    is_read_differently: `legacy_reading` may find other text in a line. Known only after a `read`.
-    """
-
+    # Whether the file gives every payment an id.
     has_ids = False
+    # Whether this is an ISO 20022 message. It is validated as a whole, so its rejected lines do not stop the others.
     is_message = False
+    # This is added to a line's number to make its id, if the file has a payment on line 1.
     shift = 0
+    # Whether `legacy_reading` may find other text in some line. This is known only after a `read`.
     is_read_differently = False
 
     def __init__(self, copy: FileCopy, options: PayOptions) -> None:
         self.copy = copy
         self.options = options
-        # The name may be in another encoding than the system's.
+        # The file's name may be in another encoding than the system's, so undecodable bytes are escaped.
         self.name = options.path.name.encode(errors="backslashreplace").decode()
+        # The register recognises a file by this digest of its bytes, or else by `name`.
         self.content = copy.content
+        # No line has a higher number than this. Ids derive from line numbers, and the first payment has 2 or more.
         self.lines = copy.lines
+        # A few phrases that tell the user how the file was interpreted.
         self.understood: list[str] = []
 
     @abstractmethod
     def read(self, form: Form) -> Iterator[ParsedLine]:
-        """All lines in order, from the start, in little memory."""
+        """Yield all lines of the file in order, from the start, without holding them in memory."""
 
     def legacy_reading(self) -> "LineSource | None":
-        """The file as the releases up to 0.2.0 read it, which knew one dialect of CSV; None if they could not."""
+        """Return a reader that parses the file as releases up to 0.2.0 did, or None if they could not read it.
+
+        Those releases knew only one dialect of CSV.
+        """
         return None
 
     def position(self) -> int:
-        """How many bytes of the file `read` has consumed, for the progress bar."""
+        """Return how many bytes of the file `read` has consumed, for the progress bar."""
         return self.copy.file.tell()
 
     def batches(self, form: Form) -> Iterator[LineBatch]:

@@ -1,7 +1,8 @@
-"""A table as people save it: a header, and a row for each payment or account.
+"""Reads a table of payments or accounts as people save it, from CSV or a workbook: a header, and one row for each.
 
-Its conventions are decided from the whole file. Each row is then put into the documented form, which forms.py judges.
-Whatever could change an amount or lose a payment makes the line malformed, or refuses the file.
+The table's conventions are decided from the whole file. Each row is then converted to raftpay's documented format,
+which forms.py validates. Anything that could change an amount or lose a payment makes the line malformed, or refuses
+the file.
 """
 
 import copy as copying
@@ -38,7 +39,7 @@ _IDS: Final = ("id", "debit_account", "credit_account")
 _SETTINGS: Final = frozenset(("code", "pending", "timeout_s", "flags", "overdraft_limit"))
 _IBAN: Final = re.compile(r"[A-Z]{2}[0-9]{2}( [A-Z0-9]{4}){2,7}( [A-Z0-9]{1,3})?|[0-9]{4}( [0-9]{4}){3}( [0-9]{1,3})?")
 _TEXT_FORMULA: Final = re.compile(r'="([^"]*)"')
-# Only a row with one of these needs a look at each of its cells.
+# Only a row that contains one of these characters needs its cells checked for spreadsheet escapes and damage.
 _SUSPECT: Final = re.compile("['\"\r\n+]").search
 _CENTS: Final = re.compile(r"[0-9]+\.[0-9][0-9]").fullmatch
 _SUBTOTAL: Final = (
@@ -48,13 +49,16 @@ _SUBTOTAL: Final = (
 
 
 def open_text(copy: FileCopy, options: PayOptions) -> "TableSource":
-    """Raises ConfigError."""
+    """Open a text file as a table, detecting its encoding and separator. Raises ConfigError if it is unusable."""
     encoding = options.layout.encoding or encoding_of(copy.file, str(options.path))
     return TableSource(copy, options, [CsvReader(copy.file, str(options.path), encoding, each) for each in _SEPARATORS])
 
 
 class TableSource(LineSource):
-    """tables: the ways in which the file may be split into rows. The one with the best header is taken."""
+    """Reads payments or accounts from a table.
+
+    `tables` are the possible ways to split the file into rows. The one with the best header is used.
+    """
 
     def __init__(self, copy: FileCopy, options: PayOptions, tables: Sequence[Iterable[TableRow]]) -> None:
         super().__init__(copy, options)
@@ -79,7 +83,7 @@ class TableSource(LineSource):
             self.content = digest(copy.content + options.layout.meaning)
         self.is_read_differently = bool(options.layout.meaning) or any(map(is_metadata_column, columns.places))
         if copy.is_pipe:
-            # A stream has no name. One that was cut off, or has grown, is known by its first line.
+            # A pipe has no file name, so name it after its first row. A truncated or extended copy is then recognised.
             self.name = "pipe-" + digest(ascii(next(self._rows(), survey.last).fields))[:8]
         self._check_titles()
         self._check_end()
@@ -137,7 +141,7 @@ class TableSource(LineSource):
                     raise malformed(_SUBTOTAL)
                 if _SUSPECT("".join(cells)):
                     self._undress(fields, cells)
-                # The documented form, in a currency with cents, is by far the most frequent.
+                # Skip the conversion for the most frequent row: one in the documented format, in a currency with cents.
                 if not (is_plain and _CENTS(fields.get(amount, "")) and self._is_documented(fields)):
                     self._normalise(fields, cells)
                 yield line, form.event(fields, line)
@@ -153,13 +157,13 @@ class TableSource(LineSource):
         return money.EXPONENTS.get(fields.get("currency", "")) == 2 and not (is_spaced or is_float)
 
     def _fitted(self, cells: list[str], problem: str, nameless: list[int]) -> list[str]:
-        """The row with as many cells as the header. Empty ones at its end may be left off, or added."""
+        """Pad or trim a row to the header's width. Raises LineError unless only empty trailing cells are affected."""
         if problem:
             raise malformed(problem)
         columns, width = self._columns, len(self._columns.names)
         omitted = {name for name, place in columns.places.items() if place >= len(cells)}
         is_short = bool(omitted & {*columns.form.required, "id", MINOR}) and columns.line > 0
-        # The cell that is missing may be an earlier one, and a hold would become a payment.
+        # If the last cell looks like a flag, the missing cell may be an earlier one, and a hold would become a payment.
         is_short |= bool(omitted & {"pending", "flags", "overdraft_limit"}) and self._is_misplaced(cells[-1])
         # A stray separator may have pushed text into the optional columns after it.
         is_pushed = len(cells) > width and len(self._survey.widths) > 1 and bool(columns.places.keys() & _SETTINGS)
@@ -177,7 +181,7 @@ class TableSource(LineSource):
         return is_limit or cell.strip().lower() in ("true", "yes", "1", "closed") or "_must_not_" in cell
 
     def _undress(self, fields: dict[str, str], cells: list[str]) -> None:
-        """Take off the marks that keep a cell text in a spreadsheet, and notice what one has damaged."""
+        """Remove the escapes that mark a cell as text. Raises LineError for a cell that a spreadsheet has damaged."""
         for cell in cells:
             if self._text and re.search("[\r\n]", cell) and self._has_payment(cell, self._text.separator):
                 raise malformed(
@@ -206,7 +210,7 @@ class TableSource(LineSource):
         return cell.count(separator) >= needed and has_amount and has_currency
 
     def _normalise(self, fields: dict[str, str], cells: list[str]) -> None:
-        """Put the fields into the documented form."""
+        """Convert a row's fields, in place, to the documented format that forms.py expects."""
         columns = self._columns
         cell = fields.get(columns.amount, "")
         if not self._is_plain:
@@ -224,7 +228,7 @@ class TableSource(LineSource):
         fields["amount" if columns.amount == MINOR else columns.amount] = cell
 
     def _tidy(self, fields: dict[str, str], amount: str) -> None:
-        # Where the other cells have a space after the separator, that before a reference is no part of it either.
+        # If other cells have a space after the separator, the space before the reference is padding too.
         reference = fields.get("reference", "")
         if reference.startswith(" ") and any(fields.get(name, "").startswith(" ") for name in ("currency", *_IDS)):
             fields["reference"], self.is_read_differently = reference.strip(), True
@@ -232,7 +236,7 @@ class TableSource(LineSource):
             if _IBAN.fullmatch(fields.get(name, "").strip()):
                 fields[name] = fields[name].replace(" ", "")
         for name in ("code", "timeout_s"):
-            # As pandas writes whole numbers in a column with gaps.
+            # pandas writes whole numbers like 7.0 in a column that has empty cells.
             if name in fields:
                 fields[name] = fields[name].strip().removesuffix(".0")
         if "currency" in fields:
@@ -253,7 +257,7 @@ class TableSource(LineSource):
             raise malformed(f"it asks for an exchange from {source[:12]} to {fields['currency'][:12]}: pay makes none")
 
     def _check_titles(self) -> None:
-        """A file that was sorted with its header has payments above it."""
+        """Raise ConfigError if a row above the header looks like data, as after sorting a file with its header."""
         places = self._columns.places
         needed = [place for name, place in places.items() if name in (*self._columns.form.required, MINOR)]
         telling = places.get(self._columns.amount if "credit_account" in places else "currency", 0)
@@ -267,7 +271,7 @@ class TableSource(LineSource):
                 )
 
     def _check_end(self) -> None:
-        """A last line without a line break may be the part of an upload that has arrived."""
+        """Raise ConfigError if the last line has no line break and may be cut short, as in an unfinished upload."""
         line, cells, _, tail = self._survey.last
         if not tail or self.options.layout.complete or self.options.is_lenient or self._survey.skipped_rows.get(line):
             return
@@ -292,7 +296,7 @@ class TableSource(LineSource):
             )
 
     def _has_all_decimals(self, cells: list[str]) -> bool:
-        """Whether the last cell ends like 12.34, in a file whose other amounts show that this is the decimal mark."""
+        """Return whether the last cell ends in two decimals, with the same decimal mark as the other amounts."""
         mark, place = self._amounts.mark, self._columns.places.get("currency")
         currency = self._columns.values.get("currency", "") if place is None else "".join(cells[place : place + 1])
         is_cents = self._amounts.places(notation.currency_code(currency)) == 2 and self._survey.marks[mark] > 1

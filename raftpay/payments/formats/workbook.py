@@ -1,4 +1,7 @@
-"""A workbook (xlsx, xlsb, xls, ods) as a table. workbook_process.py reads it, within limits, into a temporary file."""
+"""Reads a workbook (xlsx, xlsb, xls or ods) as a table: chooses the sheet, and refuses hidden rows and columns.
+
+workbook_process.py parses the workbook into a temporary file, in a separate process with limited memory and time.
+"""
 
 import subprocess
 import sys
@@ -33,14 +36,14 @@ def is_workbook(head: bytes) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _Sheet:
-    """start: where its rows begin in the file."""
+    """One sheet of a parsed workbook, whose rows are lines of JSON in `file` from the offset `start` on."""
 
     file: BinaryIO
     start: int
     name: str
     is_hidden: bool = False
     hidden_columns: Sequence[int] = ()
-    # Hidden rows below this line are left out; None for none.
+    # Hidden rows after this line number are left out. With None, all rows are read.
     skips_after: int | None = None
 
     def __iter__(self) -> Iterator[TableRow]:
@@ -49,7 +52,7 @@ class _Sheet:
                 yield record
 
     def rows(self) -> Iterator[tuple[TableRow, bool]]:
-        """Each with whether it is hidden."""
+        """Yield each non-empty row of the sheet, together with whether it is hidden."""
         position = self.start
         while self.file.seek(position) and (data := self.file.readline()).startswith(b"["):
             position += len(data)
@@ -62,7 +65,7 @@ class _Sheet:
 
 
 def open_workbook(copy: FileCopy, options: PayOptions) -> TableSource:
-    """The one sheet that has a table. Raises ConfigError."""
+    """Open the sheet that --sheet names, or else the only one that has a table. Raises ConfigError."""
     sheets = _sheets(copy, str(options.path))
     visible = {sheet.name: sheet for sheet in sheets if not sheet.is_hidden}
     sheet = _choose(visible, options)
@@ -98,7 +101,7 @@ def _choose(sheets: dict[str, _Sheet], options: PayOptions) -> _Sheet:
 
 
 def _continues(sheet: _Sheet, columns: ColumnMapping) -> bool:
-    """Whether it has payments in the same columns, without a header."""
+    """Return whether the sheet continues another one's table: it has payments in the same columns, and no header."""
     places = [columns.places.get(name, sys.maxsize) for name in ("credit_account", columns.amount, "currency")]
     rows = ([row.fields[at] for at in places] for row in islice(sheet, TITLE_ROWS_MAX) if len(row.fields) > max(places))
     return any(
@@ -107,7 +110,10 @@ def _continues(sheet: _Sheet, columns: ColumnMapping) -> bool:
 
 
 def _check_shown(sheet: _Sheet, columns: ColumnMapping, options: PayOptions) -> list[str]:
-    """Raises ConfigError for what a person cannot have seen. Returns what to say if --hidden has settled that."""
+    """Raise ConfigError for hidden rows, hidden columns or uncalculated formulas, which the user cannot have seen.
+
+    If --hidden has said what to do with them, return notes that tell the user what was done.
+    """
     choice, lines = options.layout.hidden, list[str]()
     for (line, fields, _, _), is_hidden in sheet.rows():
         if is_hidden and line > columns.line:
@@ -157,14 +163,15 @@ def _sheets(copy: FileCopy, name: str) -> list[_Sheet]:
     if done.returncode:
         cause = done.stderr.decode(errors="replace").strip().rpartition("\n")[2][:200]
         if done.returncode < 0 or "MemoryError" in cause:
-            cause = f"it needs more than {workbook_process.MEMORY_BYTES_MAX >> 20} MiB of memory or {workbook_process.CPU_S_MAX} s"
+            memory_mib = workbook_process.MEMORY_BYTES_MAX >> 20
+            cause = f"it needs more than {memory_mib} MiB of memory or {workbook_process.CPU_S_MAX} s"
         raise ConfigError(f"{name} cannot be read as a workbook ({cause}): save it as CSV, or without a password")
     rows.seek(0)
     return [_Sheet(rows, rows.tell(), **msgspec.json.decode(line)) for line in rows if line.startswith(b"{")]
 
 
 def _unpacked_size(copy: FileCopy, name: str) -> int:
-    """As the file declares it. If that is a lie, the limits of workbook_process.py apply."""
+    """Return the uncompressed size that the file declares. If it lies, the parser's memory limit still applies."""
     if copy.size > UNPACKED_BYTES_MAX or copy.file.read(len(_ZIP)) != _ZIP:
         return copy.size
     try:

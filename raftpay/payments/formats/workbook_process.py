@@ -1,8 +1,8 @@
-"""A program that reads a workbook on stdin and writes its sheets to stdout, as lines of JSON.
+"""A program that reads a workbook on stdin and writes its sheets to stdout as lines of JSON.
 
-A sheet is an object, then [row number, is hidden, cells] for each row that is not empty. A cell is its text, or else
-[is a number, held, shown, flaw]. workbook.py runs this in a process of its own, because the library holds a sheet in
-memory as a rectangle: two cells in opposite corners would take all memory, and end the process that reads them.
+Each sheet is a JSON object, followed by [row number, is hidden, cells] for each non-empty row. A cell is its text, or
+else [is a number, stored value, shown text, flaw]. workbook.py runs this in a separate process, because the calamine
+library holds a sheet in memory as a rectangle: two cells in opposite corners would exhaust the memory.
 """
 
 import contextlib
@@ -23,7 +23,7 @@ from raftpay.payments.formats.workbook_styles import read_displays
 
 MEMORY_BYTES_MAX: Final = 448 * 2**20
 CPU_S_MAX: Final = 60
-# A spreadsheet keeps and shows so many digits. What a float has beyond them is noise.
+# A spreadsheet keeps and shows this many significant digits. Any further digits of a float are noise.
 _DIGITS: Final = 15
 _ERROR: Final = re.compile(rb'(<(?:\w+:)?c [^<>]*\bt=)"e"')
 
@@ -34,7 +34,7 @@ def _cell(value: object, display: SheetDisplay, row: int, column: int, flaw: str
     if isinstance(value, int | float):
         held = f"{value:.{_DIGITS}G}"
         if not abs(value) < 10**_DIGITS:
-            # A longer number has lost its last digits, and keeps the form that says so.
+            # A number this large has lost its last digits, so it stays in scientific notation, which is rejected later.
             return True, held, held, flaw
         held = f"{Decimal(held):f}"
         return True, held, display.shown(row, column, held), flaw
@@ -43,7 +43,11 @@ def _cell(value: object, display: SheetDisplay, row: int, column: int, flaw: str
 
 
 def _write_rows(rows: Iterable[Sequence[object]], first_column: int, display: SheetDisplay) -> None:
-    """To the library, a formula without a result is an empty cell, which may lie outside of its rectangle."""
+    """Write a sheet's non-empty rows to stdout as JSON.
+
+    calamine reports an uncalculated formula as an empty cell, possibly outside its rectangle, so rows are padded to
+    include it.
+    """
     for number, (found, _) in enumerate(zip_longest(rows, range(max(display.flaws, default=-1) + 1))):
         row, flaws = found or (), display.flaws.get(number, {})
         if row.count("") < len(row) or {ERROR, UNCALCULATED} & set(flaws.values()):
@@ -53,7 +57,10 @@ def _write_rows(rows: Iterable[Sequence[object]], first_column: int, display: Sh
 
 
 def _with_errors_as_text(file: BinaryIO) -> BinaryIO:
-    """The library reads a cell with #N/A as empty, which would be no overdraft limit, or no hold."""
+    """Return the workbook with error cells such as #N/A turned into text.
+
+    calamine reads them as empty, which would silently mean "no overdraft limit" or "not a hold".
+    """
     if zipfile.is_zipfile(file):
         with zipfile.ZipFile(file) as archive:
             sheets = [name for name in archive.namelist() if name.startswith("xl/worksheets/")]
@@ -72,7 +79,7 @@ def main() -> None:
 
     limits = {resource.RLIMIT_AS: MEMORY_BYTES_MAX, resource.RLIMIT_CPU: CPU_S_MAX, resource.RLIMIT_CORE: 0}
     for limit, most in limits.items():
-        # A lower limit may be in force already.
+        # Setting the limit fails if a lower one is already in force, which is fine.
         with contextlib.suppress(ValueError, OSError):
             resource.setrlimit(limit, (most, most))
     book = CalamineWorkbook.from_filelike(_with_errors_as_text(sys.stdin.buffer))

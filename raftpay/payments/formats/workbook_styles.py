@@ -1,6 +1,7 @@
-"""The looks of workbooks that are zipped XML: xlsx (ECMA-376) and ods (OpenDocument).
+"""Reads how a workbook's sheets appear on screen: number formats, strikethrough, and hidden or merged cells.
 
-The looks of binary workbooks: xls ([MS-XLS], in a compound file, [MS-CFB]) and xlsb ([MS-XLSB]).
+The calamine library gives only the cells' values, so workbook_process.py gets the rest from here. The formats are xlsx
+(ECMA-376), ods (OpenDocument), xlsb ([MS-XLSB]) and xls ([MS-XLS] in a compound file, [MS-CFB]).
 """
 
 import posixpath
@@ -15,7 +16,7 @@ from xml.parsers import expat
 
 from raftpay.payments.formats.cell_display import ERROR, STRUCK, UNCALCULATED, CellStyle, SheetDisplay, styles_of
 
-# The name of an element that opens, and its attributes; or "/" and the name of one that closes; or "" and {"": text}.
+# An XML event is (name, attributes) for a start tag, ("/" + name, {}) for an end tag, or ("", {"": text}) for text.
 _Event = tuple[str, dict[str, str]]
 
 _TRUE: Final = ("1", "true")
@@ -23,11 +24,12 @@ _PIECE_BYTES: Final = 1 << 16
 
 
 class WorkbookPackage:
-    """The parts of a zipped workbook, whatever letter case and slashes its writer used. book: the main part."""
+    """Gives access to the files in a zipped workbook, whatever letter case and slashes their names use."""
 
     def __init__(self, archive: zipfile.ZipFile) -> None:
         self._archive = archive
         self._names = {name.replace("\\", "/").lower(): name for name in archive.namelist()}
+        # The path of the workbook's main part within the zip file.
         self.book = self.links("").get("officeDocument", "xl/workbook.xml")
 
     def has(self, name: str) -> bool:
@@ -37,7 +39,7 @@ class WorkbookPackage:
         return self._archive.read(self._names[name.lower()]) if self.has(name) else b""
 
     def links(self, part: str) -> dict[str, str]:
-        """The parts that it refers to, by the id of the link and by its type."""
+        """Return the paths of the zip members that `part` refers to, keyed by relationship id and by type."""
         folder, name = posixpath.split(part)
         links = {}
         for element, link in self.events(posixpath.join(folder, "_rels", f"{name}.rels")):
@@ -47,7 +49,7 @@ class WorkbookPackage:
         return links
 
     def events(self, name: str) -> Iterator[_Event]:
-        """Elements are named without their prefix. A part that is missing has none."""
+        """Stream the XML events of one zip member, with namespace prefixes removed. A missing member yields nothing."""
         if not self.has(name):
             return
         events, parser = list[_Event](), expat.ParserCreate()
@@ -129,7 +131,7 @@ def _column(letters: str) -> int:
 
 
 def _parts(events: Iterator[_Event], end: str) -> dict[str, str]:
-    """The text of each child of a cell, up to its end."""
+    """Consume the XML events up to the tag `end`, and return the text of each child element of the cell by its name."""
     parts, child, depth = dict[str, str](), "", 0
     for name, found in events:
         if not name:
@@ -172,7 +174,7 @@ def _ods_sheet(events: Iterator[_Event], struck: set[str]) -> SheetDisplay:
         elif name in ("table-cell", "covered-table-cell"):
             columns = _following(columns, found.get("table:number-columns-repeated"))
             text = _parts(events, f"/{name}").get("p")
-            # Empty cells are repeated to the end of the sheet.
+            # Skip empty cells, because ods files repeat them to the very end of the sheet.
             if text or "office:value-type" in found or "table:formula" in found:
                 display.hidden_rows.update(rows if is_hidden else ())
                 for row, column in product(rows, columns):
@@ -221,7 +223,7 @@ class _Xls(IntEnum):
 
 class _Xlsb(IntEnum):
     ROW = 0
-    # Cells with a value are the records from RK to FORMULA_ERROR.
+    # The record types from RK to FORMULA_ERROR are the cells that have a value.
     RK = 2
     ERROR = 3
     FORMULA_ERROR = 11
@@ -241,7 +243,7 @@ def read_xls(data: bytes) -> list[SheetDisplay]:
         if kind == _Xls.SHEET:
             starts.append(unpack_from("<I", body)[0])
         elif kind == _Xls.FONT:
-            # No font has the index 4.
+            # The xls format skips the font index 4, so the fourth font is entered twice.
             struck += [bool(body[2] & _STRIKE)] * (2 if len(struck) == 3 else 1)
         elif kind == _Xls.XF:
             font, code = unpack_from("<HH", body)
@@ -278,7 +280,7 @@ def _xls_sheet(records: Iterator[tuple[int, bytes]], styles: dict[int, CellStyle
 
 
 def _xls_records(stream: bytes, at: int) -> Iterator[tuple[int, bytes]]:
-    """Those of the sheet that begins here, without the charts in it."""
+    """Yield the (type, body) records of the sheet that begins at offset `at`, leaving out embedded charts."""
     depth = 0
     while at + 4 <= len(stream):
         kind, size = unpack_from("<HH", stream, at)
@@ -312,7 +314,10 @@ def _numbers(data: bytes) -> list[int]:
 
 
 def _chain(sectors: bytes, size: int, table: Sequence[int], at: int) -> bytes:
-    """table: the next sector of each. A chain that runs in a circle ends at the length of the table."""
+    """Concatenate the chain of sectors that begins at `at`, where `table` gives each sector's successor.
+
+    A circular chain is cut off at the length of the table.
+    """
     parts: list[bytes] = []
     while max(at, len(parts)) < len(table):
         parts.append(sectors[at * size : (at + 1) * size])
@@ -328,7 +333,7 @@ def read_xlsb(package: WorkbookPackage) -> list[SheetDisplay]:
         elif kind == _Xlsb.FORMAT:
             codes[unpack_from("<H", body)[0]] = _wide(body, 2)
         elif kind == _Xlsb.BEGIN_CELL_XFS:
-            # Those before are of named styles.
+            # The XF records before this point belong to named styles, not to cells.
             used.clear()
         elif kind == _Xlsb.XF:
             used.append(unpack_from("<2xHH", body))
@@ -377,7 +382,7 @@ def _wide(body: bytes, at: int) -> str:
 
 
 def read_displays(file: BinaryIO) -> list[SheetDisplay]:
-    """One for each sheet, in the order of the workbook."""
+    """Return the display information of each sheet, in the order of the workbook."""
     file.seek(0)
     if file.read(2) != b"PK":
         file.seek(0)

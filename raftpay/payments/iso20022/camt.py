@@ -1,6 +1,6 @@
-"""A statement as camt.053.001.08, in pieces: the head, an entry for each transfer, and the tail.
+"""Writes an account statement as ISO 20022 camt.053.001.08, in pieces: the head, an entry for each transfer, the tail.
 
-An entry has exactly one TxDtls of the same amount, because importers misread batches.
+Each entry has exactly one TxDtls of the same amount, because accounting programs misread batch entries.
 """
 
 import json
@@ -31,10 +31,11 @@ _INFORMATION_LENGTH_MAX: Final = 500
 
 
 async def camt053(client: AsyncClient, account: AccountRecord, period: Period) -> AsyncGenerator[bytes]:
-    """A statement as camt.053.001.08 in UTF-8, a page at a time.
+    """Yield an account's statement as camt.053.001.08 in UTF-8, one page of transfers at a time.
 
     Raises ConfigError if ISO 20022 cannot express the currency (before the first piece) or an amount. After any error,
-    and if the lines do not lead to the closing balance, the document has no end, so that no reader takes it as whole.
+    and if the lines do not add up to the closing balance, the closing tags are left out, so that no reader accepts the
+    document.
     """
     clock = await client.clock()
     if not period.days:
@@ -49,15 +50,16 @@ async def camt053(client: AsyncClient, account: AccountRecord, period: Period) -
 
 
 def camt_head(found: StatementState, units: Units = NO_UNITS, *, now_ns: int = 0) -> str:
-    """An open period runs from the opening of the account, and until now. Value dates may be earlier: from 1970.
+    """Return the start of a camt.053 document, up to and including the opening and closing balances.
 
-    now_ns is the ledger's time. Without it, this machine's clock is used.
-
-    Raises ConfigError if ISO 20022 cannot express the currency or a balance.
+    A period without limits runs from the opening of the account until now; by value date it runs from 1970. `now_ns` is
+    the ledger's time; without it, this machine's clock is used. Raises ConfigError if ISO 20022 cannot express the
+    currency or a balance.
     """
     account, period, now_ns = found.account, found.period, now_ns or time.time_ns()
     if (period.first, period.last) == (_ALWAYS.first, _ALWAYS.last):
-        # No date was given that could imply a zone. In UTC, an entry could be dated after the closing balance.
+        # No date was given that implies a time zone, so use the ledger's. In UTC, an entry could be dated after the
+        # closing balance.
         zone = timezone(timedelta(minutes=period.offset_minutes))
         period = replace(period, zones=(zone, zone))
     last = min(period.last, max(now_ns, found.closing.timestamp))
@@ -86,12 +88,12 @@ def camt_entries(lines: list[StatementLine], period: Period = _ALWAYS, units: Un
 
 
 def _entry(transfer: TransferRecord, period: Period, units: Units, *, is_debit: bool) -> str:
-    """Raises ConfigError if ISO 20022 cannot express the amount."""
+    """Return the Ntry element for one transfer. Raises ConfigError if ISO 20022 cannot express the amount."""
     time = period.local(transfer.timestamp)
     day = period.value_date(transfer) or time[:10]
     amount = _amount(transfer.amount, transfer.currency, units, is_debit=is_debit)
     is_reversal, metadata = transfer.flags & TransferFlag.REVERSAL, transfer.metadata
-    # A reversal is shown as its original was made: who paid stays the debtor.
+    # A reversal is shown with the parties of the original payment: whoever paid then stays the debtor.
     debtor, creditor = (transfer.debit_account, transfer.credit_account)[:: -1 if is_reversal else 1]
     family = "ICDT" if is_debit != bool(is_reversal) else "RCDT"
     own = optional("AcctSvcrRef", short_id(transfer.id))
@@ -116,7 +118,7 @@ def _entry(transfer: TransferRecord, period: Period, units: Units, *, is_debit: 
 
 
 def _further_metadata(metadata: dict[str, str]) -> str:
-    """The pairs that have no element of their own, as a JSON object: as many as fit."""
+    """Return, as a JSON object, as many as fit of the metadata pairs that have no XML element of their own."""
     shown, text = dict[str, str](), ""
     for key, value in metadata.items():
         if (key == values.END_TO_END_ID and len(value) <= values.ID_LENGTH_MAX) or (
@@ -130,7 +132,7 @@ def _further_metadata(metadata: dict[str, str]) -> str:
 
 
 def _account(account: str, currency: str = "") -> str:
-    """An id that is too long is shortened, and given whole as the name."""
+    """Return the XML that identifies an account. An overlong id is shortened, and given in full as the name."""
     name = optional("Nm", account, _NAME_LENGTH_MAX) if len(account) > values.ACCOUNT_LENGTH_MAX else ""
     return f"{values.account_id(account)}{currency}{name}"
 

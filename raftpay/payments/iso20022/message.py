@@ -1,14 +1,15 @@
-"""Checks a message and turns its payments into transfers. Any flaw refuses all of it, so read to the end before paying.
+"""Validates an ISO 20022 message and turns its payments into transfers.
 
-Ids derive from the message alone, so they are the same on every machine and through every gateway:
+Any error refuses the whole message, so read it to the end before paying. Ids derive from the message alone, so they are
+the same on every machine and through every gateway:
 
     pain.001    iso:ACCOUNT:DIGEST:N    its first debtor account, the digest of its MsgId, the payment's number
     pacs.008    the UETR, or else tx:DIGEST of the debtor's bank and TxId
     pacs.004    return:DIGEST of the original payment and RtrId
 
-The ids inside a pain.001 identify nothing: programs repeat EndToEndIds, and draw new UETRs at each export.
+The ids inside a pain.001 are not used, because programs repeat EndToEndIds and generate new UETRs at each export.
 
-The transfer of a payment that can expire carries that time in `timestamp`. `booking.send` judges it and takes it out.
+If a payment can expire, its transfer carries the expiry time in `timestamp`. `submission.send` checks and removes it.
 """
 
 import datetime
@@ -41,9 +42,9 @@ from raftpay.payments.iso20022.xml_parser import (
 )
 from raftpay.protocol import LedgerClock
 
-# The number of a payment has to fit into its id.
+# A message may have this many payments, because a payment's number has to fit into its id.
 PAYMENTS_MAX: Final = 99_999_999
-# A MsgId is recorded for so many debtor accounts of a message, in one chain.
+# A MsgId is recorded under at most this many of a message's debtor accounts, since all records are written atomically.
 DEBTORS_MAX: Final = 1000
 ID_PREFIX: Final = "iso:"
 TX_PREFIX: Final = "tx:"
@@ -52,32 +53,37 @@ _LATE_MAX: Final = datetime.timedelta(days=366)
 _AT_ONCE: Final = "1999-01-01"
 _EXPIRY_OF_ALL: Final = "GrpHdr/XpryDtTm"
 _EXPIRY: Final = "AddtlDtTm/XpryDtTm"
-# A time of day on the settlement date.
+# This element holds only a time of day, which applies on the settlement date.
 _REJECT_TIME: Final = "SttlmTmReq/RjctTm"
 
 
 class PaymentIdentifiers(NamedTuple):
-    """What the answer repeats of a payment. block: the number of its PmtInf. due: its date if that is still to come."""
+    """The identifiers of one payment, which the status report repeats to the sender."""
 
     id: str
+    # The number of the payment's PmtInf block, or 0 if the message has no blocks.
     block: int
     block_id: str
     instruction_id: str
     end_to_end_id: str
     transaction_id: str
     uetr: str
+    # The payment's execution date if that is still in the future, or else "".
     due: str
 
 
 @dataclass(slots=True)
 class _Tally:
-    """The payments of a block or of a message: how many, and their minor units by currency."""
+    """Counts the payments of a block or a message, and sums their minor units by currency."""
 
     count: int = 0
     sums: Counter[str] = field(default_factory=Counter)
 
     def check(self, fields: Fields, *, count: str, total: str) -> None:
-        """count, total: the paths of what is declared. A control sum adds the amounts whatever their currencies."""
+        """Raise MessageError if the count or the control sum declared at these XML paths differs from the payments.
+
+        A control sum adds up the amounts regardless of their currencies.
+        """
         if count in fields and values.read_number(fields, count) != self.count:
             refuse("AM18", fields, count, f"the number of payments, {self.count}")
         exact = sum(Fraction(minor, 10 ** money.EXPONENTS[currency]) for currency, minor in self.sums.items())
@@ -87,34 +93,35 @@ class _Tally:
 
 
 def message_digest(kind: str, message_id: str) -> str:
-    """The part of an id that stands for a MsgId."""
+    """Return the 16-digit hash that represents a MsgId within ledger ids."""
     return digest(f"{kind} {message_id}")[:16]
 
 
 class IsoMessage:
-    """One message, read once. Its attributes are complete when `read` has ended.
+    """Reads one ISO 20022 message, once. The attributes are complete when `read` has ended.
 
-    clock: decides which payments are due, and gives the zone of dates.
-    count: of its payments. content: their digest, which ignores formatting, dates, and the UETRs of a pain.001.
-    debtors: the first DEBTORS_MAX accounts that it debits. record_ids: under which the ledger remembers its MsgId.
-    day: the last execution date of a pain.001, like 2026-12-31; "" for other messages.
-    returns: its first DEBTORS_MAX returns, whose debtors only the ledger knows.
+    `clock` decides which payments are due, and gives the time zone of dates.
     """
 
     def __init__(self, clock: LedgerClock) -> None:
         self.clock = clock
         self.parser = MessageParser()
+        # The first DEBTORS_MAX accounts that the message debits.
         self.debtors: dict[str, None] = {}
+        # The first DEBTORS_MAX returns of a pacs.004. Only the ledger knows which accounts they debit.
         self.returns: list[Transfer] = []
+        # The ids under which the ledger records the message's MsgId.
         self.record_ids: list[str] = []
+        # The latest execution date of a pain.001, like 2026-12-31, or "" for other messages.
         self.day = ""
         self._now, self._zone = clock.now, clock.zone
         self._created = self._now
         self._digest = ""
+        # A running hash of the payments, which ignores formatting, dates, and the UETRs of a pain.001.
         self._content = blake2b(digest_size=16)
         self._all, self._block = _Tally(), _Tally()
         self._block_number = 0
-        # What the payments of the current block share: its id, debtor account and date.
+        # The id, the debtor account and the due date that all payments of the current PmtInf block share.
         self._shared = ("", "", "")
         self._repeats = _Repeats()
 
@@ -136,7 +143,7 @@ class IsoMessage:
         return self.parser.layout
 
     def read(self, file: BinaryIO) -> Iterator[tuple[Transfer, PaymentIdentifiers]]:
-        """The payments in order. Raises MessageError, at the latest after the last one."""
+        """Yield each payment's transfer and identifiers. Raises MessageError, possibly after the last payment."""
         yield from self._payments(file)
         self._check_totals()
         if self._repeats.is_repeated():
@@ -176,7 +183,7 @@ class IsoMessage:
     def _end_block(self, part: MessagePart) -> None:
         if not self._block.count:
             raise MessageError("FF01", "it has no payment: expected at least one CdtTrfTxInf")
-        # Most blocks of one payment declare nothing.
+        # Skip the check if the block declares no count or sum, as most blocks with a single payment do.
         if "NbOfTxs" in part.block or "CtrlSum" in part.block:
             self._block.check(part.block, count="NbOfTxs", total="CtrlSum")
         self._block = _Tally()
@@ -201,7 +208,7 @@ class IsoMessage:
         for tally in (self._all, self._block):
             tally.count += 1
             tally.sums[currency] += amount
-        # XML has no NUL, so different payments cannot give the same text.
+        # The fields are joined with NUL, which XML cannot contain, so different payments never give the same string.
         what = f"{transfer.debit_account}\0{transfer.credit_account}\0{amount}\0{currency}\0{transfer.reference}\0"
         self._content.update(f"{transfer.id}\0{what}{names.end_to_end_id}\0".encode())
         self._repeats.see(_identity(kind, transfer, names), what if kind == ORDER else "")
@@ -227,7 +234,8 @@ class IsoMessage:
         self.day = max(self.day, day[: len(_AT_ONCE)])
         self._block_number += 1
         if self._is_new_debtor(debtor):
-            # Not only for the first: without its first block, a message must not pay the others again.
+            # Record the MsgId under every debtor, so that the message resent without its first block cannot pay the
+            # others again.
             self.record_ids.append(f"{ID_PREFIX}{debtor}:{self._digest}")
 
     def _transfer(self, fields: Fields, amount: int, currency: str) -> tuple[Transfer, PaymentIdentifiers]:
@@ -253,7 +261,7 @@ class IsoMessage:
                 "nothing identifies the original payment: expected OrgnlUETR, or OrgnlTxId and the debtor's bank, or "
                 "OrgnlMsgId and OrgnlEndToEndId",
             )
-        # submission.py looks further if there is no such payment.
+        # This placeholder matches no transfer, so submission.py will search for the original by its metadata.
         target = target or "order:" + digest(f"{message_id}\0{end_to_end_id}")
         if not self.record_ids:
             sender = read_agent(header, "GrpHdr/InstgAgt") or target
@@ -297,7 +305,11 @@ class IsoMessage:
         return self._due(header, "GrpHdr/IntrBkSttlmDt") if "GrpHdr/IntrBkSttlmDt" in header else ""
 
     def _due(self, fields: Fields, path: str) -> str:
-        """The date if it is still to come. A past one is judged by the message's own date, so the verdict stays."""
+        """Return the date at `path` if it is still in the future, or else "". Raises MessageError if it is over a year
+        old.
+
+        The age is measured from the message's creation time, so that resending the message gives the same result.
+        """
         time = values.read_time(fields, path, self._zone)
         if self._created - time > _LATE_MAX and not fields[path].startswith(_AT_ONCE):
             refuse("DT01", fields, path, "a date at most a year before CreDtTm")
@@ -336,26 +348,27 @@ def _credit_transfer(names: PaymentIdentifiers, debtor: str, fields: Fields, amo
 
 
 def _identity(kind: str, transfer: Transfer, names: PaymentIdentifiers) -> str:
-    """What no two payments of a message may share; "" if this one has nothing of the kind."""
+    """Return the identifier that must be unique among a message's payments, or "" if this payment has none."""
     if kind != ORDER:
         return transfer.id
     return "" if names.end_to_end_id == values.NOT_PROVIDED else f"{transfer.debit_account} {names.end_to_end_id}"
 
 
 class _Repeats:
-    """Finds payments that are in a message twice, in 8 bytes each.
+    """Detects payments that are in a message twice, storing 8 bytes for each.
 
-    Some programs give all payments one EndToEndId. That is accepted as long as the payments differ.
+    Some programs give all payments the same EndToEndId. That is accepted as long as the payments differ.
     """
 
     def __init__(self) -> None:
         self._seen = SeenIds()
-        # The identity of all payments so far, and how many they are; "" once there are several identities.
+        # While all payments have the same identifier, these hold it and their count. It becomes "" once a second one
+        # appears.
         self._constant: str | None = None
         self._constant_count = 0
 
     def see(self, identity: str, what: str) -> None:
-        """what: the content of the payment; "" if it makes no difference."""
+        """Add a payment by its identifier. `what` is its content, or "" if the identifier alone must be unique."""
         if not identity:
             return
         if self._constant is None or self._constant == identity:
@@ -373,7 +386,7 @@ class _Repeats:
 
 
 def _refuse_repeated(kind: str, payments: Iterator[tuple[Transfer, PaymentIdentifiers]]) -> None:
-    """Name the first two payments with one identity. Returns if two hashes merely collided."""
+    """Raise a MessageError naming the first two payments with one identifier. Return if only hashes collided."""
     numbers: dict[str, int] = {}
     for number, (transfer, names) in enumerate(payments, 1):
         identity = _identity(kind, transfer, names)

@@ -1,4 +1,4 @@
-"""Pays a message that is in memory through the caller's client, and returns its answer. For the gateway."""
+"""Pays an ISO 20022 message that is held in memory and returns its status report, for the HTTP gateway."""
 
 import asyncio
 import io
@@ -21,34 +21,35 @@ from raftpay.payments.register import is_restored
 
 @dataclass(frozen=True, slots=True)
 class MessageAnswer:
-    """xml: the status report. name: what it is, "pain.002.001.10" or "pacs.002.001.10".
-
-    state: "refused" as a whole; "final", if every payment is ACSC or RJCT for good; or "pending", if some are PDNG
-        and the same message has to be sent again.
-    status: of the group: ACSC, PART, RJCT or PDNG. reason: the code of a refusal as a whole, such as DU01; else "".
-    created: the payments known to have been made by this call.
-    """
+    """The status report for an ISO 20022 message, with a summary of the outcome."""
 
     xml: bytes
+    # The type of the report: "pain.002.001.10" or "pacs.002.001.10".
     name: str
+    # "refused" if the message was refused as a whole; "final" if every payment is permanently accepted (ACSC) or
+    # rejected (RJCT); "pending" if some are PDNG, and the same message has to be sent again.
     state: Literal["refused", "final", "pending"]
+    # The ISO 20022 group status: ACSC, PART, RJCT or PDNG.
     status: str
+    # The reason code, such as DU01, if the whole message was refused; or else "".
     reason: str = ""
+    # The number of payments that this call is known to have made.
     created: int = 0
 
 
 async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | None = None) -> MessageAnswer:
-    """Check a pain.001, pacs.008 or pacs.004, pay it, and return the answer. Sending it again pays nothing twice.
+    """Validate and pay a pain.001, pacs.008 or pacs.004, and return its status report. Resending it pays nothing twice.
 
-    XML is read and written on a thread. deadline_s: for each request, instead of the client's.
-    Raises Rejected if the client may not pay this message or the cluster cannot take it yet: nothing was sent then, but
+    XML is read and written on a thread. `deadline_s` applies to each request, instead of the client's own deadline.
+
+    Raises Rejected if the client may not pay this message or the cluster cannot take it yet. Nothing was sent then, but
     an earlier call may have paid it. If the ledger was restored meanwhile, the error is or is caused by BooksRestored.
     """
     clock_error = None
     try:
         clock = await client.clock(read="linearizable", deadline_s=deadline_s)
     except ClientError as error:
-        # Nothing is sent then, but the message is still checked and answered.
+        # Without the ledger's clock nothing is sent, but the message is still validated and gets a status report.
         clock, clock_error = machine_clock(), error
     message, record, created = IsoMessage(clock), submission.MessageRecord(), 0
     statuses = PaymentStatuses(message, io.BytesIO())
@@ -75,7 +76,7 @@ async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | N
 
 
 def _read(data: bytes, message: IsoMessage, statuses: PaymentStatuses) -> tuple[Iterator[int], list[list[Transfer]]]:
-    """The numbers of the payments that are due, and their batches."""
+    """Parse the message. Return the positions (from 1) of the payments that are due, and those payments in batches."""
     numbers, payments = [], []
     for number, (payment, names) in enumerate(message.read(io.BytesIO(data)), 1):
         statuses.add(names)

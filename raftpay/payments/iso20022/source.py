@@ -1,4 +1,7 @@
-"""A message as a file for `raftpay pay`. Its lines are its payments, from 1. It is answered beside the file."""
+"""Lets `raftpay pay` read an ISO 20022 message like any other file, and writes the status report next to that file.
+
+The message's payments count as its lines, numbered from 1.
+"""
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
@@ -22,9 +25,9 @@ from raftpay.protocol import LedgerClock
 
 
 class MessageSource(LineSource):
-    """It is checked while it is read, once: `read` raises ConfigError for any flaw, at the latest after the last line.
+    """Reads an ISO 20022 message for `raftpay pay`, validating it in the same single pass.
 
-    record: what the ledger knows of it. not_due: the payments whose date is still to come, by currency.
+    `read` raises ConfigError for any error in the message, possibly after the last payment.
     """
 
     is_message = True
@@ -33,9 +36,11 @@ class MessageSource(LineSource):
         super().__init__(copy, options)
         _check_options(options)
         self.message = IsoMessage(options.clock or machine_clock())
+        # When the ledger first saw this message, and when it was completed.
         self.record = submission.MessageRecord()
+        # The totals, by currency, of the payments whose execution date is still in the future.
         self.not_due: dict[str, CurrencyTotal] = {}
-        # None if it is only checked.
+        # The status of each payment, for the report. This stays None if the message is only being validated.
         self._statuses: status.PaymentStatuses | None = None
         self._is_read = False
 
@@ -61,7 +66,7 @@ class MessageSource(LineSource):
         self.understood.append(f"{message.parser.name} with the MsgId {message.id!r}")
 
     def restart(self, clock: LedgerClock) -> None:
-        """Forget what a run has read, so that it can read the message again by this clock."""
+        """Discard what has been read, so that the message can be read again with dates judged by `clock`."""
         self.message, self.not_due, self._is_read = IsoMessage(clock), {}, False
         self._statuses = status.PaymentStatuses(self.message, self.copy.scratch())
         self.understood.clear()
@@ -69,12 +74,12 @@ class MessageSource(LineSource):
 
     @contextlib.contextmanager
     def answering(self, summary: Summary, on_notice: Callable[[str], None]) -> Iterator[None]:
-        """Surrounds a run, and writes the status of each payment after it."""
+        """Wrap the sending of the message, and write its status report afterwards, however the sending ends."""
         self._statuses = status.PaymentStatuses(self.message, self.copy.scratch())
         try:
             yield
         except ConfigError:
-            # It is refused and answered, or nothing new is known.
+            # Write no report: either the refusal has already been written, or nothing new is known.
             self._is_read = False
             raise
         except OutcomeUnknown:
@@ -89,7 +94,7 @@ class MessageSource(LineSource):
                 on_notice(f"the answer cannot be written: {error.strerror}. Run the same command again for it")
 
     async def begin(self, client: AsyncClient) -> None:
-        """Record the message. Raises ConfigError if its MsgId is taken, and as `Register` does."""
+        """Record the message in the ledger. Raises ConfigError if its MsgId is taken, and OutcomeUnknown."""
         try:
             with before_payments():
                 self.record = await submission.begin(client, self.message)
@@ -101,16 +106,16 @@ class MessageSource(LineSource):
         self._statuses.note(lines, results)
 
     async def finish(self, client: AsyncClient) -> None:
-        """After the last payment. Raises ClientError: the ledger may have lost some."""
+        """Record the message as complete if all statuses are final. Raises ClientError if payments may be lost."""
         assert self._statuses is not None
         if self._statuses.is_final:
             self.record = self.record._replace(done_at=await submission.finish(client, self.message))
         else:
-            # Any write tells whether the ledger was restored.
+            # Send a harmless write, because any write reveals whether the ledger was restored meanwhile.
             await submission.open_register(client)
 
     def _refused(self, error: MessageError) -> ConfigError:
-        """Write the refusal of the whole message, unless it is only checked. Returns the error to show."""
+        """Write a status report that refuses the whole message, except in a check. Return the error to show."""
         text = f"{self.options.path} is refused as a whole ({error.code}), and nothing was sent now: {error.advice}"
         if self._statuses is not None:
             try:
@@ -122,7 +127,7 @@ class MessageSource(LineSource):
         return ConfigError(text)
 
     def _write(self, write: Callable[[BinaryIO], object]) -> Path:
-        """Whole or not at all, also while another command answers the same file."""
+        """Write the status report atomically, since another command may answer the same file. Return its path."""
         source = Path("stdin") if self.copy.is_pipe else self.options.path
         stem = source.stem if source.suffix.lower() == ".xml" else source.name
         path = self.options.report_path.with_name(f"{stem}.{status.answer_name(self.message)[:8]}.xml")
@@ -132,7 +137,7 @@ class MessageSource(LineSource):
 
 
 def _check_options(options: PayOptions) -> None:
-    """These would make the same message mean something else here than at a gateway, or in its first answer."""
+    """Raise ConfigError for options that would change a message's meaning, which must be the same at a gateway."""
     if options.noun is Noun.ACCOUNTS:
         raise ConfigError(f"{options.path} is XML, and accounts come from tables. For payments, use `raftpay pay`")
     advice = ""

@@ -1,7 +1,8 @@
-"""The answer to a message: a pain.002 to a pain.001, a pacs.002 to the others.
+"""Writes the status report that answers a message: a pain.002 for a pain.001, and a pacs.002 for the others.
 
-ACSC: it is in the ledger. RJCT: it is not, and never will be. Everything else is PDNG, because a refusal invites a
-second payment. An answer is dated by the ledger's record of its message, so the same state gives the same bytes.
+ACSC means that a payment is in the ledger. RJCT means that it is not and never will be. Everything else is PDNG,
+because a rejection invites the sender to pay again. A report is dated by the ledger's record of its message, so the
+same state gives the same bytes.
 """
 
 import textwrap
@@ -29,7 +30,7 @@ MIXED: Final = "PART"
 NOT_DUE: Final = "not_due"
 
 _R: Final = CreateTransferResult
-# Beside the numbers of the ledger's results.
+# These two extra statuses use byte values that none of the ledger's results has.
 _UNKNOWN, _NOT_DUE = 255, 254
 _EXISTS_AS_CREATED: Final = bytes.maketrans(bytes([_R.EXISTS]), bytes([_R.CREATED]))
 _INFORMATION_LENGTH_MAX: Final = 105
@@ -40,7 +41,7 @@ _IN_A_NEW_MESSAGE: Final = "When the cause is fixed, send this payment alone wit
 
 
 def rejection_reason(number: int) -> RejectionReason:
-    """A refusal by the ledger, with a code of ExternalStatusReason1Code and advice that fits a message."""
+    """Explain a refusal by the ledger, with an ExternalStatusReason1Code and advice for a message's sender."""
     result = _R(number)
     if result is EXPIRED:
         advice = "If it is still wanted, send it alone with a new MsgId, new ids and a later expiry time"
@@ -54,7 +55,7 @@ def rejection_reason(number: int) -> RejectionReason:
             "it a new id",
         )
     if result is _R.ID_ALREADY_FAILED:
-        # Not AM05: "duplication" reads as paid.
+        # The code AM05 (duplication) is avoided here, because senders would take it to mean that the payment was made.
         code, cause = "NARR", "The ledger refused this payment before"
     elif result is _R.REVERSED_TRANSFER_NOT_FOUND:
         code, cause = "AG09", "No payment in the ledger, or more than one, has the original ids"
@@ -68,7 +69,7 @@ def not_due_reason(due: str) -> RejectionReason:
 
 
 def expired_reason(time_ns: int) -> RejectionReason:
-    """For a check, which does not know what was paid before."""
+    """Explain an expired payment for `--check`, which cannot know whether it was paid before it expired."""
     return RejectionReason(
         "expired", "TM01", f"Expired at {values.time_text(time_ns)}: it will be refused, unless it was paid before"
     )
@@ -80,7 +81,10 @@ def answer_name(message: IsoMessage) -> str:
 
 
 def refusal(message: IsoMessage, error: MessageError) -> bytes:
-    """The answer to a message that is refused as a whole. The ledger has no record of it, so it has its date."""
+    """Return the status report for a message that is refused as a whole.
+
+    The ledger has no record of the message, so the report is dated with the message's own creation time.
+    """
     try:
         time_ns = int(values.read_time(message.parser.header, "GrpHdr/CreDtTm", message.clock.zone).timestamp()) * 10**9
     except MessageError:
@@ -91,9 +95,9 @@ def refusal(message: IsoMessage, error: MessageError) -> bytes:
 
 
 class PaymentStatuses:
-    """What became of each payment of a message: a byte each in memory, and their names in a file.
+    """Tracks the status of each payment of a message: one byte each in memory, and the identifiers in a temporary file.
 
-    Payments are added while the message is read. Their numbers start at 1.
+    Payments are added while the message is read, and are numbered from 1.
     """
 
     def __init__(self, message: IsoMessage, spool: BinaryIO) -> None:
@@ -102,7 +106,7 @@ class PaymentStatuses:
         self._sizes = array("I")
         self._latest: list[PaymentIdentifiers] = []
         self._results = bytearray()
-        # Where each block of a pain.001 starts among the results.
+        # The index in `_results` at which each PmtInf block of a pain.001 starts.
         self._starts = array("I")
 
     def add(self, names: PaymentIdentifiers) -> None:
@@ -115,12 +119,12 @@ class PaymentStatuses:
             self._latest.clear()
 
     def note(self, numbers: Iterable[int], results: bytes) -> None:
-        """The ledger has answered the payments with these numbers."""
+        """Store the ledger's `results` for the payments with these `numbers`."""
         for number, result in zip(numbers, results.translate(_EXISTS_AS_CREATED), strict=True):
             self._results[number - 1] = result
 
     def forget(self) -> None:
-        """The ledger may have been restored, and have lost what it confirmed."""
+        """Reset all results to unknown, because the ledger may have been restored and lost what it confirmed."""
         self._results = self._results.translate(bytes(each if each == _NOT_DUE else _UNKNOWN for each in range(256)))
 
     @property
@@ -129,11 +133,11 @@ class PaymentStatuses:
 
     @property
     def status(self) -> str:
-        """Of the whole message."""
+        """The ISO 20022 group status of the whole message."""
         return _common_status(self._results)
 
     def write(self, file: BinaryIO, time_ns: int) -> None:
-        """time_ns: the date of the answer; 0 for now."""
+        """Write the status report to `file`, dated `time_ns`, or with the current ledger time if that is 0."""
         message = self._message
         own_id = blake2b(f"{message.record_ids[0]} {message.content}".encode() + self._results, digest_size=16)
         counts = dict.fromkeys((PAID, REFUSED, PENDING), 0)
@@ -177,7 +181,7 @@ def _common_status(results: bytearray) -> str:
 
 
 def _frame(message: IsoMessage, own_id: str, time_ns: int, status: str) -> tuple[str, str]:
-    """What stands before and after the statuses of the payments."""
+    """Return the XML that goes before and after the statuses of the individual payments."""
     name = answer_name(message)
     root = "CstmrPmtStsRpt" if name.startswith("pain") else "FIToFIPmtStsRpt"
     head = (

@@ -1,12 +1,13 @@
-"""A message and the ledger: the record of its MsgId, and the sending of its payments.
+"""Records an ISO 20022 message's MsgId in the ledger, so that the message is paid only once, and sends its payments.
 
-The record is in the register (register.py), under ids that a token for the debtor's accounts alone may use too:
+The records are in the register (register.py), under ids that even a token limited to the debtor's accounts may use:
 
     iso:ACCOUNT:DIGEST        -> CONTENT KIND MSGID    written before the first payment; other content is refused (DU01)
     iso:ACCOUNT:DIGEST:done                            every payment has its final status; its metadata has the day
 
-A payment has one id and no next one. RJCT tells the sender to pay in another message, so it must stay true for ever.
-That is why the id of an expired payment is spent: a copy that was sent in time may still be on its way.
+A payment has one id, and is never retried under another. RJCT tells the sender to pay in a new message, so it must stay
+true forever. That is why an expired payment's id is spent (made unusable): a copy that was sent in time may still be on
+its way.
 """
 
 import math
@@ -26,15 +27,15 @@ from raftpay.payments.register import CURRENCY, DAY_NS, FILES, RUNS, moment, reg
 _DONE: Final = ":done"
 _DAY: Final = "execution_date"
 _R: Final = CreateTransferResult
-# The ledger remembers this as the reason why the id of an expired payment is spent. Messages have no holds, so none of
-# their payments can be refused with it otherwise.
+# The ledger stores this result for an id that we made unusable because its payment expired. Messages have no holds, so
+# none of their payments can get this result in any other way.
 EXPIRED: Final = _R.PENDING_TRANSFER_NOT_FOUND
-# A batch gets this long even if a payment is about to expire. Otherwise its outcome would always be unknown.
+# A batch gets at least this long, even if a payment is about to expire. Otherwise its outcome would always be unknown.
 _ATTEMPT_S_MIN: Final = 1.0
 
 
 class MessageRecord(NamedTuple):
-    """Ledger time at which a message was first seen, and at which it had its final answer; 0 for not yet."""
+    """The ledger times at which a message was first seen and at which all its payments were final; 0 means not yet."""
 
     begun_at: int = 0
     done_at: int = 0
@@ -46,13 +47,14 @@ async def open_register(client: AsyncClient, *, deadline_s: float | None = None)
 
 
 async def begin(client: AsyncClient, message: IsoMessage, *, deadline_s: float | None = None) -> MessageRecord:
-    """Record the message, unless it is known. Raises MessageError if its MsgId is taken, and ClientError."""
+    """Record a new message in the ledger. Raises MessageError if its MsgId is taken, and ClientError."""
     try:
         return await _record(client, message, deadline_s)
     except Rejected as error:
         if error.code != "role" or not message.returns:
             raise
-        # A pacs.004 names no account. A limited token records it under the one that pays the money back.
+        # A pacs.004 names no account, but a token limited to some accounts must record it under one of them. Use the
+        # account that pays the money back.
         aimed = await _with_originals(client, message.returns, deadline_s)
         originals = await client.lookup_transfers([each.target_id for each in aimed], deadline_s=deadline_s)
         if None in originals:
@@ -65,11 +67,11 @@ async def begin(client: AsyncClient, message: IsoMessage, *, deadline_s: float |
 
 
 async def _record(client: AsyncClient, message: IsoMessage, deadline_s: float | None) -> MessageRecord:
-    # Refused if the caller's token is not for all of them.
+    # This lookup serves as an access check: it fails unless the caller's token covers all debtor accounts.
     await client.lookup_accounts(list(message.debtors), deadline_s=deadline_s)
     await open_register(client, deadline_s=deadline_s)
     ids, text = message.record_ids, f"{message.content} {message.layout.kind} {message.id}"
-    # With metadata, so that a cluster that cannot store it yet refuses the message before it is recorded.
+    # The record carries metadata, so that a cluster too old to store metadata refuses the message before recording it.
     last = replace(register_record(ids[-1], text), metadata={"message_id": message.id})
     chain = [*(register_record(each, text, flags=TransferFlag.LINKED) for each in ids[:-1]), last]
     outcomes = await client.create_transfers(chain, deadline_s=deadline_s)
@@ -95,8 +97,11 @@ async def _record(client: AsyncClient, message: IsoMessage, deadline_s: float | 
 
 
 def _check_day(message: IsoMessage, done: TransferRecord) -> None:
-    """Next month's wages from the same template would be answered ACSC, although no money moves."""
-    # Older releases recorded no day. The message was due when it was done, in some time zone.
+    """Raise MessageError if a completed MsgId comes back with a later execution date.
+
+    Otherwise next month's wages from the same template would be reported as paid, although no money moves.
+    """
+    # Older releases recorded no execution date. Use the day after completion, which is late enough in any time zone.
     day = done.metadata.get(_DAY) or moment(done.timestamp + DAY_NS).split()[0]
     if message.day > day:
         raise MessageError(
@@ -108,9 +113,9 @@ def _check_day(message: IsoMessage, done: TransferRecord) -> None:
 
 
 async def finish(client: AsyncClient, message: IsoMessage, *, deadline_s: float | None = None) -> int:
-    """Record that every payment has its final status. Returns since when, or 0 if the register takes no record.
+    """Record that every payment has its final status. Return the ledger time of that record, or 0 if it was refused.
 
-    Raises ClientError: then the ledger may have been restored, and have lost payments that it confirmed.
+    Raises ClientError. The ledger may then have been restored, and have lost payments that it confirmed.
     """
     done_id = message.record_ids[0] + _DONE
     metadata = {_DAY: message.day} if message.day else None
@@ -120,7 +125,8 @@ async def finish(client: AsyncClient, message: IsoMessage, *, deadline_s: float 
 
 
 async def send(client: AsyncClient, payments: Sequence[Transfer], *, deadline_s: float | None = None) -> bytes:
-    """Return the number of each payment's result; for one that was refused before, the reason of that time.
+    """Send the payments and return each one's result number. A payment that was refused before gets its original
+    reason.
 
     Raises like `AsyncClient.create_transfers`. Calling it again with the same payments is always safe.
     """
@@ -130,7 +136,8 @@ async def send(client: AsyncClient, payments: Sequence[Transfer], *, deadline_s:
         left_s = await _spend_expired(client, payments, deadline_s)
         # The client must not go on retrying past the next expiry.
         deadline_s = min(client._deadline(deadline_s), max(left_s, _ATTEMPT_S_MIN))
-        # Expired ones are sent too. They can no longer move money, and the ledger says whether they did before.
+        # Expired payments are sent too. They can no longer move money, and the ledger says whether they were paid
+        # before.
         payments = [replace(each, timestamp=0) for each in payments]
     outcomes = await client.create_transfers(payments, deadline_s=deadline_s)
     if outcomes.are_ok:
@@ -138,8 +145,8 @@ async def send(client: AsyncClient, payments: Sequence[Transfer], *, deadline_s:
     numbers = bytearray(outcomes.numbers)
     for place, outcome in outcomes.refused():
         if outcome.result is _R.EXISTS_WITH_DIFFERENT_METADATA and not payments[place].id.startswith(TX_PREFIX):
-            # All else is the same. A new export of a pain.001 may have new UETRs. But a TxId with another EndToEndId
-            # may be another payment: banks use them again.
+            # Only the metadata differs, and a new export of a pain.001 may have new UETRs, so this is the same payment.
+            # Ids made from a TxId are excluded, because banks reuse a TxId for other payments.
             numbers[place] = _R.EXISTS
         elif outcome.result is _R.ID_ALREADY_FAILED and outcome.reason is not None:
             numbers[place] = outcome.reason
@@ -147,9 +154,9 @@ async def send(client: AsyncClient, payments: Sequence[Transfer], *, deadline_s:
 
 
 async def _spend_expired(client: AsyncClient, payments: Sequence[Transfer], deadline_s: float | None) -> float:
-    """Spend the unused ids of the payments that have expired. Returns the seconds until the next one expires.
+    """Make the ids of expired, unpaid payments permanently unusable. Return the seconds until the next payment expires.
 
-    An id is spent by asking the ledger to void a hold that does not exist, which every payer may do.
+    This is done by using the id to void a hold that does not exist, which every payer is allowed to try.
     """
     waiting = [each for each in payments if each.timestamp]
     while waiting:
@@ -167,7 +174,10 @@ async def _spend_expired(client: AsyncClient, payments: Sequence[Transfer], dead
 
 
 async def _with_originals(client: AsyncClient, returns: Sequence[Transfer], deadline_s: float | None) -> list[Transfer]:
-    """The returns, each aimed at its original payment and with that payment's ids. The ledger refuses the others."""
+    """Point each return at its original payment, and copy that payment's EndToEndId and UETR into its metadata.
+
+    A return whose original is not found is left unchanged, and the ledger will refuse it.
+    """
     made, named = (
         await client.lookup_transfers([each.id for each in returns], read="linearizable", deadline_s=deadline_s),
         await client.lookup_transfers([each.target_id for each in returns], read="linearizable", deadline_s=deadline_s),
@@ -185,7 +195,7 @@ async def _with_originals(client: AsyncClient, returns: Sequence[Transfer], dead
 
 
 async def _search(client: AsyncClient, wanted: Transfer, deadline_s: float | None) -> TransferRecord | None:
-    """The one payment of a pain.001 that has the return's UETR, or else its original MsgId and EndToEndId."""
+    """Find the pain.001 payment that a return refers to, by UETR or else by MsgId and EndToEndId. It must be unique."""
     given = wanted.metadata or {}
     searches = [(values.UETR, "")] if values.UETR in given else []
     if values.END_TO_END_ID in given and values.ORIGINAL_MESSAGE_ID in given:

@@ -1,4 +1,7 @@
-"""Single values of ISO 20022, read and written. Readers take the fields of a part and raise MessageError."""
+"""Parses and formats single ISO 20022 values, such as ids, accounts, amounts and times.
+
+Each `read_…` function takes the parsed fields and an XML path, and raises MessageError for an invalid value.
+"""
 
 import datetime
 import re
@@ -14,9 +17,9 @@ from raftpay.times import utc_text
 ID_LENGTH_MAX: Final = 35
 ACCOUNT_LENGTH_MAX: Final = 34
 AMOUNT_DIGITS_MAX: Final = 18
-# What senders write for an id that they do not have.
+# Senders write this placeholder for an id that they do not have.
 NOT_PROVIDED: Final = "NOTPROVIDED"
-# The keys in a transfer's metadata.
+# ISO 20022 values are stored in a transfer's metadata under these keys.
 END_TO_END_ID: Final = "end_to_end_id"
 UETR: Final = "uetr"
 RETURN_REASON: Final = "return_reason"
@@ -41,7 +44,7 @@ def refuse(code: str, fields: Fields, path: str, expected: str) -> NoReturn:
 
 
 def read_id(fields: Fields, path: str, *, is_required: bool = False) -> str:
-    """Returns "" for an optional one that is missing."""
+    """Return the id at `path`, checking its length. Return "" if an optional id is missing."""
     found = fields.get(path, "")
     if len(found) > ID_LENGTH_MAX or (is_required and not found):
         refuse("FF01" if found else "CH21", fields, path, f"1 to {ID_LENGTH_MAX} characters")
@@ -49,7 +52,7 @@ def read_id(fields: Fields, path: str, *, is_required: bool = False) -> str:
 
 
 def read_uetr(fields: Fields, path: str) -> str:
-    """Returns "" if there is none."""
+    """Return the UETR (a payment's UUID) at `path` in lower case, or "" if there is none."""
     found = fields.get(path, "").lower()
     if found and not UUID4.fullmatch(found):
         refuse("FF01", fields, path, "a UUID of version 4")
@@ -57,19 +60,22 @@ def read_uetr(fields: Fields, path: str) -> str:
 
 
 def read_agent(fields: Fields, *elements: str) -> str:
-    """What identifies the first of these banks that is given; "" if none is. A BIC names a head office with XXX too."""
+    """Return the identifier of the first of these banks that the message gives, or "" if it gives none.
+
+    A BIC of 8 characters is padded with XXX, because both forms name the same head office.
+    """
     paths = (path for element in elements for path in agent_paths(element))
     path = next((path for path in paths if fields.get(path)), "")
     return fields[path].ljust(11, "X") if path.endswith("BICFI") else fields.get(path, "")
 
 
 def is_iban(text: str) -> bool:
-    """By its form and its ISO 13616 check digits."""
+    """Return whether the text has the form of an IBAN and correct ISO 13616 check digits."""
     return bool(_IBAN.fullmatch(text)) and int((text[4:] + text[:4]).translate(_LETTERS_AS_DIGITS)) % 97 == 1
 
 
 def read_account(fields: Fields, element: str) -> str:
-    """The id of an account in the ledger: its IBAN or its other id, verbatim."""
+    """Return the ledger's id for the account in `element`, which is its IBAN or its other id, verbatim."""
     iban, other = f"{element}/Id/IBAN", f"{element}/Id/Othr/Id"
     if iban in fields:
         if other in fields:
@@ -85,7 +91,7 @@ def read_account(fields: Fields, element: str) -> str:
 
 
 def read_amount(fields: Fields, path: str) -> tuple[int, str]:
-    """Minor units and currency. Trailing zeros are no decimals: 18.150 EUR is 18.15."""
+    """Return the amount at `path` in minor units, and its currency. Trailing zeros are allowed: 18.150 EUR is 18.15."""
     found = _DECIMAL.fullmatch(fields.get(path, ""))
     if found is None:
         refuse("AM12", fields, path, "an amount like 1234.50")
@@ -103,12 +109,12 @@ def read_amount(fields: Fields, path: str) -> tuple[int, str]:
 
 
 def read_number(fields: Fields, path: str) -> Fraction | None:
-    """A count or a control sum, exactly; None if it is no number."""
+    """Return a count or a control sum as an exact fraction, or None if the value is not a number."""
     return Fraction(fields[path]) if _DECIMAL.fullmatch(fields.get(path, "")) else None
 
 
 def read_time(fields: Fields, path: str, zone: datetime.tzinfo) -> datetime.datetime:
-    """A date is its first moment. zone: the ledger's, which applies to dates and to times that name none."""
+    """Parse a time, or a date as the start of that day. `zone` applies to dates and to times without a zone."""
     found = _DATE.fullmatch(fields.get(path, ""))
     written = found[1] + (found[2] or "") if found else ""
     try:
@@ -120,7 +126,7 @@ def read_time(fields: Fields, path: str, zone: datetime.tzinfo) -> datetime.date
 
 
 def text(value: str, length_max: int = ID_LENGTH_MAX) -> str:
-    """Any text as the content of an element. Characters that XML cannot carry become U+FFFD."""
+    """Truncate and escape a string for use in an XML element. Characters that XML cannot carry become U+FFFD."""
     return _SPECIAL.sub(_escape, value[:length_max])
 
 
@@ -129,29 +135,29 @@ def _escape(found: re.Match[str]) -> str:
 
 
 def optional(element: str, value: str, length_max: int = ID_LENGTH_MAX) -> str:
-    """The element, or nothing for an empty value: no text of ISO 20022 may be empty."""
+    """Return an XML element with this value, or "" if the value is empty, since ISO 20022 allows no empty text."""
     return f"<{element}>{text(value, length_max)}</{element}>" if value else ""
 
 
 def short_id(ledger_id: str) -> str:
-    """An id of the ledger in 34 characters: itself, a UUID without its hyphens, or else its digest."""
+    """Fit a ledger id into 34 characters: keep it if it is short, drop the hyphens of a UUID, or else hash it."""
     if len(ledger_id) <= ACCOUNT_LENGTH_MAX:
         return ledger_id
     return ledger_id.replace("-", "") if _UUID.fullmatch(ledger_id) else digest(ledger_id)
 
 
 def account_id(account: str) -> str:
-    """The Id element of an account."""
+    """Return the XML Id element for an account, as an IBAN if the account's id is one."""
     if is_iban(account):
         return f"<Id><IBAN>{account}</IBAN></Id>"
     return f"<Id><Othr><Id>{text(short_id(account))}</Id></Othr></Id>"
 
 
 def time_text(time_ns: int) -> str:
-    """In UTC, to the second."""
+    """Format a time in UTC to the second, like 2026-12-31T09:30:00Z."""
     return utc_text(time_ns, "T") + "Z"
 
 
 def document_start(name: str) -> str:
-    """The start of a message, up to its Document element."""
+    """Return the XML declaration and the opening Document tag for the message type `name`."""
     return f'<?xml version="1.0" encoding="UTF-8"?>\n<Document xmlns="urn:iso:std:iso:20022:tech:xsd:{name}">\n'

@@ -1,8 +1,8 @@
-"""The messages that are read, and where their values are. Other elements are skipped.
+"""Streams the values out of an ISO 20022 XML message, one payment at a time, in bounded memory.
 
-Paths are listed in the order of the schema, and a message must keep that order. `*` marks an element that may repeat.
-
-XML to the values that a layout names, a payment at a time, in bounded memory. message.py judges the values.
+A `MessageLayout` lists the XML paths that are read from one type of message; other elements are skipped. The paths are
+in the order of the schema, which a message must keep. `*` marks an element that may repeat. message.py validates the
+values.
 
 Elements are matched by namespace and local name, never by prefix. Whatever surrounds the Document, such as an envelope
 or a business header, is skipped. Any DOCTYPE is refused, so there are no entities to expand or to fetch.
@@ -24,20 +24,21 @@ RETURN: Final = "pacs.004"
 
 @dataclass(frozen=True, slots=True)
 class MessageLayout:
-    """kind: the message without its version. root: the element in Document.
+    """Lists the XML paths of the values that are read from one type of ISO 20022 message."""
 
-    header, block, payment: paths below root, below each block_element (only pain.001 has one), and below each
-        payment_element.
-    amount, total: the paths of a payment's amount, and of the header's total amount.
-    """
-
+    # The message type without its version, such as pain.001.
     kind: str
+    # The element directly inside Document.
     root: str
+    # The paths to read below `root`.
     header: tuple[str, ...]
     payment_element: str
+    # The paths to read below each `payment_element`.
     payment: tuple[str, ...]
+    # The path of a payment's amount, and the path of the total amount in the header.
     amount: str
     total: str = ""
+    # The element that groups payments, and the paths to read below it. Only pain.001 has one.
     block_element: str = ""
     block: tuple[str, ...] = ()
 
@@ -51,7 +52,7 @@ def _account(element: str) -> tuple[str, ...]:
 
 
 def agent_paths(element: str) -> tuple[str, ...]:
-    """The ways to identify a bank."""
+    """Return the XML paths below `element` that can identify a bank, in order of preference."""
     return _under(f"{element}/FinInstnId", "BICFI", "ClrSysMmbId/MmbId", "LEI", "Nm", "Othr/Id")
 
 
@@ -117,7 +118,7 @@ _RETURN: Final = MessageLayout(
 
 _ORDER_03: Final = replace(_ORDER, block=_block("ReqdExctnDt"))
 LAYOUTS: Final = {
-    # 002 and 003 are German variants.
+    # The variants 002 and 003 are German national versions of pain.001.001.03.
     **dict.fromkeys(("pain.001.002.03", "pain.001.003.03"), _ORDER_03),
     **{f"{ORDER}.001.{version:02}": _ORDER_03 if version < 8 else _ORDER for version in range(3, 14)},
     **{f"{TRANSFER}.001.{version:02}": _TRANSFER for version in range(8, 15)},
@@ -127,15 +128,20 @@ EXPECTED: Final = "pain.001.001.03 to .13, pacs.008.001.08 to .14 or pacs.004.00
 
 
 def name_in(namespace: str) -> str:
-    """The name of the message, such as pain.001.001.09, or "". National namespaces put their own text around it."""
+    """Extract the message type, such as pain.001.001.09, from an XML namespace, or return "".
+
+    The type is searched for, because national namespaces put their own text around it.
+    """
     found = re.search(r"[a-z]{4}\.[0-9]{3}\.[0-9]{3}\.[0-9]{2}", namespace)
     return found[0] if found else ""
 
 
 DEPTH_MAX: Final = 64
-# From the end of one payment to the end of the next. It also bounds expat's buffer, and the time to scan it again.
+# At most this much XML may lie between the ends of two payments. That also bounds expat's buffer and its rescanning
+# time.
 PAYMENT_BYTES_MAX: Final = 1 << 20
-# Of elements, attributes and namespaces: expat remembers each. The largest schema has fewer than 500.
+# expat remembers each distinct name of an element, attribute or namespace, so these are limited. The largest schema has
+# fewer than 500.
 NAMES_MAX: Final = 5000
 NAME_BYTES_MAX: Final = 1 << 20
 _PIECE_BYTES: Final = 1 << 16
@@ -143,12 +149,12 @@ _PIECE_BYTES: Final = 1 << 16
 _XML: Final = re.compile(rb"(\xef\xbb\xbf|\xff\xfe|\xfe\xff)?\s*<(\?xml|!|[\w:.-]*Document\b|[\w:.-]+\s[^>]*xmlns)")
 _UTF16_DECLARED: Final = re.compile(rb"<\?xml[^>]*utf-16", re.IGNORECASE)
 
-# Values by their path. The currency of an amount is under its path and "@Ccy".
+# Parsed values are keyed by their XML path. An amount's currency is under the amount's path plus "@Ccy".
 Fields = dict[str, str]
 
 
 class MessageError(ConfigError):
-    """A message is refused as a whole. code: an ISO 20022 status reason."""
+    """An ISO 20022 message is refused as a whole. `code` is the ISO 20022 status reason, such as FF01."""
 
     def __init__(self, code: str, reason: str) -> None:
         super().__init__(reason)
@@ -156,13 +162,14 @@ class MessageError(ConfigError):
 
     @property
     def advice(self) -> str:
-        """The reason and what to do. A flawed copy of a paid message would pay again under a new MsgId."""
+        """The reason, and advice to keep the MsgId: a faulty copy of a paid message would pay again under a new one."""
         return f"{self}" if self.code in ("DU01", "NARR") else f"{self}. Send it corrected, under the same MsgId"
 
 
 class MessagePart(NamedTuple):
-    """A payment with its block, or the end of a block (payment is None). line: where it begins."""
+    """The values of one payment and of its enclosing block, or the end of a block if `payment` is None."""
 
+    # The line of the XML on which the payment or block begins.
     line: int
     block: Fields
     payment: Fields | None
@@ -170,31 +177,32 @@ class MessagePart(NamedTuple):
 
 @dataclass(slots=True)
 class _Element:
-    """An element of a layout. rank: its place among its siblings. last: the rank of its latest child in the message.
-
-    path, fields: where its text goes; "" if it has children instead. part: the fields that are complete at its end.
-    """
+    """A node in the tree of expected XML elements, with the parser's state for that element."""
 
     name: str = ""
+    # The element's position among its siblings in the schema.
     rank: int = 0
     may_repeat: bool = False
     children: dict[str, "_Element"] = field(default_factory=dict)
+    # The rank of the child that was seen most recently, to check the order of elements.
     last: int = -1
+    # The element's text is stored in `fields[path]`. The path is "" if the element has children instead of text.
     path: str = ""
     fields: Fields = field(default_factory=dict)
+    # For a payment or a block, the fields that are complete when the element ends.
     part: Fields | None = None
     line: int = 0
 
 
 def is_xml(head: bytes) -> bool:
-    """Whether a file that begins like this is XML, in UTF-16 too."""
+    """Return whether a file that begins with these bytes is XML, in UTF-8 or UTF-16."""
     return _XML.match(head.replace(b"\0", b"")) is not None
 
 
 class MessageParser:
-    """One pass through one message.
+    """Parses one ISO 20022 message in a single pass.
 
-    name, layout, header: what is known of it so far. They are complete with the first part.
+    `name`, `layout` and `header` are complete once the first part has been yielded.
     """
 
     def __init__(self) -> None:
@@ -206,15 +214,16 @@ class MessageParser:
         self._parts: list[MessagePart] = []
         self._text: list[str] = []
         self._names: dict[str, str] = {}
-        # The start of the names in the message's namespace.
+        # expat prefixes the names of elements in the message's own namespace with this string.
         self._own = ""
-        # Stand for elements around the Document, for skipped ones in it, and for those in SplmtryData.
+        # These placeholders stand for elements outside the Document, skipped elements inside it, and the content of
+        # SplmtryData.
         self._outside, self._skipped, self._free = _Element(), _Element(), _Element()
         self._open = [self._outside]
         self._blank_lines = 0
 
     def parts(self, file: BinaryIO) -> Iterator[MessagePart]:
-        """Raises MessageError."""
+        """Yield each payment and each end of a block, in document order. Raises MessageError."""
         piece = self._begin(file.read(_PIECE_BYTES))
         unfinished_bytes = 0
         while True:
@@ -233,8 +242,8 @@ class MessageParser:
             raise MessageError("FF01", f"it is XML without an ISO 20022 Document: expected {EXPECTED}")
 
     def _begin(self, piece: bytes) -> bytes:
-        """Make the parser. Returns the first piece without blanks before the XML declaration."""
-        # Editors and libraries change the encoding and leave the declaration as it was.
+        """Create the expat parser, and return the file's first chunk without blanks before the XML declaration."""
+        # Trust the bytes, because editors change the encoding without updating the XML declaration.
         encoding = None
         if piece.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
             encoding = "utf-16"
@@ -246,7 +255,7 @@ class MessageParser:
             piece = start or piece
         parser = self._expat = expat.ParserCreate(encoding, " ", self._names)
         parser.StartDoctypeDeclHandler = lambda *_: self._refuse("it has a DOCTYPE, which is not accepted: remove it")
-        # With a handler, prefixes count among the names.
+        # Setting a handler makes expat add namespace prefixes to `_names`, so that the limit on names covers them.
         parser.StartNamespaceDeclHandler = lambda *_: None
         parser.StartElementHandler, parser.EndElementHandler = self._start, self._end
         return piece
@@ -259,7 +268,7 @@ class MessageParser:
             self._refuse(f"it is not well-formed XML ({expat.ErrorString(error.code)}): {hint}")
         except (ValueError, LookupError):
             self._refuse("its encoding is not supported: save it as UTF-8")
-        # The prefix of the default namespace.
+        # Remove the entry None, which expat adds as the prefix of the default namespace.
         self._names.pop(None, None)  # type: ignore[call-overload]
 
     def _refuse(self, reason: str) -> NoReturn:
@@ -297,7 +306,7 @@ class MessageParser:
             element.part.clear()
 
     def _other(self, name: str, parent: _Element) -> _Element:
-        """What stands for an element that the layout does not have."""
+        """Return the placeholder for an element that the layout does not list. Raises MessageError if it is illegal."""
         if len(self._open) > DEPTH_MAX:
             self._refuse(f"elements are nested more than {DEPTH_MAX} deep")
         if parent is self._outside:
